@@ -1,0 +1,55 @@
+"""CSV files from spreadsheets."""
+
+import pytest
+
+from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.tables import read_table
+
+
+def table_of(tmp_path, text, encoding="utf-8", **options):
+    (path := tmp_path / "sites.csv").write_bytes(text.encode(encoding))
+    return read_table(path, **options)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "cp1252"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "site,dose\nZürich,1250.5\nNA,?\n",
+        'Site , Dose\rZürich, "1,250.5"\rNA\r',
+        "Doses, by site;;\r\n;;\r\nsite;dose;\r\nZürich;1.250,5;\r\n;;\r\nNA;#N/A;\r\n",
+        "sep=;\nsite;dose\nZürich;1250,5\nsite;dose\nNA;\n",
+        "\tsite\tdose\n\tZürich\t1 250,5\n\tNA\t\n",
+    ],
+)
+def test_every_dialect_gives_the_same_values(tmp_path, text, encoding):
+    table = table_of(tmp_path, text, encoding)
+    assert (table.texts("site"), table.numbers("dose"), len(table.columns)) == (["Zürich", "NA"], [1250.5, None], 2)
+
+
+def test_a_file_without_a_header_keeps_its_first_row_and_its_positions(tmp_path):
+    table = table_of(tmp_path, "Title\n,7;;;\n1,5;;2;3\n", header=None)
+    assert (table.numbers(0), table.numbers("3"), table.lines) == ([0.7, 1.5], [None, 2], [2, 3])
+
+
+def test_whole_numbers_settle_the_decimal_mark(tmp_path):
+    assert table_of(tmp_path, "a;n\nx;1.250\ny;5.000\n").numbers("n", whole=True) == [1250, 5000]
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        ("a;n\nx;1.250\n", "line 2.*1.25 or 1250"),
+        ("a,n\n\nx,many\n", "line 3.*'many'"),
+        ("a,n\nx,1e999\n", "line 2.*'1e999'"),
+        ("a,n\nx,1,5\n", "line 2.*at most 2 cells"),
+        ('a,n\n"x,1\ny,2\n', "quotation"),
+        ("n,n\n1,2\n", "one column 'n'"),
+        ("a,n\n", "rows of data"),
+        ("", "rows of data"),
+        ("PK\3\4\0", "workbook"),
+    ],
+)
+def test_a_bad_file_gets_its_cause(tmp_path, text, cause):
+    with pytest.raises(ConfigurationError, match=cause):
+        table_of(tmp_path, text).numbers("n")
