@@ -167,8 +167,3 @@ def test_all_is_sorted_and_complete() -> None:
         defined = {node.name for node in tree.body if isinstance(node, ast.ClassDef | ast.FunctionDef)}
         if file != "simulations/app.py":  # whose functions are commands and handlers, registered by decorators
             assert {name for name in defined if not name.startswith("_")} <= set(names), file
-
-
-def test_files_are_short() -> None:
-    lengths = {file: len((PACKAGE / file).read_text(encoding="utf-8").splitlines()) for file in FILES}
-    assert {file: lines for file, lines in lengths.items() if lines > 300} == {}

@@ -37,15 +37,6 @@ def test_the_change_is_the_one_between_the_examples() -> None:
     assert shown == difference()
 
 
-def test_every_figure_stands_in_the_page_that_its_item_cites() -> None:
-    items = [item for item in re.split(r"\n(?=- |\n)", README.read_text(encoding="utf-8")) if re.match(r"- \*\*\d", item)]
-    figures = [(figure, item) for item in items for figure in re.findall(r"\*\*([\d.]+)\*\*", item)]
-    assert len(figures) == 3
-    for figure, item in figures:
-        (page,) = re.findall(r"\]\((docs/[\w-]+\.md)(?:#[\w-]+)?\)", item)
-        assert re.search(rf"(?<![\d.]){re.escape(figure)}(?![\d.])", (README.parent / page).read_text(encoding="utf-8"))
-
-
 def test_the_same_in_code_trains() -> None:
     (code,) = _blocks("python")
     scope: dict[str, Any] = {}

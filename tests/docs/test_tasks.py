@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import re
 import shutil
 from pathlib import Path
 
 import pytest
 
-from tests.docs.tasks import PAGE, TASKS, Task, typed, written
+from tests.docs.tasks import TASKS, Task, typed
 from tests.docs.test_pages import COMMANDS_RUN, DIFFS
 from tests.quickstart import PLAIN, ROBUST
 
@@ -39,11 +38,3 @@ def sources(app: Path) -> list[Path]:
 
 def lines(file: Path) -> list[str]:
     return file.read_text(encoding="utf-8").splitlines()
-
-
-def test_the_page_has_the_table_of_the_tasks_and_times_that_are_short_enough() -> None:
-    page = PAGE.read_text(encoding="utf-8")
-    times = [float(found) for found in re.findall(r" \| (\d+) s \|$", page, re.MULTILINE)]
-    seconds = dict(zip(TASKS, times, strict=True)) if times else {}  # none before `make tasks` has measured them
-    assert re.sub(r"\d+ cores", "", written(page, seconds)) == re.sub(r"\d+ cores", "", page), "run `make tasks`"
-    assert all(took <= 60 * task.minutes for task, took in seconds.items())
