@@ -4,15 +4,51 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from typing import Any, Literal
 
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.strategies.report import RoundReport
 
-__all__ = ["Metrics", "Observer", "harmless"]
+__all__ = ["EvaluationMetrics", "MetricNames", "Metrics", "Observer", "Source", "harmless"]
 
 Metrics = Mapping[str, int | float | list[int] | list[float]]
 """The metrics of an evaluation, as Flower takes them."""
+
+Source = Literal["server", "nodes"]
+"""Where a model was evaluated."""
+
+
+class EvaluationMetrics(dict[str, Any]):
+    """The metrics that an `Observer` receives, with their ``source``."""
+
+    def __init__(self, metrics: Metrics, source: Source) -> None:
+        super().__init__(metrics)
+        self.source = source
+
+
+class MetricNames:
+    """Keeps the server's and the nodes' metrics in separate series.
+
+    A name belongs to the source that reports it first, usually the server in round 0. The other source's gets a prefix.
+
+    Examples
+    --------
+    >>> names = MetricNames()
+    >>> names.label({"accuracy": 0.9}, "server"), names.label({"accuracy": 0.2, "loss": 1.5}, "nodes")
+    ({'accuracy': 0.9}, {'nodes/accuracy': 0.2, 'loss': 1.5})
+    """
+
+    def __init__(self) -> None:
+        self._owners: dict[str, Source] = {}
+
+    def label(self, metrics: Metrics, source: Source) -> EvaluationMetrics:
+        """Return the metrics under names that the other source does not use."""
+        labelled = {
+            name if self._owners.setdefault(name, source) == source else f"{source}/{name}": value
+            for name, value in metrics.items()
+        }
+        return EvaluationMetrics(labelled, source)
 
 
 class Observer:
@@ -45,6 +81,8 @@ class Observer:
             The round; 0 for the initial model.
         metrics : mapping of str to number or list of numbers
             From the evaluation at the server or from the sum of the nodes' evaluations. A round can have both, one call each.
+            ``metrics.source`` is ``"server"`` or ``"nodes"``. If both report a name, the one that began later has a prefix, as
+            in ``nodes/accuracy``.
         seconds : float or None
             Since the aggregation of the round ended, or the evaluation before this one; None for the initial model.
         """
