@@ -37,6 +37,8 @@ class Row:
         Array data of one client's reply.
     megabytes : float or None
         Array data of a whole run, both ways, in MB; None where a record does not say.
+    backdoor : float or None
+        Mean success rate of the backdoor after the last round; None under other attacks.
     """
 
     group: Group
@@ -46,6 +48,7 @@ class Row:
     found: float | None
     bytes_per_update: float
     megabytes: float | None = None
+    backdoor: float | None = None
 
 
 def curves_of(cells: Sequence[SuiteCell], curves: Curves) -> dict[Group, list[list[float]]]:
@@ -68,6 +71,7 @@ def summarize(cells: Sequence[SuiteCell], curves: Curves) -> list[Row]:
         found = [share for cell, record in replies if (share := _found(cell, record)) is not None]
         sizes = [r.get("bytes", 0) / cell.scenario.asked for cell, r in replies]
         volumes = [volume(curves[cell.scenario.key]) for cell in members]
+        successes = [rate for cell in members if (rate := curves[cell.scenario.key][-1].get("backdoor")) is not None]
         rows.append(
             Row(
                 group,
@@ -77,6 +81,7 @@ def summarize(cells: Sequence[SuiteCell], curves: Curves) -> list[Row]:
                 statistics.fmean(found) if found else None,
                 statistics.fmean(sizes),
                 None if any(one.down is None for one in volumes) else statistics.fmean(one.total for one in volumes) / 1e6,
+                statistics.fmean(successes) if successes else None,
             )
         )
     return rows
@@ -121,7 +126,8 @@ def _name(row: Row, with_compressor: bool) -> str:
 
 
 def _final(row: Row) -> str:
-    return format_metric(row.metric, row.final)
+    backdoor = "" if row.backdoor is None else f" with a backdoor success of {row.backdoor:.0%}"
+    return format_metric(row.metric, row.final) + backdoor
 
 
 def _value(value: float | None) -> float:

@@ -96,7 +96,9 @@ def _beats(section: Section, verdicts: Verdicts, setting: Setting) -> Card | Non
     worst = beaten[-1]
     names = list(dict.fromkeys(defence.strategy for defence in reversed(beaten)))
     more = [f"{len(names) - _NAMED} more"] if len(names) > _NAMED else []
-    words = f"{name_of(section, worst)} ends at {verdicts.finals[worst, setting].short}."
+    words = (
+        f"{name_of(section, worst)} ends at {verdicts.finals[worst, setting].short}{verdicts.backdoor_note(worst, setting)}."
+    )
     if len(beaten) > len(names):
         words += f" {len(beaten)} of {len(verdicts.ranked(setting))} combinations are beaten."
     return Card(f"{section.name_of(setting)} beats", join([*names[:_NAMED], *more]), _sentence(words), "beaten")

@@ -74,7 +74,8 @@ def heat_map(section: Section, verdicts: Verdicts) -> HeatMap:
         place = (defence, setting)
         if place not in verdicts.finals:
             return None
-        return Heat(*place, texts[place], str(verdicts.finals[place]), _verdict(verdicts, *place), place in best)
+        note = verdicts.backdoor_note(*place)
+        return Heat(*place, texts[place] + note, str(verdicts.finals[place]) + note, _verdict(verdicts, *place), place in best)
 
     groups = [
         (

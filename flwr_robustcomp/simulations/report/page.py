@@ -26,7 +26,7 @@ from flwr_robustcomp.simulations.report.section import Section, Study
 from flwr_robustcomp.simulations.report.tables import Table
 from flwr_robustcomp.simulations.report.topics import TOPICS
 from flwr_robustcomp.simulations.report.unlikeness import unlikeness
-from flwr_robustcomp.simulations.report.verdicts import ACCURACY_MARGIN, ERROR_SHARE, Verdicts, judge
+from flwr_robustcomp.simulations.report.verdicts import ACCURACY_MARGIN, BACKDOOR_LIMIT, ERROR_SHARE, Verdicts, judge
 from flwr_robustcomp.simulations.report.words import incomparable, join, summary
 
 if TYPE_CHECKING:
@@ -86,6 +86,12 @@ class Chapter:
     def incomparable(self) -> str | None:
         """Why nothing is said about who withstands what; None where it is."""
         return None if self.verdicts.comparable else incomparable(self.section)
+
+    @property
+    def backdoor_rule(self) -> str:
+        """How backdoors are judged; empty where the comparison has none."""
+        rule = f" Or a backdoor succeeds on more than {100 * BACKDOOR_LIMIT:.0f}\u202f% of the marked images."
+        return rule if self.verdicts.backdoors else ""
 
     @property
     def margin(self) -> tuple[str, str]:

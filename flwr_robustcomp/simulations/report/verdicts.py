@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import math
 import statistics
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 
 from flwr_robustcomp.simulations.report.estimate import Estimate
 from flwr_robustcomp.simulations.report.section import Section, Setting
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK
 
-__all__ = ["ACCURACY_MARGIN", "ERROR_SHARE", "Defence", "Verdicts", "judge"]
+__all__ = ["ACCURACY_MARGIN", "BACKDOOR_LIMIT", "ERROR_SHARE", "Defence", "Verdicts", "judge"]
 
 ACCURACY_MARGIN = 0.05
 """What an attack may cost: this much accuracy ..."""
@@ -22,6 +22,9 @@ ERROR_SHARE = 0.5
 Errors of convergent runs fall like c^t, so that a factor between two of them grows with the rounds and says little; half of the
 orders of magnitude means that twice the rounds make up for the attack.
 """
+
+BACKDOOR_LIMIT = 0.1
+"""The success rate above which a backdoor has won, whatever the accuracy. A clean model's own mistakes give a few percent."""
 
 
 @dataclass(frozen=True, order=True)
@@ -46,12 +49,25 @@ class Verdicts:
         The best mean without attack; NaN if there is none, and then there are no verdicts either.
     initial : float
         The mean of the metric before the first round.
+    backdoors : dict
+        Success rates by defence and setting, where the attack plants a backdoor.
     """
 
     finals: dict[tuple[Defence, Setting], Estimate]
     higher_is_better: bool
     reference: float
     initial: float
+    backdoors: dict[tuple[Defence, Setting], Estimate] = field(default_factory=dict)
+
+    def backdoored(self, defence: Defence, setting: Setting) -> bool:
+        """Whether the attack plants a backdoor that works."""
+        success = self.backdoors.get((defence, setting))
+        return success is not None and success.mean > BACKDOOR_LIMIT
+
+    def backdoor_note(self, defence: Defence, setting: Setting) -> str:
+        """Return the success rate as text to put behind an accuracy; empty for other attacks."""
+        success = self.backdoors.get((defence, setting))
+        return "" if success is None else f", backdoor success {100 * success.mean:.0f}\u202f%"
 
     @property
     def comparable(self) -> bool:
@@ -71,7 +87,9 @@ class Verdicts:
         return found
 
     def withstands(self, defence: Defence, setting: Setting) -> bool | None:
-        """Whether a defence ends within the margin of the reference; None where that run or the reference is missing."""
+        """Whether a defence ends near the reference and without a backdoor; None where run or reference is missing."""
+        if self.backdoored(defence, setting):
+            return False
         return self._within(defence, setting, self.reference)
 
     def beaten(self, defence: Defence, setting: Setting) -> bool:
@@ -79,8 +97,10 @@ class Verdicts:
 
         It does where the defence ends beyond the margin from its own result without attack, and no seed under attack does as
         well as any without. Neither beaten nor withstanding is a defence that is weak in any case, with too rough a compressor
-        for example; of a defence without a result of its own nothing is known.
+        for example; of a defence without a result of its own nothing is known. A backdoor that works beats it in any case.
         """
+        if self.backdoored(defence, setting):
+            return True
         own = self.clean(defence)
         final = self.finals.get((defence, setting))
         if setting[1] == NO_ATTACK or own is None or final is None:
@@ -105,16 +125,19 @@ class Verdicts:
         return final.mean <= max(reference, allowed)
 
     def ranked(self, setting: Setting) -> list[tuple[Defence, Estimate]]:
-        """Return the defences with a value in a setting, best first; diverged ones last."""
+        """Return the defences with a value in a setting, best first; diverged ones last, and backdoored ones by success."""
         return list(self._ranked.get(setting, ()))
 
     @cached_property
     def _ranked(self) -> dict[Setting, list[tuple[Defence, Estimate]]]:
-        found: dict[Setting, list[tuple[Defence, Estimate]]] = {}
-        for (defence, setting), final in self.finals.items():
-            if final.values:
-                found.setdefault(setting, []).append((defence, final))
-        return {setting: sorted(of, key=lambda item: self.cost(item[1])) for setting, of in found.items()}
+        def rank(key: tuple[Defence, Setting]) -> tuple[bool, float, float]:
+            final = self.finals[key]
+            return final.diverged, self.backdoors[key].mean if self.backdoored(*key) else 0.0, self.cost(final)
+
+        ranking: dict[Setting, list[tuple[Defence, Estimate]]] = {}
+        for defence, setting in sorted((key for key, final in self.finals.items() if final.values), key=rank):
+            ranking.setdefault(setting, []).append((defence, self.finals[defence, setting]))
+        return ranking
 
     def cost(self, final: Estimate) -> float:
         """Return a number that is smaller for better values."""
@@ -126,6 +149,7 @@ class Verdicts:
 def judge(section: Section) -> Verdicts:
     """Return the verdicts over the finished runs of a comparison."""
     values: dict[tuple[Defence, Setting], list[float]] = {}
+    successes: dict[tuple[Defence, Setting], list[float]] = {}
     for cell in section.cells:
         group = cell.group
         values.setdefault((Defence(group.compressor, group.strategy), (group.byzantine, group.attack)), [])
@@ -133,9 +157,12 @@ def judge(section: Section) -> Verdicts:
         group = run.cell.group
         key = Defence(group.compressor, group.strategy), (group.byzantine, group.attack)
         values[key].append(section.value(run.records[-1]))
+        if group.byzantine and isinstance(success := run.records[-1].get("backdoor"), int | float):
+            successes.setdefault(key, []).append(success)
     finals = {key: Estimate(section.metric, tuple(found)) for key, found in values.items()}
     higher = section.better == "higher"
     clean = [final.mean for (_, (_, attack)), final in finals.items() if attack == NO_ATTACK and not math.isnan(final.mean)]
     reference = (max if higher else min)(clean) if clean else math.nan
     first = [value for run in section.runs if math.isfinite(value := section.value(run.records[0]))]
-    return Verdicts(finals, higher, reference, statistics.fmean(first) if first else math.nan)
+    backdoors = {key: Estimate("backdoor", tuple(rates)) for key, rates in successes.items()}
+    return Verdicts(finals, higher, reference, statistics.fmean(first) if first else math.nan, backdoors)

@@ -99,7 +99,7 @@ def beaten_in_words(section: Section, verdicts: Verdicts, subject: str) -> list[
             withstood.append(section.name_of(setting) + _with(stand, own))
         if not (beaten := [defence for defence in own if verdicts.beaten(defence, setting)]):
             continue
-        values = join(str(verdicts.finals[defence, setting]) for defence in beaten)
+        values = join(str(verdicts.finals[defence, setting]) + verdicts.backdoor_note(defence, setting) for defence in beaten)
         others = [d for d, _ in verdicts.ranked(setting) if d.strategy != subject and verdicts.withstands(d, setting)]
         names = list(dict.fromkeys(name_of(section, defence) for defence in others))
         answer = (
@@ -134,6 +134,9 @@ def _extremes(section: Section, verdicts: Verdicts, setting: Setting) -> str:
     (best, top), (worst, bottom) = ranked[0], ranked[-1]
     tied = [d for d, e in ranked if not e.diverged and not top.diverged and abs(e.mean - top.mean) <= e.spread + top.spread]
     where = section.name_of(setting)
+    if verdicts.backdoored(worst, setting):
+        first, last = (f"{name_of(section, d)}, {e}{verdicts.backdoor_note(d, setting)}" for d, e in (ranked[0], ranked[-1]))
+        return f"{where}: best is {first}; worst is {last}."
     if len(tied) == len(ranked):
         return f"{where}: all defences end within each other's spread, {top} to {bottom}."
     also = f", within the spread of {_count(len(tied) - 1, 'other')}" if len(tied) > 1 else ""

@@ -1,0 +1,30 @@
+"""A backdoor is judged by its success, whatever the accuracy."""
+
+from flwr_robustcomp.simulations.comparison.summary import summarize
+from flwr_robustcomp.simulations.report.cards import cards
+from flwr_robustcomp.simulations.report.heatmap import heat_map
+from flwr_robustcomp.simulations.report.section import Run, Section
+from flwr_robustcomp.simulations.report.verdicts import judge
+from flwr_robustcomp.simulations.report.words import summary
+from flwr_robustcomp.simulations.scenario.suite import Suite
+
+
+def test_the_most_accurate_defence_is_beaten_by_a_backdoor_that_works():
+    finals = {"fed-avg": (0.95, 0.416), "krum": (0.93, 0.02)}
+    suite = Suite(
+        title="T", base={"rounds": 1, "problem": "digits"}, strategies=list(finals), attacks=["backdoor"], byzantine=[0, 2]
+    )
+    runs = []
+    for cell in suite.cells():
+        accuracy, success = finals[cell.group.strategy]
+        last = {"round": 1, "accuracy": accuracy} | ({"backdoor": success} if cell.group.byzantine else {})
+        runs.append(Run(cell, [{"round": 0, "accuracy": 0.1}, last], {}))
+    section = Section("t", "T", suite.cells(), runs, {}, "accuracy", "higher", 12, {})
+    verdicts = judge(section)
+    attacked = [cell for cell in heat_map(section, verdicts).cells if cell.setting[0]]
+    assert [(cell.verdict, cell.best) for cell in attacked] == [("beaten", False), ("holds", True)]
+    assert "42" in attacked[0].text
+    assert "42" in " ".join(summary(section, verdicts))
+    assert cards(section, verdicts)[0].headline == "krum"
+    rows = summarize(suite.cells(), {run.cell.scenario.key: run.records for run in runs})
+    assert [row.backdoor for row in rows] == [None, 0.416, None, 0.02]
