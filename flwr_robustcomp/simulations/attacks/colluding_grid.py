@@ -127,6 +127,11 @@ class ColludingGrid(Grid):
         """Return the run."""
         return self._grid.run
 
+    @property
+    def partition_of(self) -> dict[int, int]:
+        """Partition id by node id; empty where the grid inside does not know."""
+        return getattr(self._grid, "partition_of", {})
+
     def create_message(
         self, content: RecordDict, message_type: str, dst_node_id: int, group_id: str, ttl: float | None = None
     ) -> Message:

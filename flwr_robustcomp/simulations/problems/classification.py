@@ -1,4 +1,4 @@
-"""Image classification put together from a data source, a network, a partition and a way to train."""
+"""Classification of images or table rows, put together from a data source, a network, a partition and a way to train."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from torch.nn import functional
 
 from flwr_robustcomp.clients.backdoor import with_trigger
 from flwr_robustcomp.clients.update import Reply
-from flwr_robustcomp.errors import require, require_one_of
+from flwr_robustcomp.errors import ConfigurationError, require, require_one_of
 from flwr_robustcomp.layout import Layout
 from flwr_robustcomp.randomness import generator, seeded_torch
 from flwr_robustcomp.simulations.problems.base import Relabel, stamped
@@ -22,7 +22,8 @@ from flwr_robustcomp.simulations.problems.models import ModelSpec, make_model
 from flwr_robustcomp.simulations.problems.partition import PartitionSpec, partition
 from flwr_robustcomp.simulations.problems.root_sample import root_sample
 from flwr_robustcomp.simulations.problems.second_order_step import SecondOrderStep
-from flwr_robustcomp.simulations.problems.sources import load_images
+from flwr_robustcomp.simulations.problems.sites import Sites, load_sites
+from flwr_robustcomp.simulations.problems.sources import SOURCES, load_images
 from flwr_robustcomp.simulations.problems.training import LocalSGD, gradient, local_weights, stacked_gradients
 
 __all__ = ["Classification", "Training"]
@@ -34,7 +35,7 @@ _EVALUATED_AT_ONCE = 1000
 
 
 class Classification:
-    """Cross-entropy of a network on images.
+    """Cross-entropy of a network on images, or on the rows of CSV files.
 
     Parameters
     ----------
@@ -43,16 +44,21 @@ class Classification:
     seed : int
         Of the partition, the initial weights, the order of minibatches and the images that are evaluated.
     data : str
-        "digits" (needs no files), "mnist", "cifar10" or "folder".
+        "digits" (needs no files), "mnist", "cifar10", "folder" or "csv".
     data_dir : str, optional
         Folder of the images; see `folder.EXPECTED`. Without one, mnist and cifar10 are downloaded by flwr-datasets.
+        Of "csv": a file, or a folder with a file per site.
+    label, site, features
+        Of "csv": columns; see `load_sites`. Each site is a node; the rows of a single site are shared out by ``partition``.
+    samples : int, optional
+        Share out so many training examples, drawn by the seed; by default all.
     model : str
         "mlp", "logistic", "cnn", "resnet", or "package.module:attribute".
     hidden, width, blocks : int
         Of the models; see `ModelSpec`.
     partition : str
-        "iid", "dirichlet", "shards" or "sizes".
-    alpha, shards, sizes
+        "iid", "dirichlet", "shards", "sizes", "log-normal" or "rare-classes".
+    alpha, shards, sizes, sigma, rare_nodes, rare_classes
         Of the partitions; see `PartitionSpec`.
     training : {"gradient", "minibatch", "local", "newton", "cubic"}
         What nodes reply with: a gradient; or weights, after local epochs or one step of second order. The strategy's step_size
@@ -83,6 +89,10 @@ class Classification:
         *,
         data: str = "digits",
         data_dir: str | None = None,
+        label: str | None = None,
+        site: str | None = None,
+        features: Sequence[str] = (),
+        samples: int | None = None,
         model: str = "mlp",
         hidden: int = 1000,
         width: int = 16,
@@ -91,6 +101,9 @@ class Classification:
         alpha: float = 0.5,
         shards: int = 2,
         sizes: Sequence[int] = (),
+        sigma: float | None = None,
+        rare_nodes: int | None = None,
+        rare_classes: int | None = None,
         training: Training = "gradient",
         epochs: int = 1,
         batch_size: int = 32,
@@ -105,19 +118,36 @@ class Classification:
         require_one_of(get_args(Training), "problem.training", training)
         require(eval_examples is None or eval_examples >= 1, "problem.eval_examples", eval_examples, "at least 1")
         network = ModelSpec(name=model, hidden=hidden, width=width, blocks=blocks)
-        spec = PartitionSpec(name=partition, alpha=alpha, shards=shards, sizes=tuple(sizes))
+        spec = PartitionSpec(
+            name=partition,
+            alpha=alpha,
+            shards=shards,
+            sizes=tuple(sizes),
+            sigma=sigma,
+            rare_nodes=rare_nodes,
+            rare_classes=rare_classes,
+        )
         self._sgd = LocalSGD(epochs=epochs, batch_size=batch_size, learning_rate=learning_rate, momentum=momentum)
         order: Literal["newton", "cubic"] = "newton" if training == "newton" else "cubic"
         self._step = SecondOrderStep(order=order, damping=damping, smoothness=smoothness, products=products)
         self._device = _device(device)
         self._seed = seed
-        self._images = load_images(data, data_dir)
+        sites = _sites(data, data_dir, seed, label, site, features)
+        self._images = load_images(data, data_dir) if sites is None else sites.examples
+        self.site_names = sites.names if sites is not None and len(sites.names) > 1 else []
+        if sites is not None and self.site_names:
+            require(nodes == len(sites.names), "nodes", nodes, f"{len(sites.names)}, the number of sites in {data_dir}")
+            require(spec == PartitionSpec(), "problem.partition", partition, "left out where each site is a node")
+            require(samples is None, "problem.samples", samples, "left out where each site is a node")
+            shares = sites.shares
+        else:
+            shares = _shares(self._images.train.labels, nodes, seed, spec, samples)
         module = make_model(network, self._images.shape, self._images.classes, seed)
         self._initial = {name: tensor.detach().clone() for name, tensor in module.state_dict().items()}
         self._module = module.to(self._device)
         self._buffers = frozenset(name for name, _ in module.named_buffers())
         self._aside = frozenset(slot.name for slot in Layout.of(self._initial).uncompressed)
-        self._shares = [torch.from_numpy(s) for s in _shares(self._images.train.labels, nodes, seed, spec)]
+        self._shares = [torch.from_numpy(share) for share in shares]
         self._held: dict[int, Split] = {}
         self._evaluated = [
             _some(split, eval_examples, generator(seed, f"evaluated {name}"))
@@ -258,8 +288,28 @@ class Classification:
         return {name: tensor.to(self._device) for name, tensor in model.items()}
 
 
-def _shares(labels: Tensor, nodes: int, seed: int, spec: PartitionSpec) -> list[np.ndarray]:
-    return partition(labels.numpy(), nodes, seed, spec)
+def _shares(labels: Tensor, nodes: int, seed: int, spec: PartitionSpec, samples: int | None) -> list[np.ndarray]:
+    if samples is None:
+        return partition(labels.numpy(), nodes, seed, spec)
+    require(nodes <= samples <= len(labels), "problem.samples", samples, f"in [nodes = {nodes}, {len(labels)}]")
+    drawn = generator(seed, "training samples").permutation(len(labels))[:samples]
+    return [drawn[share] for share in partition(labels.numpy()[drawn], nodes, seed, spec)]
+
+
+def _sites(
+    data: str, path: str | None, seed: int, label: str | None, site: str | None, features: Sequence[str]
+) -> Sites | None:
+    """Return the sites of CSV data; None for images."""
+    require_one_of(sorted([*SOURCES, "csv"]), "problem.data", data)
+    if data != "csv":
+        for field, value in (("label", label), ("site", site), ("features", features)):
+            require(not value, f"problem.{field}", value, 'given with data = "csv" only')
+        return None
+    if not path or not label:
+        raise ConfigurationError(
+            f'problem.data_dir and problem.label must be given with data = "csv", got {path!r} and {label!r}'
+        )
+    return load_sites(path, seed, label=label, site=site, features=features)
 
 
 def _some(split: Split, count: int | None, rng: np.random.Generator) -> Split:

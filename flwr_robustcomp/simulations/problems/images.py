@@ -20,7 +20,7 @@ class Split:
     Attributes
     ----------
     pixels : Tensor, shape (n, channels, height, width), uint8
-        MNIST's 60,000 take 47 MB so, and four times that as float32.
+        MNIST's 60,000 take 47 MB so, and four times that as float32. Rows of a table are float32 from the start.
     labels : Tensor, shape (n,), int64
         In [0, classes).
     """
@@ -79,4 +79,4 @@ class Images:
 
     def scaled(self, pixels: Tensor) -> Tensor:
         """Return pixels as float32 in [0, 1]."""
-        return pixels.to(torch.float32).div_(self.white)
+        return pixels.to(torch.float32, copy=True).div_(self.white)

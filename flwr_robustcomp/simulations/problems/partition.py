@@ -1,4 +1,4 @@
-"""Which node has which images: flwr-datasets' own partitioners, over any labels, under the run's seed."""
+"""Partitions of a training set among nodes: flwr-datasets' partitioners, log-normal sizes and rare classes."""
 
 from __future__ import annotations
 
@@ -16,6 +16,8 @@ from flwr_robustcomp.randomness import generator
 
 __all__ = ["PARTITIONS", "PartitionSpec", "partition"]
 
+_Integers = npt.NDArray[np.int64]
+
 
 @dataclass(frozen=True, kw_only=True)
 class PartitionSpec:
@@ -24,28 +26,39 @@ class PartitionSpec:
     Attributes
     ----------
     name : str
-        A key of `PARTITIONS`.
+        A key of `PARTITIONS`, "log-normal" or "rare-classes".
     alpha : float
         Of dirichlet: the concentration, positive; the smaller, the fewer classes a node sees (Hsu, Qi and Brown 2019).
     shards : int
         Of shards: how many each node gets of the images sorted by label (McMahan et al. 2017, with 2).
     sizes : tuple of int
         Of sizes: how many images each node gets.
+    sigma : float, optional
+        Of log-normal: the standard deviation of the logarithms of the sizes; 1 by default.
+    rare_nodes, rare_classes : int, optional
+        Of rare-classes: the first ``rare_nodes`` nodes hold the last ``rare_classes`` classes, and nothing else; 1 by default.
     """
 
     name: str = "iid"
     alpha: float = 0.5
     shards: int = 2
     sizes: tuple[int, ...] = ()
+    sigma: float | None = None
+    rare_nodes: int | None = None
+    rare_classes: int | None = None
 
     def __post_init__(self) -> None:
-        require_one_of(sorted(PARTITIONS), "problem.partition", self.name)
+        require_one_of(sorted([*PARTITIONS, "log-normal", "rare-classes"]), "problem.partition", self.name)
         require(0 < self.alpha < float("inf"), "problem.alpha", self.alpha, "positive and finite")
         require(self.shards >= 1, "problem.shards", self.shards, "at least 1")
         require(all(size >= 1 for size in self.sizes), "problem.sizes", list(self.sizes), "at least 1 each")
         require(
             bool(self.sizes) == (self.name == "sizes"), "problem.sizes", list(self.sizes), 'given with partition = "sizes" only'
         )
+        for field, owner in (("sigma", "log-normal"), ("rare_nodes", "rare-classes"), ("rare_classes", "rare-classes")):
+            if (value := getattr(self, field)) is not None:
+                require(self.name == owner, f"problem.{field}", value, f'given with partition = "{owner}" only')
+                require(0 < value < float("inf"), f"problem.{field}", value, "positive and finite")
 
 
 def partition(labels: npt.NDArray[np.int64], nodes: int, seed: int, spec: PartitionSpec) -> list[npt.NDArray[np.int64]]:
@@ -78,6 +91,10 @@ def partition(labels: npt.NDArray[np.int64], nodes: int, seed: int, spec: Partit
         require(sum(spec.sizes) <= len(labels), "problem.sizes", sum(spec.sizes), f"at most {len(labels)} images in all")
     rng = generator(seed, "partition")
     order = rng.permutation(len(labels))
+    if spec.name == "log-normal":
+        return _log_normal(order, nodes, spec.sigma or 1.0, rng)
+    if spec.name == "rare-classes":
+        return _rare_classes(order, labels, nodes, spec.rare_nodes or 1, spec.rare_classes or 1)
     try:
         # Half a second and pyarrow: only problems that share out images pay for it.
         from datasets import Dataset  # noqa: PLC0415
@@ -104,6 +121,24 @@ def partition(labels: npt.NDArray[np.int64], nodes: int, seed: int, spec: Partit
     return shares
 
 
+def _log_normal(order: _Integers, nodes: int, sigma: float, rng: np.random.Generator) -> list[_Integers]:
+    """Give every node one example, and the rest in log-normal proportions."""
+    draws = rng.standard_normal(nodes)
+    cumulative = np.exp(sigma * (draws - draws.max())).cumsum()
+    cuts = np.rint(cumulative[:-1] / cumulative[-1] * (len(order) - nodes)).astype(np.int64) + np.arange(1, nodes)
+    return np.split(order, cuts)
+
+
+def _rare_classes(order: _Integers, labels: _Integers, nodes: int, rare_nodes: int, rare_classes: int) -> list[_Integers]:
+    classes = np.unique(labels)
+    require(rare_classes < len(classes), "problem.rare_classes", rare_classes, f"fewer than the {len(classes)} classes")
+    require(rare_nodes < nodes, "problem.rare_nodes", rare_nodes, f"fewer than the {nodes} nodes")
+    rare = labels[order] >= classes[-rare_classes]
+    shares = [*np.array_split(order[rare], rare_nodes), *np.array_split(order[~rare], nodes - rare_nodes)]
+    require(all(map(len, shares)), "problem.rare_nodes", rare_nodes, "a number that leaves no node empty")
+    return shares
+
+
 PARTITIONS: dict[str, Callable[[Any, PartitionSpec, int, int], Any]] = {
     "dirichlet": lambda module, spec, nodes, seed: module.DirichletPartitioner(
         num_partitions=nodes, partition_by="label", alpha=spec.alpha, min_partition_size=1, self_balancing=False, seed=seed
@@ -114,4 +149,4 @@ PARTITIONS: dict[str, Callable[[Any, PartitionSpec, int, int], Any]] = {
     ),
     "sizes": lambda module, spec, nodes, seed: module.SizePartitioner(partition_sizes=list(spec.sizes)),
 }
-"""Every partitioner by the name that scenarios use: (flwr_datasets.partitioner, spec, nodes, seed) -> partitioner."""
+"""The partitioners of flwr-datasets by name: (flwr_datasets.partitioner, spec, nodes, seed) -> partitioner."""

@@ -13,7 +13,7 @@ from typing import Any, Literal, Self
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 
 from flwr_robustcomp.component import Component, flatten, one_line, unflatten
-from flwr_robustcomp.errors import ConfigurationError, UnknownKeyError, did_you_mean
+from flwr_robustcomp.errors import ConfigurationError, UnknownKeyError, did_you_mean, require
 from flwr_robustcomp.packing import Granularity
 from flwr_robustcomp.simulations.scenario.changes import changed
 from flwr_robustcomp.simulations.scenario.location import located
@@ -48,9 +48,10 @@ class Scenario(BaseModel):
     nodes : int
         m.
     byzantine : int
-        How many of them lie; which ones follows from the seed.
+        How many of them lie; which ones follows from the seed, or they are the first of ``attack.partitions``.
     attack : Component
-        One of `ATTACKS`, with ``start``, ``stop`` and ``fraction`` of its `Schedule`.
+        One of `ATTACKS`, with ``start``, ``stop`` and ``fraction`` of its `Schedule`. With ``claimed_examples``,
+        the attackers report that number of examples.
     adversary : {"restricted", "arbitrary"}
         Whether attacks on the update come before the compressor (section 4) or after it (section 5); see docs/attacks.md.
     compressor : Component
@@ -79,7 +80,8 @@ class Scenario(BaseModel):
         ids differ from run to run, and so do the nodes that are drawn.
     strategy : Component
         One of `SCENARIO_STRATEGIES`; ``trim`` may also read ``"byzantine+2"``. It is about the replies of a round: of a sample,
-        ``"byzantine"`` is the count that is expected in it, rounded up.
+        ``"byzantine"`` is the count that is expected in it, rounded up. ``roster = true`` declares the nodes' true sizes
+        and site names, and ``trusted`` lists the partitions that this roster trusts.
     step : Component
         What the server does with the aggregate, one of `STEPS`; a strategy with a ``step_size`` of its own has "plain" alone.
     rounds : int
@@ -122,7 +124,18 @@ class Scenario(BaseModel):
             raise ConfigurationError(f"byzantine must be in [0, nodes = {self.nodes}], got {self.byzantine}")
         if self.sampled > self.nodes:
             raise ConfigurationError(f"sampled must be in [0, nodes = {self.nodes}], got {self.sampled}")
+        if "partitions" in self.attack.params:
+            attackers = self.partition_ids("attack.partitions", self.attack.params["partitions"])
+            require(
+                len(attackers) >= self.byzantine, "attack.partitions", attackers, f"at least byzantine = {self.byzantine} ids"
+            )
         return self
+
+    def partition_ids(self, field: str, value: Any) -> list[int]:
+        """Return the value of a field that lists partitions; `ConfigurationError` unless they are this scenario's."""
+        valid = isinstance(value, list | tuple) and all(type(entry) is int and 0 <= entry < self.nodes for entry in value)
+        require(valid and len(set(value)) == len(value), field, value, f"a list of distinct ids in [0, {self.nodes - 1}]")
+        return list(value)
 
     @property
     def asked(self) -> int:

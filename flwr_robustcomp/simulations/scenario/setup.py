@@ -14,7 +14,7 @@ import torch
 from flwr.clientapp.typing import Mod
 from torch import Tensor
 
-from flwr_robustcomp.clients import BackdoorTrigger, CompressionMod, LabelAttack, Schedule, UpdateAttack
+from flwr_robustcomp.clients import Attack, BackdoorTrigger, CompressionMod, LabelAttack, Schedule, UpdateAttack
 from flwr_robustcomp.clients.update import Reply
 from flwr_robustcomp.component import Component, build, resolve
 from flwr_robustcomp.downlink import DOWNLINKS
@@ -25,6 +25,7 @@ from flwr_robustcomp.packing import Packing, build_compressor
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations.attacks import ATTACKS, Collusion
 from flwr_robustcomp.simulations.attacks.accomplice import Accomplice
+from flwr_robustcomp.simulations.attacks.size_claim import SizeClaim
 from flwr_robustcomp.simulations.problems import PROBLEMS, Problem, StampedProblem
 from flwr_robustcomp.simulations.scenario import RunConfig, Scenario
 from flwr_robustcomp.simulations.scenario.inner_mods import inner_mods
@@ -52,6 +53,7 @@ SCENARIO_STRATEGIES = tuple(name for name in STRATEGIES if name not in NEED_CLIE
 """Every strategy by the name that scenarios use. FedProx and q-FedAvg need a part in training that scenarios do not have."""
 
 _SCHEDULE = ("start", "stop", "fraction")
+_OF_EVERY_ATTACK = (*_SCHEDULE, "partitions", "claimed_examples")
 
 
 def make_packing(scenario: Scenario) -> Packing:
@@ -84,9 +86,11 @@ def make_strategy(scenario: Scenario) -> CompressedStrategy | Decompressed:
         allowed = f"one of {', '.join(SCENARIO_STRATEGIES)}: the clients of a scenario have no part of it"
         raise ConfigurationError(f"strategy must be {allowed}, got {scenario.strategy.name!r}")
     rooted: dict[str, Any] = {"root": _root(scenario)} if scenario.root_samples else {}
+    component, roster = _with_roster(scenario, _with_trim(scenario))
     strategy = build_strategy(
         "strategy",
-        _with_trim(scenario),
+        component,
+        **roster,
         **rooted,
         **_step(scenario),
         packing=make_packing(scenario),
@@ -101,6 +105,26 @@ def make_strategy(scenario: Scenario) -> CompressedStrategy | Decompressed:
     if "seed" not in scenario.strategy.params:
         strategy.draw_from(scenario.seed)  # what a deployment draws in secret follows from the scenario's seed
     return strategy
+
+
+def _with_roster(scenario: Scenario, strategy: Component) -> tuple[Component, dict[str, Any]]:
+    """Turn ``roster = true`` and ``trusted`` into the option that declares every node's true size and name."""
+    params = strategy.params
+    if params.get("roster") is False:
+        del params["roster"]
+    if params.get("roster") is not True:
+        stray = "trusted" in params and strategy.name in STRATEGIES
+        require(not stray, "strategy.trusted", params.get("trusted"), "given with strategy.roster = true only")
+        return Component(name=strategy.name, **params), {}
+    _check_filtering(scenario, "strategy.roster", "left out", "which takes no roster", params.pop("roster"))
+    trusted = scenario.partition_ids("strategy.trusted", params.pop("trusted", []))
+    problem = make_problem(scenario)
+    entries: list[dict[str, Any]] = [
+        {"examples": problem.num_examples(i), "trusted": i in trusted} for i in range(scenario.nodes)
+    ]
+    for entry, name in zip(entries, getattr(problem, "site_names", ()), strict=False):
+        entry["name"] = name
+    return Component(name=strategy.name, **params), {"roster": {f"partition-{i}": entry for i, entry in enumerate(entries)}}
 
 
 def _step(scenario: Scenario) -> dict[str, Any]:
@@ -149,7 +173,9 @@ def _with_trim(scenario: Scenario) -> Component:
 
 
 def byzantine_partitions(scenario: Scenario) -> frozenset[int]:
-    """Return the partition ids of the Byzantine nodes, chosen by the seed."""
+    """Return the partition ids of the Byzantine nodes: the first of ``attack.partitions``, or chosen by the seed."""
+    if "partitions" in scenario.attack.params:
+        return frozenset(scenario.attack.params["partitions"][: scenario.byzantine])
     order = generator(scenario.seed, "byzantine").permutation(scenario.nodes)
     return frozenset(order[: scenario.byzantine].tolist())
 
@@ -168,6 +194,8 @@ def client_mods(scenario: Scenario) -> list[Mod]:
     inner = inner_mods(scenario, reply)
     if scenario.byzantine == 0:
         return [compression, *inner]
+    if "claimed_examples" in scenario.attack.params:
+        inner.insert(0, SizeClaim(cast("Attack", attack), scenario.attack.params["claimed_examples"]))
     if isinstance(attack, Accomplice):
         return [attack, compression, *inner]  # a mark on the reply, whatever the adversary
     return [attack, compression, *inner] if scenario.adversary == "arbitrary" else [compression, attack, *inner]
@@ -183,7 +211,7 @@ def _attack_mod(scenario: Scenario, reply: Reply) -> Mod:
     if issubclass(attack_type, UpdateAttack):
         given["reply"] = reply
     attacks: dict[str, Callable[..., Mod]] = {component.name: attack_type}
-    return build("attack", attacks, component, reserved=("seed", "reply", "uncompressed"), elsewhere=_SCHEDULE, **given)
+    return build("attack", attacks, component, reserved=("seed", "reply", "uncompressed"), elsewhere=_OF_EVERY_ATTACK, **given)
 
 
 def _attack_type(component: Component) -> type[UpdateAttack] | type[LabelAttack] | type[Collusion]:
@@ -197,13 +225,13 @@ def make_collusion(scenario: Scenario) -> Collusion | None:
     attack_type = _attack_type(component)
     if not issubclass(attack_type, Collusion):
         return None
-    return build("attack", {component.name: attack_type}, component, elsewhere=_SCHEDULE)
+    return build("attack", {component.name: attack_type}, component, elsewhere=_OF_EVERY_ATTACK)
 
 
 def _scheduled(attack: Component) -> tuple[Schedule, Component]:
-    """Take an attack's schedule out of its parameters."""
+    """Return an attack's schedule, and the attack with only the parameters of its class."""
     when = {key: value for key, value in attack.params.items() if key in _SCHEDULE}
-    rest = {key: value for key, value in attack.params.items() if key not in _SCHEDULE}
+    rest = {key: value for key, value in attack.params.items() if key not in _OF_EVERY_ATTACK}
     schedule = build("attack", {attack.name: Schedule}, Component(name=attack.name, **when))
     return schedule, Component(name=attack.name, **rest)
 
@@ -259,7 +287,8 @@ def _check_data(scenario: Scenario) -> None:
             f"attack must be one on updates for the problem {scenario.problem.name!r}, which has no labels, "
             f"got {scenario.attack.name!r}"
         )
-    if issubclass(attack, BackdoorTrigger) and not isinstance(problem, StampedProblem):
+    has_images = isinstance(problem, StampedProblem) and scenario.problem.params.get("data") != "csv"
+    if issubclass(attack, BackdoorTrigger) and not has_images:
         raise ConfigurationError(
             f"attack must be one on labels or updates for the problem {scenario.problem.name!r}, which has no images to mark, "
             f"got {scenario.attack.name!r}"

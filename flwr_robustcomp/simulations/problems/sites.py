@@ -1,0 +1,162 @@
+"""Natural partitions: a CSV file per site, or one file with a column that names the site."""
+
+from __future__ import annotations
+
+import functools
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+import numpy.typing as npt
+import torch
+
+from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.randomness import generator
+from flwr_robustcomp.simulations.problems.images import Images, Split
+from flwr_robustcomp.tables import Table, is_missing, read_table
+
+__all__ = ["Sites", "load_sites"]
+
+_SUFFIXES = (".csv", ".tsv", ".data")
+_TEST_SHARE = 0.2
+_MAX_CATEGORIES = 100
+"""A text column with more values holds ids or free text, and its one-hot code would grow with the square of the rows."""
+
+_Integers = npt.NDArray[np.int64]
+_Floats = npt.NDArray[np.floating]
+
+
+@dataclass(frozen=True)
+class Sites:
+    """A table, split by site.
+
+    Attributes
+    ----------
+    examples : Images
+        Each row as a float32 image of shape (1, 1, features), so that the networks for images take it.
+    names : list of str
+        The sites in sorted order, which is that of the partition ids.
+    shares : list of numpy.ndarray
+        Each site's positions in ``examples.train``.
+    """
+
+    examples: Images
+    names: list[str]
+    shares: list[_Integers]
+
+
+def load_sites(path: str, seed: int, *, label: str, site: str | None = None, features: Sequence[str] = ()) -> Sites:
+    """Read the sites' rows, and hold out a fifth of each site for testing.
+
+    Parameters
+    ----------
+    path : str
+        A file, or a folder of files.
+    seed : int
+        Of the held-out rows.
+    label : str
+        The column with the class. Columns of a file without a header are called "1", "2", ...
+    site : str, optional
+        The column that names the site; by default each file is one.
+    features : sequence of str
+        The columns to learn from; by default all others.
+
+    Notes
+    -----
+    Numbers are standardised by the training rows of all sites, and a missing one becomes their mean. Text is one-hot coded.
+    """
+    tables = [_read(file, file.stat().st_mtime_ns, label) for file in _files(Path(path).expanduser())]
+    site_of = [name for table in tables for name in (_filled(table, site) if site else [table.path.stem] * len(table.rows))]
+    names, owners = np.unique(site_of, return_inverse=True)
+    rng = generator(seed, "held-out rows")
+    held_out = np.zeros(len(owners), dtype=bool)
+    for owner in range(len(names)):
+        rows = rng.permutation(np.flatnonzero(owners == owner))
+        held_out[rows[: round(_TEST_SHARE * len(rows))]] = True
+    labels = _labels(tables, label)
+    held_out &= np.isin(labels, labels[~held_out])  # every class is trained on
+    require(bool(held_out.any()), "problem.data_dir", path, "a table with enough rows to hold out a fifth of a site")
+    columns = [_encoded(tables, column, ~held_out) for column in _feature_columns(tables, label, site, features)]
+    inputs = np.concatenate(columns, axis=1, dtype=np.float32)[:, None, None]  # (n, 1, 1, features)
+    train, test = (Split(torch.from_numpy(inputs[rows]), torch.from_numpy(labels[rows])) for rows in (~held_out, held_out))
+    owners = owners[~held_out]
+    return Sites(Images(train, test, white=1.0), names.tolist(), [np.flatnonzero(owners == i) for i in range(len(names))])
+
+
+def _files(path: Path) -> list[Path]:
+    files = [path]
+    if path.is_dir():  # without the lock files of Excel and the resource forks of macOS
+        files = [file for file in path.iterdir() if file.suffix.lower() in _SUFFIXES and not file.name.startswith((".", "~$"))]
+    allowed = f"a CSV file, or a folder of {', '.join(_SUFFIXES)} files"
+    require(bool(files) and all(file.is_file() for file in files), "problem.data_dir", str(path), allowed)
+    return sorted(files)
+
+
+@functools.lru_cache(maxsize=1)
+def _read(file: Path, modified: int, label: str) -> Table:
+    """Read a file once for all seeds; ``modified`` only keys the cache."""
+    return read_table(file, header=None) if label.isdecimal() else read_table(file, expect=(label,))
+
+
+def _feature_columns(tables: Sequence[Table], label: str, site: str | None, features: Sequence[str]) -> Sequence[str]:
+    widest = max(tables, key=lambda table: len(table.columns))
+    if features:
+        leaks = widest.index(label) in map(widest.index, features)
+        require(not leaks, "problem.features", list(features), f"without the label {label!r}")
+        return features
+    taken = {widest.index(label), widest.index(site or label)}
+    # A column without a name holds the row numbers of pandas or R.
+    others = [column for index, column in enumerate(widest.columns) if column and index not in taken]
+    require(bool(others), f"columns of {widest.path}", list(widest.columns), "more than label and site")
+    return others
+
+
+def _filled(table: Table, column: str) -> list[str]:
+    """Return a column that every row needs. "NA" and "none" can be the name of a site or a class."""
+    cells = table.texts(column)
+    for row, cell in enumerate(cells):
+        if cell in ("", "?", "#N/A"):
+            raise table.error(row, f"column {column} must have a value in every row, got {cell!r}")
+    return cells
+
+
+def _is_numeric(cells: Sequence[str]) -> bool:
+    """Return whether most cells start like a number: a typo among them is then an error, and not a category."""
+    values, counts = np.unique(cells, return_counts=True)
+    present = np.array([not is_missing(value) for value in values])
+    numeric = np.array([bool(re.match(r"\W*\d", value)) for value in values])
+    return bool(2 * counts[numeric].sum() >= counts[present].sum())
+
+
+def _labels(tables: Sequence[Table], column: str) -> _Integers:
+    cells = [cell for table in tables for cell in _filled(table, column)]
+    values: list[float | None] = []
+    if _is_numeric(cells):  # 1 and 1.0 are one class
+        for table in tables:
+            numbers = table.numbers(column)
+            if None in numbers:
+                raise table.error(numbers.index(None), f"column {column} must have a value in every row, got none")
+            values += numbers
+    classes, labels = np.unique(np.array(values or [cell.casefold() for cell in cells]), return_inverse=True)
+    require(len(classes) >= 2, "problem.label", column, "a column with at least 2 classes")
+    return labels.astype(np.int64)
+
+
+def _encoded(tables: Sequence[Table], column: str, training: npt.NDArray[np.bool_]) -> _Floats:
+    """Return a column as features, shape (n, 1) for numbers and (n, categories) for text."""
+    cells = [cell.casefold() for table in tables for cell in table.texts(column)]
+    if _is_numeric(cells):
+        values = np.array([number for table in tables for number in table.numbers(column)], dtype=np.float64)
+        known = values[training & ~np.isnan(values)]
+        if not len(known):
+            return np.zeros((len(values), 1))
+        return np.where(np.isnan(values), 0.0, (values - known.mean()) / (known.std() or 1.0))[:, None]
+    categories, codes = np.unique(["" if is_missing(cell) else cell for cell in cells], return_inverse=True)
+    if len(categories) > _MAX_CATEGORIES:
+        raise ConfigurationError(
+            f"column {column!r} must hold numbers or at most {_MAX_CATEGORIES} categories, got {len(categories)}: "
+            "name the columns to learn from in problem.features"
+        )
+    return np.eye(len(categories), dtype=np.float32)[codes]

@@ -1,0 +1,40 @@
+"""Scenarios with unequal sizes, chosen attackers, false sizes and rosters."""
+
+import pytest
+
+from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.simulations import Scenario, run_scenario
+from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions, check_components
+
+PROBLEM = {"name": "classification", "hidden": 8, "partition": "sizes", "sizes": [600, 100, 60, 40, 40, 40]}
+BASE = Scenario(problem=PROBLEM, nodes=6, rounds=2, compressor="identity", strategy="fed-avg")
+
+
+def losses(**changes):
+    return [record["loss"] for record in run_scenario(BASE.varied(**changes))]
+
+
+def test_the_attackers_are_the_first_of_those_listed():
+    assert byzantine_partitions(BASE.varied(byzantine=2, attack={"name": "zero", "partitions": [4, 1, 0]})) == {1, 4}
+
+
+def test_a_claimed_size_takes_over_fedavg_in_the_rounds_of_the_attack():
+    initial, first, second = losses(byzantine=1, attack={"name": "zero", "claimed_examples": 10**12, "start": 2})
+    assert first < initial - 1e-3
+    assert second == pytest.approx(first, abs=1e-6)
+
+
+@pytest.mark.parametrize(
+    ("changes", "field"),
+    [
+        *(({"attack": {"name": "zero", "partitions": ids}}, "attack.partitions") for ids in ([6], [1, 1], [], "1", [[1]])),
+        ({"attack": {"name": "zero", "claimed_examples": -1}}, "attack.claimed_examples"),
+        ({"strategy": {"name": "fed-avg", "roster": True}}, "strategy.roster"),
+        ({"strategy": {"name": "robust-compressed", "trusted": [0]}}, "strategy.trusted"),
+        ({"problem": PROBLEM | {"sigma": 2.0}}, "problem.sigma"),
+        ({"problem": PROBLEM | {"label": "ill"}}, "problem.label"),
+    ],
+)
+def test_a_bad_setting_is_named(changes, field):
+    with pytest.raises(ConfigurationError, match=f"{field} must be"):
+        check_components(BASE.varied(byzantine=1, **changes))
