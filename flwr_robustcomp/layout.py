@@ -69,6 +69,11 @@ class Layout:
         ConfigurationError
             If nothing is left to compress, or a dtype is complex or otherwise unknown.
         """
+        if not arrays:
+            raise ConfigurationError(
+                "the server's model is empty, and updates are compressed against it: pass the initial weights, "
+                "strategy.start(grid, initial_arrays=ArrayRecord(weights)), or initial_parameters in the old API"
+            )
         packed: list[Slot] = []
         aside: list[Slot] = []
         stop = 0

@@ -18,6 +18,7 @@ from flwr_robustcomp import wire
 __all__ = [
     "EVALUATE_CONFIG",
     "EVALUATE_MODEL",
+    "EXACT_METRIC",
     "FIT_CONFIG",
     "FIT_METRICS",
     "FIT_MODEL",
@@ -44,6 +45,9 @@ WEIGHT_KEY = "num-examples"
 
 NORM_METRIC = f"{wire.NORM_RECORD}.reported."
 """Before the name of a reported norm among a reply's metrics: the old API drops records that it does not know."""
+
+EXACT_METRIC = f"{wire.exact.RECORD}."
+"""Before the name of each field of `wire.exact.RECORD` among a reply's metrics."""
 
 STYPES_METRIC = f"{wire.NORM_RECORD}.stypes"
 """The metric that tells the ``stype`` of each Array of a reply: the old API keeps that of the first alone."""

@@ -37,7 +37,7 @@ class Packing:
         needs "array".
     uncompressed : sequence of str
         Shell patterns of floating arrays that travel as they are; by default those of batch statistics. Integer and boolean
-        arrays always do.
+        arrays always do. Unless it is empty, so do the statistics of Keras, Flax and nameless lists (`buffers`).
 
     Raises
     ------

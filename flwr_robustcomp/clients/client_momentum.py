@@ -68,7 +68,7 @@ class ClientMomentum(TrainingMod):
         x, aside = dense_update(exchange.layout, exchange.model, exchange.arrays, self.reply)
         (kept,) = self.mix(x[None], [context.state])
         context.state[MOMENTUM.record] = kept
-        exchange.write(with_update(exchange.layout, exchange.model, x, aside, self.reply))
+        exchange.write(with_update(exchange.layout, exchange.model, x, aside | self.exact_arrays(exchange), self.reply))
 
     def mix(self, rows: Tensor, states: Sequence[RecordDict]) -> list[ArrayRecord]:
         """Replace the updates of k nodes by their momenta; what this mod does, without any message.

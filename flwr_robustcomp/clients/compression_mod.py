@@ -22,6 +22,7 @@ from flwr_robustcomp.clients.update import (
     missing_entries,
     read_aside,
     read_update,
+    tied_arrays,
 )
 from flwr_robustcomp.compressors import NORM_ORDERS, Choice, Compressor, Payload, keeping_zeros, vector_norm
 from flwr_robustcomp.errors import ConfigurationError, require
@@ -138,9 +139,13 @@ class CompressionMod(TrainingMod):
         rng = None
         if self.packing.randomized:
             rng = self.generator(seed_of(context, self.seed), server_round, partition_of(context))
-        replied = exchange.take()
-        check_names(layout, replied, partial=self.partial)
+        check_names(layout, exchange.arrays, partial=self.partial)
+        exact, replied = self.exact_arrays(exchange), exchange.take()
         names, aside = set(replied), read_aside(layout, model, replied)
+        for name in exact:
+            del replied[name]  # so its update is zero
+        # Copying one array over another could lengthen a clipped update.
+        tied = tied_arrays(layout, model, replied) if self.reply == "weights" and bound is None else {}
         before: Sequence[Tensor] | None = None
         estimate = None
         # A clipped update is sent as it is: its bound says nothing of a difference.
@@ -160,7 +165,7 @@ class CompressionMod(TrainingMod):
                 held = residual * missing_entries(part.slots, names)  # what these arrays lack waits until they are sent again
                 residual = residual - held
             if bound is not None:
-                x, residual = within_clip(bound, model, x, aside, residual, spans=part.spans, rng=rng), None
+                x, residual = within_clip(bound, model, x, aside | exact, residual, spans=part.spans, rng=rng), None
             if estimate is not None:
                 x = estimate.difference(x, i)
             try:
@@ -176,17 +181,18 @@ class CompressionMod(TrainingMod):
                 del lost
             norms, deltas = packed.norms, packed.deltas
             del x, packed, residual, held  # the next part comes in their place, not beside them
+        sent = dict(arrays)
         for name, tensor in aside.items():
             arrays[name] = wire.to_array(tensor)
         exchange.write(arrays)
         content = exchange.answer.content
+        wire.exact.write(content, arrays, layout, exact, tied)
         if self.report_norm is not None:
             content[wire.NORM_RECORD] = ConfigRecord({wire.norm_key(self.report_norm): norms[0]})
         if self.report_delta:
             report_delta(content, deltas[0])
         # Last: had anything above raised, nothing would have been sent, and what a node keeps must stay (docs/adr/0004).
         if estimate is not None:
-            sent = {name: array for name, array in arrays.items() if name not in aside}
             estimate.keep(sent, server_round, content, context.state)
         if feedback:
             context.state[RESIDUAL.record] = RESIDUAL.record_of(dropped)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -17,7 +18,7 @@ from flwr_robustcomp.clients.node import array_records, is_training, model_keys
 from flwr_robustcomp.clients.old_api import explain, through_old_api
 from flwr_robustcomp.clients.saving import allow_time_to_save
 from flwr_robustcomp.clients.state_folder import with_vectors
-from flwr_robustcomp.clients.update import Reply, check_reply
+from flwr_robustcomp.clients.update import Reply, check_reply, read_exact
 from flwr_robustcomp.downlink.records import HEADER
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.layout import Layout, checked_patterns, shared_layout
@@ -128,14 +129,22 @@ class TrainingMod(ABC):
 
     def ask(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
         """Return what the node replies to a message without the records for this mod."""
-        hidden = {name: message.content.pop(name) for name in self.hidden if name in message.content}
+        # The app gets its own containers: it may empty or overwrite them, and the update is taken against what was sent.
+        request = copy.copy(message)
+        request.content = message.content.copy()
+        request.content.update({key: record.copy() for key, record in array_records(message.content).items()})
+        for name in self.hidden:
+            request.content.pop(name, None)
         try:
-            return call_next(message, context)
+            return call_next(request, context)
         except KeyError as error:
             explain(error)
             raise
-        finally:
-            message.content.update(hidden)
+
+    def exact_arrays(self, exchange: Exchange) -> dict[str, Tensor]:
+        """Return the replied arrays that must arrive exactly (`read_exact`); none if ``uncompressed`` is empty."""
+        wanted = self.reply == "weights" and self.uncompressed
+        return read_exact(exchange.layout, exchange.model, exchange.arrays) if wanted else {}
 
     def exchange(self, message: Message, answer: Message) -> Exchange:
         """Find the model in both; `ConfigurationError` if that cannot be done."""

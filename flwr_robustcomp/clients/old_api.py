@@ -22,6 +22,7 @@ from flwr_robustcomp.errors import ConfigurationError, WireError
 from flwr_robustcomp.old_api import (
     EVALUATE_CONFIG,
     EVALUATE_MODEL,
+    EXACT_METRIC,
     FIT_CONFIG,
     FIT_METRICS,
     FIT_MODEL,
@@ -108,6 +109,7 @@ def through_old_api(
     }
     norms = _values(answer.content, wire.NORM_RECORD)
     added.update({NORM_METRIC + name: x for name, x in norms.items()})
+    added.update({EXACT_METRIC + name: text for name, text in _values(answer.content, wire.exact.RECORD).items()})
     metrics = {name: x for name, x in _values(old.content, FIT_METRICS).items() if name != STYPES_METRIC}
     if stypes := stypes_to_text([array.stype for array in arrays.values()]):
         added[STYPES_METRIC] = stypes
@@ -164,7 +166,10 @@ def _like(arrays: ArrayRecord, model: ArrayRecord) -> ArrayRecord:
     if any(array.stype.startswith("robustcomp/") for array in arrays.values()):
         return arrays
     if len(arrays) != len(model):
-        raise ConfigurationError(f"fit must return the {len(model)} arrays that it was given, got {len(arrays)}")
+        raise ConfigurationError(
+            f"fit must return the {len(model)} arrays that it was given, got {len(arrays)}: "
+            "the initial parameters must hold the shared layers only"
+        )
     dtypes = {name: tensor.dtype for name, tensor in wire.shared_tensors(model).items()}
     like = ArrayRecord()
     for name, array in zip(model, arrays.values(), strict=True):
@@ -178,7 +183,8 @@ def _like(arrays: ArrayRecord, model: ArrayRecord) -> ArrayRecord:
 
 def _cast(tensor: Tensor, dtype: torch.dtype, name: str) -> Tensor:
     """Return a client's array in the dtype of the model's: a mean on the server may have widened that."""
-    if not torch.can_cast(tensor.dtype, dtype):
+    lossless = not tensor.is_complex() and torch.equal(tensor.to(dtype).to(tensor.dtype), tensor)
+    if not lossless and not torch.can_cast(tensor.dtype, dtype):
         raise ConfigurationError(f"array {name} of the reply must be of the model's dtype {dtype}, got {tensor.dtype}")
     return tensor.to(dtype)
 

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Collection, Container, Iterator, Mapping, Sequence
-from typing import Literal, get_args
+from typing import Any, Literal, get_args
 
 import numpy as np
+import numpy.typing as npt
 import torch
 from flwr.app import Array, ArrayRecord
 from torch import Tensor
 
 from flwr_robustcomp import wire
+from flwr_robustcomp.buffers import same_values, statistics_of
 from flwr_robustcomp.compressors import Compressor, NonZeros, Payload, keeping_zeros, working_dtype
+from flwr_robustcomp.compressors.values import is_finite
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
 from flwr_robustcomp.layout import Layout, Slot
 
@@ -26,7 +29,9 @@ __all__ = [
     "packed_names",
     "packed_update",
     "read_aside",
+    "read_exact",
     "read_update",
+    "tied_arrays",
     "with_update",
 ]
 
@@ -65,7 +70,7 @@ def dense_update(
     Raises
     ------
     ConfigurationError
-        If names, shapes or dtypes differ from the model's.
+        If names or shapes differ from the model's.
     """
     check_names(layout, arrays)
     return read_update(layout, layout.compressed, model, arrays, reply), read_aside(layout, model, arrays)
@@ -73,6 +78,12 @@ def dense_update(
 
 def check_names(layout: Layout, names: Collection[str], *, partial: bool = False) -> None:
     """Raise `ConfigurationError` unless a reply holds the model's arrays, or where it may be partial at least one of them."""
+    if names and not partial and layout.names > set(names):
+        missing = [name for name in layout.order if name not in names]
+        raise ConfigurationError(
+            f"the reply must hold the model's arrays, and lacks {len(missing)}, such as {missing[0]!r}: "
+            "drop local layers from initial_arrays, or set robustcomp.partial = true"
+        )
     if not (names and layout.names.issuperset(names) if partial else layout.names == set(names)):
         some = "some of " if partial else ""
         hint = ", which is packed already: list the mod once" if wire.MODEL_ARRAY in names else ""
@@ -93,23 +104,92 @@ def read_update(
         if slot.name not in arrays:
             part[...] = 0
             continue
-        with _naming(slot):
-            theirs = wire.dense_values(arrays[slot.name], tuple(slot.shape), slot.dtype)
+        replied = _values(arrays[slot.name], slot)
         if reply == "update":
-            part[...] = theirs
-        else:  # one pass over memory, straight from the reply's bytes
-            np.subtract(model[slot.name].to(x.dtype).numpy(), theirs, out=part)
+            part[...] = replied
+        else:
+            _subtract(model[slot.name].to(x.dtype).numpy(), replied, part)
     return x
+
+
+def _subtract(before: npt.NDArray[Any], after: npt.NDArray[Any], out: npt.NDArray[Any]) -> None:
+    """Write before - after in one pass over memory; an unchanged NaN or infinity gives zero."""
+    if same_values(before, after):
+        out[...] = 0
+        return
+    try:
+        with np.errstate(invalid="raise", over="ignore"):
+            np.subtract(before, after, out=out)
+    except FloatingPointError:  # inf - inf; numpy raises after it has written all entries
+        out[before == after] = 0
+
+
+def _values(array: Array, slot: Slot) -> npt.NDArray[Any]:
+    """Read a floating array of the reply, without a copy where it has the model's dtype."""
+    try:
+        return wire.dense_values(array, tuple(slot.shape), slot.dtype)
+    except WireError:
+        return _converted(array, slot).to(working_dtype(slot.dtype)).numpy()
+
+
+def _converted(array: Array, slot: Slot) -> Tensor:
+    """Read an array of the reply in the model's dtype. Floating precision may be lost, but no integer may change."""
+    with _naming(slot):
+        tensor = wire.read_dense(array, tuple(slot.shape))
+        if tensor.dtype == slot.dtype:
+            return tensor
+        if not tensor.is_complex():
+            converted = tensor.to(slot.dtype)
+            if slot.dtype.is_floating_point or torch.equal(converted.to(tensor.dtype), tensor):
+                return converted
+        raise WireError(f"dtype must be {slot.dtype}, got {tensor.dtype}: give it the same dtype in initial_arrays")
 
 
 def read_aside(layout: Layout, model: Mapping[str, Tensor], arrays: Mapping[str, Array]) -> dict[str, Tensor]:
     """Read the arrays that travel uncompressed; one that is missing is unchanged."""
-    aside = {}
-    for slot in layout.uncompressed:
-        with _naming(slot):
-            known = slot.name in arrays
-            aside[slot.name] = wire.read_dense(arrays[slot.name], tuple(slot.shape), slot.dtype) if known else model[slot.name]
-    return aside
+    return {s.name: _converted(arrays[s.name], s) if s.name in arrays else model[s.name] for s in layout.uncompressed}
+
+
+def read_exact(layout: Layout, model: Mapping[str, Tensor], arrays: Mapping[str, Array]) -> dict[str, Tensor]:
+    """Read the new values of the compressed arrays that must arrive exactly.
+
+    These are running statistics, and arrays that start at infinity and then change, as the range of a quantisation observer
+    does: no difference can express that.
+    """
+    statistics, exact = statistics_of(model), {}
+    for slot in layout.compressed:
+        before = model[slot.name]
+        if slot.name not in arrays:
+            continue
+        if slot.name in statistics or (before.ndim <= 1 and not is_finite(before.reshape(-1))):
+            after = _converted(arrays[slot.name], slot)
+            if slot.name in statistics or not torch.equal(after.isfinite(), before.isfinite()):
+                exact[slot.name] = after
+    return exact
+
+
+def tied_arrays(layout: Layout, model: Mapping[str, Tensor], arrays: Mapping[str, Array]) -> dict[str, str]:
+    """Map each array to an earlier one that it equalled before training and still equals, where training changed them.
+
+    Equality in the model alone proves nothing: cloned layers and target networks start equal, too.
+    """
+
+    def before(slot: Slot) -> npt.NDArray[Any]:
+        return model[slot.name].to(working_dtype(slot.dtype)).numpy()
+
+    sources: dict[tuple[torch.Size, torch.dtype, bytes], list[Slot]] = {}
+    tied = {}
+    for slot in layout.compressed:
+        if slot.name not in arrays:
+            continue
+        data = arrays[slot.name].data
+        candidates = sources.setdefault((slot.shape, slot.dtype, data[-64:]), [])
+        source = next((other for other in candidates if arrays[other.name].data == data), None)
+        if source is None:
+            candidates.append(slot)
+        elif not same_values(before(slot), _values(arrays[slot.name], slot)) and same_values(before(slot), before(source)):
+            tied[slot.name] = source.name
+    return tied
 
 
 @contextlib.contextmanager

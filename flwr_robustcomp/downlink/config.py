@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import torch
 
@@ -44,7 +44,8 @@ class Downlink:
     resends : int
         How many times in a round a node gets the model again because it could not read what it got.
     uncompressed : sequence of str
-        Shell patterns of floating arrays that travel as they are.
+        Shell patterns of floating arrays that travel as they are. Unless it is empty, so do running statistics and masks
+        (`buffers`), and the arrays that the strategy's own ``uncompressed`` names.
 
     Raises
     ------
@@ -97,6 +98,11 @@ class Downlink:
         require(real and 0 < self.lag < math.inf, "downlink.lag", self.lag, "positive and finite")
         require(self.keep is None or _is_count(self.keep, 1), "downlink.keep", self.keep, "an integer from 1, or None")
         require(_is_count(self.resends, 0), "downlink.resends", self.resends, "an integer from 0")
+
+    def sparing(self, patterns: Sequence[str]) -> Downlink:
+        """Return this downlink with further patterns of uncompressed arrays, unless it is told to compress all."""
+        added = [pattern for pattern in patterns if pattern not in self.uncompressed]
+        return replace(self, uncompressed=(*self.uncompressed, *added)) if added and self.uncompressed else self
 
     @property
     def rungs(self) -> tuple[Compressor, ...]:

@@ -16,11 +16,12 @@ from fnmatch import fnmatchcase
 import torch
 from torch import Tensor
 
+from flwr_robustcomp.buffers import is_mask, same_values, statistics_of
 from flwr_robustcomp.compressors import DTYPES, Compressor, Payload, working_dtype
 from flwr_robustcomp.compressors.values import is_finite, values_in_bytes
 from flwr_robustcomp.errors import WireError
 
-__all__ = ["Added", "Change", "Part", "Replaced", "Replica", "change_to", "kept_dtype", "packed_size"]
+__all__ = ["Added", "Change", "Part", "Replaced", "Replica", "change_to", "exact_arrays", "kept_dtype", "packed_size"]
 
 _COMPRESSIBLE = frozenset(DTYPES.values())
 
@@ -170,14 +171,24 @@ def change_to(
         it can be: integers, and numbers that are not finite, replace the old ones.
     """
     parts: dict[str, Part] = {}
+    exact = exact_arrays(model, uncompressed)
     for name, tensor in model.items():
         old = replica.arrays.get(name)
-        if old is not None and torch.equal(old, tensor.to(old.dtype)):
+        if old is not None and same_values(old.numpy(), tensor.detach().to(old.dtype).numpy()):
             continue
-        small = compressor is not None and packed_size(tensor, name, compressor, uncompressed) is not None
+        small = compressor is not None and name not in exact and packed_size(tensor, name, compressor, uncompressed) is not None
         packed = _packed(tensor, old, compressor) if compressor is not None and small else None
         parts[name] = Replaced(tensor.detach().clone()) if packed is None else packed
     return parts
+
+
+def exact_arrays(model: Mapping[str, Tensor], uncompressed: Sequence[str]) -> set[str]:
+    """Return the statistics and masks, which travel as they are without being named; none if ``uncompressed`` is empty."""
+    if not uncompressed:
+        return set()
+    return statistics_of(model).union(
+        name for name, tensor in model.items() if tensor.dtype in _COMPRESSIBLE and is_mask(tensor)
+    )
 
 
 def packed_size(tensor: Tensor, name: str, compressor: Compressor, uncompressed: Sequence[str]) -> int | None:

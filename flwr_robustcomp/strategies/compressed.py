@@ -19,7 +19,7 @@ from flwr_robustcomp.downlink import Downlink
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.packing import Granularity, Packing
-from flwr_robustcomp.strategies.aggregation import is_finite_model, median_aside, median_delta
+from flwr_robustcomp.strategies.aggregation import agreed_ties, is_finite_model, median_delta, new_buffers
 from flwr_robustcomp.strategies.flower.private import check_wrapped
 from flwr_robustcomp.strategies.next_model import next_model
 from flwr_robustcomp.strategies.nodes.enough_nodes import Need
@@ -118,12 +118,13 @@ class CompressedStrategy(PackedStrategy, Resumable, FedAvg, ABC):
         fedavg_options["train_metrics_aggr_fn"] = fedavg_options.get("train_metrics_aggr_fn") or median_metrics
         fedavg_options["evaluate_metrics_aggr_fn"] = fedavg_options.get("evaluate_metrics_aggr_fn") or median_metrics
         super().__init__(**fedavg_options)
+        packing = Packing.of(compressor, granularity, uncompressed)
         self._set_up(
-            Packing.of(compressor, granularity, uncompressed),
+            packing,
             self,
             on_round=on_round,
             policy=policy,
-            downlink=downlink,
+            downlink=downlink.sparing(packing.uncompressed) if isinstance(downlink, Downlink) else downlink,
             arrivals=arrivals,
             norm_order=norm_order,
             weight_required=weight_required,
@@ -207,13 +208,21 @@ class CompressedStrategy(PackedStrategy, Resumable, FedAvg, ABC):
         if not is_finite_model(outcome.state):
             return self._skip(report, screened, "what the step carries overflows")
         # Medians are over all accepted replies: where a filter spends its trim on honest ones, liars can be most of the kept.
-        aside = median_aside(accepted, layout) if outcome.aside is None else outcome.aside
-        moved = next_model(receiver.model, layout, spans, outcome.step, outcome.step_size, aside, self.radius)
+        weights = outcome.weights if self._averages_buffers() and report.kept else None
+        aside = new_buffers(accepted, layout, receiver.model, weights) if outcome.aside is None else outcome.aside
+        moved = next_model(
+            receiver.model, layout, spans, outcome.step, outcome.step_size, aside, self.radius, agreed_ties(accepted)
+        )
         if moved is None:
             return self._skip(report, screened, "the step overflows the model's dtype")
         self.carried = outcome.state  # a step that was not made leaves nothing behind
         report = replace(report, step=moved.step)
         return moved.arrays, self._publish(report, screened, weight_of)
+
+    def _averages_buffers(self) -> bool:
+        """Whether buffers are averaged as FedAvg does: only where every node is believed, its example count included."""
+        trims = [self.trim, *(stage.trim for stage in getattr(self, "filters", ()))]
+        return getattr(self, "weighting", None) == "examples" and not any(trims)
 
     def _publish(self, report: RoundReport, screened: Screened, weight_of: Mapping[int, float]) -> MetricRecord:
         """Publish the report of a round that moved the model; return the metrics of its clients and its own."""

@@ -21,7 +21,13 @@ from flwr_robustcomp.strategies.aggregation import is_finite_model, median_delta
 from flwr_robustcomp.strategies.compressed import CompressedStrategy
 from flwr_robustcomp.strategies.downlink.sent import timeout_of
 from flwr_robustcomp.strategies.flower.builtin import carried_by, is_finite_state
-from flwr_robustcomp.strategies.flower.dense_replies import ask_readably, dense_replies, in_model_dtypes, with_content
+from flwr_robustcomp.strategies.flower.dense_replies import (
+    ask_readably,
+    dense_replies,
+    has_form_of,
+    in_model_dtypes,
+    with_content,
+)
 from flwr_robustcomp.strategies.flower.handing_over import lenient, odd_ones, sums_up_itself, without_odd_ones
 from flwr_robustcomp.strategies.flower.inner import attributes, check_inner, core_of, layers_of, starts_itself
 from flwr_robustcomp.strategies.flower.private import PRIVATE, check_model, check_wrapped, is_clipped, leave_out
@@ -122,12 +128,13 @@ class Decompressed(ResumableWrapper, PackedStrategy):
         self.strategy = strategy
         self._core = core = core_of(strategy)
         self.step_size = step_size
+        packing = Packing.of(compressor, granularity, uncompressed)
         self._set_up(
-            Packing.of(compressor, granularity, uncompressed),
+            packing,
             core,
             on_round=on_round,
             policy=policy,
-            downlink=downlink,
+            downlink=downlink.sparing(packing.uncompressed) if isinstance(downlink, Downlink) else downlink,
             arrivals=arrivals,
             weight_required=True,
             evaluation_weight_required=sums_up_itself(strategy),
@@ -204,23 +211,27 @@ class Decompressed(ResumableWrapper, PackedStrategy):
         screened = self._received(replies)
         leave_out(screened, self.strategy, self._core)
         before = {name: getattr(self._core, name) for name in carried_by(self._core) or ()}
-        arrays, metrics, skipped = self._aggregated(server_round, screened, before)
+        changed: set[str] = set()
+        arrays, metrics, skipped = self._aggregated(server_round, screened, before, changed)
         called = skipped is None
-        model = None if arrays is None else in_model_dtypes(arrays, self.receiver.model)
+        model = None if arrays is None else in_model_dtypes(arrays, self.receiver.model, changed)
         if called:
             if model is None:
                 skipped = "the inner strategy gave no result"
-            elif not is_finite_model(model):
+            elif not is_finite_model(model, self.receiver.model):
                 skipped = "the inner strategy's result is not finite"
-            elif not is_finite_state(self._core):
+            elif not is_finite_state(self._core, self.receiver.model):
                 skipped = "what the inner strategy carries to the next round is not finite"
         if skipped is not None:  # a step that was not made leaves nothing behind
             self._take_back(before)
         kept = tuple(u.node_id for u in screened.accepted) if called else ()
+        step = None
+        if model and not skipped and has_form_of(model, self.receiver.model):
+            step = step_length(self.receiver.model, model, self.receiver.expected.layout)
         report = self.outgoing.traffic.account(
             RoundReport(server_round, kept=kept, skipped=skipped, quorum=model is not None),
             delta=median_delta(screened.accepted),
-            step=step_length(self.receiver.model, model, self.receiver.expected.layout) if model and not skipped else None,
+            step=step,
         )
         merged = MetricRecord({**(metrics or {}), **self.history.publish(report, screened)})
         return (wire.to_arrays(model) if model and not skipped else None), merged
@@ -255,7 +266,7 @@ class Decompressed(ResumableWrapper, PackedStrategy):
         return medians(metrics, self._core.weighted_by_key)
 
     def _aggregated(
-        self, server_round: int, screened: Screened, before: dict[str, Any]
+        self, server_round: int, screened: Screened, before: dict[str, Any], changed: set[str]
     ) -> tuple[ArrayRecord | None, MetricRecord | None, str | None]:
         """Return what the inner strategy makes of the accepted replies, and why the round is skipped where it is."""
         repeatable = not any(isinstance(layer, PRIVATE) for layer in layers_of(self.strategy))
@@ -265,7 +276,12 @@ class Decompressed(ResumableWrapper, PackedStrategy):
             if skipped is not None:
                 return None, None, skipped
             dense = dense_replies(
-                updates, self.receiver, self.step_size, self._core.arrayrecord_key, clipped=is_clipped(self.strategy)
+                updates,
+                self.receiver,
+                self.step_size,
+                self._core.arrayrecord_key,
+                clipped=is_clipped(self.strategy),
+                changed=changed,
             )
             contents = [message.content for message in dense]
             metrics = [update.metrics for update in updates]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -11,10 +12,9 @@ from flwr.app import Array, ArrayRecord
 from torch import Tensor
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.compressors import vector_norm
 from flwr_robustcomp.layout import Layout
 from flwr_robustcomp.spans import Span, parts_of
-from flwr_robustcomp.strategies.aggregation import is_finite_model, project
+from flwr_robustcomp.strategies.aggregation import finite_norm, is_finite_model, project
 from flwr_robustcomp.strategies.packed_sum import PackedSum
 
 __all__ = ["NextModel", "next_model"]
@@ -44,6 +44,7 @@ def next_model(
     step_size: float,
     aside: Mapping[str, Tensor],
     radius: float | None = None,
+    tied: Mapping[str, str] | None = None,
 ) -> NextModel | None:
     """Return Pi_W(w_t - gamma step); None where an entry overflows the model's dtype.
 
@@ -58,11 +59,13 @@ def next_model(
     step_size : float
         gamma.
     aside : mapping of str to Tensor
-        The new values of the arrays that travel uncompressed.
+        The new values of the arrays that travel uncompressed or exactly; the step does not move them.
     radius : float, optional
         Of W, an l2 ball about the origin. Projecting needs the whole vector.
+    tied : mapping of str to str, optional
+        For each tied array, the one that it copies.
     """
-    if not is_finite_model(aside):
+    if not is_finite_model(aside, model):
         return None
     arrays: dict[str, Array] = {name: wire.to_array(tensor) for name, tensor in aside.items()}
     distances: list[float] = []
@@ -74,12 +77,13 @@ def next_model(
         for slot in part.slots:
             place = slice(slot.start - part.start, slot.stop - part.start)
             torch.sub(model[slot.name].reshape(-1).to(w.dtype), moves[place], alpha=step_size, out=w[place])
-        moved = layout.split(project(w, radius), part.slots)
-        if not is_finite_model(moved):
+        moved = {name: tensor for name, tensor in layout.split(project(w, radius), part.slots).items() if name not in aside}
+        if not is_finite_model(moved, model):
             return None
         for name, tensor in moved.items():
             arrays[name] = wire.to_array(tensor)
-            distances.append(vector_norm(tensor.sub_(model[name]), 2))  # in its place: the Array has its own bytes
+            distances.append(finite_norm(tensor.sub_(model[name])))  # in its place: the Array has its own bytes
+    arrays |= {name: copy.copy(arrays[source]) for name, source in (tied or {}).items()}
     record = ArrayRecord()
     for name in layout.order:
         record[name] = arrays[name]

@@ -13,6 +13,7 @@ from flwr.app import ArrayRecord
 from torch import Tensor
 
 from flwr_robustcomp import wire
+from flwr_robustcomp.buffers import statistics_of
 from flwr_robustcomp.compressors import vector_norm
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
 from flwr_robustcomp.filters import FILTERS, Beside, Filter, Matrix, Root
@@ -122,7 +123,7 @@ class TrustedRoot:
         wanted = {what for one in filters for what in one.looks_at}
         trusted = any(one.trusts_root for one in filters)
         x = aside = None
-        if "root" in wanted or (trusted and round_.layout.uncompressed):
+        if "root" in wanted or (trusted and (round_.layout.uncompressed or self._statistics(round_))):
             x, aside = self._update(round_)
         if "root" not in wanted:
             x = None  # trained for the arrays that stand aside alone
@@ -133,6 +134,10 @@ class TrustedRoot:
             found = self._loss(round_, round_.model)
             require(math.isfinite(found), "loss of the root at the model", found, "finite")
         return AskedRoot(self, round_, x, aside if trusted else None)
+
+    def _statistics(self, round_: Round) -> set[str]:
+        """Return the compressed arrays that clients send exactly, and leave out of their update."""
+        return statistics_of(round_.model) if self.reply == "weights" and round_.packing.uncompressed else set()
 
     def _update(self, round_: Round) -> tuple[Tensor, dict[str, Tensor]]:
         """Return x, shape (d,), and the arrays that stand aside."""
@@ -150,10 +155,12 @@ class TrustedRoot:
             own = theirs[slot.name]
             require(own.shape == slot.shape, f"shape of the root's {slot.name!r}", tuple(own.shape), f"{tuple(slot.shape)}")
             require(not own.is_complex(), f"dtype of the root's {slot.name!r}", own.dtype, f"{slot.dtype}")
-        require(is_finite_model(theirs), "arrays of the root", "NaN or inf", "finite")
-        flat = layout.flatten(theirs)
-        x = flat if self.reply == "update" else layout.flatten(round_.model).sub_(flat)
-        return x, {slot.name: theirs[slot.name].to(slot.dtype) for slot in layout.uncompressed}
+        require(is_finite_model(theirs, round_.model), "arrays of the root", "NaN or inf", "finite")
+        buffers = self._statistics(round_).union(slot.name for slot in layout.uncompressed)
+        x = layout.flatten(theirs | {name: round_.model[name] for name in buffers})
+        if self.reply == "weights":
+            x = layout.flatten(round_.model).sub_(x).nan_to_num_(0.0, math.inf, -math.inf)  # inf - inf of a constant mask
+        return x, {name: theirs[name].to(round_.model[name].dtype) for name in buffers}
 
     def _loss(self, round_: Round, model: Mapping[str, Tensor]) -> float:
         if self.loss is None:  # `shows` has said so
@@ -234,7 +241,7 @@ class AskedRoot:
         round_ = self.round_
         flat = round_.layout.flatten(round_.model).sub_(step)
         model = {**round_.model, **round_.layout.split(flat)}
-        if not is_finite_model(model):
+        if not is_finite_model(model, round_.model):
             return math.inf
         try:
             return self.root._loss(round_, model)

@@ -7,6 +7,7 @@ before it looks at, or allocates for, the content.
 
 from __future__ import annotations
 
+from flwr_robustcomp.wire import exact
 from flwr_robustcomp.wire.dense import dense_values, from_arrays, read_dense, shared_tensors, to_array, to_arrays, view_dense
 from flwr_robustcomp.wire.packed import (
     MODEL_ARRAY,
@@ -29,6 +30,7 @@ __all__ = [
     "PackedReader",
     "compressor_of",
     "dense_values",
+    "exact",
     "from_arrays",
     "is_packed",
     "norm_key",

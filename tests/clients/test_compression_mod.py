@@ -180,7 +180,7 @@ def test_a_mod_of_one_function_works_too() -> None:
     [
         (lambda w: {"weight": w["weight"]}, "the reply must hold the model's arrays"),
         (lambda w: {**w, "more": w["bias"]}, "the reply must hold the model's arrays"),
-        (lambda w: {**w, "bias": w["bias"].double()}, "the reply does not fit the model: array 'bias': dtype must be"),
+        (lambda w: {**w, "bias": w["bias"].cfloat()}, "the reply does not fit the model: array 'bias': dtype must be"),
         (lambda w: {**w, "bias": w["bias"][:1]}, "the reply does not fit the model: array 'bias': shape must be"),
         (lambda w: {**w, "bias": w["bias"] * torch.nan}, "array 'bias' of the reply must be finite, got NaN or inf: perhaps"),
     ],

@@ -218,5 +218,6 @@ def distance(model: Mapping[str, Tensor], arrays: Mapping[str, Tensor]) -> float
     for name, tensor in model.items():
         if tensor.is_floating_point() and tensor.numel():
             gap = tensor.detach().to(arrays[name].dtype) - arrays[name]
-            total += float(torch.linalg.vector_norm(gap, dtype=torch.float64)) ** 2
+            norm = float(torch.linalg.vector_norm(gap, dtype=torch.float64))
+            total += 0.0 if math.isnan(norm) else norm**2  # an array with NaN or infinity travels exactly
     return math.sqrt(total)

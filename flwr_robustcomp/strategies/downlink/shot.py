@@ -7,7 +7,7 @@ from flwr.app import ArrayRecord
 from flwr_robustcomp import wire
 from flwr_robustcomp.downlink import Downlink
 from flwr_robustcomp.downlink.records import array_bytes, arrays_digest, change_record, part_of
-from flwr_robustcomp.downlink.replica import Replica, change_to, packed_size
+from flwr_robustcomp.downlink.replica import Replica, change_to, exact_arrays, packed_size
 
 __all__ = ["Shot"]
 
@@ -45,6 +45,7 @@ class Shot:
         if self.compressor is not None:
             model = wire.shared_tensors(arrays)
             packed = {name: packed_size(model[name], name, self.compressor, self.uncompressed) for name in arrays}
+            packed |= dict.fromkeys(exact_arrays(model, self.uncompressed))
             self.size = sum(array_bytes(ArrayRecord({name: arrays[name]})) if n is None else n for name, n in packed.items())
 
     @property

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Mapping
 from typing import Any
@@ -26,6 +27,7 @@ from flwr.serverapp.strategy import (
     QFedAvg,
     Strategy,
 )
+from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
@@ -102,13 +104,17 @@ def carried_by(strategy: Strategy) -> tuple[str, ...] | None:
     return _CARRIED[known[0]] if known else None
 
 
-def is_finite_state(strategy: Strategy) -> bool:
-    """Whether nothing that one of Flower's strategies carries to the next round has NaN or infinity."""
+def is_finite_state(strategy: Strategy, model: Mapping[str, Tensor] | None = None) -> bool:
+    """Whether all that one of Flower's strategies carries to the next round is finite, wherever the ``model`` is."""
+    model = model or {}
     for name in carried_by(strategy) or ():
         value = getattr(strategy, name)
         arrays = value.to_numpy_ndarrays() if isinstance(value, ArrayRecord) else value or ()
-        if not all(np.isfinite(array).all() for array in (arrays.values() if isinstance(arrays, dict) else arrays)):
-            return False
+        keys = itertools.chain(model, itertools.repeat(""))
+        for key, array in arrays.items() if isinstance(arrays, dict) else zip(keys, arrays, strict=False):
+            finite = np.isfinite(array)
+            if not finite.all() and not (key in model and np.array_equal(finite, model[key].isfinite().numpy())):
+                return False
     return True
 
 
@@ -144,6 +150,8 @@ def check_carried(name: str, record: ArrayRecord, model: ArrayRecord) -> None:
             values = wire.read_dense(found, shape)
         except WireError as error:
             raise ConfigurationError(f"array {key!r} of {name!r}: {error}") from error
+        if _readable(array):
+            values = values[wire.view_dense(array).isfinite()]  # the moments of a constant -inf are NaN
         require(
             not values.is_complex() and bool(torch.isfinite(values).all()),
             f"array {key!r} of {name!r}",

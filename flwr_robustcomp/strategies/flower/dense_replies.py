@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Iterable, Sequence
+import functools
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 import torch
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
@@ -11,13 +13,19 @@ from flwr.serverapp import Grid
 from torch import Tensor
 
 from flwr_robustcomp import wire
+from flwr_robustcomp.buffers import same_values
 from flwr_robustcomp.flower import private_copy
+from flwr_robustcomp.one_slot import OneSlot
 from flwr_robustcomp.spans import DELTA_METRIC, decompress_spans
 from flwr_robustcomp.strategies.flower.private import never_zero
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
+from flwr_robustcomp.strategies.replies.screening import RoundRequest
 from flwr_robustcomp.strategies.replies.update import Update
 
-__all__ = ["ask_readably", "dense_replies", "in_model_dtypes", "with_content"]
+__all__ = ["ask_readably", "dense_replies", "has_form_of", "in_model_dtypes", "local_models", "with_content"]
+
+_ROUNDINGS = 16
+"""Units in the last place by which a mean of equal numbers may miss them."""
 
 
 def ask_readably(
@@ -43,7 +51,13 @@ def ask_readably(
 
 
 def dense_replies(
-    updates: Sequence[Update], receiver: UpdateReceiver, step_size: float, key: str, *, clipped: bool
+    updates: Sequence[Update],
+    receiver: UpdateReceiver,
+    step_size: float,
+    key: str,
+    *,
+    clipped: bool,
+    changed: set[str] | None = None,
 ) -> list[Message]:
     """Return ordinary replies of w_t - gamma Q(x), with all that the clients sent besides.
 
@@ -56,25 +70,79 @@ def dense_replies(
     step_size : float
         gamma.
     key : str
-        Of the ArrayRecord that the inner strategy reads.
+        Of the model's ArrayRecord, unless most clients replied under another.
     clipped : bool
         Whether Flower's clipping on the server reads them.
+    changed : set of str, optional
+        Collects the names of the arrays that some node changed.
     """
-    layout, spans = receiver.expected.layout, receiver.expected.spans
-    w = layout.flatten(receiver.model)
-    dense = []
+    keys = Counter(update.key for update in updates)
+    key = next((name for name, count in keys.items() if 2 * count > len(updates)), key)  # Flower needs one key for all
+    models = local_models(updates, receiver.expected, step_size, clipped=clipped, changed=changed)
+    return [
+        with_content(update.message, _content(update.message.content, key, wire.to_arrays(_for_numpy(model)), alone=clipped))
+        for update, model in zip(updates, models, strict=True)
+    ]
+
+
+def local_models(
+    updates: Sequence[Update],
+    expected: RoundRequest,
+    step_size: float,
+    *,
+    clipped: bool = False,
+    changed: set[str] | None = None,
+) -> Iterator[dict[str, Tensor]]:
+    """Yield each node's trained model, from the one that it was sent; add the arrays that differ from it to ``changed``."""
+    flattened: OneSlot[Tensor] = OneSlot()
     for update in updates:
-        step = decompress_spans(update.payloads, spans, w.dtype).mul_(step_size)
-        moved = never_zero(w, step) if clipped else w - step
-        arrays = wire.to_arrays(_for_numpy(layout.join(moved, update.aside)))
-        dense.append(with_content(update.message, _content(update.message.content, key, arrays, alone=clipped)))
-    return dense
+        request = expected.of(update.node_id)
+        w = flattened.get([request], None, functools.partial(request.layout.flatten, request.model))
+        step = decompress_spans(update.payloads, request.spans, w.dtype).mul_(step_size)
+        model = request.layout.join(w - step, update.aside | update.exact)
+        model |= {name: model[source] for name, source in update.tied.items()}
+        if clipped and all(torch.equal(model[slot.name], request.model[slot.name]) for slot in request.layout.compressed):
+            model = request.layout.join(never_zero(w, step.zero_()), update.aside)
+        if changed is not None:
+            changed.update(name for name in model.keys() - changed if not _equal(model[name], request.model[name]))
+        yield model
 
 
-def in_model_dtypes(arrays: ArrayRecord, model: dict[str, Tensor]) -> dict[str, Tensor]:
-    """Return an aggregate in the model's dtypes: Flower's means of float16 and of integers come back wider."""
+def _equal(first: Tensor, second: Tensor) -> bool:
+    dtype = torch.float32 if first.dtype == torch.bfloat16 else first.dtype
+    return same_values(first.to(dtype).numpy(), second.to(dtype).numpy())
+
+
+def has_form_of(tensors: Mapping[str, Tensor], model: Mapping[str, Tensor]) -> bool:
+    """Whether some arrays have a model's names and shapes."""
+    return tensors.keys() == model.keys() and all(tensors[name].shape == model[name].shape for name in model)
+
+
+def in_model_dtypes(arrays: ArrayRecord, model: dict[str, Tensor], changed: set[str] | None = None) -> dict[str, Tensor]:
+    """Return an aggregate in the model's dtypes: Flower's means of float16 and of integers come back wider.
+
+    Arrays that no node has ``changed`` lose the rounding errors of the mean. A model of another form is returned as it is.
+    """
     tensors = wire.from_arrays(arrays)
-    return {name: tensors[name].to(model[name].dtype) for name in model}
+    if not has_form_of(tensors, model):
+        return tensors
+    for name, before in model.items():
+        after = tensors[name]
+        if changed is not None and name not in changed and _is_rounding_of(after, before):
+            after = before
+        elif after.is_floating_point() and not before.is_floating_point():
+            after = after.round()
+        tensors[name] = after.to(before.dtype)
+    return {name: tensors[name] for name in model}
+
+
+def _is_rounding_of(after: Tensor, before: Tensor) -> bool:
+    """Whether an aggregate of equal arrays differs from them by arithmetic alone, and not by noise or a strategy's decision."""
+    if not after.is_floating_point():
+        return False
+    info, before = torch.finfo(after.dtype), before.to(after.dtype)
+    close = torch.isclose(after.clamp(info.min, info.max), before, rtol=_ROUNDINGS * info.eps, atol=0.0)
+    return bool((close | ~before.isfinite()).all())
 
 
 def with_content(message: Message, content: RecordDict) -> Message:
@@ -105,7 +173,7 @@ def _content(content: RecordDict, key: str, dense: ArrayRecord, *, alone: bool) 
         taken out.
     """
     own = private_copy(content)
-    for name in [name for name, record in own.items() if alone and isinstance(record, ArrayRecord)]:
+    for name in [name for name, record in own.items() if name == key or (alone and isinstance(record, ArrayRecord))]:
         del own[name]
     for record in own.values():
         if isinstance(record, MetricRecord):

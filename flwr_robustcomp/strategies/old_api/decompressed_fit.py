@@ -7,12 +7,10 @@ from dataclasses import replace
 from typing import Any, cast
 
 import numpy as np
-import torch
-from flwr.app import Array
+from flwr.app import Array, ArrayRecord
 from flwr.serverapp import Grid
 from torch import Tensor
 
-from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Choice, Compressor
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
 from flwr_robustcomp.flower import (
@@ -29,8 +27,8 @@ from flwr_robustcomp.flower import (
 )
 from flwr_robustcomp.old_api import WEIGHT_KEY
 from flwr_robustcomp.packing import Granularity, Packing
-from flwr_robustcomp.spans import decompress_spans
 from flwr_robustcomp.strategies.aggregation import is_finite_model, median_delta, step_length
+from flwr_robustcomp.strategies.flower.dense_replies import has_form_of, in_model_dtypes, local_models
 from flwr_robustcomp.strategies.nodes.history import RunHistory
 from flwr_robustcomp.strategies.old_api.alike_metrics import aggregated, attributes_of, restore
 from flwr_robustcomp.strategies.old_api.available_clients import AvailableClients
@@ -64,8 +62,8 @@ class DecompressedFit(OldApiStrategy):
     strategy : flwr.server.strategy.Strategy
         FedAvg, FedProx, FedMedian, FedAdam, a wrapper for differential privacy, or a class of your own.
     compressor, granularity, uncompressed
-        As for `Decompressed`. Arrays have no names in the old API but their numbers, ``"0"``, ``"1"``, ...; PyTorch's batch
-        statistics are recognised (`old_api.array_names`).
+        As for `Decompressed`. Arrays have no names in the old API but their numbers, ``"0"``, ``"1"``, ...; batch
+        statistics are recognised (`buffers`).
     step_size, on_round, policy
         As for `Decompressed`.
 
@@ -172,22 +170,23 @@ class DecompressedFit(OldApiStrategy):
         before = attributes_of(self.strategy)
         parameters: Parameters | None = None
         metrics: dict[str, Scalar] = {}
+        changed: set[str] = set()
         why = "the inner strategy gave no result"
         try:
             with np.errstate(over="ignore", invalid="ignore"):  # what overflows is found below
-                dense = self._dense(results, updates)
+                dense = self._dense(results, updates, changed)
                 parameters, metrics = aggregated(self.strategy, "aggregate_fit", server_round, dense, [*failures, *faults])
         except Exception as error:
             if not screened.rejected:
                 raise
             restore(before)  # Bulyan, for one, raises if too few are left; whoever is missing must not end the run
             why = f"the inner strategy raised {error!r} where replies are missing"
-        model = None if parameters is None else self._in_model_dtypes(parameters)
+        model = None if parameters is None else self._in_model_dtypes(parameters, changed)
         if parameters is None:
             report = replace(report, skipped=why, quorum=False)
         elif model is None:
             LOG.info("aggregate_fit: the inner strategy gave a model of another form, which is taken as it is")
-        elif not is_finite_model(model):
+        elif not is_finite_model(model, self.receiver.model):
             restore(before)  # a step that was not made leaves nothing behind
             report = replace(report, skipped="the inner strategy's result is not finite")
         else:
@@ -223,30 +222,27 @@ class DecompressedFit(OldApiStrategy):
         self.history.evaluated(server_round, own if loss is None else {"loss": loss, **own})
         return loss, {**own, **scalars_of(self._evaluation.counts(len(told)))}
 
-    def _dense(self, results: list[tuple[ClientProxy, FitRes]], updates: Sequence[Update]) -> list[tuple[ClientProxy, FitRes]]:
+    def _dense(
+        self, results: list[tuple[ClientProxy, FitRes]], updates: Sequence[Update], changed: set[str]
+    ) -> list[tuple[ClientProxy, FitRes]]:
         """Return ordinary results, by ascending node id, of w_t - gamma Q(x)."""
-        layout, by_node = self.receiver.expected.layout, {node_of(proxy): (proxy, result) for proxy, result in results}
-        w = layout.flatten(self.receiver.model)
+        by_node = {node_of(proxy): (proxy, result) for proxy, result in results}
+        models = local_models(updates, self.receiver.expected, self.step_size, changed=changed)
         dense = []
-        for update in updates:
+        for update, model in zip(updates, models, strict=True):
             proxy, result = by_node[update.node_id]
-            step = decompress_spans(update.payloads, self.receiver.expected.spans, w.dtype).mul_(self.step_size)
-            parameters = parameters_of(layout.join(w - step, update.aside).values())
+            parameters = parameters_of(model.values())
             dense.append((proxy, replace(result, parameters=parameters, metrics=_told(result.metrics, update.metrics))))
         return dense
 
-    def _in_model_dtypes(self, parameters: Parameters) -> dict[str, Tensor] | None:
+    def _in_model_dtypes(self, parameters: Parameters, changed: set[str]) -> dict[str, Tensor] | None:
         """Return the aggregate in the model's dtypes, which means of integers do not have; None if it has another form."""
         model = self.receiver.model
-        tensors = [wire.read_dense(Array("", (), parameters.tensor_type, tensor)) for tensor in parameters.tensors]
-        if [tensor.shape for tensor in tensors] != [own.shape for own in model.values()]:
+        if len(parameters.tensors) != len(model):
             return None
-        return {name: _as_dtype(tensor, own.dtype) for (name, own), tensor in zip(model.items(), tensors, strict=True)}
-
-
-def _as_dtype(tensor: Tensor, dtype: torch.dtype) -> Tensor:
-    whole = tensor.is_floating_point() and not dtype.is_floating_point and not dtype.is_complex
-    return (tensor.round() if whole else tensor).to(dtype)
+        arrays = [Array("", (), parameters.tensor_type, tensor) for tensor in parameters.tensors]
+        tensors = in_model_dtypes(ArrayRecord(dict(zip(model, arrays, strict=True))), model, changed)
+        return tensors if has_form_of(tensors, model) else None
 
 
 def _same_for_all(asked: Sequence[tuple[ClientProxy, FitIns]]) -> Parameters:

@@ -12,7 +12,7 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import dtype_name
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower import ClientProxy, EvaluateRes, FitRes, Parameters, Scalar, ndarrays_to_parameters
-from flwr_robustcomp.old_api import NORM_METRIC, STYPES_METRIC, WEIGHT_KEY, named, numbers_of, stypes_from_text
+from flwr_robustcomp.old_api import EXACT_METRIC, NORM_METRIC, STYPES_METRIC, WEIGHT_KEY, named, numbers_of, stypes_from_text
 from flwr_robustcomp.strategies.replies.screening import RoundRequest
 
 __all__ = [
@@ -128,13 +128,19 @@ def _request(requests: Mapping[int, Message], node: int, kind: str) -> Message:
 
 def _fit_content(result: FitRes, expected: RoundRequest) -> RecordDict:
     norms = {name.removeprefix(NORM_METRIC): x for name, x in result.metrics.items() if name.startswith(NORM_METRIC)}
-    own = {name: x for name, x in result.metrics.items() if not name.startswith(NORM_METRIC) and name != STYPES_METRIC}
+    own = {
+        name: x
+        for name, x in result.metrics.items()
+        if not name.startswith((NORM_METRIC, EXACT_METRIC)) and name != STYPES_METRIC
+    }
     metrics = numbers_of(own)
     others = _others(own, metrics)
     metrics[WEIGHT_KEY] = result.num_examples
     content = RecordDict({"arrays": _arrays(result, expected), "metrics": metrics, **others})
     if norms:
         content[wire.NORM_RECORD] = ConfigRecord(norms)  # type: ignore[arg-type]
+    if exact := {name.removeprefix(EXACT_METRIC): x for name, x in result.metrics.items() if name.startswith(EXACT_METRIC)}:
+        content[wire.exact.RECORD] = ConfigRecord(exact)  # type: ignore[arg-type]
     return content
 
 
@@ -145,18 +151,20 @@ def _others(metrics: Mapping[str, Scalar], numbers: Mapping[str, Any]) -> dict[s
 
 
 def _arrays(result: FitRes, expected: RoundRequest) -> ArrayRecord:
-    """Name a packed reply's tensors: first the spans, then what stands aside, as `CompressionMod` writes them."""
+    """Name a packed reply's tensors: the spans, the uncompressed arrays, the exact ones, as `CompressionMod` writes them."""
     spans, aside = expected.spans, expected.layout.uncompressed
     tensors, first, record = result.parameters.tensors, result.parameters.tensor_type, ArrayRecord()
-    if len(tensors) != len(spans) + len(aside):
+    extra = len(tensors) - len(spans) - len(aside)
+    if not 0 <= extra <= (len(expected.layout.compressed) if f"{EXACT_METRIC}exact" in result.metrics else 0):
         for number, tensor in enumerate(tensors):
             record[str(number)] = Array("", (), first, tensor)
         return record
     stypes = stypes_from_text(result.metrics.get(STYPES_METRIC), first, len(tensors))
     for span, stype, tensor in zip(spans, stypes, tensors, strict=False):
         record[span.name or wire.MODEL_ARRAY] = Array(dtype_name(span.dtype), span.shape, stype, tensor)
-    for slot, tensor in zip(aside, tensors[len(spans) :], strict=True):
-        record[slot.name] = Array("", (), "numpy.ndarray", tensor)  # npy bytes tell their own shape and dtype
+    dense = [*(slot.name for slot in aside), *map(wire.exact.array_name, range(extra))]
+    for name, tensor in zip(dense, tensors[len(spans) :], strict=True):
+        record[name] = Array("", (), "numpy.ndarray", tensor)  # npy bytes tell their own shape and dtype
     return record
 
 

@@ -79,6 +79,7 @@ class UpdateReceiver:
             self.arrays_key,
             self.models_per_reply,
             self.sort_order,
+            self.model,
         )
         return sent
 

@@ -17,7 +17,9 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Message, RecordDict
 from torch import Tensor
 
 from flwr_robustcomp import wire
+from flwr_robustcomp.buffers import keeps_non_finite, possible_statistics
 from flwr_robustcomp.compressors import Payload
+from flwr_robustcomp.compressors.values import is_finite
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.flower import Metadata
 from flwr_robustcomp.layout import Layout
@@ -65,6 +67,10 @@ class RoundRequest:
         How many times as large as the dense model a reply may be, its further records included.
     sort_order : float or None
         The order of the norm that updates will be sorted by, where that is known: it is computed while others still train.
+    model : mapping of str to Tensor
+        w_t.
+    personal : mapping of int to RoundRequest
+        The requests of the nodes that were sent another model.
     """
 
     layout: Layout
@@ -76,6 +82,25 @@ class RoundRequest:
     arrays_key: str = "arrays"
     models: float = MODELS
     sort_order: float | None = None
+    model: Mapping[str, Tensor] = field(default_factory=dict)
+    personal: Mapping[int, RoundRequest] = field(default_factory=dict)
+    _equal: dict[tuple[str, str], bool] = field(default_factory=dict, init=False, repr=False, compare=False)
+
+    def of(self, node_id: int) -> RoundRequest:
+        """Return the request that a node's reply is held against."""
+        return self.personal.get(node_id, self)
+
+    @functools.cached_property
+    def statistics(self) -> set[str]:
+        """The arrays that a client may take for running statistics."""
+        return possible_statistics(self.model)
+
+    def are_equal(self, first: str, second: str) -> bool:
+        """Whether two arrays of the model are equal; each pair is compared once, however many nodes name it."""
+        if (first, second) not in self._equal:
+            left, right = self.model[first], self.model[second]
+            self._equal[first, second] = left.dtype == right.dtype and torch.equal(left, right)
+        return self._equal[first, second]
 
     @functools.cached_property
     def nodes(self) -> frozenset[int]:
@@ -174,11 +199,12 @@ def screen(
     outcome = Screened(asked=expected.nodes)
 
     def read(node_id: int, message: Message) -> Update:
-        size = size_of(message, expected.limits)
+        request = expected.of(node_id)
+        size = size_of(message, request.limits)
         outcome.bytes_received += size.arrays
-        update = _read(node_id, message, size, expected)
+        update = _read(node_id, message, size, request)
         if expected.sort_order is not None:
-            packed = [(span.compressor, payload) for span, payload in zip(expected.spans, update.payloads, strict=True)]
+            packed = [(span.compressor, payload) for span, payload in zip(request.spans, update.payloads, strict=True)]
             outcome.norms[node_id] = sort_norm(packed, expected.sort_order, update.reported_norm)
         return overflow.put(update)
 
@@ -195,13 +221,19 @@ def screen(
 def _read(node_id: int, message: Message, size: Size, expected: RoundRequest) -> Update:
     check_asked(message, node_id, expected.requests)
     check_size(size, expected.limits)  # before anything walks the content
-    arrays, metrics = _model_and_metrics(size, expected.arrays_key)
-    if arrays.keys() != expected.names:
-        found = heapq.nsmallest(8, (name[:64] for name in arrays))
-        raise Rejected(Reason.ARRAYS, f"arrays must be {sorted(expected.names)[:8]}, got {found} ({len(arrays)})")
+    key, metrics = _model_and_metrics(size, expected.arrays_key)
+    arrays = size.array_records[key]
     try:
+        exact_names, tied = wire.exact.read(message.content, expected.layout)
+        names = expected.names.union(exact_names.values()) if exact_names else expected.names
+        if arrays.keys() != names:
+            got = heapq.nsmallest(8, (name[:64] for name in arrays))
+            raise Rejected(Reason.ARRAYS, f"arrays must be {sorted(names)[:8]}, got {got} ({len(arrays)})")
         payloads = tuple([reader.read(arrays[name]) for name, reader in expected.readers.items()])
-        aside = {s.name: _aside(arrays[s.name], s.shape, s.dtype) for s in expected.layout.uncompressed}
+        aside = {
+            s.name: _aside(arrays[s.name], s.shape, s.dtype, expected.model.get(s.name)) for s in expected.layout.uncompressed
+        }
+        exact = {name: _exact(arrays[sent_as], name, expected) for name, sent_as in exact_names.items()}
     except WireError as error:
         raise Rejected(Reason.WIRE, str(error)) from error
     norm = (
@@ -211,20 +243,25 @@ def _read(node_id: int, message: Message, size: Size, expected: RoundRequest) ->
     delta = told.pop(DELTA_METRIC, None)  # not for the strategies' metric aggregation, which takes means
     delta = None if isinstance(delta, list | None) else float(delta)
     weight = float(str(told.get(expected.weight_key, 0)))
-    return Update(_without_model(message, arrays), node_id, payloads, aside, norm, told, delta, tuple(dropped), weight)
+    tied = {name: source for name, source in tied.items() if expected.are_equal(name, source)}
+    return Update(
+        _without_model(message, arrays), node_id, payloads, aside, norm, told, delta, tuple(dropped), weight, exact, tied, key
+    )
 
 
 def _without_model(message: Message, arrays: ArrayRecord) -> Message:
     """Return a reply that does not keep the bytes of the model; the reply itself stays as it came."""
     rest = copy.copy(message)
     rest.content = message.content.copy()
-    for name in [name for name, record in rest.content.items() if record is arrays or name == wire.NORM_RECORD]:
+    for name in [
+        name for name, record in rest.content.items() if record is arrays or name in (wire.NORM_RECORD, wire.exact.RECORD)
+    ]:
         del rest.content[name]
     return rest
 
 
-def _model_and_metrics(size: Size, key: str) -> tuple[ArrayRecord, Mapping[str, Any]]:
-    """Return the model's ArrayRecord, and the metrics, if any.
+def _model_and_metrics(size: Size, key: str) -> tuple[str, Mapping[str, Any]]:
+    """Return the key of the model's ArrayRecord, and the metrics, if any.
 
     A single ArrayRecord is the model's under any key; of several it is the one under ``key``. The others stay in the message.
     """
@@ -235,14 +272,22 @@ def _model_and_metrics(size: Size, key: str) -> tuple[ArrayRecord, Mapping[str, 
             f"a reply holds one ArrayRecord, or the model under {key!r} and further ones, and at most one MetricRecord, "
             f"got {len(arrays)} ArrayRecords and {len(metrics)} MetricRecords",
         )
-    return arrays[key] if len(arrays) > 1 else next(iter(arrays.values())), metrics[0] if metrics else {}
+    return key if len(arrays) > 1 else next(iter(arrays)), metrics[0] if metrics else {}
 
 
-def _aside(array: Array, shape: torch.Size, dtype: torch.dtype) -> Tensor:
+def _exact(array: Array, name: str, expected: RoundRequest) -> Tensor:
+    before = expected.model[name]
+    if name not in expected.statistics and (before.ndim > 1 or bool(before.isfinite().all())):
+        raise WireError(f"array {name!r} must be compressed, got its exact values: it holds no running statistics")
+    return _aside(array, before.shape, before.dtype, before)
+
+
+def _aside(array: Array, shape: torch.Size, dtype: torch.dtype, before: Tensor | None) -> Tensor:
     if wire.is_packed(array):
         raise WireError(f"it must travel as it is, got {array.stype[:64]!r}: uncompressed must be equal on both sides")
     tensor = wire.read_dense(array, tuple(shape), dtype)
-    if tensor.is_floating_point() and not bool(torch.isfinite(tensor).all()):
+    finite = not tensor.is_floating_point() or is_finite(tensor.reshape(-1))
+    if not finite and (before is None or not keeps_non_finite(tensor, before)):
         raise WireError("an uncompressed array has NaN or inf")
     return tensor
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from flwr.app import Message
 from torch import Tensor
@@ -37,6 +37,12 @@ class Update:
         The client's metrics that are not finite.
     weight : float
         How many examples the client claims; 0 where it does not say.
+    exact : dict of str to Tensor
+        New values of compressed arrays that travelled exactly (`wire.exact`).
+    tied : dict of str to str
+        For each tied array, the earlier one that it equals.
+    key : str
+        Of the model's ArrayRecord in the reply.
     """
 
     message: Message
@@ -48,3 +54,6 @@ class Update:
     delta: float | None = None
     dropped: tuple[str, ...] = ()
     weight: float = 0.0
+    exact: dict[str, Tensor] = field(default_factory=dict)
+    tied: dict[str, str] = field(default_factory=dict)
+    key: str = "arrays"

@@ -1,0 +1,114 @@
+"""Recognise the arrays that lossy compression would break: normalisation statistics, masks and infinite constants.
+
+PyTorch's statistics are excluded by name (`layout.DEFAULT_UNCOMPRESSED`). This module covers other frameworks and lists of
+arrays without names. A false positive costs the bytes of a vector; a miss can make a variance negative.
+"""
+
+from __future__ import annotations
+
+import itertools
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor
+
+__all__ = ["is_mask", "keeps_non_finite", "possible_statistics", "same_values", "statistics_of"]
+
+_PYTORCH = ("running_mean", "running_var")
+_BLOCK = 1 << 15
+_MASK_SAMPLE = 512
+_LARGE_PRIME = 2_147_483_647  # as a stride it does not line up with the rows of a matrix
+
+
+def statistics_of(model: Mapping[str, Tensor]) -> set[str]:
+    """Return the names of a model's running means and variances, other than those with PyTorch's names.
+
+    Examples
+    --------
+    >>> import torch
+    >>> kernel, zeros, ones = torch.zeros(8, 4), torch.zeros(4), torch.ones(4)
+    >>> sorted(statistics_of({"0": kernel, "1": zeros, "2": ones, "3": zeros, "4": zeros, "5": ones}))
+    ['4', '5']
+    >>> sorted(statistics_of({"params/scale": ones, "batch_stats/mean": zeros, "batch_stats/var": ones}))
+    ['batch_stats/mean', 'batch_stats/var']
+    """
+    statistics = _named_statistics(model)
+    for run, follows_weights in _vector_runs(model):
+        positive = [bool(model[name].min() >= 0) and bool(model[name].any()) for name in run]
+        for index in _variances(positive, follows_weights):
+            statistics.update(run[index - 1 : index + 1])
+    return statistics
+
+
+def possible_statistics(model: Mapping[str, Tensor]) -> set[str]:
+    """Return every name that `statistics_of` can return for these names and shapes, whatever the values."""
+    return _named_statistics(model).union(*(run for run, _ in _vector_runs(model)))
+
+
+def _named_statistics(model: Mapping[str, Tensor]) -> set[str]:
+    """Find pairs of vectors whose names differ only in "mean" and "var" or "variance", as in Keras and Flax."""
+    statistics = set()
+    for name, mean in model.items():
+        head, separator, tail = name.rpartition("mean")
+        if separator and not name.endswith(_PYTORCH) and mean.numel() == max(mean.shape, default=1):
+            for sibling in (f"{head}var{tail}", f"{head}variance{tail}"):
+                if sibling in model and model[sibling].shape == mean.shape:
+                    statistics |= {name, sibling}
+    return statistics
+
+
+def _vector_runs(model: Mapping[str, Tensor]) -> Iterator[tuple[list[str], bool]]:
+    """Yield the runs of equally long vectors in a model of numbered arrays, and whether a matrix precedes each."""
+    if len({re.sub(r"\d+(\.running_(mean|var))?", "", name) for name in model}) != 1:
+        return
+    names, tensors = list(model), list(model.values())
+    largest = max(tensor.numel() for tensor in tensors)
+    lengths = [len(tensor) if tensor.ndim == 1 and tensor.is_floating_point() else 0 for tensor in tensors]
+    stop = 0
+    for length, group in itertools.groupby(lengths):
+        start, stop = stop, stop + len(list(group))
+        if stop - start < 2 or not 0 < length < largest or names[stop - 1].endswith(_PYTORCH):
+            continue
+        if stop < len(tensors) and tensors[stop].ndim == 0 and not tensors[stop].is_floating_point():
+            start = stop - 2  # mean, variance, batch counter
+        yield names[start:stop], start > 0 and tensors[start - 1].ndim > 1
+
+
+def _variances(positive: Sequence[bool], follows_weights: bool) -> list[int]:
+    """Return the places in a run that may hold a variance, given which vectors are positive. Its mean comes just before it."""
+    match positive:
+        case [_, True, False] if follows_weights:  # a bias, then LayerNorm's scale and shift
+            return []
+        case [True, False, _, True] | [_, True, False, _, True] if follows_weights:  # (bias,) scale, shift, mean, variance
+            return [len(positive) - 1]
+    return [index for index in range(1, len(positive)) if positive[index]]
+
+
+def is_mask(tensor: Tensor) -> bool:
+    """Whether an array holds exactly two distinct values, as attention and pruning masks do."""
+    flat = tensor.detach().reshape(-1)
+    if len(flat) <= 2 or len(flat[torch.arange(_MASK_SAMPLE) * _LARGE_PRIME % len(flat)].unique()) > 2:
+        return False  # weights are told by a sample
+    low, high = flat.aminmax()
+    return bool(low != high) and bool(((flat == low) | (flat == high)).all())
+
+
+def keeps_non_finite(after: Tensor, before: Tensor) -> bool:
+    """Whether every NaN or infinity of an array was there before, such as the -inf of an attention mask."""
+    return bool((after.isfinite() | (after == before) | (after.isnan() & before.isnan())).all())
+
+
+def same_values(first: npt.NDArray[Any], second: npt.NDArray[Any]) -> bool:
+    """Whether two arrays of one shape are equal, NaN included. Trained arrays differ early, and are not read to the end."""
+    if first.size and abs(first.item(first.size // 2) - second.item(first.size // 2)) > 0:
+        return False
+    first, second = first.reshape(-1), second.reshape(-1)
+    for start in range(0, first.size, _BLOCK):
+        left, right = first[start : start + _BLOCK], second[start : start + _BLOCK]
+        if (differ := left != right).any() and (differ & ~(np.isnan(left) & np.isnan(right))).any():
+            return False
+    return True

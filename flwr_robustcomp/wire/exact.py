@@ -1,0 +1,69 @@
+"""Exact arrays and ties: the part of a training reply that bypasses compression without changing the layout.
+
+The ConfigRecord `RECORD` has up to two texts of comma-separated indices into `Layout.compressed`:
+
+``exact``
+    Arrays whose new values travel dense, as the Arrays `array_name` (0), (1), ... Their packed update is zero.
+``tied``
+    Pairs, flattened: an array, then the earlier array that it equals both in the model and in the reply.
+
+Both are optional, so a reply without the record is read as ever.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+
+from flwr.app import ArrayRecord, ConfigRecord, RecordDict
+from torch import Tensor
+
+from flwr_robustcomp.errors import WireError
+from flwr_robustcomp.layout import Layout
+from flwr_robustcomp.wire.dense import to_array
+
+__all__ = ["RECORD", "array_name", "read", "write"]
+
+RECORD = "robustcomp.buffers"
+
+
+def array_name(position: int) -> str:
+    """Return the name under which the exact array at this position travels."""
+    return f"robustcomp.exact.{position}"
+
+
+def write(
+    content: RecordDict, arrays: ArrayRecord, layout: Layout, exact: Mapping[str, Tensor], tied: Mapping[str, str]
+) -> None:
+    """Append the exact arrays to a reply's packed ``arrays``, and name them and the ties in its ``content``."""
+    if not exact and not tied:
+        return
+    indices = {slot.name: str(index) for index, slot in enumerate(layout.compressed)}
+    fields: dict[str, Iterable[str]] = {"exact": exact, "tied": [name for pair in tied.items() for name in pair]}
+    content[RECORD] = ConfigRecord({key: ",".join(indices[name] for name in names) for key, names in fields.items() if names})
+    for position, tensor in enumerate(exact.values()):
+        arrays[array_name(position)] = to_array(tensor)
+
+
+def read(content: RecordDict, layout: Layout) -> tuple[dict[str, str], dict[str, str]]:
+    """Return the Array name of each exact array and the source of each tied one; `WireError` for a malformed record."""
+    if RECORD not in content:
+        return {}, {}
+    exact, tied = (_indices(content[RECORD].get(key, ""), key, len(layout.compressed)) for key in ("exact", "tied"))
+    pairs = dict(zip(tied[::2], tied[1::2], strict=False))
+    if 2 * len(pairs) != len(tied) or any(source >= copy or source in pairs for copy, source in pairs.items()):
+        raise WireError(f"{RECORD}.tied must pair each array once with an earlier, untied one, got {tied[:8]}")
+    names = [slot.name for slot in layout.compressed]
+    return (
+        {names[index]: array_name(position) for position, index in enumerate(exact)},
+        {names[copy]: names[source] for copy, source in pairs.items()},
+    )
+
+
+def _indices(text: object, key: str, count: int) -> list[int]:
+    if not isinstance(text, str):
+        raise WireError(f"{RECORD}.{key} must be text, got {type(text).__name__}")
+    numbers = text.split(",", 2 * count) if text else []
+    if not all(re.fullmatch("[0-9]{1,9}", number) and int(number) < count for number in numbers):
+        raise WireError(f"{RECORD}.{key} must list array indices below {count}, got {text[:32]!r}")
+    return [int(number) for number in numbers]
