@@ -133,7 +133,10 @@ class Settings(BaseModel):
 
     @model_validator(mode="after")
     def _buildable(self) -> Self:
-        self.make_strategy(**({"root": _ANY_ROOT} if self._asks_for_root() else {}))
+        # Clients check the table too, and only the server has the roster's file.
+        unread = {"roster": ""} if isinstance(self.strategy.params.get("roster"), str) else {}
+        shared = self.model_copy(update={"strategy": Component(name=self.strategy.name, **{**self.strategy.params, **unread})})
+        shared.make_strategy(**({"root": _ANY_ROOT} if self._asks_for_root() else {}))
         self.make_mod()
         return self
 
@@ -158,6 +161,8 @@ class Settings(BaseModel):
         if unknown := data.keys() - cls.model_fields:
             known = ", ".join(f"{TABLE}.{name}" for name in sorted(cls.model_fields))
             hint = did_you_mean(min(unknown), cls.model_fields)
+            if min(unknown) in ("roster", "weighting"):
+                hint = f", did you mean {TABLE}.strategy.{min(unknown)}?"
             raise UnknownKeyError(f"{TABLE}.{min(unknown)} is no setting, allowed: {known}{hint}")
         try:
             return cls.model_validate(data)
@@ -196,9 +201,10 @@ class Settings(BaseModel):
         ----------
         **options
             Passed on: those of Flower's strategy (``fraction_train``, ``min_available_nodes``, ...), ``on_round``,
-            and ``root``.
+            ``root``, and ``roster``: a mapping or a path, as for `RobustCompressed`.
         """
         ours = {"trim", "filters", "step_size", "radius", "length_screen", "sketch", "memory", "seed", "rule"}
+        ours |= {name for name in ("roster", "weighting") if name in self.strategy.params}
         if twice := sorted(options.keys() & ours):
             own = f"{TABLE}.strategy.{twice[0]}"
             raise ConfigurationError(f"{twice[0]} is set by the table, as {own}, and not by make_strategy")

@@ -13,8 +13,9 @@ import numpy as np
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters.base import Filter, trim_of
 from flwr_robustcomp.filters.vectors import Matrix, Vectors, scaled_vectors
+from flwr_robustcomp.filters.weights import counted_shares
 
-__all__ = ["Bounds", "bounds_of", "chain", "chain_as_left", "chain_rows", "fitted", "own_budgets", "reach_of"]
+__all__ = ["Bounds", "Walk", "bounds_of", "chain", "chain_as_left", "chain_rows", "fitted", "own_budgets", "reach_of", "walk"]
 
 
 def chain(filters: Sequence[Filter], vectors: Vectors) -> Matrix:
@@ -48,7 +49,7 @@ def chain_rows(filters: Sequence[Filter], vectors: Vectors) -> Matrix:
     ConfigurationError
         If a filter is left with fewer vectors than it needs.
     """
-    return _walked(filters, vectors, [False] * len(filters))[0]
+    return walk(filters, vectors, [False] * len(filters)).rows
 
 
 def chain_as_left(filters: Sequence[Filter], vectors: Vectors, yielding: Sequence[bool]) -> tuple[Matrix, list[Filter]]:
@@ -78,16 +79,36 @@ def chain_as_left(filters: Sequence[Filter], vectors: Vectors, yielding: Sequenc
     >>> from flwr_robustcomp.filters.chains import chain_as_left
     >>> vectors = Vectors.of_gram(np.diag([1.0] * 4 + [1e6] * 3))
     >>> [one.trim for one in chain_as_left([Length(2), Spectral(2)], vectors, [True, True])[1]]
-    [2, 0]
+    [2, 1]
     """
-    return _walked(filters, vectors, yielding)
+    result = walk(filters, vectors, yielding)
+    return result.rows, result.filters
 
 
-def _walked(filters: Sequence[Filter], vectors: Vectors, yielding: Sequence[bool]) -> tuple[Matrix, list[Filter]]:
+@dataclass(frozen=True)
+class Walk:
+    """The result of a chain of filters on m vectors.
+
+    Attributes
+    ----------
+    rows, filters
+        What `chain_as_left` returns.
+    reduced_by : dict of int to str
+        By index of a vector, the name of the last filter that dropped it or made it count less.
+    """
+
+    rows: Matrix
+    filters: list[Filter]
+    reduced_by: dict[int, str]
+
+
+def walk(filters: Sequence[Filter], vectors: Vectors, yielding: Sequence[bool]) -> Walk:
+    """Apply filters as `chain_as_left` does, and note which filter reduced which vector."""
     m = len(vectors)
     total: Matrix | None = None
     relief: Matrix | None = None
-    spent, worked = 0, []
+    spent, worked, counted = 0, [], np.ones(m)
+    reduced_by: dict[int, str] = {}
     for one, yields in zip(filters, yielding, strict=True):
         taken = spent if one.shares else 0
         trim, left = max(0, trim_of(one.trim, m) - taken), len(vectors)
@@ -106,14 +127,16 @@ def _walked(filters: Sequence[Filter], vectors: Vectors, yielding: Sequence[bool
             total = step
         else:
             total = step @ total if scaled is None else total[scaled[0]] * scaled[1][:, None]
+        before, counted = counted, counted_shares(total)
+        reduced_by |= dict.fromkeys(np.flatnonzero(counted < before * (1 - 1e-9)).tolist(), one.name)
         # Rows of the identity pick vectors: these stay what they were, and need no Gram matrix of their own.
         picked = scaled[0] if scaled is not None and bool((scaled[1] == 1.0).all()) else None
         relief = one.relief(vectors, trim) if relief is None or picked is None else relief[picked]
         if len(worked) < len(filters):
             vectors = vectors.combined(step) if picked is None else vectors.subset(picked)
     if total is None:
-        return np.eye(m), worked
-    return total if relief is None else total * relief[:, None], worked
+        return Walk(np.eye(m), worked, reduced_by)
+    return Walk(total if relief is None else total * relief[:, None], worked, reduced_by)
 
 
 def fitted(filters: Sequence[Filter], m: int, shares: Sequence[bool] | None = None) -> list[Filter]:
@@ -137,7 +160,7 @@ def fitted(filters: Sequence[Filter], m: int, shares: Sequence[bool] | None = No
     --------
     >>> from flwr_robustcomp.filters import NormClipping, Spectral, fitted
     >>> [[one.trim for one in fitted([NormClipping(0.2), Spectral(0.2)], m)] for m in (4, 5, 6, 7, 10)]
-    [[1, 0], [1, 1], [2, 1], [2, 2], [2, 2]]
+    [[1, 1], [1, 1], [2, 1], [2, 2], [2, 2]]
     """
     result, left, spent = [], m, 0
     for i, one in enumerate(filters):

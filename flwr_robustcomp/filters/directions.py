@@ -9,7 +9,7 @@ from typing import ClassVar
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.base import Filter
 from flwr_robustcomp.filters.spectral import Spectral
-from flwr_robustcomp.filters.vectors import Matrix, Vectors
+from flwr_robustcomp.filters.vectors import Beside, Matrix, Vectors
 
 __all__ = ["Directions"]
 
@@ -63,7 +63,7 @@ class Directions(Filter):
         require(1 < self.resume_slack < math.inf, "resume_slack", self.resume_slack, "above 1 and finite")
 
     def least(self, trim: int) -> int:
-        """Return what `Spectral` does: 2 t + 3, or 1 where t = 0."""
+        """Return what `Spectral` needs."""
         return Spectral().least(trim)
 
     def left(self, m: int, trim: int) -> int:
@@ -72,4 +72,5 @@ class Directions(Filter):
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
         """Let `Spectral` look at the unit vectors."""
-        return Spectral(trim, self.slack, self.resume_slack).combine(Vectors.of_gram(vectors.cosines), trim)
+        units = Vectors.of_gram(vectors.cosines, Beside(weights=vectors.weights))
+        return Spectral(trim, self.slack, self.resume_slack).combine(units, trim)

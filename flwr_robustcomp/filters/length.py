@@ -13,7 +13,7 @@ from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.base import Filter, kept_rows
 from flwr_robustcomp.filters.vectors import Matrix, Vectors
 
-__all__ = ["FACTOR", "Length", "overlong"]
+__all__ = ["FACTOR", "Length", "length_limit", "overlong"]
 
 FACTOR = 100.0
 """How many times the median norm a vector may be long: docs/filters.md has the largest ratio that honest nodes reached."""
@@ -84,10 +84,11 @@ def overlong(norms: Matrix, trim: int, factor: float = FACTOR) -> npt.NDArray[np
     factor : float
         As for `Length`.
     """
-    if not norms.size:
-        return np.zeros(0, np.bool_)
+    return norms > length_limit(norms, trim, factor) if norms.size else np.zeros(0, np.bool_)
+
+
+def length_limit(norms: Matrix, trim: int, factor: float) -> float:
+    """Return the largest norm that `overlong` lets pass, of at least one norm."""
     ordered = np.sort(norms)
     # The lower median: of an even number the upper one can be a colluder's while b = m/2 - 1 are Byzantine and all are long.
-    standard = ordered[(norms.size - 1) // 2] or ordered[max(0, norms.size - 1 - trim)]
-    with np.errstate(over="ignore"):
-        return np.asarray(norms > factor * standard)
+    return factor * float(ordered[(norms.size - 1) // 2] or ordered[max(0, norms.size - 1 - trim)])

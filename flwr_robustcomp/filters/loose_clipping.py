@@ -76,7 +76,7 @@ class LooseClipping(Filter):
 
     def relief(self, vectors: Vectors, trim: int) -> Matrix:
         """Return how much longer than r each vector counts."""
-        radius = float(np.sort(vectors.norms)[len(vectors) - trim - 1])
+        radius = vectors.honest_norm(trim)
         if radius == 0:
             return np.ones(len(vectors))
         lengths = vectors.norms / radius

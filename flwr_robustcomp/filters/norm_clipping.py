@@ -63,8 +63,10 @@ class NormClipping(Filter):
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
         """Scale each vector by min(1, radius / norm)."""
-        rank = self._rank(len(vectors), trim)
-        radius = np.sort(vectors.norms)[rank - 1] if self.radius is None else self.radius
+        if self.quantile is None:
+            radius = self.radius or vectors.honest_norm(trim)
+        else:
+            radius = np.sort(vectors.norms)[self._rank(len(vectors), trim) - 1]
         return np.diag(shortening(vectors.norms, float(radius)))
 
     def _rank(self, m: int, trim: int) -> int:

@@ -55,6 +55,12 @@ class Spectral(Filter):
     to its quantile at 1 - t / min(d, m): below 3 for t <= m/4 and every d >= m, where d = m is worst. With far fewer dimensions
     than vectors it grows, and for d <= t + 1 there is no estimate at all: the budget is always spent.
 
+    *Three or four vectors* have too few eigenvalues for that. With t = 1 the estimate is then the smallest lambda_1 of the
+    subsets that leave one vector out, which SMEA minimises. One subset is honest, so this too is at most lambda_H.
+
+    *Weights.* A vector that is trusted, or heavier than what is left of the budget (`Weights`), stays. The search goes on
+    among the others. The two bounds below are for equal weights.
+
     *Two thresholds.* One must be high, so that honest rounds pass, and then it also lets the last few colluders pass, whose
     direction no longer stands out that far. Once one direction has, there is an adversary, and a drop too many costs less than
     a colluder: the filter goes on to the lower one. This is the hysteresis of edge detectors (Canny 1986).
@@ -123,8 +129,8 @@ class Spectral(Filter):
         return self.resume_slack
 
     def least(self, trim: int) -> int:
-        """Return 2 t + 3: lambda_{t+2} must still be an eigenvalue of the scatter when t vectors are gone; 1 where t = 0."""
-        return 2 * trim + 3 if trim else 1  # whoever looks for nobody looks at nothing
+        """Return 2 t + 3, so that lambda_{t+2} is still an eigenvalue when t vectors are gone; 2 t + 1 for t <= 1."""
+        return 2 * trim + (3 if trim > 1 else 1)
 
     def left(self, m: int, trim: int) -> int:
         """Return m - t."""
@@ -142,17 +148,16 @@ class Spectral(Filter):
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
         """Drop a few at a time until the rule is met or the budget is spent."""
         m, slack = len(vectors), self.slack
-        kept, most = np.arange(m), math.ceil(trim / _STEPS)
+        examined, most = np.arange(m), math.ceil(trim / _STEPS)
         # Most rounds are quiet, and eigenvalues alone cost a third of what they cost with their vectors.
         if trim and self.is_quiet(vectors.gram, trim):
-            return kept_rows(kept, m)
-        while (left := trim - (m - kept.size)) > 0:
-            gram = vectors.gram[np.ix_(kept, kept)]
+            return kept_rows(examined, m)
+        dropped: list[int] = []
+        while (left := trim - len(dropped)) > 0 and examined.size >= trim + (3 if trim > 1 else 2):
+            gram = vectors.gram[np.ix_(examined, examined)]
             values, vectors_of = np.linalg.eigh(centred(gram))
-            if slack is not None:
-                if _is_met(values, trim, slack):
-                    break
-                slack = min(slack, self.resume_slack)
+            if slack is not None and _is_met(gram, values, trim, min(slack, self.resume_slack) if dropped else slack):
+                break
             # All that is left is the same but for rounding: no direction means anything. What is gone has no say in it.
             if is_rounding(float(values[-1]), gram):
                 break
@@ -160,13 +165,16 @@ class Spectral(Filter):
             worst = np.argsort(-shares, kind="stable")[: min(most, left)]
             # A direction that belongs to one vector says nothing of the others, however few steps are left.
             worst = worst[shares[worst] >= shares[worst[0]] / 2]
-            kept = np.delete(kept, worst)
-        return kept_rows(kept, m)
+            for index in examined[worst].tolist():
+                if vectors.weights is None or vectors.weights.may_drop([*dropped, index]):
+                    dropped.append(index)
+            examined = np.delete(examined, worst)  # a vector that must stay is no cover for the next outlier
+        return kept_rows(np.delete(np.arange(m), dropped), m)
 
     def is_quiet(self, gram: Matrix, trim: int) -> bool:
         """Whether all vectors of a Gram matrix, shape (m, m), pass; never with a fixed budget."""
         values: Matrix = np.asarray(np.linalg.eigvalsh(centred(gram)), np.float64)
-        return self.slack is not None and _is_met(values, trim, self.slack)
+        return self.slack is not None and _is_met(gram, values, trim, self.slack)
 
 
 def _warn_of_calm() -> None:
@@ -174,6 +182,9 @@ def _warn_of_calm() -> None:
     warnings.warn(message, DeprecationWarning, stacklevel=3)
 
 
-def _is_met(values: npt.NDArray[np.floating[Any]], trim: int, slack: float) -> bool:
-    """Whether lambda_1 <= kappa lambda_{t+2}, of eigenvalues in ascending order."""
+def _is_met(gram: Matrix, values: npt.NDArray[np.floating[Any]], trim: int, slack: float) -> bool:
+    """Whether lambda_1 <= kappa lambda_{t+2}, of eigenvalues in ascending order; see `Spectral` for three and four vectors."""
+    if trim == 1 and len(gram) < 5:
+        others = (np.delete(np.delete(gram, i, axis=0), i, axis=1) for i in range(len(gram)))
+        return bool(values[-1] <= slack * max(min(np.linalg.eigvalsh(centred(rest))[-1] for rest in others), 0.0))
     return bool(values[-1] <= slack * max(values[-trim - 2], 0.0))

@@ -11,6 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.filters.weights import Weights
 
 __all__ = ["Beside", "Matrix", "Root", "Vectors", "scaled_vectors", "signs_of"]
 
@@ -58,6 +59,8 @@ class Beside:
     losses : callable or None
         Returns the losses, shape (k,), float64, of the model less mixtures of the vectors, on the server's own clean sample; of
         coefficients of shape (k, m).
+    weights : Weights or None
+        None where all vectors weigh the same and none is trusted.
 
     Examples
     --------
@@ -73,6 +76,7 @@ class Beside:
     history: Callable[[], Matrix] | None = None
     root: Callable[[], Root] | None = None
     losses: Callable[[Matrix], Matrix] | None = None
+    weights: Weights | None = None
 
 
 class Vectors:
@@ -183,6 +187,21 @@ class Vectors:
         of = self._beside.losses
         return _known(of and (lambda: of(np.eye(len(self)))), "losses")()
 
+    @property
+    def weights(self) -> Weights | None:
+        """Their weights; None for equal ones, and after a filter has mixed the vectors."""
+        return self._beside.weights
+
+    def honest_norm(self, trim: int) -> float:
+        """Return a norm that some honest vector reaches: the (trim + 1)-th largest, or its counterpart by weight."""
+        suspects = self.weights.longest_suspects(self.norms) if self.weights and trim else trim
+        return float(np.sort(self.norms)[len(self) - suspects - 1])
+
+    def scaled(self, factors: Matrix) -> Vectors:
+        """Return the vectors times positive factors, shape (m,); the Gram matrix stays uncomputed if it was."""
+        beside = self._picked(np.arange(len(self)), factors)
+        return Vectors(self.norms * factors, lambda: self.gram * np.outer(factors, factors), beside)
+
     def subset(self, kept: npt.NDArray[np.intp]) -> Vectors:
         """Return some of the vectors; the Gram matrix stays uncomputed if it was."""
         return Vectors(self.norms[kept], lambda: self.gram[np.ix_(kept, kept)], self._picked(kept, np.ones(kept.size)))
@@ -206,6 +225,7 @@ class Vectors:
             history=own.history and (lambda: self.history[np.ix_(picked, picked)]),
             root=own.root and (lambda: replace(self.root, products=self.root.products[picked] * scales)),
             losses=_composed(own.losses, chosen),
+            weights=own.weights and own.weights.subset(picked),
         )
 
     def _mixed(self, coefficients: Matrix) -> Beside:

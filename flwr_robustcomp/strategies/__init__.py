@@ -16,7 +16,7 @@ from flwr_robustcomp.strategies.old_api.decompressed_fit import DecompressedFit
 from flwr_robustcomp.strategies.old_api.strategy import OldStrategy
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.further_records import further_arrays
-from flwr_robustcomp.strategies.report import Reason, Rejection, RoundReport
+from flwr_robustcomp.strategies.report import Reason, Rejection, RoundReport, Verdict
 from flwr_robustcomp.strategies.robust_compressed import RobustCompressed
 from flwr_robustcomp.strategies.round import Outcome, Round, SkippedRound
 from flwr_robustcomp.strategies.server_step import Adam, Momentum, Plain, ServerStep
@@ -50,5 +50,6 @@ __all__ = [
     "SignMajorityVote",
     "SkippedRound",
     "TrustedRoot",
+    "Verdict",
     "further_arrays",
 ]

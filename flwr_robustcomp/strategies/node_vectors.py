@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any, ClassVar, Literal, cast, get_args
+from typing import Any, ClassVar, Literal, TypeVar, cast, get_args
 
 import torch
 from flwr.app import Message, RecordDict
@@ -23,6 +23,8 @@ from flwr_robustcomp.strategies.round import Outcome, Round, SkippedRound
 from flwr_robustcomp.strategies.vector_memory import VectorMemory
 
 __all__ = ["NodeVectors", "Precision", "as_sent"]
+
+_T = TypeVar("_T")
 
 Precision = Literal["full", "half"]
 """In which the vectors of nodes are kept."""
@@ -113,13 +115,15 @@ class NodeVectors(RobustCompressed):
         held = {**dict(list(before.items())[max(0, len(before) - self.most_absent) :]), **after}
         seen = self.shown(round_, held if self.absent_vote else after)
 
-        def present(values: Mapping[int, float]) -> dict[int, float]:
+        def present(values: Mapping[int, _T]) -> dict[int, _T]:
             return {node: value for node, value in values.items() if node in after}
 
         try:
             outcome = super().aggregate(seen, self._divided(state)[1])
         except SkippedRound as skipped:
-            raise SkippedRound(str(skipped), norms=present(skipped.norms), trimmed=present(skipped.trimmed)) from skipped
+            raise SkippedRound(
+                str(skipped), norms=present(skipped.norms), trimmed=present(skipped.trimmed), filtered=present(skipped.filtered)
+            ) from skipped
         step = outcome.step
         return replace(
             outcome,
@@ -128,6 +132,7 @@ class NodeVectors(RobustCompressed):
             weights=list(present(dict(zip(seen.nodes, outcome.weights, strict=True))).values()),
             norms=present(outcome.norms),
             survived=present(outcome.survived),
+            filtered=present(outcome.filtered),
             state={**outcome.state, **{f"{self.what} {node}": vector for node, vector in held.items()}},
         )
 

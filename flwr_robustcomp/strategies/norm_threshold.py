@@ -19,11 +19,13 @@ from flwr_robustcomp.filters.norm import shortest
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.layout import Layout
 from flwr_robustcomp.strategies.compressed import CompressedStrategy
+from flwr_robustcomp.strategies.filtering import verdicts
 from flwr_robustcomp.strategies.guarantee import guarantee_line
 from flwr_robustcomp.strategies.options import SharedOptions
 from flwr_robustcomp.strategies.replies.update import Update
 from flwr_robustcomp.strategies.round import Outcome, Round, SkippedRound
 from flwr_robustcomp.strategies.server_step import check_step_size
+from flwr_robustcomp.strategies.weighting import Weighting
 from flwr_robustcomp.theory import Adversary, Theorem
 
 __all__ = ["NormSource", "NormThreshold", "Weighting"]
@@ -31,9 +33,6 @@ __all__ = ["NormSource", "NormThreshold", "Weighting"]
 
 NormSource = Literal["compressed", "reported"]
 """Sort by ||Q(x)||_q, which the server computes (Algorithm 2), or by the reported ||x||_q if that is larger (Algorithm 1)."""
-
-Weighting = Literal["equal", "examples"]
-"""Weight the kept updates equally, as the paper does, or by the number of examples that each client claims."""
 
 
 class NormThreshold(CompressedStrategy):
@@ -161,12 +160,19 @@ class NormThreshold(CompressedStrategy):
         kept = shortest(norms, m - trim)
         weights = np.zeros(m)
         weights[kept] = self._weights([round_.updates[i] for i in kept])
+        norm_of = dict(zip(round_.nodes, norms, strict=True))
         return Outcome(
             round_.packed_sum(weights.tolist()),
             weights.tolist(),
             self.step_size,
-            norms=dict(zip(round_.nodes, norms, strict=True)),
+            norms=norm_of,
             threshold=max(norms[i] for i in kept),
+            filtered=verdicts(
+                {update.node_id: "norm" for update, weight in zip(round_.updates, weights, strict=True) if not weight},
+                norm_of,
+                {},
+                {},
+            ),
         )
 
     def _weights(self, kept: Sequence[Update]) -> list[float]:

@@ -52,8 +52,8 @@ OURS: dict[str, type[CompressedStrategy]] = {
 STRATEGIES: tuple[str, ...] = tuple(sorted([*OURS, *FLOWER_STRATEGIES]))
 """Every strategy by the name that run configs and scenarios use; Flower's own run behind `Decompressed`.
 
-Ours give every client the same weight. Flower's that average weight by the number of examples that clients claim, as without
-compression; of ours, ``norm-threshold`` does so with ``weighting = "examples"``.
+Ours give every client the same weight, unless they have a roster or ``weighting = "examples"``. Flower's that average weight by
+the number of examples that clients claim, as without compression.
 """
 
 # What is the app's to settle: sampling, keys and callbacks of the strategy.
@@ -119,6 +119,8 @@ def build_strategy(
     check_named(field, component.name, component.params)
     factory = find_strategy(field, component.name)
     _check_root(component.name, factory, fedavg_options)
+    if "roster" in fedavg_options and all(parameter.name != "roster" for parameter in parameters_of(factory)):
+        raise ConfigurationError(f"roster must be left out with the strategy {component.name!r}: robust-compressed takes one")
     if not (isinstance(factory, type) and issubclass(factory, CompressedStrategy)):
         own = {key: value for key, value in component.params.items() if key == "step_size"}
         rest = Component(name=component.name, **{k: v for k, v in component.params.items() if k not in own})

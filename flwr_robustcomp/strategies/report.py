@@ -12,9 +12,16 @@ from flwr_robustcomp.errors import printable
 from flwr_robustcomp.filters import VectorSpread
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.spans import DELTA_METRIC
-from flwr_robustcomp.strategies.words import drops_in_words, late_in_words, overdue_in_words, trimmed_in_words
+from flwr_robustcomp.strategies.words import (
+    drops_in_words,
+    late_in_words,
+    listed,
+    node_label,
+    overdue_in_words,
+    trimmed_in_words,
+)
 
-__all__ = ["STRANGERS", "Reason", "Rejection", "RoundReport"]
+__all__ = ["STRANGERS", "Reason", "Rejection", "RoundReport", "Verdict"]
 
 STRANGERS = 0
 """The node id that stands for all senders that were not asked: their number is theirs to choose, so they share one."""
@@ -93,6 +100,40 @@ def _shortened(text: str) -> str:
 
 
 @dataclass(frozen=True, slots=True)
+class Verdict:
+    """Which filter dropped or clipped an update, and by how much.
+
+    Attributes
+    ----------
+    filter : str
+        A filter's name, ``"length-screen"`` or ``"sketch"``.
+    share : float
+        How much of the update counts: 0 if it was dropped.
+    length : float or None
+        Its length over the round's median, after what its node's size explains. None if the median is zero.
+    distance : float or None
+        Its distance from the mean of what was kept, over the median of such distances. None without inner products.
+
+    Examples
+    --------
+    >>> from flwr_robustcomp.strategies import Verdict
+    >>> print(Verdict("loose-clipping", share=0.25, length=4.2))
+    cut to 25% by loose-clipping (length 4.2 x median)
+    """
+
+    filter: str
+    share: float
+    length: float | None = None
+    distance: float | None = None
+
+    def __str__(self) -> str:
+        measures = {"length": self.length, "distance": self.distance}
+        excess = ", ".join(f"{name} {ratio:.3g} x median" for name, ratio in measures.items() if ratio is not None)
+        action = f"cut to {self.share:.0%}" if self.share else "dropped"
+        return f"{action} by {self.filter}" + (f" ({excess})" if excess else "")
+
+
+@dataclass(frozen=True, slots=True)
 class RoundReport:
     """The account of one training round.
 
@@ -156,6 +197,16 @@ class RoundReport:
     seconds : dict of str to float
         How long the stations of the round took: ``replies``, from the last message until all replies were read, and
         ``aggregation``, from there to this report.
+    filtered : dict of int to Verdict
+        For each update that was dropped or clipped: by which filter, and by how much.
+    abstained : tuple of int
+        The nodes that report zero examples, or have zero in the roster. They count neither as kept nor as rejected.
+    examples : dict of int to float
+        How many examples each node reports, unchecked.
+    names : dict of int to str
+        The roster's names of the round's nodes.
+    roster_warning : str or None
+        Once in a run: that sizes differ widely under equal weights, or that the same nodes are dropped round after round.
 
     Examples
     --------
@@ -195,6 +246,11 @@ class RoundReport:
     # What the clock said makes no round another one.
     arrived: dict[int, float] = field(default_factory=dict, compare=False)
     seconds: dict[str, float] = field(default_factory=dict, compare=False)
+    filtered: dict[int, Verdict] = field(default_factory=dict)
+    abstained: tuple[int, ...] = ()
+    examples: dict[int, float] = field(default_factory=dict)
+    names: dict[int, str] = field(default_factory=dict)
+    roster_warning: str | None = None
 
     def metrics(self) -> MetricRecord:
         """Return the report as metrics of the round, under names that start with ``robustcomp.``."""
@@ -221,6 +277,10 @@ class RoundReport:
             record.update(_spread_metrics(self.spread))
         if self.minority_warning is not None:
             record["robustcomp.minority-warning"] = 1
+        if self.roster_warning is not None:
+            record["robustcomp.roster-warning"] = 1
+        if self.abstained:
+            record["robustcomp.abstained-nodes"] = list(self.abstained)
         if self.dropped_metrics:
             record["robustcomp.metrics-dropped"] = sum(self.dropped_metrics.values())
         if self.survived:
@@ -257,20 +317,27 @@ class RoundReport:
             further,
         )
         if self.trimmed:
-            LOG.info("\t> %s", trimmed_in_words(self.trimmed))
+            LOG.info("\t> %s", trimmed_in_words(self.trimmed, self.names))
+        if self.filtered:
+            ranked = sorted(self.filtered.items(), key=lambda item: item[1].share)
+            LOG.info("\t> %s", listed([f"{node_label(node, self.names)} {verdict}" for node, verdict in ranked]))
+        if self.abstained:
+            LOG.info("\t> abstained, with zero examples: %s", listed([node_label(node, self.names) for node in self.abstained]))
         if self.late:
-            LOG.warning("\t> %s", late_in_words(self.late, self.stand_ins))
+            LOG.warning("\t> %s", late_in_words(self.late, self.stand_ins, self.names))
         if self.overdue:
-            LOG.info("\t> %s", overdue_in_words(self.overdue))
+            LOG.info("\t> %s", overdue_in_words(self.overdue, self.names))
         for rejection in self.rejected:
-            LOG.warning("\t> rejected node %d (%s): %s", rejection.node_id, rejection.reason, rejection.detail)
+            LOG.warning(
+                "\t> rejected node %s (%s): %s", node_label(rejection.node_id, self.names), rejection.reason, rejection.detail
+            )
         if self.dropped_metrics:
             LOG.warning("\t> %s", drops_in_words(self.dropped_metrics))
         if self.weakened is not None:
             level = INFO if before is not None and before.weakened == self.weakened else WARNING
             LOG.log(level, "\t> round %d: too few replies, the filters work for fewer liars: %s", self.round_, self.weakened)
-        if self.minority_warning is not None:
-            LOG.warning("\t> round %d: %s", self.round_, self.minority_warning)
+        for warning in filter(None, (self.minority_warning, self.roster_warning)):
+            LOG.warning("\t> round %d: %s", self.round_, warning)
         if self.alarm is not None:
             LOG.warning("\t> ALARM in round %d: %s", self.round_, self.alarm)
         if self.skipped is not None:

@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from logging import INFO
-from typing import ClassVar, Self, Unpack
+from typing import ClassVar, Literal, Self, Unpack, get_args
 
 import numpy as np
 import torch
+from flwr.app import ArrayRecord, ConfigRecord, Message
+from flwr.serverapp import Grid
 from torch import Tensor
 
 from flwr_robustcomp.component import resolve
 from flwr_robustcomp.compressors.products import RUN
-from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.errors import ConfigurationError, require, require_one_of
 from flwr_robustcomp.filters import Beside, Bounds, Filter, Matrix, Norm, Vectors, bounds_of, chain_rows, fitted, spread_seen
 from flwr_robustcomp.filters.base import check_trim, trim_of
 from flwr_robustcomp.filters.chains import own_budgets
@@ -22,20 +24,25 @@ from flwr_robustcomp.filters.specimen import specimen
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.layout import Layout
 from flwr_robustcomp.randomness import secret_seed
+from flwr_robustcomp.roster import RosterSource, load_roster
 from flwr_robustcomp.rules import RULES, Mean, Rule
 from flwr_robustcomp.rules.base import surviving_shares
 from flwr_robustcomp.strategies.compressed import CompressedStrategy
-from flwr_robustcomp.strategies.filtering import filtered, named_filters
+from flwr_robustcomp.strategies.filtering import FEWEST_DEFENDED, distances, filtered, named_filters, verdicts
 from flwr_robustcomp.strategies.guarantee import length_line
-from flwr_robustcomp.strategies.length_screen import checked_length_screen, longest_left, stopped_by_length
+from flwr_robustcomp.strategies.length_screen import checked_length_screen, longest_left
+from flwr_robustcomp.strategies.nodes.roster_watch import uncovered_warning
 from flwr_robustcomp.strategies.options import SharedOptions
 from flwr_robustcomp.strategies.packed_sum import PackedSum
 from flwr_robustcomp.strategies.remembering import Remembering, checked_memory
+from flwr_robustcomp.strategies.replies.screening import Screened
 from flwr_robustcomp.strategies.round import Outcome, Round, SkippedRound
 from flwr_robustcomp.strategies.rule_checks import check_leaves, check_served
 from flwr_robustcomp.strategies.server_step import Plain, ServerStep, StepState
 from flwr_robustcomp.strategies.sketch import Runs, choose_runs, misleading, shown
 from flwr_robustcomp.strategies.trusted_root import AskedRoot, RootFunction, TrustedRoot, checked_root
+from flwr_robustcomp.strategies.weighting import LONGEST, WeightedUpdates, Weighting
+from flwr_robustcomp.strategies.words import listed, node_label
 from flwr_robustcomp.theory import Adversary
 
 __all__ = ["RECIPE", "RobustCompressed"]
@@ -43,8 +50,13 @@ __all__ = ["RECIPE", "RobustCompressed"]
 RECIPE = "loose-clipping+directions+spectral"
 """The default filters: clip the longest updates, drop directions that stand out, drop what else stands out (docs/adr/0030)."""
 
-_LONGEST = 2.0**480
-"""The largest norm that filters see: sums of products of longer vectors overflow, and then nothing is known of anybody."""
+_SCREEN = 5.0
+"""The default length screen, in median norms."""
+
+_UNDEFENDED = (
+    f"none, because it takes {FEWEST_DEFENDED} nodes to outvote a Byzantine one. Updates are still compressed and screened. "
+    "Sample more nodes, or set strategy.trim = 0 if all are honest"
+)
 
 _MANY = 1000
 """So many vectors tell whether a filter with a share for a trim drops any: one that shortens takes nothing off the others."""
@@ -58,7 +70,15 @@ class RobustCompressed(Remembering, CompressedStrategy):
     Parameters
     ----------
     trim : int or float
-        How many Byzantine nodes to expect: a count, or a fraction in [0, 0.5) of the accepted replies, rounded up.
+        How many Byzantine nodes to expect: a count, or a fraction in [0, 0.5) of the accepted replies, rounded up. With
+        unequal weights, t of m replies stand for t/m of the weight.
+    roster : mapping or str or Path, optional
+        ``{node_id: {"name": ..., "examples": ..., "trusted": ...}}``, each field optional, or the path of a TOML or CSV file.
+        Updates are weighted by ``examples``; a node without gets the smallest declared size. Trusted nodes are never dropped
+        or clipped.
+    weighting : {"equal", "examples"}
+        "examples" believes the count that a node reports, unless the roster declares one. A node that lies can then take all
+        the weight.
     filters : str or Filter or sequence of them
         Applied one after the other. A name of `FILTERS`, or the import path of one's own, stands for that filter with this
         strategy's ``trim``; names can be joined, as in ``"norm+spectral"``. A `Filter` without a trim of its own gets the
@@ -75,8 +95,9 @@ class RobustCompressed(Remembering, CompressedStrategy):
         What to do with the aggregate: `Plain` by default; `Momentum` and `Adam` have the semantics of FedAvgM and FedAdam.
     step_size : float
         gamma of the default step; 1 where clients reply with weights. Not together with ``step``.
-    length_screen : float or None
+    length_screen : float or None or "auto"
         Before any filter, drop what is longer than this many times the median norm (`filters.Length`). None or 0 for no screen.
+        "auto" is 5, and no screen with ``trim`` 0.
     sketch : int, optional
         Estimate inner products from about this many coordinates, drawn anew each round, where the model has more.
     memory : float or None
@@ -102,7 +123,8 @@ class RobustCompressed(Remembering, CompressedStrategy):
     *Too few replies.* A round with fewer replies than a filter needs for its count leaves the model as it is. Where ``trim`` is
     a share, filters work for as many liars as they can with the replies that came, as long as one of them works against
     somebody, and the report says so (`RoundReport.weakened`). So they do, with a count too, where enough replies came and a
-    filter such as `SignGuard` has left too few of them for the next.
+    filter such as `SignGuard` has left too few of them for the next. With a share, two nodes train behind the length
+    screen alone.
 
     *Dropped before the filters*, and taken off what they may trim: updates that the length screen stops, and under a sketch
     those whose length it does not show (`sketch.misleading`). A sketch that shows the typical update wrongly is not used in
@@ -130,11 +152,13 @@ class RobustCompressed(Remembering, CompressedStrategy):
         self,
         *,
         trim: int | float = 0.2,
+        roster: RosterSource | None = None,
+        weighting: Weighting = "equal",
         filters: str | Filter | Sequence[Filter | str] | None = None,
         rule: str | Rule = "mean",
         step: ServerStep | None = None,
         step_size: float = 1.0,
-        length_screen: float | None = 5.0,
+        length_screen: float | Literal["auto"] | None = "auto",
         sketch: int | None = None,
         memory: float | None = None,
         seed: int | None = None,
@@ -146,9 +170,9 @@ class RobustCompressed(Remembering, CompressedStrategy):
         require(
             sketch is None or (isinstance(sketch, int) and sketch >= RUN), "sketch", sketch, f"an integer from {RUN}, or None"
         )
-        screen = checked_length_screen(length_screen)
+        require_one_of(get_args(Weighting), "weighting", weighting)
         require(seed is None or (isinstance(seed, int) and seed >= 0), "seed", seed, "an integer from 0, or None")
-        super().__init__(**options)
+        super().__init__(weight_required=weighting == "examples", **options)
         self.receiver.sort_order = 2
         self.trim = trim
         if filters is None:
@@ -165,6 +189,14 @@ class RobustCompressed(Remembering, CompressedStrategy):
         share = sum(one.trim for one in dropping if isinstance(one.trim, float))
         require(share < 0.5, "filters", [f"{one.name}: {one.trim}" for one in self.filters], "trimming less than half together")
         self.step = Plain(step_size) if step is None else step
+        self.roster, self.weighting = load_roster(roster), weighting
+        self.history.roster, self.history.weighted = self.roster, weighting == "examples" or self.roster.smallest is not None
+        unequal = self.history.weighted or any(site.trusted for site in self.roster.sites.values())
+        require(not unequal or isinstance(self.rule, Mean), "rule", self.rule.name, "mean where nodes are weighted or trusted")
+        self._warned: set[str] = set()
+        self._asked = 0  # nodes of the current round that do not abstain
+        self._trims = bool(trim or any(filter_.trim for filter_ in self.filters))
+        screen = checked_length_screen((_SCREEN if self._trims else None) if length_screen == "auto" else length_screen)
         # The median of the lengths says nothing where most may lie, and a root says it better.
         self.length_screen = None if any(one.trusts_root for one in self.filters) else screen
         self.sketch = sketch
@@ -179,7 +211,7 @@ class RobustCompressed(Remembering, CompressedStrategy):
         super().check_nodes(nodes)
         fit = fitted(self.filters, nodes)
         some = [own if own.trim else one for own, one in zip(fit, self.filters, strict=True)]  # a share of nobody is no defence
-        rows = chain_rows(some, specimen(nodes))
+        rows = chain_rows(fit if nodes < FEWEST_DEFENDED else some, specimen(nodes))
         check_leaves(self.rule, trim_of(self.trim, nodes), nodes)
         idle = self.rule.by_coordinate and len(rows) == 1 < nodes
         require(not idle, "rule", self.rule.name, "mean behind filters that leave a single vector")
@@ -230,42 +262,90 @@ class RobustCompressed(Remembering, CompressedStrategy):
         screen = "none" if self.length_screen is None else f"{self.length_screen:g} times the median norm"
         kept = "none" if self.memory is None else f"{self.memory.keep:g}"
         LOG.info("\t│\t├── Length screen: %s | sketch: %s | memory: %s", screen, self.sketch or "none", kept)
-        LOG.info("\t│\t├── Weights: equal, whatever 'num-examples' says")
+        weights = "as declared" if self.roster.smallest else "equal, whatever 'num-examples' says"
+        weights = "as reported, unless declared" if self.weighting == "examples" else weights
+        LOG.info("\t│\t├── Weights: %s | nodes in the roster: %d", weights, len(self.roster.sites))
         LOG.info("\t│\t└── Step: %s | radius: %s", self.step, self.radius)
         super().summary()
 
+    def configure_train(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> Iterable[Message]:
+        """Sample as `FedAvg` does; warn once of nodes that the roster lacks or the defence does not cover."""
+        self.roster = self.history.roster = self.roster.resolved(getattr(grid, "partition_of", None))
+        messages = list(super().configure_train(server_round, arrays, config, grid))
+        nodes = sorted(message.metadata.dst_node_id for message in messages)
+        if self.roster.sites and not any(node in self.roster.sites for node in grid.get_node_ids()):
+            self._warn("unlisted", "no connected node is in the roster: a SuperNode keeps its id only if it is authenticated")
+        if self.weighting == "equal" and self.roster.smallest:
+            if unlisted := [node_label(node, self.roster.names) for node in nodes if self.roster[node].examples is None]:
+                weight = f"weigh as its smallest, {self.roster.smallest} examples"
+                self._warn("unlisted", f"nodes without a size in the roster {weight}: {listed(unlisted)}")
+            self._check_coverage({node: self.roster.weight(node) for node in nodes})
+        return messages
+
+    def _received(self, replies: Iterable[Message]) -> Screened:
+        """Screen the replies; nodes with zero examples in the roster abstain."""
+        screened = super()._received(replies)
+        empty = {update.node_id for update in screened.accepted if self.roster[update.node_id].examples == 0}
+        screened.accepted = [update for update in screened.accepted if update.node_id not in empty]
+        screened.abstained = tuple(sorted({*screened.abstained, *empty}))
+        self._asked = len({*screened.asked, *screened.late}) - len(screened.abstained)
+        if self.weighting == "examples":
+            self._check_coverage({u.node_id: self.roster.weight(u.node_id, u.weight) for u in screened.accepted})
+        return screened
+
+    def _check_coverage(self, weights: Mapping[int, float]) -> None:
+        m = sum(weight > 0 for weight in weights.values())
+        if self._trims and m >= FEWEST_DEFENDED:
+            trim = max(trim_of(part.trim, m) for part in (self, *self.filters))
+            self._warn("uncovered", uncovered_warning(weights, self.roster, trim / m))
+
+    def _warn(self, topic: str, warning: str | None) -> None:
+        """Log the first warning on a topic."""
+        if warning is not None and topic not in self._warned:
+            self._warned.add(topic)
+            LOG.warning("%s", warning)
+
     def aggregate(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
-        """Set aside what is too long, filter by inner products, aggregate straight from the bits, step."""
-        norms = dict(zip(round_.nodes, round_.norms(), strict=True))
-        trim = max(trim_of(round_.counted(one), len(round_)) for one in (self.trim, *(one.trim for one in self.filters)))
-        stopped = stopped_by_length(norms, trim, self.length_screen, _LONGEST)
-        runs, hidden = self._sketch(round_.without(stopped), norms)
-        stopped |= hidden
-        left = round_.without(stopped)
+        """Weigh, set aside what is too long, filter by inner products, aggregate straight from the bits, step."""
+        trim = max(trim_of(round_.counted(part.trim), len(round_)) for part in (self, *self.filters))
+        updates = WeightedUpdates.of(round_, self.roster, self.weighting, trim, rescale=self.root is None)
+        norms, lengths = _by_node(round_, updates.norms), _by_node(round_, updates.lengths)
+        causes = dict.fromkeys(updates.overlong(trim, self.length_screen), "length-screen")
+        runs, hidden = self._sketch(round_.without(causes), norms)
+        causes |= dict.fromkeys(hidden, "sketch")
+        stopped = {node: lengths[node] for node in causes}
+        left, updates = round_.without(stopped), updates.without(stopped)
         try:
             require(len(left) > 0, "updates left by the length screen", 0, "at least 1")
-            own = None if self.root is None else self.root.asked(left, self.filters, _LONGEST)
-            beside = Beside(signs=left.signs, history=self.remember(left))
-            beside = beside if own is None else own.beside(beside)
-            vectors = Vectors(np.array([norms[node] for node in left.nodes]), lambda: left.gram(runs), beside)
-            rows, weakened = filtered(self.filters, vectors, round_, len(stopped))
+            root = None if self.root is None else self.root.asked(left, self.filters, LONGEST)
+            beside = Beside(signs=left.signs, history=self.remember(left), weights=updates.weights)
+            beside = beside if root is None else root.beside(beside)
+            vectors = updates.rescaled(Vectors(updates.norms, lambda: left.gram(runs), beside))
+            result, weakened = filtered(self.filters, vectors, round_, len(stopped), max(len(round_), self._asked))
             expected = max(0, trim_of(round_.left_to_trim(self.trim), len(round_)) - len(stopped))
             check_leaves(self.rule, expected, len(left))
         except ConfigurationError as error:
-            raise SkippedRound(str(error), norms=norms, trimmed=stopped) from error
-        step, state, shares = self._step(left, rows, expected, own, dict(state))
-        counted = dict(zip(left.nodes, (rows * shares[:, None]).mean(axis=0).tolist(), strict=True))
-        whole = dict(zip(left.nodes, surviving_shares(rows, shares).tolist(), strict=True))
+            raise SkippedRound(
+                str(error), norms=lengths, trimmed=stopped, filtered=verdicts(causes, lengths, {}, {})
+            ) from error
+        if self._trims and max(len(round_), self._asked) < FEWEST_DEFENDED and self.root is None:
+            weakened = _UNDEFENDED
+        rows, survived = (result.rows, None) if updates.weights is None else updates.weights.average(result.rows)
+        step, state, uncut = self._step(left, rows, expected, root, dict(state))
+        survived = surviving_shares(rows, uncut) if survived is None else survived
+        nothing = dict.fromkeys(round_.nodes, 0.0)
+        causes |= {updates.nodes[i]: name for i, name in result.reduced_by.items()}
         return Outcome(
             step,
-            [counted.get(node, 0.0) for node in round_.nodes],
-            norms=norms,
-            threshold=longest_left(norms, stopped),
+            list((nothing | _by_node(left, (rows * uncut[:, None]).mean(axis=0))).values()),
+            norms=lengths,
+            threshold=longest_left(lengths, stopped),
             state=state,
             weakened=weakened,
-            survived={node: whole.get(node, 0.0) for node in round_.nodes},
+            survived=nothing | _by_node(left, survived),
             spread=spread_seen(self.filters, vectors, max(0, trim - len(stopped))),
-            aside=None if own is None else own.aside,
+            aside=None if root is None else root.aside,
+            filtered=verdicts(causes, lengths, _by_node(left, survived), _by_node(left, distances(vectors, survived))),
         )
 
     def _step(
@@ -288,4 +368,10 @@ class RobustCompressed(Remembering, CompressedStrategy):
         hidden = misleading(lengths, shown(compressors, [update.payloads for update in round_.updates], runs))
         if hidden is None:
             return None, {}
-        return runs, {node: norms[node] for node, out in zip(round_.nodes, hidden, strict=True) if out}
+        misled = {node: norms[node] for node, out in zip(round_.nodes, hidden, strict=True) if out}
+        must_stay = any(not self._trims or self.roster[node].trusted for node in misled)
+        return (None, {}) if must_stay else (runs, misled)
+
+
+def _by_node(round_: Round, values: Matrix | None) -> dict[int, float]:
+    return {} if values is None else dict(zip(round_.nodes, values.tolist(), strict=True))

@@ -20,7 +20,7 @@ from flwr_robustcomp.spans import Span, decompress_spans
 from flwr_robustcomp.strategies.packed_sum import PackedSum
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.update import Update
-from flwr_robustcomp.strategies.report import Rejection
+from flwr_robustcomp.strategies.report import Rejection, Verdict
 from flwr_robustcomp.strategies.server_step import LARGEST_STEP
 from flwr_robustcomp.strategies.sketch import Runs
 from flwr_robustcomp.strategies.sort_norm import sort_norm
@@ -229,6 +229,8 @@ class Outcome:
         How unlike the updates were, as filters on inner products saw them; None where none looked at these.
     aside : mapping of str to Tensor, optional
         The new values of the arrays that travel uncompressed; by default medians of what the nodes sent.
+    filtered : mapping of int to Verdict
+        Why updates were dropped or clipped, by node id.
 
     Examples
     --------
@@ -249,6 +251,7 @@ class Outcome:
     survived: Mapping[int, float] = field(default_factory=dict)
     spread: VectorSpread | None = None
     aside: Mapping[str, Tensor] | None = None
+    filtered: Mapping[int, Verdict] = field(default_factory=dict)
 
 
 class SkippedRound(Exception):
@@ -262,6 +265,8 @@ class SkippedRound(Exception):
         As in `Outcome`.
     trimmed : mapping of int to float, optional
         The norms of the updates that were set aside until then, by node id.
+    filtered : mapping of int to Verdict, optional
+        Why they were.
 
     Examples
     --------
@@ -275,8 +280,14 @@ class SkippedRound(Exception):
     """
 
     def __init__(
-        self, why: str, *, norms: Mapping[int, float] | None = None, trimmed: Mapping[int, float] | None = None
+        self,
+        why: str,
+        *,
+        norms: Mapping[int, float] | None = None,
+        trimmed: Mapping[int, float] | None = None,
+        filtered: Mapping[int, Verdict] | None = None,
     ) -> None:
         super().__init__(why)
         self.norms = dict(norms or {})
         self.trimmed = dict(trimmed or {})
+        self.filtered = dict(filtered or {})

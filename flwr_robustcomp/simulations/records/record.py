@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,7 +14,7 @@ from typing import Any, BinaryIO, Self
 from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.files import open_own
 
-__all__ = ["RecordError", "Recorder", "RoundRecord", "SkippedLine", "decoded", "read_records", "writing"]
+__all__ = ["RecordError", "Recorder", "RoundRecord", "SkippedLine", "decoded", "node_names", "read_records", "writing"]
 
 RoundRecord = dict[str, Any]
 """``round``, the problem's metrics and, from round 1, ``kept``, ``trimmed``, ``rejected``, ``threshold``, ``bytes`` of the
@@ -22,7 +22,8 @@ replies, ``bytes_sent`` to the nodes, ``bytes_dense``, what those would be with 
 sent which form of it, ``resent``, who was sent it again, ``skipped``, ``delta``, where norms were computed, ``norms``:
 smallest, median and largest of the ``honest`` and of the ``byzantine``, ``spread`` where filters looked at inner products,
 ``excess``, the norm of each trimmed update over the threshold, and ``minority_warning`` and ``alarm`` in the rounds that raised
-one. Older records have nothing of what was sent to the nodes.
+one. Older records have nothing of what was sent to the nodes. Where they apply, there are also ``roster_warning``,
+``abstained_nodes``, the roster's ``node_names``, and the reported ``node_examples`` (in simulations only if they are unequal).
 
 All of it follows from the scenario; what depends on the machine stands in files of its own (`cost`, `provenance`). In a
 deployment nobody repeats a round: its records also have ``kept_nodes``, ``late``, and the seconds of `RoundReport`, ``arrived``
@@ -262,3 +263,8 @@ def _plain(value: Any) -> Any:
     if isinstance(value, list | tuple):
         return [_plain(inner) for inner in value]
     return value
+
+
+def node_names(records: Iterable[RoundRecord]) -> dict[int, str]:
+    """Return the roster's names in a run's records, by node id or by a simulation's partition."""
+    return {int(node): name for record in records for node, name in record.get("node_names", {}).items()}

@@ -63,6 +63,10 @@ class RoundLine(_Line):
     alarm: str | None = None
     spread: _SpreadFacts | None = None
     minority_warning: str | None = None
+    roster_warning: str | None = None
+    node_names: dict[_Node, str] = {}
+    node_examples: dict[_Node, Annotated[float, Field(ge=0, le=2**53)]] = {}
+    abstained_nodes: list[_NodeId] = []
     norms: dict[str, Annotated[list[_Number | None], Field(min_length=3, max_length=3)]] = {}
     excess: dict[_Node, _Number | None] = {}
     kept_nodes: list[_NodeId] | None = None

@@ -25,6 +25,9 @@ def simulated_record(report: RoundReport, partition_of: Mapping[int, int], liars
         The Byzantine partitions.
     """
     record = _record(report, partition_of)
+    sizes = report.examples.values()
+    if partition_of and sizes and max(sizes) - min(sizes) > 1:  # an even split would only make every line longer
+        record["node_examples"] = {str(partition_of[node]): size for node, size in report.examples.items()}
     if report.norms and partition_of:  # who lies is known by partition only
         norms = {partition_of[node]: norm for node, norm in report.norms.items()}
         honest = [norm for partition, norm in norms.items() if partition not in liars]
@@ -37,6 +40,7 @@ def deployed_record(report: RoundReport) -> RoundRecord:
     record = _record(report, {})
     record |= {
         "kept_nodes": sorted(report.kept),
+        "node_examples": {str(node): size for node, size in report.examples.items()},
         "late": sorted(report.late),
         "arrived": {str(node): round(seconds, 3) for node, seconds in sorted(report.arrived.items())},
         "seconds": {station: round(seconds, 6) for station, seconds in report.seconds.items()},
@@ -65,6 +69,12 @@ def _record(report: RoundReport, names: Mapping[int, int]) -> RoundRecord:
         record["spread"] = _rounded(report.spread)
     if report.minority_warning is not None:
         record["minority_warning"] = report.minority_warning
+    if report.roster_warning is not None:
+        record["roster_warning"] = report.roster_warning
+    if report.names:
+        record["node_names"] = {str(names.get(node, node)): name for node, name in report.names.items()}
+    if report.abstained:
+        record["abstained_nodes"] = sorted(names.get(node, node) for node in report.abstained)
     if report.alarm is not None:
         record["alarm"] = report.alarm
     if report.threshold and report.trimmed:

@@ -15,13 +15,15 @@ from flwr.serverapp.strategy import FedAvg
 from flwr_robustcomp.errors import ConfigurationError, QuorumError, require
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.randomness import seeded_python
+from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.nodes.drop_watch import DropWatch
 from flwr_robustcomp.strategies.nodes.enough_nodes import Need, ask_enough
 from flwr_robustcomp.strategies.nodes.failing_alike import common_fault
 from flwr_robustcomp.strategies.nodes.ledger import Ledger
+from flwr_robustcomp.strategies.nodes.roster_watch import RosterWatch
 from flwr_robustcomp.strategies.nodes.sampling import SamplingView
 from flwr_robustcomp.strategies.nodes.step_watch import StepWatch
-from flwr_robustcomp.strategies.observer import Observer, harmless
+from flwr_robustcomp.strategies.observer import MetricNames, Observer, Source, harmless
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.screening import Screened
 from flwr_robustcomp.strategies.report import RoundReport
@@ -55,6 +57,10 @@ class RunHistory:
         How many nodes that had sent garbage are left out of the current round, where all others are asked.
     sampling_seed : int or None
         Which nodes Flower samples in a round follows from it; None to leave that to Python's global generator.
+    roster : Roster or None
+        By node id; None for a strategy that takes none.
+    weighted : bool
+        Whether the strategy weights updates by size.
     """
 
     def __init__(
@@ -68,6 +74,10 @@ class RunHistory:
         self.reports: list[RoundReport] = []
         self.left_out = 0
         self.sampling_seed: int | None = None
+        self.metric_names = MetricNames()
+        self.roster: Roster | None = None
+        self.weighted = False
+        self._roster_watch = RosterWatch()
         self._without_quorum = 0
         self._watch = StepWatch()
         self._drops = DropWatch()
@@ -187,9 +197,18 @@ class RunHistory:
             seconds={} if timing is None else timing.seconds(time.monotonic()),
             alarm=None if report.step is None else self._watch.judge(report.step),
             minority_warning=None if report.spread is None else self._drops.judge(report.kept, report.trimmed),
+            abstained=screened.abstained,
+            examples={update.node_id: update.weight for update in screened.accepted if update.weight},
         )
+        if self.roster is not None:
+            names = self.ledger.names = self.roster.names
+            report = replace(
+                report,
+                names={node: names[node] for node in sorted({*screened.asked, *report.late, *report.overdue}) if node in names},
+                roster_warning=self._roster_watch.judge(report, self.roster, weighted=self.weighted),
+            )
         report.log(self.reports[-1] if self.reports else None)
-        accepted = [update.node_id for update in screened.accepted]
+        accepted = [update.node_id for update in screened.accepted] + list(screened.abstained)
         self.ledger.enter(report.round_, screened.asked, accepted, screened.rejected)
         if report.rejected:
             LOG.warning("\t> rejected so far: %s", self.ledger.total())
@@ -209,14 +228,14 @@ class RunHistory:
         metrics.update(self.ledger.metrics())
         return metrics
 
-    def evaluated(self, server_round: int, metrics: Mapping[str, Any] | None) -> None:
+    def evaluated(self, server_round: int, metrics: Mapping[str, Any] | None, source: Source = "server") -> None:
         """Hand the metrics of an evaluation on to an `Observer`; our own, which count replies, are left out."""
         if metrics is None or not isinstance(self.on_round, Observer):
             return
         theirs = {name: value for name, value in metrics.items() if not name.startswith("robustcomp.")}
         seconds = None if self._ended_at is None or server_round == 0 else time.monotonic() - self._ended_at
         with harmless(self.on_round):
-            self.on_round.evaluated(server_round, theirs, seconds)
+            self.on_round.evaluated(server_round, self.metric_names.label(theirs, source), seconds)
         self._ended_at = time.monotonic()
 
     def state(self) -> ConfigRecord:
@@ -224,6 +243,7 @@ class RunHistory:
         state = self.ledger.state()
         state["steps"] = list(self._watch.norms)
         state["drops"] = self._drops.state()
+        state["streaks"] = self._roster_watch.model_dump_json()
         state["judged"] = self._proven or bool(self.reports)
         return state
 
@@ -235,7 +255,8 @@ class RunHistory:
         if not isinstance(steps, list) or not all(isinstance(norm, float) and norm >= 0 for norm in steps):
             raise ConfigurationError(f"{LEDGER_RECORD}.steps must be a list of lengths, got {type(steps).__name__}")
         drops = DropWatch.restored(state.get("drops"))  # 0.1.0 has none of these either
+        roster_watch = RosterWatch.restored(state.get("streaks"))
         self.ledger.restore(state)
-        self._drops = drops
+        self._drops, self._roster_watch = drops, roster_watch
         self._watch = StepWatch(float(str(norm)) for norm in steps)
         self._proven = bool(state.get("judged", True))  # a run that has had rounds was judged in its first one

@@ -14,6 +14,7 @@ from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.report import NO_GARBAGE, STRANGERS, Reason, Rejection
+from flwr_robustcomp.strategies.words import node_label
 
 __all__ = ["Ledger", "Standing"]
 
@@ -54,6 +55,8 @@ class Ledger:
     ----------
     standings : dict of int to Standing
         By node id; nodes that were never rejected have none.
+    names : dict of int to str
+        The roster's, for the log.
 
     Examples
     --------
@@ -68,6 +71,7 @@ class Ledger:
     def __init__(self, policy: Policy) -> None:
         self.policy = policy
         self.standings: dict[int, Standing] = {}
+        self.names: dict[int, str] = {}
 
     def enter(self, server_round: int, asked: Collection[int], accepted: Iterable[int], rejected: Sequence[Rejection]) -> None:
         """Enter a round: accepted nodes are in good standing again, rejected ones may be left out of the next rounds."""
@@ -85,7 +89,8 @@ class Ledger:
                 rounds = self.policy.quarantine_rounds << min(standing.quarantines, _MOST_DOUBLINGS)
                 standing.in_a_row, standing.out_until = 0, server_round + rounds
                 standing.quarantines += 1
-                LOG.warning("\t> node %d is left out of the next %d rounds: %d rejections in a row", node, rounds, after)
+                name = node_label(node, self.names)
+                LOG.warning("\t> node %s is left out of the next %d rounds: %d rejections in a row", name, rounds, after)
 
     def available(self, server_round: int, nodes: Iterable[int], needed: int) -> list[int]:
         """Return the nodes that may be sampled in a round.
@@ -111,7 +116,8 @@ class Ledger:
         if missing > 0:
             back = sorted(out, key=lambda node: (out[node], node))[:missing]
             if back:
-                LOG.info("\t> back before their time, %d nodes are needed: %s", needed, ", ".join(map(str, back)))
+                names = ", ".join(node_label(node, self.names) for node in back)
+                LOG.info("\t> back before their time, %d nodes are needed: %s", needed, names)
             for node in back:
                 del out[node]
         return [node for node in connected if node not in out]
@@ -137,7 +143,7 @@ class Ledger:
         """Return the totals as one line, the most often rejected nodes first."""
         ranked = sorted(self.standings.items(), key=lambda item: (-item[1].rejections.total(), item[0]))
         return "; ".join(
-            ("strangers: " if node == STRANGERS else f"node {node}: ")
+            ("strangers: " if node == STRANGERS else f"node {node_label(node, self.names)}: ")
             + ", ".join(f"{count} {reason}" for reason, count in sorted(standing.rejections.items()))
             for node, standing in ranked[:16]
         ) + (f"; and {len(ranked) - 16} more" if len(ranked) > 16 else "")

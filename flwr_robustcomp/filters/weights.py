@@ -1,0 +1,103 @@
+"""Filtering with unequal weights: a trim budget in weight, and the update length that a node's size explains."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+import numpy.typing as npt
+
+__all__ = ["Weights", "counted_shares", "explained_lengths", "relative_sizes"]
+
+_Floats = npt.NDArray[np.float64]
+_Indices = npt.NDArray[np.intp]
+
+_ROUNDING = 1e-9
+_WIDEST = 2.0**20
+"""The largest ratio of a size to the median that explains length; it keeps products of rescaled updates finite."""
+
+
+@dataclass(frozen=True)
+class Weights:
+    """The weights of m vectors, and how much weight filters may still drop.
+
+    Attributes
+    ----------
+    shares : numpy.ndarray, shape (m,), float64
+        Of the round's total weight.
+    trusted : numpy.ndarray, shape (m,), bool
+        The vectors that are known to be honest.
+    budget : float
+        The share of the round's total weight that may be Byzantine, less what has been dropped.
+    """
+
+    shares: _Floats
+    trusted: npt.NDArray[np.bool_]
+    budget: float
+
+    def subset(self, kept: _Indices) -> Weights:
+        """Return the weights of some vectors; the others are charged to the budget."""
+        return Weights(self.shares[kept], self.trusted[kept], self.budget - float(np.delete(self.shares, kept).sum()))
+
+    def may_drop(self, indices: list[int]) -> bool:
+        """Return whether these vectors can all be Byzantine."""
+        return not self.trusted[indices].any() and bool(self.shares[indices].sum() <= self.budget + _ROUNDING)
+
+    def longest_suspects(self, norms: _Floats) -> int:
+        """Return how many of the longest vectors to pass over, so that an honest one is at least as long as the next.
+
+        With the next one they hold more untrusted weight than the budget, or are at least half of all.
+        """
+        held = np.cumsum(np.where(self.trusted, 0.0, self.shares)[np.argsort(-norms, kind="stable")])
+        return min(int((held <= self.budget + _ROUNDING).sum()), (norms.size - 1) // 2)
+
+    def average(self, rows: _Floats) -> tuple[_Floats, _Floats]:
+        """Return the weighted mean of what filters left, given their coefficients of shape (k, m).
+
+        Returns
+        -------
+        coefficients : numpy.ndarray, shape (1, m)
+            Of the vectors in that mean.
+        survived : numpy.ndarray, shape (m,)
+            The share of each vector that counts: 0 if dropped, below 1 if clipped, 1 if trusted.
+        """
+        survived = np.where(self.trusted, 1.0, counted_shares(rows))
+        return (survived * self.shares / (self.shares[survived > 0].sum() or 1.0))[None, :], survived
+
+
+def counted_shares(rows: _Floats) -> _Floats:
+    """Return how much each of m vectors counts in the mean of k combinations, shape (k, m); 1 if all used ones count alike."""
+    sums = rows.sum(axis=0)
+    return np.asarray(sums * (np.count_nonzero(sums) / max(1, len(rows))))
+
+
+def relative_sizes(sizes: _Floats) -> _Floats:
+    """Return positive sizes, shape (m,), as multiples of their lower median."""
+    median = np.sort(sizes)[(sizes.size - 1) // 2]
+    with np.errstate(over="ignore"):
+        return np.asarray(np.clip(sizes / median, 1 / _WIDEST, _WIDEST))
+
+
+def explained_lengths(norms: _Floats, sizes: _Floats) -> _Floats:
+    """Return how many times as long as a median-sized node's each update is expected to be, shape (m,).
+
+    That is size^p. The exponent depends on how clients train, and changes during a run: near 1 for local epochs of steps
+    that agree, 1/2 for steps that are mostly noise, and 0 where all nodes take the same number of steps. So it is fitted in
+    each round, as a repeated median (Siegel 1982) of the slopes of log norm against log size, and held in [0, 1]. A slope
+    counts by the distance of its two log sizes, because that of nearly equal sizes is noise.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> from flwr_robustcomp.filters.weights import explained_lengths
+    >>> explained_lengths(np.array([1.0, 1.0, 90.0, 1.0, 5.0]), np.array([100.0, 100, 100, 100, 2500])).round(2)
+    array([1., 1., 1., 1., 5.])
+    """
+    relative = relative_sizes(sizes)
+    x, y = np.log(relative[norms > 0]), np.log(norms[norms > 0])
+    run, rise = x[:, None] - x, y[:, None] - y  # (k, k)
+    if not run.any():
+        return np.ones_like(norms)
+    slopes = np.divide(rise, run, out=np.zeros_like(run), where=run != 0)
+    by_node = np.quantile(slopes, 0.5, axis=1, weights=np.abs(run), method="inverted_cdf")
+    return np.asarray(relative ** np.clip(np.median(by_node), 0.0, 1.0))

@@ -1,0 +1,182 @@
+"""The roster: names, sizes and trust that the operator declares for a federation's nodes."""
+
+from __future__ import annotations
+
+import functools
+import numbers
+import os
+import re
+import tomllib
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from flwr_robustcomp.errors import ConfigurationError, did_you_mean, printable, require, require_one_of
+from flwr_robustcomp.tables import column_key, is_missing, read_table, read_text
+
+__all__ = ["PARTITION", "Roster", "RosterSource", "Site", "load_roster"]
+
+RosterSource = Mapping[Any, Mapping[str, Any]] | str | Path
+"""``{node_id: {"name": ..., "examples": ..., "trusted": ...}}``, or the path of a TOML or CSV file."""
+
+PARTITION = "partition-"
+"""Prefix of a key that names a simulation's partition instead of a node id."""
+
+_FIELDS = ("name", "examples", "trusted")
+_ID_COLUMNS = ("nodeid", "node", "id")
+_TRUTH = {"true": True, "yes": True, "y": True, "x": True, "1": True, "false": False, "no": False, "n": False, "0": False}
+_SPREADSHEET_DIGITS = 15
+
+
+@dataclass(frozen=True)
+class Site:
+    """One node's entry in a roster."""
+
+    name: str | None = None
+    examples: int | None = None
+    trusted: bool = False
+
+    def __post_init__(self) -> None:
+        require(self.name is None or (isinstance(self.name, str) and bool(self.name)), "name", self.name, "a non-empty text")
+        if self.examples is not None:
+            whole = isinstance(self.examples, numbers.Integral) and not isinstance(self.examples, bool)
+            require(whole and 0 <= self.examples <= 2**53, "examples", self.examples, "an integer from 0 to 2^53")
+        require(isinstance(self.trusted, bool), "trusted", self.trusted, "true or false")
+
+
+@dataclass(frozen=True)
+class Roster:
+    """Entries by the node id that Flower authenticates, or by ``"partition-N"`` until they are `resolved`.
+
+    Examples
+    --------
+    >>> from flwr_robustcomp.roster import load_roster
+    >>> roster = load_roster({7: {"name": "Cleveland", "examples": 303}, 8: {"examples": 123}})
+    >>> roster[7].name, roster.weight(7), roster.weight(9)
+    ('Cleveland', 303, 123)
+    """
+
+    sites: Mapping[int | str, Site] = field(default_factory=dict)
+
+    def __getitem__(self, node: int) -> Site:
+        return self.sites.get(node) or Site()
+
+    @functools.cached_property
+    def names(self) -> dict[int, str]:
+        """The declared names by node id."""
+        return {node: site.name for node, site in self.sites.items() if site.name and isinstance(node, int)}
+
+    @functools.cached_property
+    def smallest(self) -> int | None:
+        """The smallest declared size above zero; None if there is none."""
+        return min((site.examples for site in self.sites.values() if site.examples), default=None)
+
+    def weight(self, node: int, fallback: float = 0) -> float:
+        """Return a node's declared size, else ``fallback`` if not 0, else the smallest: nobody gains by being unlisted."""
+        declared = self[node].examples
+        return (fallback or self.smallest or 1) if declared is None else declared
+
+    def resolved(self, partition_of: Mapping[int, int] | None) -> Roster:
+        """Return the roster with node ids in place of partitions, given a simulation's partition by node id."""
+        if all(isinstance(key, int) for key in self.sites):
+            return self
+        node_of = {f"{PARTITION}{partition}": node for node, partition in (partition_of or {}).items()}
+        allowed = (
+            f"one of {len(node_of)} partitions" if node_of else "a node id: only InProcessGrid and RayGrid know partitions"
+        )
+        sites: dict[int | str, Site] = {}
+        for key, site in self.sites.items():
+            require(isinstance(key, int) or key in node_of, "roster: a key", key, allowed)
+            _enter(sites, key if isinstance(key, int) else node_of[key], site)
+        return Roster(sites)
+
+
+def load_roster(source: RosterSource | None) -> Roster:
+    """Return the roster of a mapping or file; None and "" give an empty one.
+
+    Raises
+    ------
+    ConfigurationError
+        With the file, the line or node, and the cause.
+    """
+    if source is None or source == "":
+        return Roster()
+    if isinstance(source, Mapping):
+        return _from_mapping(source, "roster")
+    require(isinstance(source, str | os.PathLike), "roster", source, "a mapping, or the path of a TOML or CSV file")
+    path = Path(source).expanduser()
+    if path.suffix.lower() != ".toml":
+        return _from_csv(path)
+    try:
+        entries = tomllib.loads(read_text(path))
+    except (tomllib.TOMLDecodeError, RecursionError) as error:
+        raise ConfigurationError(f"{path} must be TOML: {error}") from error
+    require(bool(entries), str(path), entries, "a table for each node, headed by its id")
+    return _from_mapping(entries, str(path))
+
+
+def _from_mapping(entries: Mapping[Any, Any], origin: str) -> Roster:
+    sites: dict[int | str, Site] = {}
+    for key, fields in entries.items():
+        try:
+            node = _node_key(key)
+            require(isinstance(fields, Mapping), "its entry", fields, f"a table of {', '.join(_FIELDS)}")
+            for name in fields:
+                require_one_of(_FIELDS, "a field", name)
+            _enter(sites, node, Site(**fields))
+        except ConfigurationError as error:
+            raise ConfigurationError(f"{origin}, node {printable(f'{key}: {error}', 400)}") from error
+    return Roster(sites)
+
+
+def _from_csv(path: Path) -> Roster:
+    table = read_table(path, expect=_ID_COLUMNS)
+    columns = [column_key(name) for name in table.columns]
+    id_column = next((name for name in _ID_COLUMNS if name in columns), "node_id")
+    ids = table.texts(id_column)
+    absent = [name for name in _FIELDS if name not in columns]
+    for name, key in zip(table.columns, columns, strict=True):
+        # Beside all three fields, a further column is the operator's own. Otherwise it may be one of them, misspelt.
+        if absent and key not in (id_column, *_FIELDS, "notes"):
+            allowed = f"node_id, {', '.join(_FIELDS)} or notes"
+            raise ConfigurationError(f"{path}: a column must be {allowed}, got {name!r}{did_you_mean(name, absent)}")
+    names, trusted = ([""] * len(ids) if name in absent else table.texts(name) for name in ("name", "trusted"))
+    sizes = [None] * len(ids) if "examples" in absent else table.numbers("examples", whole=True)
+    sites: dict[int | str, Site] = {}
+    for row, (node, name, size, trust) in enumerate(zip(ids, names, sizes, trusted, strict=True)):
+        try:
+            require(is_missing(trust) or trust.lower() in _TRUTH, "trusted", trust, "true or false, yes or no, 1 or 0")
+            site = Site(name or None, None if size is None else int(size), _TRUTH.get(trust.lower(), False))
+            _enter(sites, _node_key(_unrounded(node)), site)
+        except ConfigurationError as error:
+            raise table.error(row, str(error)) from error
+    return Roster(sites)
+
+
+def _unrounded(cell: str) -> str:
+    """Return the id in a cell, unless a spreadsheet has cut it to 15 digits.
+
+    About one true id in 10,000 ends in such zeros too; written as text, it passes.
+    """
+    if as_text := re.fullmatch(r"""'(\d+)|="(\d+)\"""", cell):
+        return as_text[1] or as_text[2]
+    if re.fullmatch(rf"\d{{{_SPREADSHEET_DIGITS}}}0+|[\d.,]+[eE]\+?\d+", cell):
+        fix = "enter the ids again in a column formatted as text, with ' before one that really ends in zeros"
+        raise ConfigurationError(f"node id {cell} looks rounded by a spreadsheet: {fix}")
+    return cell
+
+
+def _node_key(key: object) -> int | str:
+    text = str(key)
+    if re.fullmatch(rf"{PARTITION}[0-9]+", text):
+        return text
+    valid = re.fullmatch("[0-9]{1,20}", text) is not None and int(text) < 2**64
+    require(valid, "a node id", key, f"an integer from 0 to 2^64 - 1, or {PARTITION}N in a simulation")
+    return int(text)
+
+
+def _enter(sites: dict[int | str, Site], key: int | str, site: Site) -> None:
+    if key in sites:
+        raise ConfigurationError(f"node {key} must be in the roster once, got it twice")
+    sites[key] = site

@@ -1,0 +1,82 @@
+"""The weights of a round's updates, and the lengths by which the screen and the filters judge them."""
+
+from __future__ import annotations
+
+from collections.abc import Container
+from dataclasses import dataclass
+from typing import Literal
+
+import numpy as np
+
+from flwr_robustcomp.filters import Matrix, Vectors
+from flwr_robustcomp.filters.length import length_limit
+from flwr_robustcomp.filters.weights import Weights, explained_lengths, relative_sizes
+from flwr_robustcomp.roster import Roster
+from flwr_robustcomp.strategies.round import Round
+
+__all__ = ["LONGEST", "WeightedUpdates", "Weighting"]
+
+Weighting = Literal["equal", "examples"]
+"""Whether the example counts that clients report are believed."""
+
+LONGEST = 2.0**480
+"""The largest norm that filters see: sums of products of longer vectors overflow."""
+
+
+@dataclass(frozen=True)
+class WeightedUpdates:
+    """The norms and weights of m updates.
+
+    Attributes
+    ----------
+    nodes : list of int
+        Their senders.
+    norms, scales : numpy.ndarray, shape (m,), float64
+        Their l2 norms, and the factor of each that its node's size explains.
+    weights : Weights or None
+        None if all weigh the same and none is trusted.
+    """
+
+    nodes: list[int]
+    norms: Matrix
+    scales: Matrix
+    weights: Weights | None
+
+    @classmethod
+    def of(cls, round_: Round, roster: Roster, weighting: Weighting, trim: int, *, rescale: bool) -> WeightedUpdates:
+        """Weigh a round; a trim of t among m updates stands for t/m of the weight."""
+        norms, believed = np.array(round_.norms()), weighting == "examples"
+        sizes = np.array([roster.weight(update.node_id, update.weight if believed else 0) for update in round_.updates], float)
+        trusted = np.array([roster[node].trusted for node in round_.nodes])
+        if (sizes == sizes[0]).all() and not trusted.any():
+            return cls(round_.nodes, norms, np.ones_like(norms), None)
+        scales = explained_lengths(np.minimum(norms, LONGEST), sizes) if rescale else np.ones_like(norms)
+        shares = np.maximum(sizes / sizes.sum(), np.finfo(float).tiny)
+        return cls(round_.nodes, norms, scales, Weights(shares, trusted, trim / len(round_)))
+
+    @property
+    def lengths(self) -> Matrix:
+        """The norms as if every node had the median size, shape (m,)."""
+        with np.errstate(over="ignore"):
+            return np.minimum(self.norms / self.scales, np.finfo(float).max)
+
+    def overlong(self, trim: int, factor: float | None) -> list[int]:
+        """Return the nodes that the length screen stops; without a ``factor``, only those that would overflow."""
+        lengths = self.lengths
+        limit = np.inf if factor is None else length_limit(lengths, trim, factor)
+        stopped = lengths > limit
+        if self.weights is not None:
+            # Byzantine nodes can flatten the fitted scales. To drop a large node, even linear growth must not explain it.
+            further_growth = np.maximum(1.0, relative_sizes(self.weights.shares) / self.scales)
+            stopped = ~self.weights.trusted & (lengths / further_growth > limit)
+        return [self.nodes[i] for i in np.flatnonzero(stopped | (np.maximum(self.norms, lengths) > LONGEST))]
+
+    def without(self, nodes: Container[int]) -> WeightedUpdates:
+        """Return the other updates; the weight of these is charged to the budget."""
+        kept = np.flatnonzero([node not in nodes for node in self.nodes])
+        weights = self.weights and self.weights.subset(kept)
+        return WeightedUpdates([self.nodes[i] for i in kept], self.norms[kept], self.scales[kept], weights)
+
+    def rescaled(self, vectors: Vectors) -> Vectors:
+        """Return the updates as filters see them."""
+        return vectors if self.weights is None else vectors.scaled(1 / self.scales)
