@@ -17,6 +17,7 @@ from flwr_robustcomp.cli.listing import list_command
 from flwr_robustcomp.cli.new import new_command
 from flwr_robustcomp.cli.report import report_command
 from flwr_robustcomp.cli.reproduce import reproduce_command
+from flwr_robustcomp.cli.roster import roster_command
 from flwr_robustcomp.cli.run import run
 from flwr_robustcomp.cli.watch import watch_command
 from flwr_robustcomp.errors import ConfigurationError, QuorumError
@@ -39,6 +40,7 @@ _COMMANDS: dict[str, tuple[Callable[..., None], str]] = {
     "compare": (compare_command, "compare examples/regression.toml --out out/regression"),
     "report": (report_command, "report out/regression"),
     "watch": (watch_command, "watch out/regression"),
+    "roster": (roster_command, "roster records > roster.toml"),
     "reproduce": (reproduce_command, "reproduce figure1 --runs 2"),
     "advise": (advise_command, "advise --nodes 200 --byzantine 20 --compressor l1-sign"),
     "list": (list_command, "list attacks"),

@@ -114,6 +114,8 @@ def _suite_tables(finding: Finding) -> Iterator[Table]:
                 value = format_metric(metric, row.final)
                 if len(finding.suite.seeds) > 1:
                     value += f" ±{format_metric(metric, row.spread / 2)}"
+                if row.backdoor is not None:
+                    value += f", backdoor success {row.backdoor:.0%}"
                 found = "-" if row.found is None else f"{row.found:.0%}"
                 names = Text(row.group.strategy), Text(row.group.compressor)
                 table.add_row(*names, value, found, f"{row.bytes_per_update:,.0f}", total)

@@ -8,9 +8,10 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
-from flwr_robustcomp.simulations.records.record import RoundRecord
+from flwr_robustcomp.simulations.records.record import RoundRecord, node_names
 from flwr_robustcomp.strategies.nodes.drop_watch import Drops, standing_out
 from flwr_robustcomp.strategies.report import NO_GARBAGE, STRANGERS
+from flwr_robustcomp.strategies.words import node_label
 
 __all__ = ["WINDOW", "Account", "Verdict", "accounts_of"]
 
@@ -31,7 +32,7 @@ class Account:
     Attributes
     ----------
     name : str
-        Its id, or its partition in a simulation.
+        Its name in the roster, or else ``node``.
     kept, late : int
         Rounds.
     trimmed : int
@@ -44,6 +45,8 @@ class Account:
         Whether it was trimmed more often than chance would have it.
     byzantine : bool
         Whether it is known to lie, as in a simulation.
+    node : int
+        Its id, or its partition in a simulation.
     """
 
     name: str
@@ -54,6 +57,7 @@ class Account:
     excess: list[float] = field(default_factory=list)
     persistent: bool = False
     byzantine: bool = False
+    node: int = STRANGERS
 
     @property
     def left_out(self) -> int:
@@ -120,19 +124,20 @@ def accounts_of(records: Sequence[RoundRecord], partitions: int = 0, byzantine: 
     >>> one.name, one.verdict, one.reason
     ('3', 'suspicious', 'its norm is 20 times the threshold')
     """
+    names = node_names(records)
 
     def called(node: int) -> str:
-        return "unknown senders" if node == STRANGERS and not partitions else str(node)
+        return "unknown senders" if node == STRANGERS and not partitions and node not in names else node_label(node, names)
 
     found: dict[int, Account] = {}
     drops: list[Drops] = []
     for record in [one for one in records if one["round"] > 0][-WINDOW:]:
         trimmed, rejected, late = record.get("trimmed", []), record.get("rejected", {}), record.get("late", [])
-        out = {*trimmed, *map(int, rejected), *late}
+        out = {*trimmed, *map(int, rejected), *late, *record.get("abstained_nodes", ())}
         kept = frozenset(record.get("kept_nodes") or set(range(partitions)) - out)
         drops.append((kept, frozenset(trimmed)))
         for node in {*kept, *out}:
-            found.setdefault(node, Account(called(node), byzantine=node in byzantine)).kept += node in kept
+            found.setdefault(node, Account(called(node), byzantine=node in byzantine, node=node)).kept += node in kept
         for node in trimmed:
             found[node].trimmed += 1
         for node, reason in rejected.items():

@@ -9,9 +9,10 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from flwr_robustcomp.simulations.comparison.summary import format_metric
-from flwr_robustcomp.simulations.records.record import RoundRecord
+from flwr_robustcomp.simulations.records.record import RoundRecord, node_names
 from flwr_robustcomp.simulations.records.traffic import volume
 from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions
+from flwr_robustcomp.strategies.words import node_label
 from flwr_robustcomp.watch.accounts import WINDOW, Account, accounts_of
 from flwr_robustcomp.watch.watched import WatchedRun
 
@@ -133,7 +134,8 @@ def _late(records: Sequence[RoundRecord]) -> Answer:
         for node in record.get("late", ()):
             counts[node] += 1
     worst = sorted(counts, key=lambda node: (-counts[node], node))
-    named = [f"{node} (in {counts[node]} of {len(recent)} rounds)" for node in worst[:_MOST_NAMES]]
+    names = node_names(records)
+    named = [f"{node_label(node, names)} (in {counts[node]} of {len(recent)} rounds)" for node in worst[:_MOST_NAMES]]
     return Answer("Who is late?", _listed(named, len(worst)) or "Nobody.", bool(worst))
 
 
@@ -152,7 +154,8 @@ def _duration(records: Sequence[RoundRecord]) -> Answer:
     typical = sorted((record["seconds"] for record in recent), key=lambda seconds: sum(seconds.values()))[len(recent) // 2]
     parts = ", ".join(f"{name} {_seconds(typical[name])}" for name in sorted(typical, key=typical.__getitem__, reverse=True))
     slowest = max(nodes, key=lambda node: statistics.median(nodes[node]), default=None)
-    why = "" if slowest is None else f" The slowest node is {slowest}: {_slowness(nodes[slowest])}."
+    names = node_names(records)
+    why = "" if slowest is None else f" The slowest node is {node_label(int(slowest), names)}: {_slowness(nodes[slowest])}."
     return Answer(question, f"{_seconds(sum(typical.values()))}: {parts}.{why}")
 
 
@@ -164,7 +167,7 @@ def _slowness(seconds: Sequence[float]) -> str:
 def _warnings(records: Sequence[RoundRecord]) -> list[str]:
     found = []
     for record in reversed(records):
-        for kind in ("alarm", "skipped", "minority_warning"):
+        for kind in ("alarm", "skipped", "minority_warning", "roster_warning"):
             if text := record.get(kind):
                 said = {"alarm": "ALARM: ", "skipped": "the model was left as it is: "}.get(kind, "")
                 found.append(f"round {record['round']}: {said}{text}")

@@ -40,7 +40,7 @@ def panels_of(view: View) -> Iterator[Panel]:
         yield _chart("seconds", "Time of a round by station", trained, lines, "seconds", log=True)
     if trained:  # the last one, which the page makes as wide as it can
         scenario = view.run.scenario
-        liars = {int(one.name) for one in view.accounts if one.byzantine}
+        liars = {one.node for one in view.accounts if one.byzantine}
         # Of a deployment, whose nodes have no numbers from 0, those are shown whose updates did not all count.
         title = "Nodes by round" if scenario else "Nodes that were left out, by round"
         yield fates_of(records, 0 if scenario is None else scenario.nodes, liars, title=title)

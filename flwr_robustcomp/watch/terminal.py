@@ -51,16 +51,16 @@ def _nodes(accounts: Sequence[Account], records: Sequence[RoundRecord]) -> Table
         name = f"{one.name}, Byzantine" if one.byzantine else one.name
         ratio = "" if one.ratio is None else f"{one.ratio:.3g}"
         counts = (str(count or "") for count in (one.trimmed, one.rejected.total(), one.late))
-        table.add_row(name, Text(one.verdict, style=_COLOURS[one.verdict]), *counts, ratio, _strip(one.name, recent))
+        table.add_row(Text(name), Text(one.verdict, style=_COLOURS[one.verdict]), *counts, ratio, _strip(one.node, recent))
     if len(accounts) > _MOST_ROWS:
         table.add_row(f"and {len(accounts) - _MOST_ROWS} more")
     return table
 
 
-def _strip(name: str, records: Sequence[RoundRecord]) -> Text:
+def _strip(node: int, records: Sequence[RoundRecord]) -> Text:
     strip = Text()
     for record in records:
-        fate = next((fate for fate in _MARKS if name in map(str, record.get(fate, ()))), None)
+        fate = next((fate for fate in _MARKS if node in map(int, record.get(fate, ()))), None)
         mark, colour = ("·", "dim") if fate is None else _MARKS[fate]
         strip.append(mark, colour)
     return strip

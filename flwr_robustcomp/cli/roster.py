@@ -1,0 +1,70 @@
+"""`robustcomp roster`: a draft roster from the record of a run."""
+
+from __future__ import annotations
+
+import json
+import math
+import statistics
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.roster import PARTITION
+from flwr_robustcomp.simulations.records.curves import read_curves
+from flwr_robustcomp.simulations.records.record import RoundRecord, node_names
+
+__all__ = ["roster_command"]
+
+_HEADER = """\
+# A draft. The sizes are what the nodes reported, and a Byzantine node reports what it likes.
+# Check each size with its site, name the nodes, and set trusted = true only where you vouch for a node."""
+
+
+def roster_command(
+    folder: Annotated[Path, typer.Argument(help="Folder that run or a deployment's Recorder wrote to.")],
+) -> None:
+    """Print a roster in TOML with the sizes that nodes reported in the last recorded run, for you to check."""
+    runs = [records for records in read_curves(folder).values() if records[-1]["round"] > 0]
+    if not runs:
+        raise ConfigurationError(f"{folder} must hold a run's record, got none: give the strategy on_round=Recorder(folder)")
+    entries = _entries(runs[-1])
+    if not entries:
+        raise ConfigurationError(f"{folder} records no sizes: a simulation with equal nodes has none, and needs no roster")
+    typer.echo("\n\n".join([_HEADER, *entries]))
+
+
+def _entries(records: Sequence[RoundRecord]) -> list[str]:
+    """Return a TOML table for each node of a run."""
+    reported: dict[int, list[int]] = defaultdict(list)
+    for record in records:
+        for node, size in record.get("node_examples", {}).items():
+            reported[int(node)].append(math.ceil(size))
+    deployed = any("kept_nodes" in record for record in records)
+    if not deployed and not reported:
+        return []
+    names, dropped = node_names(records), Counter(node for record in records for node in record.get("trimmed", ()))
+    fates = ("kept_nodes", "late", "abstained_nodes", "arrived")
+    seen = {int(node) for record in records for fate in fates for node in record.get(fate) or ()}
+    entries = []
+    for node in sorted({*seen, *reported, *dropped, *names}):
+        lines = [
+            f"[{'' if deployed else PARTITION}{node}]",
+            f"name = {_quoted(names[node])}" if node in names else '# name = ""',
+        ]
+        if sizes := reported.get(node):
+            varied = f"  # reported {min(sizes)} to {max(sizes)}" if min(sizes) < max(sizes) else ""
+            lines.append(f"examples = {statistics.median_low(sizes)}{varied}")
+        else:
+            lines.append("# examples: none reported")
+        drops = f"  # dropped in {dropped[node]} of {records[-1]['round']} rounds" if dropped[node] else ""
+        entries.append("\n".join([*lines, f"trusted = false{drops}"]))
+    return entries
+
+
+def _quoted(text: str) -> str:
+    """Return a TOML string that is safe to print in a terminal."""
+    return "".join(char if char.isprintable() else f"\\U{ord(char):08x}" for char in json.dumps(text, ensure_ascii=False))
