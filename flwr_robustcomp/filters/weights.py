@@ -41,7 +41,7 @@ class Weights:
 
     def may_drop(self, indices: list[int]) -> bool:
         """Return whether these vectors can all be Byzantine."""
-        return not self.trusted[indices].any() and bool(self.shares[indices].sum() <= self.budget + _ROUNDING)
+        return not self.trusted[indices].any() and bool(self.shares[indices].sum() <= self.budget * (1 + _ROUNDING))
 
     def longest_suspects(self, norms: _Floats) -> int:
         """Return how many of the longest vectors to pass over, so that an honest one is at least as long as the next.
@@ -49,7 +49,7 @@ class Weights:
         With the next one they hold more untrusted weight than the budget, or are at least half of all.
         """
         held = np.cumsum(np.where(self.trusted, 0.0, self.shares)[np.argsort(-norms, kind="stable")])
-        return min(int((held <= self.budget + _ROUNDING).sum()), (norms.size - 1) // 2)
+        return min(int((held <= self.budget * (1 + _ROUNDING)).sum()), (norms.size - 1) // 2)
 
     def average(self, rows: _Floats) -> tuple[_Floats, _Floats]:
         """Return the weighted mean of what filters left, given their coefficients of shape (k, m).

@@ -70,6 +70,8 @@ class NodeMomentum(NodeVectors):
         check_served(self.rule, self.packing, self.trim, dense=beta > 0 and one_mask and kept)
         self.beta = beta
         self.absent_vote = most_absent > 0
+        allowed = "equal unless most_absent is 0, because absent nodes report no size: declare sizes in a roster"
+        require(not self.absent_vote or self.weighting == "equal", "weighting", self.weighting, allowed)
 
     def summary(self) -> None:
         """Log the configuration."""

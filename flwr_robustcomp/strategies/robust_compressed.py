@@ -31,6 +31,7 @@ from flwr_robustcomp.strategies.compressed import CompressedStrategy
 from flwr_robustcomp.strategies.filtering import FEWEST_DEFENDED, distances, filtered, named_filters, verdicts
 from flwr_robustcomp.strategies.guarantee import length_line
 from flwr_robustcomp.strategies.length_screen import checked_length_screen, longest_left
+from flwr_robustcomp.strategies.nodes.enough_nodes import Need
 from flwr_robustcomp.strategies.nodes.roster_watch import uncovered_warning
 from flwr_robustcomp.strategies.options import SharedOptions
 from flwr_robustcomp.strategies.packed_sum import PackedSum
@@ -52,6 +53,9 @@ RECIPE = "loose-clipping+directions+spectral"
 
 _SCREEN = 5.0
 """The default length screen, in median norms."""
+
+_WANTED_NODES = 5
+"""The first round waits briefly for this many: Byzantine nodes can be the first to connect."""
 
 _UNDEFENDED = (
     f"none, because it takes {FEWEST_DEFENDED} nodes to outvote a Byzantine one. Updates are still compressed and screened. "
@@ -282,13 +286,16 @@ class RobustCompressed(Remembering, CompressedStrategy):
             self._check_coverage({node: self.roster.weight(node) for node in nodes})
         return messages
 
+    def _need(self) -> Need:
+        return replace(super()._need(), wanted=_WANTED_NODES if self._trims else 0)
+
     def _received(self, replies: Iterable[Message]) -> Screened:
         """Screen the replies; nodes with zero examples in the roster abstain."""
         screened = super()._received(replies)
-        empty = {update.node_id for update in screened.accepted if self.roster[update.node_id].examples == 0}
-        screened.accepted = [update for update in screened.accepted if update.node_id not in empty]
-        screened.abstained = tuple(sorted({*screened.abstained, *empty}))
-        self._asked = len({*screened.asked, *screened.late}) - len(screened.abstained)
+        for update in [update for update in screened.accepted if self.roster[update.node_id].examples == 0]:
+            screened.accepted.remove(update)
+            screened.abstentions.append(update)
+        self._asked = len({*screened.asked, *screened.late}) - len(getattr(screened, "abstained", ()))
         if self.weighting == "examples":
             self._check_coverage({u.node_id: self.roster.weight(u.node_id, u.weight) for u in screened.accepted})
         return screened

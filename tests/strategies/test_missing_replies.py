@@ -18,7 +18,7 @@ from flwr_robustcomp.filters import NormClipping, Spectral, fitted
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.layout import Layout
 from flwr_robustcomp.simulations import InProcessGrid
-from flwr_robustcomp.strategies import NormThreshold, Reason, Rejection, RobustCompressed
+from flwr_robustcomp.strategies import Arrivals, NormThreshold, Reason, Rejection, RobustCompressed
 from tests.apps import app, minus
 from tests.strategies.rounds import MODEL, SAMPLING, answer, answers, updates
 
@@ -48,7 +48,7 @@ def _skipped(nodes: int, spoilt: int, trim: int | float, fault: str) -> list[str
 
 
 @pytest.mark.parametrize("fault", ["garbage", "error"])
-@pytest.mark.parametrize(("nodes", "spoilt"), [(5, 1), (6, 1), (7, 1), (7, 2), (8, 2), (10, 2)])
+@pytest.mark.parametrize(("nodes", "spoilt"), [(3, 1), (5, 1), (6, 1), (7, 1), (7, 2), (8, 2), (10, 2)])
 def test_a_share_goes_on_with_the_replies_that_came(nodes: int, spoilt: int, fault: str) -> None:
     assert not _skipped(nodes, spoilt, 0.2, fault)
 
@@ -59,19 +59,27 @@ def test_a_count_is_spent_by_senders_of_garbage_in_quarantine_too(nodes: int, sp
 
 
 def test_a_count_is_not_spent_by_nodes_that_fail() -> None:
-    strategy = RobustCompressed(compressor=Drive(), trim=1, **SAMPLING)
-    strategy.start(InProcessGrid(_app(Drive(), 1, "error"), 5), to_arrays(MODEL), num_rounds=3)
-    assert {report.skipped for report in strategy.reports} == {"'directions' with trim 1 needs at least 5 updates, got 4"}
+    strategy = RobustCompressed(compressor=Drive(), trim=2, **SAMPLING)
+    strategy.start(InProcessGrid(_app(Drive(), 1, "error"), 7), to_arrays(MODEL), num_rounds=3)
+    assert {report.skipped for report in strategy.reports} == {"'directions' with trim 2 needs at least 7 updates, got 6"}
 
 
-@pytest.mark.parametrize(("nodes", "refused"), [(2, True), (4, True), (5, False), (6, False), (7, False), (11, False)])
-def test_a_share_needs_nodes_enough_for_one_liar_at_the_start(nodes: int, refused: bool) -> None:
-    strategy = RobustCompressed(compressor=Drive(), **SAMPLING)
-    if not refused:
-        return strategy.check_nodes(nodes)
-    with pytest.raises(ConfigurationError, match=r"needs at least [35] updates"):
-        strategy.check_nodes(nodes)
-    return None
+@pytest.mark.parametrize("nodes", [2, 3, 4])
+def test_small_federations_train_with_the_defaults_and_two_nodes_get_one_warning(nodes, caplog):
+    assert not _skipped(nodes, 0, 0.2, "error")
+    assert sum(record.levelname == "WARNING" and "fraction_evaluate" not in record.msg for record in caplog.records) == (
+        nodes == 2
+    )
+
+
+@pytest.mark.parametrize("arrivals", [Arrivals(), Arrivals(deadline=1.0)], ids=["default", "deadline"])
+@pytest.mark.parametrize(("nodes", "replies"), [(3, 3), (4, 4), (4, 3), (5, 4), (6, 5)])
+def test_a_reversed_update_is_dropped_among_few_nodes_even_if_one_is_late(nodes, replies, arrivals):
+    strategy = RobustCompressed(compressor=Identity(), arrivals=arrivals, **SAMPLING)
+    sent = [1 + 0.1 * noise for noise in updates(nodes)]
+    strategy.aggregate_train(1, answers(strategy, [-sent[0], *sent[1:]], Identity())[:replies])
+    report = strategy.reports[-1]
+    assert (report.skipped, list(report.trimmed)) == (None, [1000])
 
 
 @pytest.mark.parametrize("m", range(1, 30))
@@ -109,15 +117,15 @@ def test_senders_of_garbage_spend_no_trim_of_a_sample_that_they_are_not_in() -> 
 def test_a_filter_that_would_work_against_nobody_skips_the_round() -> None:
     strategy = RobustCompressed(compressor=Identity(), filters="spectral", **SAMPLING)
     replies = answers(strategy, updates(5), Identity())
-    strategy.aggregate_train(1, replies[:4])
-    assert strategy.reports[-1].skipped == "'spectral' with trim 1 needs at least 5 updates, got 4"
+    strategy.aggregate_train(1, replies[:2])
+    assert strategy.reports[-1].skipped == "'spectral' with trim 1 needs at least 3 updates, got 2"
 
 
 def test_the_report_says_that_filters_were_weakened() -> None:
     strategy = RobustCompressed(compressor=Identity(), **SAMPLING)
-    replies = answers(strategy, updates(5), Identity())
-    _, metrics = strategy.aggregate_train(1, replies[:4])
-    assert strategy.reports[-1].weakened == "directions for 0 of 1, spectral for 0 of 1"
+    replies = answers(strategy, updates(7), Identity())
+    _, metrics = strategy.aggregate_train(1, replies[:6])
+    assert strategy.reports[-1].weakened == "directions for 1 of 2, spectral for 1 of 2"
     assert metrics is not None and metrics["robustcomp.weakened"] == 1
     _, metrics = strategy.aggregate_train(1, replies)
     assert strategy.reports[-1].weakened is None and metrics is not None and "robustcomp.weakened" not in metrics
@@ -125,9 +133,9 @@ def test_the_report_says_that_filters_were_weakened() -> None:
 
 def test_weakened_filters_are_a_warning_once(caplog: pytest.LogCaptureFixture) -> None:
     strategy = RobustCompressed(compressor=Identity(), **SAMPLING)
-    replies = answers(strategy, updates(5), Identity())
+    replies = answers(strategy, updates(7), Identity())
     with caplog.at_level("INFO", logger="flwr"):
-        for came in (4, 4, 5, 4):
+        for came in (6, 6, 7, 6):
             strategy.aggregate_train(1, replies[:came])
     assert [one.levelname for one in caplog.records if "too few replies" in one.getMessage()] == ["WARNING", "INFO", "WARNING"]
 

@@ -28,15 +28,18 @@ class Need:
         Raises `ConfigurationError` if a round of so many nodes cannot move the model, even if every one of them replies.
     trim : callable
         The largest trim that works with so many nodes; None where no trim helps.
+    wanted : int
+        With fewer sampled, the first round starts only once no node has joined for two seconds.
     """
 
     subject: str
     check: Callable[[int], None]
     trim: Callable[[int], int | None] = lambda nodes: None
+    wanted: int = 0
 
 
 _PAUSE = 0.5  # seconds
-_LOOKS = 20
+_LOOKS, _BRIEF_LOOKS = 20, 4
 """How often to look for nodes that join before those that are there count as all: stock simulation registers them gradually."""
 
 _SEARCHED = 64
@@ -71,9 +74,12 @@ def ask_enough(sample: Callable[[], Iterable[Message]], needs: Sequence[Need], g
             return messages
         found = _unmet(needs, len(messages))
         if found is None:
+            few = len(messages) < max(need.wanted for need in needs)
+            if few and _somebody_joins(grid, connected, "the filters work better with more", _BRIEF_LOOKS):
+                continue
             return messages
         need, why = found
-        if not _somebody_joins(grid, connected, why):
+        if not _somebody_joins(grid, connected, why, _LOOKS):
             raise ConfigurationError(_refusal(need, why, needs, len(messages), max(connected, len(messages)), sampling))
 
 
@@ -87,11 +93,11 @@ def _unmet(needs: Sequence[Need], nodes: int) -> tuple[Need, str] | None:
     return None
 
 
-def _somebody_joins(grid: Grid, connected: int, why: str) -> bool:
+def _somebody_joins(grid: Grid, connected: int, why: str, looks: int) -> bool:
     if getattr(grid, "partition_of", None) is not None:
         return False
     LOG.info("Waiting for more nodes, %d are connected: %s", connected, why)
-    for _ in range(_LOOKS):
+    for _ in range(looks):
         time.sleep(_PAUSE)
         if len(list(grid.get_node_ids())) > connected:
             return True

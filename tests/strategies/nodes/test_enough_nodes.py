@@ -48,7 +48,7 @@ STRATEGIES: dict[str, tuple[Callable[[], CompressedStrategy], int, int]] = {
     "norm-threshold, a count": (lambda: NormThreshold(compressor=L1Sign(), trim=1, **SAMPLING), 2, 3),
     "norm-threshold, a fraction": (lambda: NormThreshold(compressor=L1Sign(), trim=0.2, **SAMPLING), 2, 3),
     "robust-compressed, norm": (lambda: RobustCompressed(compressor=L1Sign(), trim=1, filters="norm", **SAMPLING), 2, 3),
-    "robust-compressed, spectral": (lambda: RobustCompressed(compressor=L1Sign(), trim=1, **SAMPLING), 3, 5),
+    "robust-compressed, spectral": (lambda: RobustCompressed(compressor=L1Sign(), trim=2, **SAMPLING), 4, 7),
     "majority vote, quorum": (lambda: SignMajorityVote(policy=Policy(quorum=3), **SAMPLING), 2, 3),
 }
 
@@ -98,7 +98,7 @@ def test_where_enough_nodes_are_connected_more_of_them_are_to_be_sampled() -> No
 
 def test_two_nodes_may_train_by_the_recipe_where_nobody_is_feared() -> None:
     line = _refused(RobustCompressed(compressor=L1Sign(), trim=1, **SAMPLING), 2)
-    assert "set trim = 0, or start 5 nodes" in line
+    assert "set trim = 0, or start 3 nodes" in line
     assert len(_ask(RobustCompressed(compressor=L1Sign(), trim=0, **SAMPLING), 2)) == 2
 
 
@@ -138,6 +138,14 @@ def test_nodes_that_join_are_waited_for(seen: list[int], asked: int, pauses: int
     strategy = NormThreshold(compressor=L1Sign(), trim=1, **SAMPLING)
     assert len(list(strategy.configure_train(1, to_arrays(MODEL), ConfigRecord(), grid))) == asked
     assert grid.pauses == pauses and strategy.receiver.expected.nodes
+
+
+@pytest.mark.parametrize(("seen", "asked"), [([2, 3, 9], 9), ([2], 2)])
+def test_the_default_does_not_start_on_the_first_two_of_many(seen, asked, monkeypatch):
+    grid = Joining(seen)
+    monkeypatch.setattr(time, "sleep", grid.pause)
+    strategy = RobustCompressed(compressor=L1Sign(), **SAMPLING)
+    assert len(list(strategy.configure_train(1, to_arrays(MODEL), ConfigRecord(), grid))) == asked
 
 
 def test_where_nobody_joins_any_more_the_run_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
