@@ -24,6 +24,8 @@ __all__ = [
     "FIT_MODEL",
     "FIT_REPLY",
     "NORM_METRIC",
+    "SECAGG_CONFIG",
+    "SECAGG_REFUSED",
     "STYPES_METRIC",
     "WEIGHT_KEY",
     "array_names",
@@ -39,6 +41,12 @@ FIT_REPLY = "fitres.parameters"
 FIT_METRICS = "fitres.metrics"
 EVALUATE_MODEL = "evaluateins.parameters"
 EVALUATE_CONFIG = "evaluateins.config"
+
+SECAGG_CONFIG = "secaggplus_configs"
+SECAGG_REFUSED = (
+    "secure aggregation (SecAgg, SecAgg+) hides each update, and flwr_robustcomp must read each to decompress and filter it: "
+    "remove SecAggPlusWorkflow and secaggplus_mod, or use them without this plugin"
+)
 
 WEIGHT_KEY = "num-examples"
 """The metric that counts examples in the new API; the old one has a field for it."""

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message
+from flwr.clientapp.typing import ClientAppCallable
 from torch import Tensor
 
 from flwr_robustcomp import wire
@@ -27,6 +28,7 @@ from flwr_robustcomp.clients.update import (
 from flwr_robustcomp.compressors import NORM_ORDERS, Choice, Compressor, Payload, keeping_zeros, vector_norm
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.estimates import ESTIMATE
+from flwr_robustcomp.old_api import SECAGG_CONFIG, SECAGG_REFUSED
 from flwr_robustcomp.packing import Granularity, Packing
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.spans import Span, compress_rows, measured_deltas, parts_of
@@ -83,7 +85,7 @@ class CompressionMod(TrainingMod):
     >>> app = ClientApp(mods=[CompressionMod(Drive())])
     """
 
-    hidden = (ESTIMATE,)
+    hidden = (ESTIMATE, wire.ROUND_RECORD)
 
     def __init__(
         self,
@@ -116,6 +118,12 @@ class CompressionMod(TrainingMod):
 
     def __repr__(self) -> str:
         return f"CompressionMod({self.packing}, error_feedback={self.error_feedback}, reply={self.reply!r})"
+
+    def __call__(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
+        """Let the node train and compress its reply; refuse secure aggregation."""
+        if SECAGG_CONFIG in message.content:
+            raise ConfigurationError(SECAGG_REFUSED)
+        return super().__call__(message, context, call_next)
 
     def concerns(self, message: Message, context: Context) -> bool:
         """Whether a message asks for training; the first one of a run shows whether the mods are in order."""

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import functools
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import Self, Unpack
+from typing import Any, Self, Unpack
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
 from flwr.serverapp import Grid
@@ -19,7 +20,9 @@ from flwr_robustcomp.downlink import Downlink
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.packing import Granularity, Packing
-from flwr_robustcomp.strategies.aggregation import agreed_ties, is_finite_model, median_delta, new_buffers
+from flwr_robustcomp.strategies.aggregation import agreed_ties, is_finite_model, median_delta, new_buffers, weighted_mean
+from flwr_robustcomp.strategies.flower.dense_replies import contents_as_sent
+from flwr_robustcomp.strategies.flower.handing_over import aggregate_metrics
 from flwr_robustcomp.strategies.flower.private import check_wrapped
 from flwr_robustcomp.strategies.next_model import next_model
 from flwr_robustcomp.strategies.nodes.enough_nodes import Need
@@ -28,7 +31,7 @@ from flwr_robustcomp.strategies.outcome_checks import check_outcome
 from flwr_robustcomp.strategies.packed_strategy import PackedStrategy
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
-from flwr_robustcomp.strategies.replies.metrics import median_metrics, summed_up
+from flwr_robustcomp.strategies.replies.metrics import median_metrics, medians
 from flwr_robustcomp.strategies.replies.screening import Screened
 from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.strategies.resumable import Resumable
@@ -36,6 +39,43 @@ from flwr_robustcomp.strategies.round import Outcome, Round, SkippedRound
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 
 __all__ = ["CompressedStrategy"]
+
+
+def _tracking(configure: Callable[..., Iterable[Message]], *, training: bool) -> Callable[..., Iterable[Message]]:
+    """Wrap a subclass's ``configure_*``, so that replies are held against the messages that it returns.
+
+    It may change those of ``super()``, or build its own. So the model is packed for the downlink only afterwards.
+    """
+
+    @functools.wraps(configure)
+    def configure_and_track(self: CompressedStrategy, /, *args: Any, **options: Any) -> Iterable[Message]:
+        if self.outgoing.paused:  # called through super()
+            return configure(self, *args, **options)
+        given = (*args, *options.values())
+        server_round = next(value for value in given if isinstance(value, int))
+        arrays = next((value for value in given if isinstance(value, ArrayRecord)), ArrayRecord())
+        grid: Any = next((value for value in given if hasattr(value, "get_node_ids")), None)
+        self._sampled, self.outgoing.paused = False, True
+        try:
+            messages = list(configure(self, *args, **options))
+        finally:
+            self.outgoing.paused = False
+        if not training:
+            return self._ask_to_evaluate(lambda *_: messages, server_round, arrays, ConfigRecord(), grid)
+        if self._sampled:
+            messages = self.outgoing.pack(arrays, self.receiver.ask(server_round, arrays, messages), grid)
+        else:
+            check_wrapped(self)
+            messages = self._ask_to_train(server_round, arrays, grid, self, lambda _: self.told(messages), self._need())
+        expected, name = self.receiver.expected, type(self).__name__
+        if any(request.layout != expected.layout for request in expected.personal.values()):
+            raise ConfigurationError(
+                f"{name} sends models of different shapes, whose updates cannot be compared: "
+                f"derive it from FedAvg and use Decompressed({name}(), compressor=...)"
+            )
+        return messages
+
+    return configure_and_track
 
 
 class CompressedStrategy(PackedStrategy, Resumable, FedAvg, ABC):
@@ -98,6 +138,14 @@ class CompressedStrategy(PackedStrategy, Resumable, FedAvg, ABC):
     """
 
     trim: int | float = 0
+    _sampled = False  # whether a subclass's configure_train has called this class's
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        """Let a subclass build or change its messages, as one of `FedAvg` may."""
+        super().__init_subclass__(**options)
+        for name in ("configure_train", "configure_evaluate"):
+            if not (method := getattr(cls, name)).__module__.startswith("flwr_robustcomp."):
+                setattr(cls, name, _tracking(method, training=name == "configure_train"))
 
     def __init__(
         self,
@@ -167,7 +215,7 @@ class CompressedStrategy(PackedStrategy, Resumable, FedAvg, ABC):
         """
         receiver, screened = self.receiver, self._received(replies)
         report, accepted = self.outgoing.traffic.account(RoundReport(server_round)), screened.accepted
-        if (why := self.policy.shortfall(len(accepted), len(screened.asked))) is not None:
+        if (why := self.policy.shortfall(len(accepted), screened.voters)) is not None:
             return self._skip(report, screened, why, quorum=False)
         layout, spans = receiver.expected.layout, receiver.expected.spans
         round_ = Round(
@@ -209,27 +257,37 @@ class CompressedStrategy(PackedStrategy, Resumable, FedAvg, ABC):
             return self._skip(report, screened, "what the step carries overflows")
         # Medians are over all accepted replies: where a filter spends its trim on honest ones, liars can be most of the kept.
         weights = outcome.weights if self._averages_buffers() and report.kept else None
-        aside = new_buffers(accepted, layout, receiver.model, weights) if outcome.aside is None else outcome.aside
-        moved = next_model(
-            receiver.model, layout, spans, outcome.step, outcome.step_size, aside, self.radius, agreed_ties(accepted)
-        )
+        start = self._starting_model(weight_of)
+        aside = new_buffers(accepted, layout, start, weights) if outcome.aside is None else outcome.aside
+        moved = next_model(start, layout, spans, outcome.step, outcome.step_size, aside, self.radius, agreed_ties(accepted))
         if moved is None:
             return self._skip(report, screened, "the step overflows the model's dtype")
         self.carried = outcome.state  # a step that was not made leaves nothing behind
         report = replace(report, step=moved.step)
-        return moved.arrays, self._publish(report, screened, weight_of)
+        return moved.arrays, self._publish(report, screened)
+
+    def _starting_model(self, weight_of: Mapping[int, float]) -> Mapping[str, Tensor]:
+        """Return w_t; where nodes were sent different models, the mean of these under the weights of their updates."""
+        expected = self.receiver.expected
+        kept = {node: weight for node, weight in weight_of.items() if weight > 0}
+        if not expected.personal.keys() & kept:
+            return expected.model
+        models = [expected.of(node).model for node in kept]
+        return {name: weighted_mean([model[name] for model in models], list(kept.values())) for name in expected.model}
 
     def _averages_buffers(self) -> bool:
         """Whether buffers are averaged as FedAvg does: only where every node is believed, its example count included."""
         trims = [self.trim, *(stage.trim for stage in getattr(self, "filters", ()))]
         return getattr(self, "weighting", None) == "examples" and not any(trims)
 
-    def _publish(self, report: RoundReport, screened: Screened, weight_of: Mapping[int, float]) -> MetricRecord:
+    def _publish(self, report: RoundReport, screened: Screened) -> MetricRecord:
         """Publish the report of a round that moved the model; return the metrics of its clients and its own."""
         own = self.history.publish(report, screened)
-        weights = [weight_of[update.node_id] for update in screened.accepted]
-        told = [update.metrics for update in screened.accepted]
-        metrics = summed_up(self.train_metrics_aggr_fn, told, weights, self.weighted_by_key)
+        if self.train_metrics_aggr_fn is median_metrics:
+            metrics = medians([update.metrics for update in screened.accepted], self.weighted_by_key)
+        else:
+            contents = contents_as_sent([*screened.accepted, *screened.abstentions], self.receiver.expected)
+            metrics = aggregate_metrics(self.train_metrics_aggr_fn, contents, self.weighted_by_key, "train_metrics_aggr_fn")
         metrics.update(own)
         return metrics
 
@@ -252,7 +310,7 @@ class CompressedStrategy(PackedStrategy, Resumable, FedAvg, ABC):
             If the policy's patience is at its end.
         """
         check_wrapped(self)
-        configure = super().configure_train
+        configure, self._sampled = super().configure_train, True
 
         def sample(view: Grid) -> Iterable[Message]:
             return self.told(configure(server_round, arrays, config, view))
@@ -300,5 +358,7 @@ class CompressedStrategy(PackedStrategy, Resumable, FedAvg, ABC):
         return self._ask_to_evaluate(super().configure_evaluate, server_round, arrays, config, grid)
 
     def _summed_up(self, server_round: int, accepted: Sequence[Evaluation]) -> MetricRecord:
-        weights = [float(str(one.metrics.get(self.weighted_by_key, 0))) for one in accepted]  # a median uses none
-        return summed_up(self.evaluate_metrics_aggr_fn, [one.metrics for one in accepted], weights, self.weighted_by_key)
+        if self.evaluate_metrics_aggr_fn is median_metrics:
+            return medians([reply.metrics for reply in accepted], self.weighted_by_key)
+        contents = [reply.message.content for reply in accepted]
+        return aggregate_metrics(self.evaluate_metrics_aggr_fn, contents, self.weighted_by_key, "evaluate_metrics_aggr_fn")

@@ -23,6 +23,7 @@ from flwr_robustcomp.strategies.downlink.sent import timeout_of
 from flwr_robustcomp.strategies.flower.builtin import carried_by, is_finite_state
 from flwr_robustcomp.strategies.flower.dense_replies import (
     ask_readably,
+    contents_as_sent,
     dense_replies,
     has_form_of,
     in_model_dtypes,
@@ -54,6 +55,7 @@ class Decompressed(ResumableWrapper, PackedStrategy):
     """Put screening and decompression before any of Flower's strategies.
 
     The inner strategy sees ordinary dense replies, w_t - gamma Q(x) for each client, and only those that passed screening.
+    It may build its own messages: w_t is the model that it sent to that client.
 
     Parameters
     ----------
@@ -225,11 +227,13 @@ class Decompressed(ResumableWrapper, PackedStrategy):
         if skipped is not None:  # a step that was not made leaves nothing behind
             self._take_back(before)
         kept = tuple(u.node_id for u in screened.accepted) if called else ()
+        # A strategy with a model for each group of nodes need not return a global one.
+        quorum = model is not None or (called and bool(self.receiver.expected.personal))
         step = None
         if model and not skipped and has_form_of(model, self.receiver.model):
             step = step_length(self.receiver.model, model, self.receiver.expected.layout)
         report = self.outgoing.traffic.account(
-            RoundReport(server_round, kept=kept, skipped=skipped, quorum=model is not None),
+            RoundReport(server_round, kept=kept, skipped=skipped, quorum=quorum),
             delta=median_delta(screened.accepted),
             step=step,
         )
@@ -247,7 +251,7 @@ class Decompressed(ResumableWrapper, PackedStrategy):
         replies = [with_content(one.message, private_copy(one.message.content)) for one in accepted]
         odd, metrics = odd_ones([reply.content for reply in replies]), [one.metrics for one in accepted]
         try:
-            with lenient(self._core, lambda: self._medians(metrics), training=False):
+            with lenient(self._core, training=False):
                 told = self._inner("aggregate_evaluate")(server_round, replies)
         except Exception as error:
             if not odd and not self._evaluated:
@@ -272,7 +276,7 @@ class Decompressed(ResumableWrapper, PackedStrategy):
         repeatable = not any(isinstance(layer, PRIVATE) for layer in layers_of(self.strategy))
         while True:
             updates = screened.accepted
-            skipped = self.history.policy.shortfall(len(updates), len(screened.asked))
+            skipped = self.history.policy.shortfall(len(updates), screened.voters)
             if skipped is not None:
                 return None, None, skipped
             dense = dense_replies(
@@ -284,10 +288,10 @@ class Decompressed(ResumableWrapper, PackedStrategy):
                 changed=changed,
             )
             contents = [message.content for message in dense]
-            metrics = [update.metrics for update in updates]
+            abstentions = contents_as_sent(screened.abstentions, self.receiver.expected)
             try:
                 with (
-                    lenient(self._core, lambda metrics=metrics: self._medians(metrics), training=True),  # type: ignore[misc]
+                    lenient(self._core, abstentions, training=True),
                     np.errstate(over="ignore", invalid="ignore"),  # what overflows is found afterwards
                 ):
                     arrays, told = self._inner("aggregate_train")(server_round, dense)

@@ -27,6 +27,7 @@ from flwr_robustcomp.wire.shared import shared_arrays
 __all__ = [
     "MODEL_ARRAY",
     "NORM_RECORD",
+    "ROUND_RECORD",
     "PackedReader",
     "compressor_of",
     "dense_values",
@@ -46,3 +47,7 @@ __all__ = [
     "unpack_trusted",
     "view_dense",
 ]
+
+
+ROUND_RECORD = "robustcomp.round"
+"""Name of the ConfigRecord that tells a node the round, where a strategy's own message does not."""

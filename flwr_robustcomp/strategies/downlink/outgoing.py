@@ -53,6 +53,8 @@ class Outgoing:
         Of the last messages that were packed.
     contents : Contents
         The model of the last messages, in its forms.
+    paused : bool
+        Whether `pack` leaves messages as they are, because a subclass of the strategy may still change them.
 
     Notes
     -----
@@ -77,6 +79,7 @@ class Outgoing:
         self.timeout: float | None = 3600.0  # as Flower's
         self.traffic = Traffic()
         self.contents = Contents(downlink, key)
+        self.paused = False
         self._restored = False
         self._nodes, self._debts = Nodes(), Debts()
         self._grid: Grid | None = None
@@ -110,6 +113,8 @@ class Outgoing:
             Messages to nodes that get the same share one content.
         """
         plain = list(messages)
+        if self.paused:
+            return plain
         self.traffic, self._sent = Traffic(), {}
         self._deadline = None if self.timeout is None else time.monotonic() + self.timeout
         if self.downlink is None or not isinstance(grid, Grid) or not plain:  # the old API's is none

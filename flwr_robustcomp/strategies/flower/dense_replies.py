@@ -8,21 +8,31 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 import torch
-from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
+from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp import Grid
 from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.buffers import same_values
+from flwr_robustcomp.estimates import ESTIMATE
 from flwr_robustcomp.flower import private_copy
 from flwr_robustcomp.one_slot import OneSlot
 from flwr_robustcomp.spans import DELTA_METRIC, decompress_spans
 from flwr_robustcomp.strategies.flower.private import never_zero
+from flwr_robustcomp.strategies.replies.common import RESERVED
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.replies.screening import RoundRequest
 from flwr_robustcomp.strategies.replies.update import Update
 
-__all__ = ["ask_readably", "dense_replies", "has_form_of", "in_model_dtypes", "local_models", "with_content"]
+__all__ = [
+    "ask_readably",
+    "contents_as_sent",
+    "dense_replies",
+    "has_form_of",
+    "in_model_dtypes",
+    "local_models",
+    "with_content",
+]
 
 _ROUNDINGS = 16
 """Units in the last place by which a mean of equal numbers may miss them."""
@@ -83,6 +93,38 @@ def dense_replies(
         with_content(update.message, _content(update.message.content, key, wire.to_arrays(_for_numpy(model)), alone=clipped))
         for update, model in zip(updates, models, strict=True)
     ]
+
+
+def contents_as_sent(updates: Sequence[Update], expected: RoundRequest) -> list[RecordDict]:
+    """Return the records that each training function replied with. A model is decompressed only if somebody reads it."""
+    decompressed: OneSlot[dict[str, Tensor]] = OneSlot()
+
+    def read(update: Update, name: str) -> Tensor:
+        return decompressed.get([update], None, lambda: _for_numpy(next(local_models([update], expected, 1.0))))[name]
+
+    contents = []
+    for update in updates:
+        arrays = ArrayRecord()
+        if ESTIMATE not in update.message.content:  # else the payload is a difference of updates, and gives no model
+            for name, tensor in expected.of(update.node_id).model.items():
+                arrays[name] = _LazyArray(tensor, functools.partial(read, update, name))
+        content = _content(update.message.content, update.key, arrays, alone=False)
+        contents.append(RecordDict({name: record for name, record in content.items() if not name.startswith(RESERVED)}))
+    return contents
+
+
+class _LazyArray(Array):
+    """A dense Array whose bytes are made when they are read."""
+
+    _read: Callable[[], Tensor]
+
+    def __init__(self, like: Tensor, read: Callable[[], Tensor]) -> None:
+        dtype = "float32" if like.dtype == torch.bfloat16 else str(like.dtype).removeprefix("torch.")
+        vars(self).update(dtype=dtype, shape=tuple(like.shape), stype="numpy.ndarray", _read=read)
+
+    @property
+    def data(self) -> bytes:  # type: ignore[override]
+        return wire.to_array(self._read()).data
 
 
 def local_models(

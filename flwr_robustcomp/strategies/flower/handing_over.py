@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from typing import Any
 
 from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
@@ -15,14 +15,15 @@ from flwr.serverapp.strategy import (
 )
 
 from flwr_robustcomp.errors import in_words, printable
-from flwr_robustcomp.flower import LOG
+from flwr_robustcomp.flower import LOG, private_copy
 from flwr_robustcomp.strategies.flower.dense_replies import with_content
 from flwr_robustcomp.strategies.flower.inner import attributes, core_of, layers_of
 from flwr_robustcomp.strategies.replies.common import common_to_most, shown
+from flwr_robustcomp.strategies.replies.metrics import filled_contents, finite_metrics, median_metrics
 from flwr_robustcomp.strategies.replies.screening import Screened
 from flwr_robustcomp.strategies.report import Reason, Rejection
 
-__all__ = ["lenient", "odd_ones", "sums_up_itself", "without_odd_ones"]
+__all__ = ["aggregate_metrics", "lenient", "odd_ones", "sums_up_itself", "without_odd_ones"]
 
 FLOWERS_MEAN = FedAvg().train_metrics_aggr_fn
 """What Flower sums up metrics by where no function is given: a mean weighted by claimed examples."""
@@ -35,15 +36,46 @@ _FLOWERS = (
 """Those of Flower that do not look into the replies; clipping on the client shares them."""
 
 
-def lenient(core: FedAvg, medians: Callable[[], MetricRecord], *, training: bool) -> AbstractContextManager[None]:
+def aggregate_metrics(
+    function: Callable[[list[RecordDict], str], MetricRecord], contents: Sequence[RecordDict], weight_key: str, name: str
+) -> MetricRecord:
+    """Call the user's metric function, the option ``name``, on the accepted replies as the clients sent them.
+
+    No client's metrics may end the run. If the function raises, it is called again without the replies whose records differ
+    from the majority's. If that does not help, the medians stand in. The log says which happened.
+    """
+    if not contents:
+        return MetricRecord()
+    if function is FLOWERS_MEAN:  # it would silently count a missing metric as zero
+        metrics = [finite_metrics(content) for content in contents]
+        counts = [count if isinstance(count := client.get(weight_key), int | float) else 0 for client in metrics]
+        contents = filled_contents(metrics, [max(count, 0) for count in counts], weight_key)
+
+    def call(replies: Iterable[RecordDict]) -> MetricRecord:  # on copies: it may pop what it reads
+        return MetricRecord(dict(function([private_copy(reply) for reply in replies], weight_key) or {}))
+
+    try:
+        return call(contents)
+    except Exception as error:  # noqa: BLE001 - the user's function, on what clients chose to send
+        raised = in_words(error)
+    if 0 < 2 * len(odd := odd_ones(contents)) < len(contents):
+        with suppress(Exception):
+            result = call(content for index, content in enumerate(contents) if index not in odd)
+            LOG.warning("%s raised %s: called again without the %d replies whose records differ", name, raised, len(odd))
+            return result
+    LOG.warning("%s raised %s: the medians stand in for it in this round", name, raised)
+    return median_metrics(contents, weight_key)
+
+
+def lenient(core: FedAvg, abstentions: Sequence[RecordDict] = (), *, training: bool) -> AbstractContextManager[None]:
     """Let a FedAvg take replies that are not alike, for the time of a ``with`` block.
 
     Parameters
     ----------
     core : FedAvg
         Flower's, or a descendant.
-    medians : callable
-        Returns the round's metrics as `metrics.medians` sums them up.
+    abstentions : sequence of RecordDict
+        Replies that count zero examples: only the metric function sees them.
     training : bool
         Whether the replies are to training or to evaluation.
 
@@ -52,26 +84,26 @@ def lenient(core: FedAvg, medians: Callable[[], MetricRecord], *, training: bool
     Flower's `FedAvg` raises, which ends the run, unless all replies have the same metrics under the same names. Its means of
     arrays need one ArrayRecord and a weight for each reply, which screening has seen to. So the comparison is left out, and in
     its place a reply loses what the mean of arrays would take for a model: all ArrayRecords but one.
-    A metrics function of the user's own sees the replies as they came. Where it raises, the medians stand in for this round: a
-    client's metrics must not end the run. In the place of Flower's mean of metrics stand the medians in any case.
+    A metric function goes through `aggregate_metrics`. The medians replace Flower's mean of metrics.
     """
     name = "train_metrics_aggr_fn" if training else "evaluate_metrics_aggr_fn"
     theirs, check = getattr(core, name), core._check_and_log_replies
+    as_sent: list[tuple[RecordDict, RecordDict]] = []  # (without further ArrayRecords, with them)
 
     def checked(replies: Iterable[Message], is_train: bool, validate: bool = True) -> tuple[list[Message], list[Message]]:
         valid, errors = check(replies, is_train, validate=False)
         if is_train and validate:
-            valid = [with_content(reply, _for_mean(reply.content, core)) for reply in valid]
+            as_sent[:] = [(_for_mean(reply.content, core), reply.content) for reply in valid]
+            valid = [with_content(reply, content) for reply, (content, _) in zip(valid, as_sent, strict=True)]
         return valid, errors
 
     def summed_up(contents: list[RecordDict], weight_key: str) -> MetricRecord:
         if theirs is FLOWERS_MEAN:
-            return medians()
-        try:
-            return MetricRecord(dict(theirs(contents, weight_key)))
-        except Exception as error:  # noqa: BLE001 - somebody's own function, on what clients chose to send
-            LOG.warning("%s raised %s: the medians stand in for it in this round", name, in_words(error))
-            return medians()
+            return median_metrics(contents, weight_key)
+        whole = {id(reduced): content for reduced, content in as_sent}
+        return aggregate_metrics(
+            theirs, [*(whole.get(id(content), content) for content in contents), *abstentions], weight_key, name
+        )
 
     return attributes(core, {name: summed_up, "_check_and_log_replies": checked})
 

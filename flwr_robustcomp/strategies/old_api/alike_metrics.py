@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Any, Literal
 
 from flwr_robustcomp.flower import LOG, ClientProxy, OldApiStrategy, Scalar
-from flwr_robustcomp.strategies.replies.common import common_to_most
+from flwr_robustcomp.strategies.replies.common import are_finite, common_to_most
 
 __all__ = ["aggregated", "alike", "attributes_of", "restore"]
 
@@ -62,7 +62,7 @@ def alike(metrics: Sequence[Mapping[str, Scalar]]) -> list[dict[str, Scalar]] | 
     Parameters
     ----------
     metrics : sequence of mapping, m of them
-        Numbers are finite.
+        As the clients sent them.
 
     Returns
     -------
@@ -93,6 +93,8 @@ def alike(metrics: Sequence[Mapping[str, Scalar]]) -> list[dict[str, Scalar]] | 
 
 
 def _kind(value: Scalar) -> str:
+    if isinstance(value, int | float) and not are_finite([value]):
+        return "not finite"
     return "number" if isinstance(value, int | float) and not isinstance(value, bool) else type(value).__name__
 
 

@@ -12,7 +12,7 @@ from flwr.serverapp import Grid
 from torch import Tensor
 
 from flwr_robustcomp.compressors import Choice, Compressor
-from flwr_robustcomp.errors import ConfigurationError, WireError, require
+from flwr_robustcomp.errors import WireError, require
 from flwr_robustcomp.flower import (
     LOG,
     ClientManager,
@@ -37,12 +37,13 @@ from flwr_robustcomp.strategies.old_api.replies import (
     model_of,
     node_of,
     parameters_of,
+    refuse_secure_aggregation,
     request_to,
     scalars_of,
     trained,
 )
 from flwr_robustcomp.strategies.policy import Policy
-from flwr_robustcomp.strategies.replies.common import RESERVED, Metrics
+from flwr_robustcomp.strategies.replies.common import RESERVED
 from flwr_robustcomp.strategies.replies.evaluation import EvaluationReceiver
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.replies.update import Update
@@ -75,15 +76,14 @@ class DecompressedFit(OldApiStrategy):
     Raises
     ------
     ConfigurationError
-        At construction for a bad parameter; in a round if the inner strategy sends its clients different models, whose
-        updates have no common layout.
+        At construction for a bad parameter; in the first round under secure aggregation.
 
     Notes
     -----
     Rejected replies are failures to the inner strategy: ``accept_failures=False`` and the wrappers for differential privacy
     leave the model as it is then. Other attributes are the inner strategy's.
 
-    *Metrics* reach the inner strategy as they came, but for numbers that are not finite. If it raises and the clients' metrics
+    *Metrics* reach the inner strategy as they came. If it raises and the clients' metrics
     differ in kind, it is called once more with those that most clients report (`alike`): a client that leaves out a metric
     does not end the run. FedAvg of the old API weights by the examples that clients claim, and so does this.
 
@@ -144,14 +144,20 @@ class DecompressedFit(OldApiStrategy):
         self, server_round: int, parameters: Parameters, client_manager: ClientManager
     ) -> list[tuple[ClientProxy, FitIns]]:
         """Ask as the inner strategy does, of the nodes that are not left out; remember w_t and who was asked."""
+        refuse_secure_aggregation()
         clients = AvailableClients(client_manager, lambda nodes, needed: self.ledger.available(server_round, nodes, needed))
         # Of a Grid the history asks for the nodes alone. The inner strategy waits for clients itself.
         self.history.open(server_round, cast(Grid, clients), needed=0)
         asked = self.strategy.configure_fit(server_round, parameters, clients)
         if asked:
-            requests = {node_of(proxy): request_to(node_of(proxy), server_round, "train") for proxy, _ in asked}
+            distinct = {id(ins.parameters): ins.parameters for _, ins in asked}
+            models = {identity: model_of(sent) for identity, sent in distinct.items()}
+            requests = {
+                node_of(proxy): request_to(node_of(proxy), server_round, "train", models[id(ins.parameters)])
+                for proxy, ins in asked
+            }
             self._asked["train"] = requests
-            self.receiver.ask(server_round, model_of(_same_for_all(asked)), requests.values())
+            self.receiver.ask(server_round, model_of(parameters), requests.values())
         return asked
 
     def aggregate_fit(
@@ -161,7 +167,7 @@ class DecompressedFit(OldApiStrategy):
         screened = self.receiver.screen(trained(self._asked["train"], results, failures, self.receiver.expected))
         updates = screened.accepted
         report = RoundReport(server_round, kept=tuple(u.node_id for u in updates), delta=median_delta(updates))
-        why = self.history.policy.shortfall(len(updates), len(screened.asked))
+        why = self.history.policy.shortfall(len(updates), screened.voters)
         if why is not None:
             report = RoundReport(server_round, skipped=why, quorum=False)
             return None, scalars_of(self.history.publish(report, screened))
@@ -183,7 +189,7 @@ class DecompressedFit(OldApiStrategy):
             why = f"the inner strategy raised {error!r} where replies are missing"
         model = None if parameters is None else self._in_model_dtypes(parameters, changed)
         if parameters is None:
-            report = replace(report, skipped=why, quorum=False)
+            report = replace(report, skipped=why, quorum=bool(self.receiver.expected.personal) and not screened.rejected)
         elif model is None:
             LOG.info("aggregate_fit: the inner strategy gave a model of another form, which is taken as it is")
         elif not is_finite_model(model, self.receiver.model):
@@ -213,10 +219,9 @@ class DecompressedFit(OldApiStrategy):
         accepted = self._evaluation.screen(evaluations(self._asked["evaluate"], results, failures))
         metrics = {one.node_id: one.metrics for one in accepted if isinstance(one.metrics.get("loss"), int | float)}
         told = [
-            (proxy, replace(result, metrics=_told(result.metrics, metrics[node_of(proxy)])))
-            for proxy, result in results
-            if node_of(proxy) in metrics
+            (proxy, replace(result, metrics=_as_sent(result.metrics))) for proxy, result in results if node_of(proxy) in metrics
         ]
+        told = told if any(result.num_examples for _, result in told) else []  # their mean would divide by zero
         lost = [WireError("an evaluation was rejected")] * (len(results) - len(told))
         loss, own = aggregated(self.strategy, "aggregate_evaluate", server_round, told, [*failures, *lost])
         self.history.evaluated(server_round, own if loss is None else {"loss": loss, **own})
@@ -232,7 +237,7 @@ class DecompressedFit(OldApiStrategy):
         for update, model in zip(updates, models, strict=True):
             proxy, result = by_node[update.node_id]
             parameters = parameters_of(model.values())
-            dense.append((proxy, replace(result, parameters=parameters, metrics=_told(result.metrics, update.metrics))))
+            dense.append((proxy, replace(result, parameters=parameters, metrics=_as_sent(result.metrics))))
         return dense
 
     def _in_model_dtypes(self, parameters: Parameters, changed: set[str]) -> dict[str, Tensor] | None:
@@ -245,22 +250,6 @@ class DecompressedFit(OldApiStrategy):
         return tensors if has_form_of(tensors, model) else None
 
 
-def _same_for_all(asked: Sequence[tuple[ClientProxy, FitIns]]) -> Parameters:
-    """Return the model that all clients get."""
-    first: Parameters = asked[0][1].parameters
-    for proxy, ins in asked[1:]:
-        if ins.parameters is not first and ins.parameters != first:
-            raise ConfigurationError(
-                f"configure_fit must send one model to all clients, got another for client {proxy.cid[:64]!r}: "
-                "updates of different models cannot be added up"
-            )
-    return first
-
-
-def _told(metrics: dict[str, Scalar], screened: Metrics) -> dict[str, Scalar]:
-    """Return a client's metrics but for our own and for numbers that are not finite."""
-    return {
-        name: value
-        for name, value in metrics.items()
-        if not name.startswith(RESERVED) and (name in screened or not isinstance(value, int | float) or isinstance(value, bool))
-    }
+def _as_sent(metrics: dict[str, Scalar]) -> dict[str, Scalar]:
+    """Return a client's metrics without those that the mod added."""
+    return {name: value for name, value in metrics.items() if not name.startswith(RESERVED)}

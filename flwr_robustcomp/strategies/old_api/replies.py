@@ -9,10 +9,20 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, MetricRec
 from torch import Tensor
 
 from flwr_robustcomp import wire
+from flwr_robustcomp.callers import callers
 from flwr_robustcomp.compressors import dtype_name
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower import ClientProxy, EvaluateRes, FitRes, Parameters, Scalar, ndarrays_to_parameters
-from flwr_robustcomp.old_api import EXACT_METRIC, NORM_METRIC, STYPES_METRIC, WEIGHT_KEY, named, numbers_of, stypes_from_text
+from flwr_robustcomp.old_api import (
+    EXACT_METRIC,
+    NORM_METRIC,
+    SECAGG_REFUSED,
+    STYPES_METRIC,
+    WEIGHT_KEY,
+    named,
+    numbers_of,
+    stypes_from_text,
+)
 from flwr_robustcomp.strategies.replies.screening import RoundRequest
 
 __all__ = [
@@ -22,6 +32,7 @@ __all__ = [
     "model_of",
     "node_of",
     "parameters_of",
+    "refuse_secure_aggregation",
     "request_to",
     "scalars_of",
     "trained",
@@ -40,6 +51,12 @@ _LOST = 5
 """Flower's code for a node that is not there, which says nothing of the app."""
 
 _MOST_WORDS = 3  # different failures that are quoted
+
+
+def refuse_secure_aggregation() -> None:
+    """Raise `ConfigurationError` if one of Flower's workflows for secure aggregation is calling ``configure_fit``."""
+    if any(callers("flwr.server.workflow.secure_aggregation", {"__call__", "setup_stage"})):
+        raise ConfigurationError(SECAGG_REFUSED)
 
 
 def node_of(proxy: ClientProxy) -> int:
@@ -73,9 +90,11 @@ def scalars_of(metrics: MetricRecord | None) -> dict[str, Scalar]:
     return {name: value for name, value in (metrics or {}).items() if not isinstance(value, list)}
 
 
-def request_to(node: int, server_round: int, kind: str) -> Message:
-    """Return a message that stands for the one that Flower sends to a node; its content is not needed."""
-    return Message(RecordDict(), dst_node_id=node, message_type=kind, group_id=str(server_round))
+def request_to(node: int, server_round: int, kind: str, model: ArrayRecord | None = None) -> Message:
+    """Return a message that stands for the one that Flower sends to a node."""
+    return Message(
+        RecordDict({} if model is None else {"arrays": model}), dst_node_id=node, message_type=kind, group_id=str(server_round)
+    )
 
 
 def trained(
@@ -102,7 +121,7 @@ def trained(
         One for each result, and an error for each node that was asked and has none.
     """
     replies = [
-        Message(_fit_content(result, expected), reply_to=_request(requests, node_of(proxy), "train"))
+        Message(_fit_content(result, expected.of(node_of(proxy))), reply_to=_request(requests, node_of(proxy), "train"))
         for proxy, result in results
     ]
     return replies + _failed(requests, {node_of(proxy) for proxy, _ in results}, failures)

@@ -25,7 +25,15 @@ from flwr_robustcomp.flower import (
     parameters_to_ndarrays,
 )
 from flwr_robustcomp.strategies.old_api.available_clients import AvailableClients
-from flwr_robustcomp.strategies.old_api.replies import evaluations, model_of, node_of, parameters_of, scalars_of, trained
+from flwr_robustcomp.strategies.old_api.replies import (
+    evaluations,
+    model_of,
+    node_of,
+    parameters_of,
+    refuse_secure_aggregation,
+    scalars_of,
+    trained,
+)
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 
 __all__ = ["OldStrategy"]
@@ -114,6 +122,7 @@ class OldStrategy(OldApiStrategy):
         self, server_round: int, parameters: Parameters, client_manager: ClientManager
     ) -> list[tuple[ClientProxy, FitIns]]:
         """Ask as the strategy does."""
+        refuse_secure_aggregation()
         config = {} if self.on_fit_config_fn is None else self.on_fit_config_fn(server_round)
         asked = self._ask("train", server_round, parameters, config, client_manager)
         return [(proxy, FitIns(model, own)) for proxy, model, own in asked]

@@ -145,7 +145,7 @@ def read_metrics(
     weight_key : str
         The metric that counts examples.
     weight_required : bool
-        Whether it must be there, as one number in (0, 2^53]. Elsewhere a count that is not plausible is dropped too.
+        Whether it must be there, as one number in [0, 2^53]. Elsewhere a count that is not plausible is dropped too.
     ours : collection of str
         Reserved names that a mod of ours may have used.
 
@@ -177,14 +177,14 @@ def read_metrics(
         numbers = value if isinstance(value, list) else (value,)
         if not all([isinstance(number, int | float) and not isinstance(number, bool) for number in numbers]):
             raise Rejected(Reason.METRICS, f"metric {name[:64]!r} must be numbers")
-        plausible = name != weight_key or (not isinstance(value, list) and 0 < value <= _MAX_WEIGHT)
+        plausible = name != weight_key or (not isinstance(value, list) and 0 <= value <= _MAX_WEIGHT)
         if plausible and are_finite(numbers):
             metrics[name] = value
         else:
             dropped.append(name)
     if weight_required and weight_key not in metrics:
         got = shown(record.get(weight_key))
-        raise Rejected(Reason.METRICS, f"metric {weight_key!r} must be one number in (0, 2**53], got {got}")
+        raise Rejected(Reason.METRICS, f"metric {weight_key!r} must be one number in [0, 2**53], got {got}")
     return metrics, dropped
 
 

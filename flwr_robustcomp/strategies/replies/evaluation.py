@@ -16,7 +16,7 @@ from flwr_robustcomp.strategies.replies.common import (
     read_metrics,
 )
 from flwr_robustcomp.strategies.replies.inbox import Inbox
-from flwr_robustcomp.strategies.replies.reply_size import EVALUATION, check_size, size_of
+from flwr_robustcomp.strategies.replies.reply_size import EVALUATION, Limits, check_size, evaluation_limits, size_of
 from flwr_robustcomp.strategies.report import Reason, Rejection
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.strategies.words import drops_in_words, late_in_words
@@ -70,11 +70,15 @@ class EvaluationReceiver:
         self.dropped: dict[str, int] = {}
         self.rejected: list[Rejection] = []
         self._requests: Mapping[int, Metadata] | None = None
+        self._limits: dict[int, Limits] = {}
 
     def ask(self, messages: Iterable[Message]) -> list[Message]:
         """Remember the nodes that the messages go to; return the messages."""
         sent = list(messages)
         self._requests = {message.metadata.dst_node_id: message.metadata for message in sent}
+        contents = {id(message.content): message.content for message in sent}
+        limits = {identity: evaluation_limits(content) for identity, content in contents.items()}
+        self._limits = {message.metadata.dst_node_id: limits[id(message.content)] for message in sent}
         return sent
 
     def screen(self, replies: Iterable[Message], arrivals: Arrivals | None = None) -> list[Evaluation]:
@@ -93,6 +97,9 @@ class EvaluationReceiver:
         self.dropped = counted_drops(name for one in accepted for name in one.dropped)
         if self.dropped:
             LOG.warning("aggregate_evaluate: %s", drops_in_words(self.dropped))
+        if self.weight_required and accepted and not any(reply.metrics[self.weight_key] for reply in accepted):
+            LOG.warning("aggregate_evaluate: no metrics, because every reply has %r = 0", self.weight_key)
+            return []
         return accepted
 
     def counts(self, accepted: int) -> MetricRecord:
@@ -105,7 +112,8 @@ class EvaluationReceiver:
     def _read(self, node_id: int, message: Message) -> Evaluation:
         if self._requests is not None:
             check_asked(message, node_id, self._requests)
-        check_size(size_of(message, EVALUATION), EVALUATION)
+        limits = self._limits.get(node_id, EVALUATION)
+        check_size(size_of(message, limits), limits)
         records = [record for record in message.content.values() if isinstance(record, MetricRecord)]
         if len(records) != 1:
             raise Rejected(Reason.RECORDS, f"an evaluation reply holds one MetricRecord, got {len(records)}")

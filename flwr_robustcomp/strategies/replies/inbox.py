@@ -52,6 +52,8 @@ class Inbox(Generic[T]):
         What each node was asked with.
     read : callable
         Makes a value of a node's reply. What it raises costs that reply.
+    counts : callable
+        Whether a value counts towards the replies that a round waits for.
 
     Notes
     -----
@@ -60,9 +62,12 @@ class Inbox(Generic[T]):
     `STRANGERS`', and so does the end of replies that break off: those that came before are read.
     """
 
-    def __init__(self, requests: Mapping[int, Metadata], read: Callable[[int, Message], T]) -> None:
+    def __init__(
+        self, requests: Mapping[int, Metadata], read: Callable[[int, Message], T], counts: Callable[[T], bool] = lambda _: True
+    ) -> None:
         self._asked = {request.message_id: node for node, request in requests.items() if request.message_id}
         self._read = read
+        self._counts = counts
         self._nodes: dict[int, _Node[T]] = {}
         self._lost: list[Rejection] = []
         self._good = 0
@@ -95,7 +100,7 @@ class Inbox(Generic[T]):
             return
         if (node := self._nodes.get(node_id)) is None:
             node = self._nodes[node_id] = _Node()
-        before = node.accepted
+        before = self._is_good(node)
         try:
             if message.has_error():
                 node.errors += rejections(node_id, [message], Rejected(Reason.ERROR_REPLY, ""))
@@ -105,7 +110,10 @@ class Inbox(Generic[T]):
         except Exception as error:  # noqa: BLE001 - as above
             node.contents = max(1, node.contents)
             node.fault = rejections(node_id, [message], error)
-        self._good += node.accepted - before
+        self._good += self._is_good(node) - before
+
+    def _is_good(self, node: _Node[T]) -> bool:
+        return node.accepted and self._counts(cast("T", node.value))
 
     @property
     def nodes(self) -> set[int]:

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from flwr.app import MetricRecord, RecordDict
 
-from flwr_robustcomp.strategies.replies.common import RESERVED, Metrics, common_to_most
+from flwr_robustcomp.strategies.replies.common import RESERVED, Metrics, are_finite, common_to_most
 
-__all__ = ["TOLD", "filled_contents", "median_metrics", "medians", "summed_up"]
+__all__ = ["TOLD", "filled_contents", "finite_metrics", "median_metrics", "medians"]
 
 TOLD = f"{RESERVED}told."
 """Before a metric's name: the number of clients that its median is over."""
@@ -28,7 +28,7 @@ def medians(metrics: Sequence[Metrics], weight_key: str) -> MetricRecord:
     metrics : sequence of dict, m of them
         Screened metrics.
     weight_key : str
-        Left out of the result and not used: a client that claims 2^53 examples counts once.
+        Left out of the result. A client that claims 2^53 examples counts once, one with none does not count.
 
     Returns
     -------
@@ -43,6 +43,7 @@ def medians(metrics: Sequence[Metrics], weight_key: str) -> MetricRecord:
     lies within the range of the honest values: both middle values of an even n do, and so does their mean. A metric that some
     honest clients leave out has a smaller n, which is why n is told.
     """
+    metrics = [client for client in metrics if client.get(weight_key) != 0] or metrics
     agreed, forms = _agreed(metrics, weight_key)
     result = MetricRecord()
     for form in sorted(agreed, key=_key):
@@ -62,25 +63,13 @@ def median_metrics(contents: Sequence[RecordDict], weight_key: str) -> MetricRec
     weight_key : str
         Left out of the result and not used.
     """
-    return medians([dict(next(iter(content.metric_records.values()), {})) for content in contents], weight_key)
+    return medians([finite_metrics(content) for content in contents], weight_key)
 
 
-def summed_up(
-    function: Callable[[list[RecordDict], str], MetricRecord],
-    metrics: Sequence[Metrics],
-    weights: Sequence[int | float],
-    weight_key: str,
-) -> MetricRecord:
-    """Return what a metrics aggregation function makes of the clients' metrics, as a record of its own.
-
-    `median_metrics` gets them as they are. Any other function gets `filled_contents`, for Flower's own raise unless all
-    contents are alike; it is not called where no metric is agreed.
-    """
-    if function is median_metrics:
-        return medians(metrics, weight_key)
-    if not _agreed(metrics, weight_key)[0]:
-        return MetricRecord()
-    return MetricRecord(dict(function(filled_contents(metrics, weights, weight_key), weight_key)))
+def finite_metrics(content: RecordDict) -> Metrics:
+    """Return the metrics in a reply's first MetricRecord that hold neither NaN nor infinity."""
+    record = next(iter(content.metric_records.values()), MetricRecord())
+    return {name: value for name, value in record.items() if are_finite(value if isinstance(value, list) else [value])}
 
 
 def filled_contents(metrics: Sequence[Metrics], weights: Sequence[int | float], weight_key: str) -> list[RecordDict]:

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
 
 from flwr.app import ArrayRecord, Message
 from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.flower import LOG, Metadata
 from flwr_robustcomp.flower.announced import Most
+from flwr_robustcomp.layout import Layout
 from flwr_robustcomp.packing import Packing
 from flwr_robustcomp.strategies.replies.reply_size import MODELS
+from flwr_robustcomp.strategies.replies.requests import model_in, same_model, with_round
 from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened, screen
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 
@@ -59,29 +63,57 @@ class UpdateReceiver:
         self.model: dict[str, Tensor] = {}
         self._expected: RoundRequest | None = None
         self._last: RoundRequest | None = None
+        self._round: int | None = None
+        self._checked: Layout | None = None
 
     def ask(self, server_round: int, arrays: ArrayRecord, messages: Iterable[Message]) -> list[Message]:
-        """Remember the round, w_t and the nodes that the messages go to; return the messages."""
+        """Remember the round, the nodes and the model that each is sent; return the messages, which now tell the round.
+
+        w_t is the model in the messages. Where they hold different ones, it is ``arrays``, and each reply is read against the
+        model of its own node. A second call for a round replaces the first.
+        """
         sent = list(messages)
-        self.model = wire.shared_tensors(arrays)
-        layout = self.packing.layout(self.model)
-        if self._expected is None or self._expected.layout is not layout:
-            self.packing.check(layout)
+        if self.packing.changing or self.packing.randomized:
+            sent = [with_round(message, server_round, override=bool(self.packing.changing)) for message in sent]
+        requests = {message.metadata.dst_node_id: message.metadata for message in sent}
+        if len(requests) < len(sent):
+            LOG.warning("configure_train asks a node twice, and both its replies will be rejected: sample without replacement")
+        models = {message.metadata.dst_node_id: model_in(message, self.arrays_key) or arrays for message in sent}
+        distinct = {id(model): model for model in models.values()}
+        first = next(iter(models.values()), arrays)
+        common = first if not arrays or all(same_model(model, first) for model in distinct.values()) else arrays
+        others = {
+            identity: self._request(server_round, model, requests)
+            for identity, model in distinct.items()
+            if not same_model(model, common)
+        }
+        personal = {node: others[id(model)] for node, model in models.items() if id(model) in others}
+        expected = replace(self._request(server_round, common, requests), personal=personal)
+        if server_round != self._round and self._expected is not None:
+            # Late replies move the new model, so the old one need not stay in memory.
+            self._last = replace(self._expected, model=expected.model) if not self._expected.personal else None
+        self._expected, self._round, self.model = expected, server_round, dict(expected.model)
         self.asked_at = time.monotonic()
-        self._last = self._expected
-        self._expected = RoundRequest(
+        return sent
+
+    def _request(self, server_round: int, arrays: ArrayRecord, requests: Mapping[int, Metadata]) -> RoundRequest:
+        model = wire.shared_tensors(arrays)
+        layout = self.packing.layout(model)
+        if layout is not self._checked:
+            self.packing.check(layout)
+            self._checked = layout
+        return RoundRequest(
             layout,
             self.packing.spans(layout, server_round, reading=True),
-            {message.metadata.dst_node_id: message.metadata for message in sent},
+            requests,
             self.norm_order,
             self.weight_key,
             self.weight_required,
             self.arrays_key,
             self.models_per_reply,
             self.sort_order,
-            self.model,
+            model,
         )
-        return sent
 
     @property
     def expected(self) -> RoundRequest:
@@ -97,8 +129,9 @@ class UpdateReceiver:
         """
         if self._expected is None:
             return Most()
-        besides = 8 * self._expected.limits.besides
-        return Most(self._expected.limits.total + besides, besides)
+        limits = [request.limits for request in (self._expected, *self._expected.personal.values())]
+        besides = 8 * max(limit.besides for limit in limits)
+        return Most(max(limit.total for limit in limits) + besides, besides)
 
     def screen(self, replies: Iterable[Message], arrivals: Arrivals | None = None) -> Screened:
         """Screen a round's replies as they come; ``arrivals`` says for how many of a stream's to wait, and where they wait."""
@@ -112,7 +145,7 @@ class UpdateReceiver:
         that was sampled without them. What is older than the last round, or was taken of a model of other arrays, is left out.
         """
         last, now = self._last, self.expected
-        if last is None or (last.layout, last.spans) != (now.layout, now.spans):
+        if last is None or now.personal or (last.layout, last.spans) != (now.layout, now.spans):
             return
         found = screen(replies, last)
         late = [update for update in found.accepted if update.node_id in screened.late]

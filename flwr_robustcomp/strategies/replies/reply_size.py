@@ -6,13 +6,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 
-from flwr.app import Array, ArrayRecord, Message, MetricRecord
+from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
 
 from flwr_robustcomp.layout import Layout
 from flwr_robustcomp.strategies.replies.common import Rejected
 from flwr_robustcomp.strategies.report import Reason
 
-__all__ = ["EVALUATION", "MODELS", "Limits", "Size", "check_size", "size_of", "training_limits"]
+__all__ = ["EVALUATION", "MODELS", "Limits", "Size", "check_size", "evaluation_limits", "size_of", "training_limits"]
 
 MODELS = 2.0
 """How many times as large as the dense model a reply may be: no compressor's payload is twice as long as the model."""
@@ -73,7 +73,14 @@ class Size:
 
 
 EVALUATION = Limits(_BESIDES, _BESIDES)
-"""Of an evaluation reply, which carries no arrays of ours."""
+"""Of an evaluation reply, where the request held no arrays."""
+
+
+def evaluation_limits(request: RecordDict) -> Limits:
+    """Return the limits of an evaluation reply, which may send the request's arrays back."""
+    arrays = [item for record in request.array_records.values() for item in record.items()]
+    besides = _BESIDES + sum(_ENTRY + len(name) for name, _ in arrays)
+    return Limits(int(MODELS * sum(len(array.data) for _, array in arrays)) + besides, besides)
 
 
 def training_limits(layout: Layout, models: float = MODELS) -> Limits:

@@ -149,6 +149,8 @@ class Screened:
         When the first reply of each node that was asked came, by `time.monotonic`.
     timing : Timing or None
         Of the round, where its replies were read as a `Receiving` strategy does.
+    abstentions : list of Update
+        Well-formed replies that count zero examples. They are neither accepted nor rejected; metric functions see them.
     """
 
     accepted: list[Update] = field(default_factory=list)
@@ -162,6 +164,17 @@ class Screened:
     overdue: dict[int, float] = field(default_factory=dict)
     came: dict[int, float] = field(default_factory=dict)
     timing: Timing | None = None
+    abstentions: list[Update] = field(default_factory=list)
+
+    @property
+    def abstained(self) -> tuple[int, ...]:
+        """The nodes that count zero examples."""
+        return tuple(update.node_id for update in self.abstentions)
+
+    @property
+    def voters(self) -> int:
+        """How many nodes were asked and did not abstain: the quorum is a share of these."""
+        return len(self.asked) - len(self.abstentions)
 
     @property
     def missing(self) -> int:
@@ -208,11 +221,15 @@ def screen(
             outcome.norms[node_id] = sort_norm(packed, expected.sort_order, update.reported_norm)
         return overflow.put(update)
 
-    inbox = Inbox(expected.requests, read)
+    def abstains(update: Update) -> bool:
+        return update.metrics.get(expected.weight_key) == 0
+
+    inbox = Inbox(expected.requests, read, counts=lambda update: not abstains(update))
     with closing(Overflow(in_memory)) as overflow:
         inbox.take_all(replies, enough)
         accepted, outcome.rejected = inbox.close()
-        outcome.accepted = [overflow.get(update) for update in accepted]
+        for update in map(overflow.get, accepted):
+            (outcome.abstentions if abstains(update) else outcome.accepted).append(update)
     outcome.late = tuple(sorted(expected.nodes - inbox.nodes))
     outcome.came = {node_id: when for node_id, when in inbox.came.items() if node_id in expected.nodes}
     return outcome
