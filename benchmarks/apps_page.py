@@ -1,4 +1,4 @@
-"""What was found about the example apps: records in docs/apps.json, and the page that shows them, docs/apps.md."""
+"""Results of the example apps: the records and the page in benchmarks/results."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ def page(found: Sequence[Found], missing: Iterable[str] = ()) -> str:
         "  runs are made on nodes of one process, the others by a stock `flwr run` of the folder.",
         "- **result**: how the two `flwr run` ended. The rows of other versions of Flower are kept from earlier runs.",
         "",
-        "[Other frameworks](how-to/frameworks.md) explains the change to an app, and what each framework needs.",
+        "[Integration](../../docs/integration.md) explains the change to an app, and what each framework needs.",
         "",
         f"| {' | '.join(_COLUMNS)} |",
         "|---|---|---|--:|--:|--:|--:|--:|--:|--:|--:|---|",

@@ -155,10 +155,10 @@ def test_the_page_says_which_run_did_not_end_well() -> None:
 
 
 def test_the_committed_page_shows_the_committed_records() -> None:
-    records = read(ROOT / "docs/apps.json")
+    records = read(ROOT / "benchmarks/results/apps.json")
     missing = BY_NAME.keys() - {one.app for one in records}
-    assert (ROOT / "docs/apps.md").read_text(encoding="utf-8") == page(records, missing)
+    assert (ROOT / "benchmarks/results/apps.md").read_text(encoding="utf-8") == page(records, missing)
 
 
 def test_every_app_is_in_the_committed_page() -> None:
-    assert {one.app for one in read(ROOT / "docs/apps.json")} == BY_NAME.keys()
+    assert {one.app for one in read(ROOT / "benchmarks/results/apps.json")} == BY_NAME.keys()
