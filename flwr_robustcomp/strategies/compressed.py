@@ -234,7 +234,7 @@ class CompressedStrategy(PackedStrategy, Resumable, FedAvg, ABC):
         try:
             outcome = self.aggregate(round_, self.handed())
         except SkippedRound as skipped:
-            report = replace(report, trimmed=skipped.trimmed, norms=skipped.norms)
+            report = replace(report, trimmed=skipped.trimmed, filtered=skipped.filtered, norms=skipped.norms)
             return self._skip(report, screened, str(skipped), quorum=False)
         except ConfigurationError as error:
             return self._skip(report, screened, str(error), quorum=False)
@@ -250,6 +250,7 @@ class CompressedStrategy(PackedStrategy, Resumable, FedAvg, ABC):
             norms=dict(outcome.norms),
             delta=median_delta(accepted),
             weakened=outcome.weakened,
+            filtered=dict(outcome.filtered),
             survived=dict(outcome.survived),
             spread=outcome.spread,
         )

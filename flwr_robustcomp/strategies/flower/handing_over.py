@@ -19,7 +19,7 @@ from flwr_robustcomp.flower import LOG, private_copy
 from flwr_robustcomp.strategies.flower.dense_replies import with_content
 from flwr_robustcomp.strategies.flower.inner import attributes, core_of, layers_of
 from flwr_robustcomp.strategies.replies.common import common_to_most, shown
-from flwr_robustcomp.strategies.replies.metrics import filled_contents, finite_metrics, median_metrics
+from flwr_robustcomp.strategies.replies.metrics import all_finite, filled_contents, finite_metrics, median_metrics
 from flwr_robustcomp.strategies.replies.screening import Screened
 from flwr_robustcomp.strategies.report import Reason, Rejection
 
@@ -42,7 +42,8 @@ def aggregate_metrics(
     """Call the user's metric function, the option ``name``, on the accepted replies as the clients sent them.
 
     No client's metrics may end the run. If the function raises, it is called again without the replies whose records differ
-    from the majority's. If that does not help, the medians stand in. The log says which happened.
+    from the majority's; if that does not help, the medians stand in. If a minority's NaN or infinity reaches its result, it is
+    called again without that minority. The log says which happened.
     """
     if not contents:
         return MetricRecord()
@@ -55,15 +56,30 @@ def aggregate_metrics(
         return MetricRecord(dict(function([private_copy(reply) for reply in replies], weight_key) or {}))
 
     try:
-        return call(contents)
+        result = call(contents)
     except Exception as error:  # noqa: BLE001 - the user's function, on what clients chose to send
-        raised = in_words(error)
-    if 0 < 2 * len(odd := odd_ones(contents)) < len(contents):
-        with suppress(Exception):
-            result = call(content for index, content in enumerate(contents) if index not in odd)
-            LOG.warning("%s raised %s: called again without the %d replies whose records differ", name, raised, len(odd))
+        problem, result = f"raised {in_words(error)}", None
+        odd = odd_ones(contents)
+        usual = [content for index, content in enumerate(contents) if index not in odd]
+    else:
+        if all_finite(result):
             return result
-    LOG.warning("%s raised %s: the medians stand in for it in this round", name, raised)
+        problem = "returned NaN or infinity"
+        usual = [content for content in contents if all(map(all_finite, content.metric_records.values()))]
+    retries = {}
+    if len(contents) / 2 < len(usual) < len(contents):
+        retries[f"without the {len(contents) - len(usual)} replies that differ from most"] = usual
+    if result is None and not any("metrics" in content for content in contents):  # a function may rely on this name
+        renamed = [RecordDict({"metrics": record}) for content in contents for record in content.metric_records.values()]
+        retries["with each MetricRecord named 'metrics'"] = renamed
+    for how, replies in retries.items():
+        with suppress(Exception):
+            result = call(replies)
+            LOG.warning("%s %s: called again %s", name, problem, how)
+            break
+    if result is not None:
+        return result
+    LOG.warning("%s %s: the medians stand in for it in this round", name, problem)
     return median_metrics(contents, weight_key)
 
 
@@ -92,14 +108,15 @@ def lenient(core: FedAvg, abstentions: Sequence[RecordDict] = (), *, training: b
 
     def checked(replies: Iterable[Message], is_train: bool, validate: bool = True) -> tuple[list[Message], list[Message]]:
         valid, errors = check(replies, is_train, validate=False)
+        originals = [reply.content for reply in valid]
         if is_train and validate:
-            as_sent[:] = [(_for_mean(reply.content, core), reply.content) for reply in valid]
-            valid = [with_content(reply, content) for reply, (content, _) in zip(valid, as_sent, strict=True)]
+            valid = [with_content(reply, _for_mean(reply.content, core)) for reply in valid]
+        as_sent[:] = zip([reply.content for reply in valid], originals, strict=True)
         return valid, errors
 
     def summed_up(contents: list[RecordDict], weight_key: str) -> MetricRecord:
         if theirs is FLOWERS_MEAN:
-            return median_metrics(contents, weight_key)
+            return median_metrics([content for _, content in as_sent] or contents, weight_key)  # of all, not Krum's choice
         whole = {id(reduced): content for reduced, content in as_sent}
         return aggregate_metrics(
             theirs, [*(whole.get(id(content), content) for content in contents), *abstentions], weight_key, name

@@ -12,6 +12,7 @@ from typing import Any, Literal
 
 from flwr_robustcomp.flower import LOG, ClientProxy, OldApiStrategy, Scalar
 from flwr_robustcomp.strategies.replies.common import are_finite, common_to_most
+from flwr_robustcomp.strategies.replies.metrics import all_finite
 
 __all__ = ["aggregated", "alike", "attributes_of", "restore"]
 
@@ -24,6 +25,8 @@ def aggregated(
     failures: Sequence[Any],
 ) -> tuple[Any, dict[str, Scalar]]:
     """Let a strategy aggregate; if it raises where the clients' metrics differ in kind, once more with those of most clients.
+
+    The same holds where a minority's NaN or infinity reaches its metrics.
 
     Parameters
     ----------
@@ -43,13 +46,19 @@ def aggregated(
     aggregate = getattr(strategy, method)
     try:
         first: tuple[Any, dict[str, Scalar]] = aggregate(server_round, list(results), list(failures))
-        return first
     except Exception as error:
         metrics = alike([result.metrics for _, result in results])
         if metrics is None:
             raise
-        name = type(strategy).__name__
-        LOG.warning("%s: %s raised %r on metrics that differ; called again with those that most report", method, name, error)
+        problem = f"raised {error!r}"
+    else:
+        sent = [result.metrics for _, result in results]
+        spoilt = not all_finite(first[1] or {}) and len(sent) / 2 < sum(map(all_finite, sent)) < len(sent)
+        if not spoilt or (metrics := alike(sent)) is None:
+            return first
+        problem = "returned NaN or infinity"
+    name = type(strategy).__name__
+    LOG.warning("%s: %s %s on metrics that differ; called again with those that most report", method, name, problem)
     restore(before)
     like = [(proxy, replace(result, metrics=own)) for (proxy, result), own in zip(results, metrics, strict=True)]
     second: tuple[Any, dict[str, Scalar]] = aggregate(server_round, like, list(failures))

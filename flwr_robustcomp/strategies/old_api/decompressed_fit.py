@@ -224,7 +224,7 @@ class DecompressedFit(OldApiStrategy):
         told = told if any(result.num_examples for _, result in told) else []  # their mean would divide by zero
         lost = [WireError("an evaluation was rejected")] * (len(results) - len(told))
         loss, own = aggregated(self.strategy, "aggregate_evaluate", server_round, told, [*failures, *lost])
-        self.history.evaluated(server_round, own if loss is None else {"loss": loss, **own})
+        self.history.evaluated(server_round, own if loss is None else {"loss": loss, **own}, "nodes")
         return loss, {**own, **scalars_of(self._evaluation.counts(len(told)))}
 
     def _dense(

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from flwr.app import MetricRecord, RecordDict
 
 from flwr_robustcomp.strategies.replies.common import RESERVED, Metrics, are_finite, common_to_most
 
-__all__ = ["TOLD", "filled_contents", "finite_metrics", "median_metrics", "medians"]
+__all__ = ["TOLD", "all_finite", "filled_contents", "finite_metrics", "median_metrics", "medians"]
 
 TOLD = f"{RESERVED}told."
 """Before a metric's name: the number of clients that its median is over."""
@@ -64,6 +64,12 @@ def median_metrics(contents: Sequence[RecordDict], weight_key: str) -> MetricRec
         Left out of the result and not used.
     """
     return medians([finite_metrics(content) for content in contents], weight_key)
+
+
+def all_finite(metrics: Mapping[str, Any]) -> bool:
+    """Whether no number among some metrics, or in their lists, is NaN or infinite."""
+    lists = (value if isinstance(value, list) else [value] for value in metrics.values())
+    return are_finite(entry for entries in lists for entry in entries if isinstance(entry, int | float))
 
 
 def finite_metrics(content: RecordDict) -> Metrics:

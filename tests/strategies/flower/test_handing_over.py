@@ -122,6 +122,8 @@ def test_a_metrics_function_of_ones_own_sees_all_and_may_fail(caplog: pytest.Log
     assert arrays is not None and metrics["best"] == 2.0 and "loss" not in metrics
     assert seen == told
     del told[3]["loss"]
+    assert _play(strategy, told)[1]["best"] == 2.0  # without the replies that differ
+    told[1]["other"] = 1  # now most differ
     with caplog.at_level("WARNING", logger="flwr"):
         arrays, metrics = _play(strategy, told)
     assert arrays is not None and metrics["loss"] == 2.0 and "best" not in metrics

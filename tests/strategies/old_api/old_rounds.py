@@ -108,7 +108,7 @@ HOSTILE: dict[str, FitRes] = {
     "another codec": FitRes(OK, Parameters(packed(1.0).parameters.tensors, "robustcomp/drive/1"), 2, {}),
     "nothing": FitRes(OK, Parameters([], ""), 2, {}),
     "NaN scale": FitRes(OK, Parameters([b"\xff" * len(packed(1.0).parameters.tensors[0])], "robustcomp/l1-sign/1"), 2, {}),
-    "no examples": FitRes(OK, packed(1.0).parameters, 0, {}),
+    "negative examples": FitRes(OK, packed(1.0).parameters, -1, {}),
     "too many examples": FitRes(OK, packed(1.0).parameters, 2**60, {}),
     "a list of examples": FitRes(OK, packed(1.0).parameters, cast(int, [1]), {}),
     "our metric": FitRes(OK, packed(1.0).parameters, 2, {"robustcomp.kept": 9}),

@@ -86,7 +86,8 @@ def test_metrics_reach_it_as_they_came() -> None:
     proxies = asked(strategy)
     told: dict[str, Any] = {"loss": 0.5, "who": "me", "ok": True, "raw": b"1", "auc": float("nan"), "robustcomp.delta": 0.5}
     strategy.aggregate_fit(1, [(proxy, packed(1.0, **told)) for proxy in proxies], [])
-    assert strategy.results == [(node, 2, {"loss": 0.5, "who": "me", "ok": True, "raw": b"1"}) for node in (1, 2, 3, 4)]
+    del told["robustcomp.delta"]
+    assert strategy.results == [(node, 2, told) for node in (1, 2, 3, 4)]
     assert strategy.reports[-1].delta == 0.5
 
 
@@ -149,14 +150,15 @@ def test_a_model_of_another_form_is_taken_as_it_is() -> None:
     assert result is not None and len(result.tensors) == 3
 
 
-def test_clients_that_get_different_models_are_refused() -> None:
+def test_each_update_is_applied_to_the_model_that_its_client_got() -> None:
     class Personal(FedAvg):
         def configure_fit(self, server_round: int, parameters_: Parameters, client_manager: Any) -> Any:
             pairs = super().configure_fit(server_round, parameters_, client_manager)
             return [(proxy, FitIns(parameters([array + proxy.node_id for array in MODEL]), ins.config)) for proxy, ins in pairs]
 
-    with pytest.raises(ConfigurationError, match="configure_fit must send one model to all clients"):
-        asked(wrapped(Personal(**options())))
+    strategy = wrapped(Personal(**options()))
+    result, _ = strategy.aggregate_fit(1, [(proxy, packed(5.0)) for proxy in asked(strategy)], [])
+    assert moved(result) == pytest.approx(5 - 2.5)  # 2.5 is the mean node id
 
 
 def test_nobody_sampled_is_nobody_asked() -> None:

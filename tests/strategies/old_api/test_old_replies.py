@@ -123,7 +123,7 @@ def test_a_fault_of_all_clients_apps_is_told(held: bool) -> None:
     "lie",
     [
         told(float("nan"), accuracy=0.5),
-        told(1.0, 0, accuracy=0.5),
+        told(1.0, -1, accuracy=0.5),
         told(1.0, 2**60),
         told([1.0]),
         told(1.0, accuracy="x" * 2_000_000),

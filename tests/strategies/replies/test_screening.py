@@ -42,13 +42,21 @@ def test_a_hostile_reply_is_rejected_and_changes_nothing(name: str, kind: str) -
     assert rejection.node_id in (1008, 424242, STRANGERS)
 
 
-@pytest.mark.parametrize("name", HARMLESS)
+@pytest.mark.parametrize("name", [name for name in HARMLESS if name != "zero num-examples"])
 def test_an_unusual_reply_with_an_honest_update_is_used(name: str) -> None:
     strategy = NormThreshold(compressor=L1Sign(), trim=1, **SAMPLING)
     honest = moved(strategy, answers(strategy, XS, L1Sign()))
     replies = answers(strategy, XS, L1Sign())
     assert torch.equal(moved(strategy, [*replies[:8], HARMLESS[name](replies[8])]), honest)
     assert strategy.reports[-1].rejected == ()
+
+
+def test_a_reply_of_zero_examples_abstains() -> None:
+    strategy = NormThreshold(compressor=L1Sign(), trim=1, **SAMPLING)
+    without = moved(strategy, answers(strategy, XS, L1Sign())[:8])
+    replies = answers(strategy, XS, L1Sign())
+    assert torch.equal(moved(strategy, [*replies[:8], HARMLESS["zero num-examples"](replies[8])]), without)
+    assert strategy.reports[-1].rejected == strategy.reports[-1].late == ()
 
 
 def test_all_hostile_replies_at_once() -> None:
