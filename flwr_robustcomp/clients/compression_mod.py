@@ -25,7 +25,7 @@ from flwr_robustcomp.clients.update import (
     read_update,
     tied_arrays,
 )
-from flwr_robustcomp.compressors import NORM_ORDERS, Choice, Compressor, Payload, keeping_zeros, vector_norm
+from flwr_robustcomp.compressors import NORM_ORDERS, Choice, Compressor, Payload, vector_norm
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.estimates import ESTIMATE
 from flwr_robustcomp.old_api import SECAGG_CONFIG, SECAGG_REFUSED
@@ -110,7 +110,7 @@ class CompressionMod(TrainingMod):
         self.report_norm = report_norm
         self.seed = seed
         self.report_delta = report_delta
-        moving = [q for q in map(keeping_zeros, self.packing.compressors) if not (q.keeps_zeros or q.wants_matrices)]
+        moving = [q for q in self.packing.compressors if not (q.keeps_zeros or q.wants_non_zeros or q.wants_matrices)]
         named = ", ".join(map(repr, moving))
         require(not (partial and moving), "partial", partial, f"False with {named}, which moves what a reply leaves out")
         self.partial = partial

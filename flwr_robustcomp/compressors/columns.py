@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+import contextlib
+import shutil
+import tempfile
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from io import BufferedRandom
 
 import numpy as np
 import numpy.typing as npt
@@ -12,7 +16,7 @@ from torch import Tensor
 
 from flwr_robustcomp.compressors.payload import Payload, working_dtype
 
-__all__ = ["Columns", "Signs"]
+__all__ = ["Columns", "Signs", "column_blocks"]
 
 _BLOCK_BYTES = 32 << 20  # of a block of columns, of which a rule makes another of the same size
 
@@ -97,10 +101,49 @@ class Columns:
     def blocks(self) -> Iterator[tuple[int, Tensor]]:
         """Yield a first coordinate and a block of columns from there, shape (m, c) in working precision, up to the last.
 
-        Memory is that of one block, 32 MiB, whatever m and d'. For it a vector is decoded once for each block: a pass over all
-        vectors for every 32 MiB that they would take together.
+        See `column_blocks`.
         """
-        width = max(64, _BLOCK_BYTES // (4 * len(self)))
-        for start in range(0, self.size, width):
-            stop = min(start + width, self.size)
-            yield start, torch.cat([self.rows([one])[:, start:stop].to(working_dtype(one.dtype)) for one in self.payloads])
+        return column_blocks(self.rows, self.payloads, self.size)
+
+
+def column_blocks(
+    decode: Callable[[Sequence[Payload]], Tensor], payloads: Sequence[Payload], size: int
+) -> Iterator[tuple[int, Tensor]]:
+    """Yield blocks of columns of m decoded vectors of ``size`` entries, each with its first coordinate, in working precision.
+
+    Memory is that of one vector and one block of 32 MiB, whatever m. Each vector is decoded once: where all of them do not fit
+    into a block, they wait in a temporary file. Only without room for that file is a vector decoded again for every block.
+    """
+    m, dtype = len(payloads), working_dtype(payloads[0].dtype)
+    width = max(64, _BLOCK_BYTES // (dtype.itemsize * m))
+    if width >= size:
+        yield 0, decode(payloads).to(dtype)
+        return
+    with _spooled((decode([payload])[0].to(dtype) for payload in payloads), m * size * dtype.itemsize) as file:
+        for start in range(0, size, width):
+            block = torch.empty(m, min(width, size - start), dtype=dtype)
+            for i, payload in enumerate(payloads):
+                if file is None:
+                    block[i] = decode([payload])[0, start : start + width]
+                else:
+                    file.seek((i * size + start) * dtype.itemsize)
+                    file.readinto(block[i].numpy().data)
+            yield start, block
+
+
+@contextlib.contextmanager
+def _spooled(rows: Iterable[Tensor], size: int) -> Iterator[BufferedRandom | None]:
+    """Write rows of ``size`` bytes in all to a temporary file; None if that fails, or would take half of the free space."""
+    file, written = None, False
+    try:
+        with contextlib.suppress(OSError):
+            if 2 * size < shutil.disk_usage(tempfile.gettempdir()).free:
+                file = tempfile.TemporaryFile(prefix="robustcomp-")
+                file.writelines(row.contiguous().numpy().data for row in rows)
+                file.flush()
+                written = True
+        yield file if written else None
+    finally:
+        if file is not None:
+            with contextlib.suppress(OSError):  # closing tries once more to write what did not fit
+                file.close()

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import ClassVar
+from typing import ClassVar, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -19,6 +20,7 @@ from flwr_robustcomp.compressors.norms import array_norm
 from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.compressors.rotated import COMFORTABLE
 from flwr_robustcomp.compressors.rotated_signs import block_sums, pack_rotated, set_codes, unpack_rotated
+from flwr_robustcomp.compressors.rotation import MAX_BLOCK, block_sizes, unrotate
 from flwr_robustcomp.compressors.scaled_blocks import ScaledBlocks
 from flwr_robustcomp.compressors.sign_dots import sign_dots
 from flwr_robustcomp.compressors.sign_pairs import sign_products
@@ -90,6 +92,10 @@ class Drive(ScaledBlocks):
         seed, round_, word = map(int, scalars)
         return cls(rotate=bool(word & 1), unbiased_scale=bool(word & 2), seed=seed).for_round(round_)
 
+    def with_scale(self, *, unbiased: bool) -> Drive:
+        """Return this compressor, in the same round, with one of the two scales."""
+        return self if unbiased == self.unbiased_scale else replace(self, unbiased_scale=unbiased).for_round(self.round_)
+
     @property
     def projects(self) -> bool:  # type: ignore[override]
         """Whether each block has the scale of least error."""
@@ -117,21 +123,29 @@ class Drive(ScaledBlocks):
         self._check_header(payload, self._word, "rotate + 2 unbiased_scale")
         if not padding_is_zero(payload.body, payload.size):
             raise WireError("padding bits must be zero")
-        scales, sizes = self._scales(payload), self._sizes(payload.size)
-        if not np.isfinite(scales).all() or np.signbit(scales).any():
+        scales, sizes = self._scales(payload), self._lengths(payload.size)
+        least, most = float(scales.min()), float(scales.max())
+        if not most < math.inf or (least <= 0 and np.signbit(scales).any()):
             raise WireError("scales must be finite and non-negative")
-        if not scales.all() and not self._bits(payload)[np.repeat(scales == 0, sizes)].all():
+        if least == 0 and not self._all_positive(payload, scales == 0):
             raise WireError("a zero scale comes with positive signs only")
-        with np.errstate(over="ignore"):  # what overflows is refused
-            lengths = scales * np.sqrt(sizes)
-            if not lengths.sum() <= torch.finfo(payload.dtype).max:  # which bounds the norm and every entry
-                self._check_range(payload, float(lengths.max()) if self.rotate else 0.0)
+        if most * payload.size > torch.finfo(payload.dtype).max:  # which bounds the norm and every entry
+            with np.errstate(over="ignore"):  # what overflows is refused
+                self._check_range(payload, float((scales * np.sqrt(sizes)).max()) if self.rotate else 0.0)
+
+    def _all_positive(self, payload: Payload, blocks: npt.NDArray[np.bool_]) -> bool:
+        """Whether all bits of some blocks are set; full blocks are compared as bytes."""
+        full = payload.size // MAX_BLOCK if self.rotate else 0
+        packed, rest = np.split(view_bytes(self._codes_of(payload)), [full * MAX_BLOCK // 8])
+        bits = np.unpackbits(rest, count=payload.size - full * MAX_BLOCK, bitorder="little")
+        in_rest = np.repeat(blocks[full:], self._sizes(payload.size)[full:])
+        return bool(packed.reshape(full, MAX_BLOCK // 8)[blocks[:full]].min(initial=0xFF) == 0xFF and bits[in_rest].all())
 
     def norm(self, payload: Payload, order: float = 2) -> float:
         """Return ||Q(x)||_q; for q = 2, and without rotation for every q, from the scales alone."""
         if order != 2 and self.rotate:
             return super().norm(payload, order)
-        scales, sizes = self._scales(payload), np.array(self._sizes(payload.size), np.float64)
+        scales, sizes = self._scales(payload), self._lengths(payload.size)
         return array_norm(scales * sizes ** (0.0 if order == math.inf else 1.0 / order), order)
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
@@ -141,31 +155,39 @@ class Drive(ScaledBlocks):
         and an entry of x is a sum of the y_j with factors +-1/sqrt(B).
         """
         low, high = _BOUNDS[self.rotate, self.unbiased_scale][order]
-        scales, sizes = self._scales(payload), np.array(self._sizes(payload.size), np.float64)
+        scales, sizes = self._scales(payload), self._lengths(payload.size)
         with np.errstate(over="ignore"):  # then nothing bounds it from above
             return array_norm(scales * sizes**low, order), array_norm(scales * sizes**high, order)
 
     def accumulate(self, out: Tensor, payloads: Sequence[Payload], weights: Sequence[float]) -> None:
         """Add weighted, scaled signs straight from the bits in the rotated basis, and rotate back once."""
-        if not payloads:
-            return
-        total = np.zeros(out.numel(), out.numpy().dtype)
+        if payloads:
+            for part, summed in self.sums(payloads, weights, out.numpy().dtype):
+                out[part] += torch.from_numpy(summed)
+
+    def sums(
+        self, payloads: Sequence[Payload], weights: Sequence[float], dtype: npt.DTypeLike
+    ) -> Iterator[tuple[slice, Floats]]:
+        """Yield the weighted sum part by part, each with its coordinates; parts where all scales are zero are left out."""
         scales = np.stack([self._scales(p) for p in payloads]) * np.array(weights, np.float64)[:, None]  # (m, blocks)
-        bitmaps = [self._codes_of(p) for p in payloads]
-        accumulate_block_signs(total, bitmaps, scales, self._sizes(out.numel()))
-        out += torch.from_numpy(self._rotate_out(total, out=total))
+        bitmaps = [memoryview(self._codes_of(p)) for p in payloads]
+        for part, blocks in self._parts(payloads[0].size):
+            if scales[:, blocks].any():
+                total: Floats = np.zeros(part.stop - part.start, dtype)
+                signs = [cast("bytes", bitmap[part.start // 8 : packed_size(part.stop)]) for bitmap in bitmaps]
+                accumulate_block_signs(total, signs, scales[:, blocks], self._sizes(total.size))
+                yield part, unrotate(total, self.seed, self.round_, first=part.start, out=total) if self.rotate else total
 
     def inner_products(
         self, payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None = None
     ) -> npt.NDArray[np.float64]:
         """Return the sums over blocks of c_i c_j (B - 2 Hamming distance), straight from the bits in the rotated basis."""
-        if chosen is not None or not payloads:
-            return super().inner_products(payloads, chosen)
-        return sign_products(self._signs(payloads))
+        return sign_products(self._signs(payloads), chosen) if payloads else np.zeros((0, 0))
 
     def columns(self, payloads: Sequence[Payload]) -> Columns:
         """Return the signs and scales in the rotated basis."""
-        return replace(super().columns(payloads), signs=self._signs(payloads))
+        to_model = self._to_model if self.rotate else None
+        return replace(super().columns(payloads), signs=self._signs(payloads), to_model=to_model)
 
     def dot(self, payloads: Sequence[Payload], x: Tensor) -> npt.NDArray[np.float64]:
         """Return the sum over blocks of c <sign(y), R x>, straight from the bits."""
@@ -202,7 +224,7 @@ class Drive(ScaledBlocks):
             bitmap, sums = pack_rotated(as_numpy(flat), self.seed, self.round_, first=first)
             scale = np.divide(sums, sizes)
             # A mean magnitude is not above the largest one, and says as well whether single precision had room.
-            if COMFORTABLE[0] < scale.max() < COMFORTABLE[1]:
+            if COMFORTABLE[0] < scale.max() < COMFORTABLE[1] or array_norm(as_numpy(flat), math.inf) == 0:
                 return bitmap, scale
         y = self._rotate_in(flat, first)
         sums = block_sums(magnitudes, y, sizes)
@@ -237,12 +259,20 @@ class Drive(ScaledBlocks):
     def _sizes(self, d: int) -> tuple[int, ...]:
         return super()._sizes(d) if self.rotate else (d,)
 
+    def _lengths(self, d: int) -> npt.NDArray[np.float64]:
+        return _block_lengths(d) if self.rotate else np.array([d], np.float64)
+
     def _bits(self, payload: Payload) -> npt.NDArray[np.uint8]:
         return unpack_bits(self._codes_of(payload), payload.size)
 
     @property
     def _word(self) -> int:
         return self.rotate | self.unbiased_scale << 1
+
+
+@functools.lru_cache(maxsize=256)
+def _block_lengths(d: int) -> npt.NDArray[np.float64]:
+    return np.array(block_sizes(d), np.float64)
 
 
 _BOUNDS: dict[tuple[bool, bool], dict[float, tuple[float, float]]] = {

@@ -99,8 +99,13 @@ class Form:
         """Another compressor whose payloads are read as this one's, through `adopted`; None where there is none."""
         return None
 
+    @property
+    def other_forms(self) -> tuple[Compressor, ...]:
+        """All compressors whose payloads are read as this one's, first the one that users know."""
+        return () if self.plain is None else (self.plain,)
+
     def adopted(self, payload: Payload) -> Payload:
-        """Return a payload of `plain` as one of this compressor."""
+        """Return a payload of one of `other_forms` as one of this compressor."""
         return payload
 
     def sent_as(self, payload: Payload) -> tuple[Compressor, Payload]:

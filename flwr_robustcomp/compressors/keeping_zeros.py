@@ -1,17 +1,19 @@
-"""Which compressor mods and strategies really use: one under which zeros stay zero (docs/adr/0022)."""
+"""Which compressor mods and strategies really use: one under which frozen weights stay frozen."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
 from flwr_robustcomp.compressors.base import Compressor
+from flwr_robustcomp.compressors.drive import Drive
+from flwr_robustcomp.compressors.masked_drive import MaskedDrive
 from flwr_robustcomp.compressors.non_zeros import NonZeros
 
 __all__ = ["keeping_zeros"]
 
 
 def keeping_zeros(compressor: Compressor, shapes: Sequence[Sequence[int]] = (), *, reading: bool = False) -> Compressor:
-    """Return a compressor under which zeros stay zero: the same where it keeps them itself, else `NonZeros` of it.
+    """Return a compressor under which arrays and rows of zeros stay zero: the same, `MaskedDrive` or `NonZeros` of it.
 
     Parameters
     ----------
@@ -26,6 +28,10 @@ def keeping_zeros(compressor: Compressor, shapes: Sequence[Sequence[int]] = (), 
     -----
     Mods compress with it, and strategies read with it. `LowRank` keeps rows and columns of zeros itself.
     """
+    if type(compressor) is Drive and compressor.rotate:
+        compressor = MaskedDrive(compressor)
+    if isinstance(compressor, MaskedDrive):
+        return compressor.for_shapes(shapes)
     moves_zeros = not compressor.keeps_zeros and not compressor.wants_matrices
     if compressor.wants_non_zeros or (reading and moves_zeros):
         return NonZeros(compressor, tuple(tuple(shape) for shape in shapes))

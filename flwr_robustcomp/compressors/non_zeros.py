@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import ClassVar, Self
+from typing import ClassVar, Self, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -17,11 +18,14 @@ from flwr_robustcomp.compressors.as_values import AsValues
 from flwr_robustcomp.compressors.base import Compressor, Scalars
 from flwr_robustcomp.compressors.columns import Columns
 from flwr_robustcomp.compressors.nested import Unspoken, check_length, no_scalars, upgraded_with
-from flwr_robustcomp.compressors.non_zero_columns import OneSupport, joined
+from flwr_robustcomp.compressors.non_zero_columns import OneSupport, after_signs, joined, signs_among_zeros
 from flwr_robustcomp.compressors.payload import Payload
-from flwr_robustcomp.compressors.products import dense_products
+from flwr_robustcomp.compressors.products import decoded_products, dense_products, mixed_products
 from flwr_robustcomp.compressors.sign import L1Sign
 from flwr_robustcomp.compressors.sign_counts import SignCounts, among_zeros
+from flwr_robustcomp.compressors.sign_pairs import sign_products
+from flwr_robustcomp.compressors.sparse_products import Entries, sparse_products
+from flwr_robustcomp.compressors.sparsified import Sparsified
 from flwr_robustcomp.compressors.support import Shape, largest_support, read_older_support, read_support, write_support
 from flwr_robustcomp.compressors.values import as_numpy
 from flwr_robustcomp.errors import WireError, require
@@ -38,6 +42,7 @@ class NonZeros(AsValues):
 
     Client mods and strategies put it around every compressor that would give zeros a value (`keeping_zeros`): sign(0) = +1
     moves each weight of a frozen layer by the scale of the others, and a rotation spreads a trained layer over a frozen one.
+    `Drive` gets `MaskedDrive` instead, which is faster. Name ``NonZeros(Drive())`` to keep single zeros too, as pruning needs.
 
     Parameters
     ----------
@@ -161,7 +166,7 @@ class NonZeros(AsValues):
         length = int(payload.scalars[0])
         if length > len(payload.body):
             raise WireError(f"the support must be at most {len(payload.body)} bytes, got {length}")
-        count = (inner := self._sent(payload)[1]).size
+        count = (inner := self._inner(payload)).size
         if length and count == payload.size:
             raise WireError("a vector without zeros is sent without a support")
         if not count:
@@ -174,17 +179,17 @@ class NonZeros(AsValues):
 
     def norm(self, payload: Payload, order: float = 2) -> float:
         """Return that of the entries that are not zero."""
-        inner = self._sent(payload)[1]
+        inner = self._inner(payload)
         return self._fitted(inner.size, payload.size).norm(inner, order) if inner.size else 0.0
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
         """Return those of the entries that are not zero."""
-        inner = self._sent(payload)[1]
+        inner = self._inner(payload)
         return self._fitted(inner.size, payload.size).norm_bounds(inner, order) if inner.size else (0.0, 0.0)
 
     def sign_counts(self, payload: Payload) -> SignCounts:
         """Count the entries on the support as ``values`` does; the others are zero."""
-        inner = self._sent(payload)[1]
+        inner = self._inner(payload)
         own = self._fitted(inner.size, payload.size).sign_counts(inner) if inner.size else (0, 0, 0)
         return among_zeros(own, payload.size)
 
@@ -199,14 +204,52 @@ class NonZeros(AsValues):
     def inner_products(
         self, payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None = None
     ) -> npt.NDArray[np.float64]:
-        """Return those of ``values`` where all payloads have one support; else of blocks of dense rows."""
-        supports = list(self._by_support(payloads))
-        if len(supports) != 1 or (
-            supports[0] and chosen is not None
-        ):  # runs are of all coordinates, not of those that are left
-            return dense_products(self.decompress_rows, payloads, chosen)
-        found = [q.inner_products(inner, chosen) for _, _, q, inner in self._groups(payloads)]
-        return found[0] if found else np.zeros((len(payloads), len(payloads)))
+        """Return those of ``values`` among payloads of the majority's support; any other costs its decoding and its products."""
+        if not payloads:
+            return np.zeros((0, 0))
+        support, usual = max(self._by_support(payloads).items(), key=lambda group: len(group[1]))
+        if len(usual) == len(payloads) and (chosen is None or not support):  # a sketch's runs are of all coordinates
+            products = [q.inner_products(inner, chosen) for _, _, q, inner in self._groups(payloads)]
+            return products[0] if products else np.zeros((len(payloads), len(payloads)))
+        if isinstance(self.values, Sparsified):
+            return sparse_products(self._entries, payloads, [self.values.kept(p.size) for p in payloads], chosen)
+        if 2 * len(usual) <= len(payloads) or chosen is not None:
+            return self._among_zeros(payloads, chosen)
+        odd, gram = sorted(set(range(len(payloads))) - set(usual)), np.zeros((len(payloads), len(payloads)))
+        for _, mask, q, inner in self._groups([payloads[i] for i in usual]):  # none if they are zero
+            if (columns := q.columns(inner)).signs is None:
+                gram = decoded_products(functools.partial(self._rows_on, mask, support), payloads, columns.size)
+            elif not q.flat:
+                return mixed_products(self, payloads, usual)
+            else:
+                signs = after_signs((as_numpy(self._rows_on(mask, support, [payloads[i]])[0]) for i in odd), columns.signs)
+                gram[np.ix_(odd + usual, odd + usual)] = sign_products(signs, rows=len(odd))
+                gram[np.ix_(usual, usual)] = q.inner_products(inner)
+        gram[np.ix_(odd, odd)] = self._among_zeros([payloads[i] for i in odd], None)
+        return gram
+
+    def _among_zeros(self, payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None) -> npt.NDArray[np.float64]:
+        """Return inner products over all d coordinates: of signs and zeros where ``values`` makes signs, else of dense rows."""
+        signs = signs_among_zeros(self._columns(payloads), len(payloads), payloads[0].size)
+        return dense_products(self.decompress_rows, payloads, chosen) if signs is None else sign_products(signs, chosen)
+
+    def _rows_on(self, mask: npt.NDArray[np.bool_] | None, support: bytes, payloads: Sequence[Payload]) -> Tensor:
+        """Return the entries of k payloads on one support, given as a mask and in its code, shape (k, n)."""
+
+        def row(payload: Payload) -> Tensor:
+            if payload.body[: int(payload.scalars[0])] == support:
+                inner = self._inner(payload)
+                return self._fitted(inner.size, payload.size).decode(inner)
+            return self.decode(payload) if mask is None else self.decode(payload)[torch.from_numpy(np.flatnonzero(mask))]
+
+        return torch.stack([row(payload) for payload in payloads])
+
+    def _entries(self, payload: Payload) -> Entries:
+        """Return the entries that a sparse ``values`` has kept, at their places among all d."""
+        for _, mask, q, (inner,) in self._groups([payload]):
+            positions, values = cast("Sparsified", q).entries(inner)
+            return positions if mask is None else np.flatnonzero(mask)[positions], values
+        return np.zeros(0, np.int64), np.zeros(0, np.float32)
 
     def dot(self, payloads: Sequence[Payload], x: Tensor) -> npt.NDArray[np.float64]:
         """Return those of ``values`` with the entries of x on the support; payloads of one support together."""
@@ -217,8 +260,10 @@ class NonZeros(AsValues):
 
     def columns(self, payloads: Sequence[Payload]) -> Columns:
         """Return those of ``values``; where supports differ, among zeros."""
-        groups = [OneSupport(chosen, mask, q.columns(inner)) for chosen, mask, q, inner in self._groups(payloads)]
-        return joined(payloads, self.decompress_rows, groups)
+        return joined(payloads, self.decompress_rows, self._columns(payloads))
+
+    def _columns(self, payloads: Sequence[Payload]) -> Iterator[OneSupport]:
+        return (OneSupport(chosen, mask, q.columns(inner)) for chosen, mask, q, inner in self._groups(payloads))
 
     def compress_rows(self, x: Tensor, rngs: Sequence[np.random.Generator | None]) -> list[Payload]:
         """Compress the rows without a zero together, and the others one by one."""
@@ -262,13 +307,18 @@ class NonZeros(AsValues):
         """Put the entries on their support."""
         return self.decompress_rows([payload])[0]
 
-    def _sent(self, payload: Payload) -> tuple[npt.NDArray[np.bool_] | None, Payload]:
-        """Return which entries are not zero, None for all, and the payload of ``values`` on them."""
+    def _mask(self, payload: Payload) -> npt.NDArray[np.bool_] | None:
+        """Return which entries are not zero; None for all."""
         length = int(payload.scalars[0])
-        if not length:
-            return None, self.sent_as(payload)[1]
-        mask = read_support(payload.body[:length], self._arrays(payload.shape))
-        return mask, Payload((int(np.count_nonzero(mask)),), payload.dtype, payload.scalars[1:], payload.body[length:])
+        return read_support(bytes(payload.body[:length]), self._arrays(payload.shape)) if length else None
+
+    def _inner(self, payload: Payload) -> Payload:
+        """Return the payload of ``values`` on these entries."""
+        if "shape" not in payload.notes:
+            mask = self._mask(payload)
+            payload.notes["shape"] = payload.shape if mask is None else (int(np.count_nonzero(mask)),)
+        length, *scalars = payload.scalars
+        return Payload(cast("Shape", payload.notes["shape"]), payload.dtype, tuple(scalars), payload.body[int(length) :])
 
     def _by_support(self, payloads: Sequence[Payload]) -> dict[bytes, list[int]]:
         """Return the places of payloads in the order that they came, by the bytes of their support."""
@@ -280,10 +330,9 @@ class NonZeros(AsValues):
     def _groups(self, payloads: Sequence[Payload]) -> Iterator[_Group]:
         """Yield, of each support but the empty one, the places of its payloads, the support, and what reads which payloads."""
         for chosen in self._by_support(payloads).values():
-            sent = [self._sent(payloads[i]) for i in chosen]
-            if (mask := sent[0][0]) is None or mask.any():
-                q = self._fitted(sent[0][1].size, payloads[chosen[0]].size)
-                yield chosen, mask, q, [inner for _, inner in sent]
+            first, inner = payloads[chosen[0]], [self._inner(payloads[i]) for i in chosen]
+            if inner[0].size:
+                yield chosen, self._mask(first), self._fitted(inner[0].size, first.size), inner
 
     def _fitted(self, count: int, d: int) -> Compressor:
         return self.values if count == d else self.values.for_part(count, d)

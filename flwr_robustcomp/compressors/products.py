@@ -3,21 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
 
 import numpy as np
 import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from flwr_robustcomp.compressors.payload import Payload, working_dtype
+from flwr_robustcomp.compressors.columns import column_blocks
+from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.compressors.sums import total
 
-__all__ = ["RUN", "dense_products", "energies_of_runs", "runs_of", "scale_of"]
+if TYPE_CHECKING:
+    from flwr_robustcomp.compressors.queries import Queries
+
+__all__ = ["RUN", "decoded_products", "dense_products", "energies_of_runs", "mixed_products", "runs_of", "scale_of"]
 
 RUN = 64
 """Coordinates that a sketch takes or leaves together: a word of packed signs."""
 
-_BLOCK_BYTES = 64 << 20  # of decoded rows, twice
 _COLUMNS = 1 << 15
 
 
@@ -53,7 +57,7 @@ def energies_of_runs(x: Tensor, chosen: npt.NDArray[np.intp]) -> npt.NDArray[np.
 def dense_products(
     decode: Callable[[Sequence[Payload]], Tensor], payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None
 ) -> npt.NDArray[np.float64]:
-    """Return the inner products of m payloads, shape (m, m), by decoding blocks of them.
+    """Return the inner products of m payloads, shape (m, m), by decoding them.
 
     Parameters
     ----------
@@ -66,36 +70,44 @@ def dense_products(
 
     Notes
     -----
-    Each block is decoded once for every block before it: memory is that of two blocks, whatever m.
+    Each payload is decoded once, and memory does not grow with m (`column_blocks`).
 
     The products run in BLAS, whose order of additions is the processor's. A sum of d products is off by at most about d 2^-53
     times ||x|| ||y||, in practice by a few 2^-53: two machines agree to that, and not bit for bit. Symmetry, however, is exact
-    everywhere, because each block and its mirror image are one product.
+    everywhere.
     """
-    m = len(payloads)
-    gram = np.zeros((m, m))
-    if not m:
-        return gram
-    step = max(1, _BLOCK_BYTES // (payloads[0].size * working_dtype(payloads[0].dtype).itemsize))
-    for i in range(0, m, step):
-        rows = _runs(decode(payloads[i : i + step]), chosen)  # (step, d) or (step, 64 s)
-        block = _products(rows, rows)
-        # Some processors' kernels add up the two triangles in different orders; a + b = b + a is the same number for both.
-        gram[i : i + step, i : i + step] = (block + block.T) / 2
-        for j in range(0, i, step):
-            block = _products(rows, _runs(decode(payloads[j : j + step]), chosen))
-            gram[i : i + step, j : j + step] = block
-            gram[j : j + step, i : i + step] = block.T
-    return gram * scale_of(payloads[0].size, chosen)
+    if not payloads:
+        return np.zeros((0, 0))
+    d = payloads[0].size
+    size = d if chosen is None else int(np.minimum(RUN, d - chosen * RUN).sum())
+    return decoded_products(lambda some: _runs(decode(some), chosen), payloads, size) * scale_of(d, chosen)
 
 
-def _products(a: Tensor, b: Tensor) -> npt.NDArray[np.float64]:
-    """Return a b^T in double precision, shapes (k, d) and (l, d), in memory that does not grow with d."""
-    out = torch.zeros(len(a), len(b), dtype=torch.float64)
-    for start in range(0, a.shape[1], _COLUMNS):
-        columns = slice(start, start + _COLUMNS)
-        out.addmm_(a[:, columns].double(), b[:, columns].double().T)
-    return out.numpy()
+def decoded_products(
+    decode: Callable[[Sequence[Payload]], Tensor], payloads: Sequence[Payload], size: int
+) -> npt.NDArray[np.float64]:
+    """Return the inner products of the rows of ``size`` entries that m >= 1 payloads decode to, in double precision."""
+    gram = torch.zeros(len(payloads), len(payloads), dtype=torch.float64)
+    for _, block in column_blocks(decode, payloads, size):
+        for columns in block.split(_COLUMNS, dim=1):
+            wide = columns.double()
+            gram.addmm_(wide, wide.T)
+    # Some processors' kernels add up the two triangles in different orders; a + b = b + a is the same number for both.
+    return ((gram + gram.T) / 2).numpy()
+
+
+def mixed_products(compressor: Queries, payloads: Sequence[Payload], usual: Sequence[int]) -> npt.NDArray[np.float64]:
+    """Return the inner products of payloads of which those at the places ``usual`` can be multiplied while packed.
+
+    Each of the others costs two decodings and its m products.
+    """
+    odd = sorted(set(range(len(payloads))) - set(usual))
+    packed, gram = [payloads[i] for i in usual], np.empty((len(payloads), len(payloads)))
+    gram[np.ix_(usual, usual)] = compressor.inner_products(packed)
+    gram[np.ix_(odd, odd)] = dense_products(compressor.decompress_rows, [payloads[i] for i in odd], None)
+    for i in odd:
+        gram[i, usual] = gram[usual, i] = compressor.dot(packed, compressor.decode(payloads[i]))
+    return gram
 
 
 def _runs(rows: Tensor, chosen: npt.NDArray[np.intp] | None) -> Tensor:

@@ -40,6 +40,10 @@ class Queries(ABC):
         """Return k decompressed tensors of one size as rows, shape (k, d)."""
         return torch.stack([self.decode(payload) for payload in payloads])
 
+    def subtract(self, rows: Tensor, payloads: Sequence[Payload]) -> None:
+        """Turn k vectors, shape (k, d) in working precision, into x - Q(x) in place, given their own payloads."""
+        rows.sub_(self.decompress_rows(payloads))
+
     def norm(self, payload: Payload, order: float = 2) -> float:
         """Return ||Q(x)||_q of a packed vector, q in {1, 2, inf}."""
         return vector_norm(self.decompress(payload), order)
@@ -90,7 +94,7 @@ class Queries(ABC):
 
         Notes
         -----
-        This dense fall-back decodes blocks of rows; see `products.dense_products`.
+        This dense fall-back decodes each payload once; see `products.dense_products`.
         """
         return dense_products(self.decompress_rows, payloads, chosen)
 

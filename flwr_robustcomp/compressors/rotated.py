@@ -20,7 +20,7 @@ from flwr_robustcomp.compressors.norms import array_norm
 from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.compressors.products import dense_products
 from flwr_robustcomp.compressors.rotation import MAX_BLOCK, block_sizes, largest_block, rotate, unrotate
-from flwr_robustcomp.compressors.values import as_numpy
+from flwr_robustcomp.compressors.values import as_numpy, is_finite
 from flwr_robustcomp.errors import WireError, require
 
 __all__ = ["COMFORTABLE", "PART", "Rotated"]
@@ -163,9 +163,12 @@ class Rotated(Compressor):
         if payload.scalars != wanted:
             raise WireError(f"(seed, round, {meaning}) must be {wanted}, as configured, got {payload.scalars}")
 
+    def _is_finite(self, payload: Payload) -> bool:
+        return is_finite(self.decode(payload))
+
     def _check_range(self, payload: Payload, bound: float) -> None:
         """Ask for finite entries and a finite norm, given a bound of the entries, which are looked at where it is too large."""
         with np.errstate(over="ignore", invalid="ignore"):
-            fits = bound <= torch.finfo(payload.dtype).max or bool(torch.isfinite(self.decode(payload)).all())
+            fits = bound <= torch.finfo(payload.dtype).max or self._is_finite(payload)
             if not fits or not math.isfinite(self.norm(payload)):
                 raise WireError(f"an entry overflows {payload.dtype}, or the norm does")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -13,7 +13,7 @@ from torch import Tensor
 from flwr_robustcomp.compressors.payload import Payload, working_dtype
 from flwr_robustcomp.compressors.rotated import Rotated
 from flwr_robustcomp.compressors.rotation import runs_of_blocks
-from flwr_robustcomp.compressors.values import as_numpy, values_from_bytes
+from flwr_robustcomp.compressors.values import as_numpy, is_finite, values_from_bytes
 
 __all__ = ["ScaledBlocks", "scale_blocks"]
 
@@ -58,6 +58,26 @@ class ScaledBlocks(Rotated):
             if payload.dtype != work:
                 out[part] = x
         return out
+
+    def subtract(self, rows: Tensor, payloads: Sequence[Payload]) -> None:
+        """Subtract part by part, so that no Q(x) is in memory as a whole."""
+        for row, payload in zip(rows, payloads, strict=True):
+            for part, decoded in self._decoded_parts(payload):
+                row[part].sub_(decoded)
+
+    def _decoded_parts(self, payload: Payload) -> Iterator[tuple[slice, Tensor]]:
+        """Yield the parts of Q(x) that are not zero, each in the memory of the one before."""
+        parts = list(self._parts(payload.size))
+        room = torch.empty(parts[0][0].stop, dtype=working_dtype(payload.dtype))
+        factors = self._scales(payload).astype(room.numpy().dtype)
+        for part, blocks in parts:
+            if factors[blocks].any():
+                decoded = room[: part.stop - part.start]
+                self._decode_part(decoded.numpy(), payload, part.start, factors[blocks])
+                yield part, decoded.to(payload.dtype)
+
+    def _is_finite(self, payload: Payload) -> bool:
+        return all(is_finite(decoded) for _, decoded in self._decoded_parts(payload))
 
     def _rotated(self, payload: Payload) -> Floats:
         return scale_blocks(self._levels(payload), self._scales(payload), self._sizes(payload.size))

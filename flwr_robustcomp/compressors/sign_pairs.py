@@ -34,7 +34,7 @@ _WORDS = 512
 Floats = npt.NDArray[np.float64]
 
 
-def sign_products(signs: Signs, chosen: npt.NDArray[np.intp] | None = None) -> Floats:
+def sign_products(signs: Signs, chosen: npt.NDArray[np.intp] | None = None, *, rows: int | None = None) -> Floats:
     """Return the inner products of m vectors, shape (m, m), float64, symmetric.
 
     Parameters
@@ -43,6 +43,8 @@ def sign_products(signs: Signs, chosen: npt.NDArray[np.intp] | None = None) -> F
         The vectors.
     chosen : numpy.ndarray of int, optional
         Estimate them from these runs of `products.RUN` coordinates.
+    rows : int, optional
+        Compute only the products with the first so many vectors; the rest of the matrix is not to be used.
 
     Examples
     --------
@@ -53,11 +55,11 @@ def sign_products(signs: Signs, chosen: npt.NDArray[np.intp] | None = None) -> F
     [[3.0, 2.0], [2.0, 12.0]]
     """
     if chosen is not None:
-        return sign_products(_at_runs(signs, chosen)) * scale_of(sum(signs.sizes), chosen)
+        return sign_products(_at_runs(signs, chosen), rows=rows) * scale_of(sum(signs.sizes), chosen)
     m, n = signs.scales.shape
     products = np.zeros((m, m))
     scales = np.ascontiguousarray(signs.scales.T) if n > 1 else np.ones((1, m))  # (n, m)
-    _add(products, signs, scales, Pieces.of(signs.sizes))
+    _add(products, signs, scales, Pieces.of(signs.sizes), m if rows is None else rows)
     if n == 1:
         products *= signs.scales
         products *= signs.scales[:, 0]
@@ -75,11 +77,11 @@ def _at_runs(signs: Signs, chosen: npt.NDArray[np.intp]) -> Signs:
     return Signs(signs.scales[:, blocks[first]], np.add.reduceat(stops - edges, first).tolist(), plus or [], minus)
 
 
-def _add(products: Floats, signs: Signs, scales: Floats, pieces: Pieces) -> None:
-    """Add the products over all pieces, on the diagonal and above it; what is below is not to be used."""
+def _add(products: Floats, signs: Signs, scales: Floats, pieces: Pieces, wanted: int) -> None:
+    """Add the first rows of the products over all pieces, on the diagonal and above it; what is below is not to be used."""
     add = kernels.kernel("multiply_signs")
     if add is None:
-        _add_with_numpy(products, signs, scales, pieces)
+        _add_with_numpy(products, signs, scales, pieces, wanted)
         return
     m, place = len(products), kernels.address
     bodies = kernels.addresses(signs.plus), None if signs.minus is None else kernels.addresses(signs.minus)
@@ -90,10 +92,11 @@ def _add(products: Floats, signs: Signs, scales: Floats, pieces: Pieces) -> None
         room = np.empty(rows * _TILE * _ROOM, np.uint64)
         add(place(products), first, last, *bodies, m, *tables, len(pieces), place(room), _ROOM)
 
-    kernels.in_parts(work, rows * (rows + 1) // 2, steps=m * m // 2 * (sum(signs.sizes) // 64), unit=1)
+    tiles = sum(rows - row for row in range(-(-wanted // _TILE)))
+    kernels.in_parts(work, tiles, steps=m * m // 2 * (sum(signs.sizes) // 64), unit=1)
 
 
-def _add_with_numpy(products: Floats, signs: Signs, scales: Floats, pieces: Pieces) -> None:
+def _add_with_numpy(products: Floats, signs: Signs, scales: Floats, pieces: Pieces, wanted: int) -> None:
     """Do the same with numpy."""
     rows, below = bitmap_rows(signs.plus), None if signs.minus is None else bitmap_rows(signs.minus)
     one_scale = len(scales) == 1  # then whole numbers are added, in any order
@@ -103,7 +106,7 @@ def _add_with_numpy(products: Floats, signs: Signs, scales: Floats, pieces: Piec
         if below is not None:
             negative = words_of(below, start, size, count)
             some |= negative
-        for i in range(len(products)):
+        for i in range(wanted):
             if below is None:
                 agree = size - 2.0 * _counts(some[i:] ^ some[i])
             else:

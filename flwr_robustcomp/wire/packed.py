@@ -91,10 +91,10 @@ class PackedReader:
     dtype: torch.dtype
 
     @functools.cached_property
-    def _plain(self) -> PackedReader | None:
-        """What reads the payloads that the compressor adopts."""
-        plain = self.compressor.plain
-        return None if plain is None else PackedReader(plain, self.shape, self.dtype)
+    def _others(self) -> dict[str, PackedReader]:
+        """What parses the payloads that the compressor adopts, by their stypes."""
+        readers = [PackedReader(other, self.shape, self.dtype) for other in self.compressor.other_forms]
+        return {stype: reader for reader in readers for stype in reader._versions}
 
     @functools.cached_property
     def _versions(self) -> dict[str, int]:
@@ -125,11 +125,16 @@ class PackedReader:
         WireError
             In every other case; nothing larger than the announced length was allocated.
         """
-        compressor, plain, header, data = self.compressor, self._plain, self._header, array.data
-        if plain is not None and array.stype in plain._versions:
-            return compressor.adopted(plain.read(array))
+        other = self._others.get(array.stype)
+        payload = self._parse(array) if other is None else self.compressor.adopted(other._parse(array))
+        self.compressor.check(payload)
+        return payload
+
+    def _parse(self, array: Array) -> Payload:
+        """Check the frame of an Array of the compressor's own codec; return its payload in the current version."""
+        compressor, header, data = self.compressor, self._header, array.data
         if (version := self._versions.get(array.stype)) is None:
-            wanted = stype_of(compressor if plain is None else plain.compressor)  # the name that users know
+            wanted = stype_of(next(iter(compressor.other_forms), compressor))
             raise WireError(f"stype must be {wanted!r}, got {array.stype[:64]!r}")
         if DTYPES.get(array.dtype) is not self.dtype:
             raise WireError(f"dtype must be {dtype_name(self.dtype)}, got {array.dtype[:32]!r}")
@@ -148,9 +153,8 @@ class PackedReader:
         payload = Payload(self.shape, self.dtype, scalars, body)
         if not current:
             payload = compressor.upgraded(payload, version)
-        if plain is not None and (sent_as := compressor.sent_as(payload)[0]) is not compressor:
+        if self._others and (sent_as := compressor.sent_as(payload)[0]) is not compressor:
             raise WireError(f"this payload must be sent as {sent_as.codec!r}")
-        compressor.check(payload)
         return payload
 
 
