@@ -13,8 +13,8 @@ import torch
 from flwr.app import ConfigRecord, Message, MetricRecord
 from flwr.clientapp import ClientApp
 
-from benchmarks.aggregate import MLP, SMALL
 from benchmarks.report import Section, Table, Target, megabytes, milliseconds, spread
+from benchmarks.trained import MLP, SMALL
 from benchmarks.worker import Measurement, Step, Worker
 from flwr_robustcomp import L1Sign, NormThreshold, wire
 from flwr_robustcomp.compressors import Payload

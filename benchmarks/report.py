@@ -1,4 +1,4 @@
-"""What a subject found, as data, and the two ways to show it: rich on a terminal, Markdown in docs/benchmarks.md."""
+"""What a subject found, as data, and how a terminal shows it."""
 
 from __future__ import annotations
 
@@ -77,17 +77,6 @@ class Section:
             console.print(shown)
         for note in self.notes:
             console.print(f"- {note}", highlight=False, markup=False)
-
-    def markdown(self) -> str:
-        """Return Markdown."""
-        parts = [f"## {self.title}", self.intro]
-        for table in self.all_tables():
-            head = [" | ".join(table.columns), " | ".join(["---"] + ["---:"] * (len(table.columns) - 1))]
-            lines = [f"| {line} |" for line in [*head, *(" | ".join(row) for row in table.rows)]]
-            parts += [f"**{table.title}**", "\n".join(lines)]
-        if self.notes:
-            parts.append("\n".join(f"- {note}" for note in self.notes))
-        return "\n\n".join(parts) + "\n"
 
 
 def milliseconds(seconds: float) -> str:

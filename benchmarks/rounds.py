@@ -12,10 +12,10 @@ from typing import Any
 
 import numpy as np
 
-from benchmarks.aggregate import MLP, SMALL
 from benchmarks.machine import cores
 from benchmarks.report import Section, Table, Target, spread, times
 from benchmarks.stock_flower import Backend, flwr_run
+from benchmarks.trained import MLP, SMALL
 from benchmarks.worker import Step, Worker
 
 __all__ = ["measure", "prepare"]

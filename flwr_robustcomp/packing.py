@@ -4,20 +4,23 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Literal, Self, get_args
+from dataclasses import dataclass, replace
+from typing import Literal, Self, cast, get_args
 
 from torch import Tensor
 
 from flwr_robustcomp.component import Component, build
-from flwr_robustcomp.compressors import CHOICES, COMPRESSORS, ByShape, Choice, Compressor, keeping_zeros
+from flwr_robustcomp.compressors import CHOICES, COMPRESSORS, ByShape, Choice, Compressor, Drive, keeping_zeros
 from flwr_robustcomp.compressors.choice import is_matrix
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.layout import DEFAULT_UNCOMPRESSED, Layout, checked_patterns, shared_layout
 from flwr_robustcomp.one_slot import OneSlot
 from flwr_robustcomp.spans import Span
 
-__all__ = ["Granularity", "Packing", "build_compressor"]
+__all__ = ["RARELY_SAMPLED", "Granularity", "Packing", "build_compressor"]
+
+RARELY_SAMPLED = "robustcomp.rarely-sampled"
+"""Key of a training round's config by which the server asks for `Packing.unbiased`."""
 
 Granularity = Literal["model", "array"]
 """Compress all floating arrays as one vector, or each array on its own."""
@@ -100,6 +103,13 @@ class Packing:
         return tuple(q for q in self.compressors if any(q.for_round(t) is not q for t in (1, 2)))
 
     @functools.cached_property
+    def unbiased(self) -> Packing | None:
+        """The same with the unbiased scale of `Drive`, which needs no residual; None for any other compressor."""
+        q = self.compressor
+        biased = type(q) is Drive and q.rotate and not q.unbiased_scale
+        return replace(self, compressor=cast("Drive", q).with_scale(unbiased=True)) if biased else None
+
+    @functools.cached_property
     def randomized(self) -> bool:
         """Whether one of them needs a generator."""
         return any(compressor.randomized for compressor in self.compressors)
@@ -127,7 +137,7 @@ class Packing:
 
         Notes
         -----
-        Zeros stay zero under the compressors that are returned (docs/adr/0022).
+        Arrays and rows of zeros stay zero under the compressors that are returned.
         """
         round_ = round_ if self.changing else 0  # else all rounds have the same vectors, which are then prepared once
         return _SPANS[reading].get([layout, self], round_, lambda: self._spans(layout, round_, reading))

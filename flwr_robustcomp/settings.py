@@ -70,7 +70,8 @@ class Settings(BaseModel):
         of one that does.
     error_feedback : bool, optional
         Whether clients keep and add what compression dropped. By default they do for a compressor that is a contraction and
-        not unbiased.
+        not unbiased. Where a round samples at most a quarter of the nodes, ``drive`` takes its unbiased scale instead, unless
+        this or ``compressor.unbiased_scale`` is set.
     granularity : {"model", "array"}
         Whole-model or per-array compression.
     reply : {"weights", "update"}
@@ -185,9 +186,12 @@ class Settings(BaseModel):
 
     def make_mod(self) -> CompressionMod:
         """Build the client's mod."""
+        feedback = self.error_feedback
+        if feedback is None and self.compressor.params.get("unbiased_scale") is False:
+            feedback = True  # as by default, but the user has chosen the scale, so the server does not
         return CompressionMod(
             self.make_packing(),
-            error_feedback=self.error_feedback,
+            error_feedback=feedback,
             reply=self.reply,
             report_norm=reported_norm(self.strategy),
             key=self.key,

@@ -29,7 +29,7 @@ from flwr_robustcomp.compressors import NORM_ORDERS, Choice, Compressor, Payload
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.estimates import ESTIMATE
 from flwr_robustcomp.old_api import SECAGG_CONFIG, SECAGG_REFUSED
-from flwr_robustcomp.packing import Granularity, Packing
+from flwr_robustcomp.packing import RARELY_SAMPLED, Granularity, Packing
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.spans import Span, compress_rows, measured_deltas, parts_of
 
@@ -47,6 +47,7 @@ class CompressionMod(TrainingMod):
         Keep what compression drops in `Context.state` and add it to the next update (Algorithm 3). By default where it is known
         to help (`feedback_helps`); False for the paper's Algorithms 1 and 2. A server that keeps an
         estimate of each node says so in its messages: the estimate then takes the residual's place (`KeptEstimate`).
+        Left at None, it also lets a server that samples few nodes choose the unbiased scale of `Drive` (`for_message`).
     reply : {"weights", "update"}
         Whether the training function replies with new weights w_local, of which x = w_t - w_local is formed, or with x itself.
     report_norm : {1, 2, inf}, optional
@@ -107,6 +108,7 @@ class CompressionMod(TrainingMod):
         known = error_feedback is None or isinstance(error_feedback, bool)
         require(known, "error_feedback", error_feedback, "True, False or None")  # "no" would count as True
         self.error_feedback = feedback_helps(self.packing.compressors) if error_feedback is None else error_feedback
+        self._server_may_choose = error_feedback is None
         self.report_norm = report_norm
         self.seed = seed
         self.report_delta = report_delta
@@ -134,6 +136,28 @@ class CompressionMod(TrainingMod):
             self._checked_run = context.run_id
         return True
 
+    def for_message(self, message: Message) -> tuple[Packing, bool]:
+        """Return how to pack the reply to a message, and whether with error feedback.
+
+        `Drive` sends 2/pi of an update at once, and a node that is seldom sampled never sends the rest. So it takes the
+        unbiased scale instead and keeps no residual, unless the user has set ``error_feedback``.
+        """
+        rare = any(config.get(RARELY_SAMPLED) is True for config in message.content.config_records.values())
+        needs_contraction = ESTIMATE in message.content or clipping_norm(message) is not None
+        if rare and self._server_may_choose and not needs_contraction and self.packing.unbiased is not None:
+            return self.packing.unbiased, False
+        return self.packing, self.error_feedback
+
+    def ask(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
+        """Return what the node replies; its config has the keys that it has under `FedAvg`, and none of ours."""
+        marked = {name: config for name, config in message.content.config_records.items() if RARELY_SAMPLED in config}
+        for name, config in marked.items():
+            message.content[name] = ConfigRecord({key: value for key, value in config.items() if key != RARELY_SAMPLED})
+        try:
+            return super().ask(message, context, call_next)
+        finally:
+            message.content.update(marked)
+
     def rewrite(self, exchange: Exchange, context: Context) -> None:
         """Form x, add the residual, compress, keep what was dropped; replace the model's arrays by packed ones.
 
@@ -143,7 +167,8 @@ class CompressionMod(TrainingMod):
         layout, model, server_round = exchange.layout, exchange.model, round_of(exchange.message)
         bound = clipping_norm(exchange.message)
         needs_all = self.report_norm is not None or self.report_delta or bound is not None
-        parts = parts_of(self.packing.spans(layout, server_round), layout.compressed, whole=needs_all)
+        packing, feedback = self.for_message(exchange.message)
+        parts = parts_of(packing.spans(layout, server_round), layout.compressed, whole=needs_all)
         rng = None
         if self.packing.randomized:
             rng = self.generator(seed_of(context, self.seed), server_round, partition_of(context))
@@ -159,7 +184,7 @@ class CompressionMod(TrainingMod):
         # A clipped update is sent as it is: its bound says nothing of a difference.
         if bound is None and ESTIMATE in exchange.message.content:
             estimate = KeptEstimate.agreed(exchange.message, context.state, self.packing, layout, parts)
-        feedback = self.error_feedback and estimate is None
+        feedback = feedback and estimate is None
         if feedback:
             before = RESIDUAL.load_parts(context.state, [p.stop - p.start for p in parts], layout.working_dtype)
 
@@ -177,7 +202,7 @@ class CompressionMod(TrainingMod):
             if estimate is not None:
                 x = estimate.difference(x, i)
             try:
-                packed = self.pack(x[None], [residual] if feedback else None, part.spans, [rng])
+                packed = self.pack(x[None], [residual] if feedback else None, part.spans, [rng], consume=True)
             except ConfigurationError:
                 check_finite_update(part.slots, x)  # names the array, which a compressor cannot
                 raise
@@ -216,6 +241,8 @@ class CompressionMod(TrainingMod):
         residuals: Sequence[Tensor | None] | None,
         spans: Sequence[Span],
         rngs: Sequence[np.random.Generator | None],
+        *,
+        consume: bool = False,
     ) -> Packed:
         """Compress the updates of k nodes; what this mod does, without any message.
 
@@ -229,10 +256,13 @@ class CompressionMod(TrainingMod):
             The vectors that are compressed.
         rngs : sequence of numpy.random.Generator or None; k of them
             For randomized compressors.
+        consume : bool
+            Whether the new residuals may take the memory of the rows.
         """
         dropped = None
         if residuals is not None:
-            payloads, dropped = compress_with_feedback(rows, residuals, spans, rngs)
+            in_place = consume and self.report_norm is None and not self.report_delta
+            payloads, dropped = compress_with_feedback(rows, residuals, spans, rngs, in_place=in_place)
         else:
             payloads = compress_rows(rows, spans, rngs)
         order = self.report_norm

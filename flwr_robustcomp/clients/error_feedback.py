@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 import numpy as np
-import torch
 from torch import Tensor
 
 from flwr_robustcomp.clients.node_vector import NodeVector
 from flwr_robustcomp.compressors import Compressor, Identity, Payload
-from flwr_robustcomp.spans import Span, compress_rows, decompress_rows
+from flwr_robustcomp.spans import Span, compress_rows
 
 __all__ = ["RESIDUAL", "compress_with_feedback", "feedback_helps"]
 
@@ -35,7 +34,12 @@ def feedback_helps(compressors: Iterable[Compressor]) -> bool:
 
 
 def compress_with_feedback(
-    rows: Tensor, residuals: Sequence[Tensor | None], spans: Sequence[Span], rngs: Sequence[np.random.Generator | None]
+    rows: Tensor,
+    residuals: Sequence[Tensor | None],
+    spans: Sequence[Span],
+    rngs: Sequence[np.random.Generator | None],
+    *,
+    in_place: bool = False,
 ) -> tuple[list[tuple[Payload, ...]], Tensor]:
     """Take one step of error feedback for k nodes.
 
@@ -49,6 +53,8 @@ def compress_with_feedback(
         The vectors that are compressed.
     rngs : sequence of numpy.random.Generator or None; k of them
         For randomized compressors.
+    in_place : bool
+        Whether the rows go on to become e', where nobody needs p.
 
     Returns
     -------
@@ -61,5 +67,7 @@ def compress_with_feedback(
         if residual is not None:
             row.add_(residual)
     payloads = compress_rows(rows, spans, rngs)
-    sent = decompress_rows(payloads, spans, rows.dtype)
-    return payloads, torch.sub(rows, sent, out=sent)  # in the memory of Q(p), which nobody needs any more
+    dropped = rows if in_place else rows.clone()
+    for i, span in enumerate(spans):
+        span.compressor.subtract(dropped[:, span.start : span.stop], [packed[i] for packed in payloads])
+    return payloads, dropped

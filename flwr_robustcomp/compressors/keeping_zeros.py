@@ -22,14 +22,15 @@ def keeping_zeros(compressor: Compressor, shapes: Sequence[Sequence[int]] = (), 
     shapes : sequence of sequence of int
         Of the arrays of a model, where all of them are compressed as one vector.
     reading : bool
-        Read zeros that stay zero even where the configured compressor sends none, as ``L1Sign(plus_zero=True)``.
+        Read zeros that stay zero even where the configured compressor sends none, as ``L1Sign(plus_zero=True)``; and the
+        unbiased scale of `Drive`, which a server asks for where it samples few nodes.
 
     Notes
     -----
     Mods compress with it, and strategies read with it. `LowRank` keeps rows and columns of zeros itself.
     """
     if type(compressor) is Drive and compressor.rotate:
-        compressor = MaskedDrive(compressor)
+        compressor = MaskedDrive(compressor, either_scale=reading and not compressor.unbiased_scale)
     if isinstance(compressor, MaskedDrive):
         return compressor.for_shapes(shapes)
     moves_zeros = not compressor.keeps_zeros and not compressor.wants_matrices

@@ -204,7 +204,7 @@ class NonZeros(AsValues):
     def inner_products(
         self, payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None = None
     ) -> npt.NDArray[np.float64]:
-        """Return those of ``values`` among payloads of the majority's support; any other costs its decoding and its products."""
+        """Return those of ``values`` on the majority's support; any other costs its decoding and its products."""
         if not payloads:
             return np.zeros((0, 0))
         support, usual = max(self._by_support(payloads).items(), key=lambda group: len(group[1]))

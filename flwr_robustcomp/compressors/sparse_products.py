@@ -23,8 +23,7 @@ _BLOCK_BYTES = 8 << 20  # of the columns that are written out at a time, twice
 DENSE = 1 / 16
 """Share of entries above which a block of columns is multiplied as dense.
 
-`python -m benchmarks --only inner-products` measures both over densities: a sparse product costs in proportion to the entries,
-a dense one the same whatever they are.
+A sparse product costs in proportion to the entries, a dense one the same whatever they are.
 """
 
 

@@ -11,7 +11,7 @@ from torch import Tensor
 from flwr_robustcomp.compressors import Compressor, Payload
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.rules.base import Mass, Rule
-from flwr_robustcomp.rules.trimming import add_trimmed_mean
+from flwr_robustcomp.rules.trimming import add_trimmed_mean, used_columns
 
 __all__ = ["Median"]
 
@@ -45,4 +45,4 @@ class Median(Rule):
         self, out: Tensor, compressor: Compressor, payloads: Sequence[Payload], coefficients: Matrix, trim: int
     ) -> Mass:
         """Add the median; see `trimming`."""
-        return add_trimmed_mean(out, compressor.columns(payloads), coefficients, self.cut(len(coefficients), trim))
+        return add_trimmed_mean(out, *used_columns(compressor, payloads, coefficients), self.cut(len(coefficients), trim))

@@ -11,7 +11,7 @@ from torch import Tensor
 from flwr_robustcomp.compressors import Compressor, Payload
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.rules.base import Mass, Rule
-from flwr_robustcomp.rules.trimming import add_trimmed_mean
+from flwr_robustcomp.rules.trimming import add_trimmed_mean, used_columns
 
 __all__ = ["TrimmedMean"]
 
@@ -57,4 +57,4 @@ class TrimmedMean(Rule):
         self, out: Tensor, compressor: Compressor, payloads: Sequence[Payload], coefficients: Matrix, trim: int
     ) -> Mass:
         """Add the trimmed mean; see `trimming`."""
-        return add_trimmed_mean(out, compressor.columns(payloads), coefficients, self.cut(len(coefficients), trim))
+        return add_trimmed_mean(out, *used_columns(compressor, payloads, coefficients), self.cut(len(coefficients), trim))

@@ -2,19 +2,28 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import numpy as np
 import numpy.typing as npt
 import torch
 from torch import Tensor
 
+from flwr_robustcomp.compressors import Compressor, Payload
 from flwr_robustcomp.compressors.columns import Columns
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.rules.base import Mass
 from flwr_robustcomp.rules.sign_ranks import add_uncut_signs
 
-__all__ = ["add_trimmed_mean", "trimmed_columns"]
+__all__ = ["add_trimmed_mean", "trimmed_columns", "used_columns"]
 
 Floats = npt.NDArray[np.floating]
+
+
+def used_columns(compressor: Compressor, payloads: Sequence[Payload], coefficients: Matrix) -> tuple[Columns, Matrix]:
+    """Return the columns and coefficients of the vectors that count: one that was dropped decides neither basis nor mask."""
+    used = np.flatnonzero(coefficients.any(axis=0)).tolist() or [0]
+    return compressor.columns([payloads[i] for i in used]), coefficients[:, used]
 
 
 def add_trimmed_mean(out: Tensor, columns: Columns, coefficients: Matrix, cut: int) -> Mass:

@@ -22,6 +22,7 @@ from flwr_robustcomp.strategies.flower.builtin import check_nodes
 from flwr_robustcomp.strategies.flower.inner import core_of
 from flwr_robustcomp.strategies.nodes.enough_nodes import Need
 from flwr_robustcomp.strategies.nodes.history import RunHistory
+from flwr_robustcomp.strategies.nodes.sampling import mark_rare_sampling
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation, EvaluationReceiver
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
@@ -152,6 +153,8 @@ class PackedStrategy(Strategy):
     ) -> list[Message]:
         """Sample (`RunHistory.ask`); remember w_t and who was asked; pack the model."""
         asked = self.history.ask(server_round, grid, sampling, sample, need)
+        if self.packing.unbiased is not None:
+            mark_rare_sampling(asked, len(list(grid.get_node_ids())), sampling.configrecord_key)
         return self.outgoing.pack(arrays, self.receiver.ask(server_round, arrays, asked), grid)
 
     def _received(self, replies: Iterable[Message]) -> Screened:

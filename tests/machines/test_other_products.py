@@ -32,7 +32,9 @@ def test_gram_matrices_are_symmetric_whatever_the_kernels_add_first(
 ) -> None:
     payloads = [compressor.compress(gaussian(d, seed=seed) + 0.3, rng(seed)) for seed in range(7)]
     whole = compressor.inner_products(payloads)
-    monkeypatch.setattr(products, "_BLOCK_BYTES", 3 * d * 4)  # so that there are blocks beside the diagonal
+    monkeypatch.setattr(
+        "flwr_robustcomp.compressors.columns._BLOCK_BYTES", 3 * d * 4
+    )  # so that there are blocks beside the diagonal
     monkeypatch.setattr(sparse_products, "_GROUP_ENTRIES", d)
     with_other_products(monkeypatch)
     gram = compressor.inner_products(payloads)

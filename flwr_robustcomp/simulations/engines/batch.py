@@ -166,10 +166,11 @@ def _answer(
             kept[MOMENTUM.record] = momentum
     if isinstance(attack, UpdateAttack):
         attack.falsify(rows, partitions, server_round, seed)
-    spans = compression.packing.spans(layout, server_round)
+    packing, feedback = compression.for_message(messages[0])
+    spans = packing.spans(layout, server_round)
     rngs = [compression.generator(seed, server_round, one) if compression.packing.randomized else None for one in partitions]
     before: list[Tensor | None] | None = None
-    if compression.error_feedback:
+    if feedback:
         before = [RESIDUAL.load(context.state, layout.dim, rows.dtype) for context in contexts]
     packed = compression.pack(rows, before, spans, rngs)
     if packed.residuals is not None:

@@ -40,17 +40,18 @@ class Overflow:
 
     def put(self, update: Update) -> Update:
         """Take an update; return what stays of it in memory until `get`."""
-        size = sum(len(payload.body) for payload in update.payloads)
+        payloads = [stored for payload in update.payloads for stored in (payload, *_derived(payload).values())]
+        size = sum(len(payload.body) for payload in payloads)
         if size <= self._left or update.node_id in self._ends:  # a node that replies twice loses both replies
             self._left -= size
             return update
         try:
-            self._ends[update.node_id] = self._write(update.payloads)
+            self._ends[update.node_id] = self._write(payloads)
         except OSError as error:
             LOG.warning("packed replies stay in memory, whatever arrivals.memory_limit says: %s", error)
             self._left = math.inf
             return update
-        return _with_bodies(update, [b""] * len(update.payloads))
+        return _with_bodies(update, [b""] * len(payloads))
 
     def get(self, update: Update) -> Update:
         """Return a whole update, given what `put` returned."""
@@ -62,7 +63,7 @@ class Overflow:
         if self._file is not None:
             self._file.close()
 
-    def _write(self, payloads: tuple[Payload, ...]) -> list[int]:
+    def _write(self, payloads: list[Payload]) -> list[int]:
         """Append the bytes to the file; return where the first payload begins and where each ends."""
         if self._file is None:
             self._file = tempfile.TemporaryFile(prefix="robustcomp-", buffering=0)
@@ -81,7 +82,15 @@ class Overflow:
         return cast("bytes", memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)))
 
 
+def _derived(payload: Payload) -> dict[str, Payload]:
+    """Return the payloads among a payload's notes: what it expands to can be far larger than what was sent."""
+    return {name: note for name, note in payload.notes.items() if isinstance(note, Payload)}
+
+
 def _with_bodies(update: Update, bodies: list[bytes]) -> Update:
-    """Return an update with other bytes; what compressors have noted about its payloads goes, and they find it out again."""
-    pairs = zip(update.payloads, bodies, strict=True)
-    return dataclasses.replace(update, payloads=tuple(dataclasses.replace(payload, body=body) for payload, body in pairs))
+    """Return an update with other bytes, in the order of `put`; all other notes go, and compressors find them out again."""
+    rest, payloads = iter(bodies), []
+    for payload in update.payloads:
+        payloads.append(moved := dataclasses.replace(payload, body=next(rest)))
+        moved.notes.update({name: dataclasses.replace(note, body=next(rest)) for name, note in _derived(payload).items()})
+    return dataclasses.replace(update, payloads=tuple(payloads))
