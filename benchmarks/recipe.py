@@ -157,7 +157,7 @@ def _costly(kind: str, x: Tensor, layout: Layout) -> Tensor:
     segments = segments_of(layout.shapes)
     touched = np.arange(len(segments)) % 2 == 0
     if kind == "sparse chunks":  # as many as the rows allow, each as full as it can be: the server computes their signs
-        room = np.full(len(segments.firsts), MAX_BLOCK // 4)
+        room = np.full(len(segments.firsts), MAX_BLOCK // 5)
         for i in np.argsort(-segments.lengths):
             touched[i] = segments.lengths[i] <= room[segments.chunks[i]]
             room[segments.chunks[i]] -= touched[i] * segments.lengths[i]

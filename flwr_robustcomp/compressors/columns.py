@@ -8,6 +8,7 @@ import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from io import BufferedRandom
+from typing import cast
 
 import numpy as np
 import numpy.typing as npt
@@ -15,6 +16,7 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp.compressors.payload import Payload, working_dtype
+from flwr_robustcomp.compressors.values import values_in_bytes
 
 __all__ = ["Columns", "Signs", "column_blocks"]
 
@@ -127,7 +129,7 @@ def column_blocks(
                     block[i] = decode([payload])[0, start : start + width]
                 else:
                     file.seek((i * size + start) * dtype.itemsize)
-                    file.readinto(block[i].numpy().data)
+                    file.readinto(cast("memoryview", block[i].numpy()))
             yield start, block
 
 
@@ -139,7 +141,7 @@ def _spooled(rows: Iterable[Tensor], size: int) -> Iterator[BufferedRandom | Non
         with contextlib.suppress(OSError):
             if 2 * size < shutil.disk_usage(tempfile.gettempdir()).free:
                 file = tempfile.TemporaryFile(prefix="robustcomp-")
-                file.writelines(row.contiguous().numpy().data for row in rows)
+                file.writelines(map(values_in_bytes, rows))
                 file.flush()
                 written = True
         yield file if written else None

@@ -22,6 +22,7 @@ from flwr_robustcomp.compressors.masked_form import HEADER, MaskedForm
 from flwr_robustcomp.compressors.non_zeros import NonZeros
 from flwr_robustcomp.compressors.payload import Payload, working_dtype
 from flwr_robustcomp.compressors.products import mixed_products
+from flwr_robustcomp.compressors.rotation import MAX_BLOCK
 from flwr_robustcomp.compressors.segments import Mask, Segments, segments_of
 from flwr_robustcomp.compressors.support import Shape
 from flwr_robustcomp.compressors.values import as_numpy
@@ -54,8 +55,8 @@ class MaskedDrive(AsValues):
     `segments` that it touches. Alone it decodes to Q(x) = M u, and an aggregate is masked by the union of its replies' masks: a
     frozen array, and a row that none of them touched, get exact zeros. A zero inside a touched row is an ordinary value.
 
-    *Guarantee.* M x = x, so ||M u - x|| <= ||u - x||, and the delta of `Drive` holds. Filters see the very u that are added.
-    The union is an orthogonal projection, so it never lengthens an aggregate, and a false mask gains nothing beyond that bound.
+    *Guarantee.* M x = x, so ||M u - x|| <= ||u - x||: the mask loses nothing (`delta_of`). Filters see the u that are added.
+    The union is an orthogonal projection, so no mask, true or false, lengthens an aggregate.
 
     *Wire.* An update that touches every segment travels as a payload of `Drive`, to the byte; any other in the `masked_form`.
     Earlier clients send ``NonZeros(Drive())``, whose basis depends on their zeros. Such a reply is decoded by itself, and
@@ -79,6 +80,20 @@ class MaskedDrive(AsValues):
     projects = False
     refuses_non_finite: ClassVar[bool] = True
     exact_size = False
+
+    def delta(self, d: int) -> float | None:
+        """Return that of a vector."""
+        return self.delta_of((d,))
+
+    def delta_of(self, shape: Sequence[int]) -> float | None:
+        """Return that of `Drive`, or 1/4 where the model can have sparse chunks, which are rounded twice.
+
+        The first rounding is a projection that loses a share e <= 0.0285 (`Eden`), and `Drive` loses half of the rest at most.
+        By the triangle inequality both lose at most (sqrt(e) + sqrt((1 - e) / 2))^2 < 3/4, in expectation.
+        """
+        delta, segments = self.values.delta_of(shape), self._segments(tuple(shape))
+        divided = (segments.lengths[segments.chunks < math.prod(shape) // MAX_BLOCK] < MAX_BLOCK).any()
+        return 0.25 if delta is not None and divided else delta
 
     # -- forms ------------------------------------------------------------------------------------------------------------
 

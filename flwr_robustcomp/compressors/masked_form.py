@@ -3,14 +3,15 @@
     header: that of Drive | bytes of the mask | whether sparse chunks travel as entries
     body:   mask | scales of the chunks that are sent | their signs | entries of the sparse chunks
 
-The mask says which `segments` are touched. A chunk without any is left out. A full chunk of which at most a quarter is touched
+The mask says which `segments` are touched. A chunk without any is left out. A full chunk of which at most a fifth is touched
 is *sparse*, as most of an embedding table is. Its 4096 signs would cost far more than its entries. So these entries travel
-instead, at two bits each, and whoever reads them computes the signs. That arithmetic is exact on every processor: the client
+instead, at four bits each, and whoever reads them computes the signs. That arithmetic is exact on every processor: the client
 knows what the server will find, and error feedback accounts for both roundings.
 """
 
 from __future__ import annotations
 
+import math
 import struct
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -25,24 +26,23 @@ from flwr_robustcomp.compressors.base import Scalars
 from flwr_robustcomp.compressors.bits import pack_bits, packed_size, padding_is_zero, unpack_bits, view_bytes
 from flwr_robustcomp.compressors.drive import Drive
 from flwr_robustcomp.compressors.eden import Eden
+from flwr_robustcomp.compressors.norms import array_norm
 from flwr_robustcomp.compressors.payload import Payload, working_dtype
 from flwr_robustcomp.compressors.positions import read_positions, write_positions
-from flwr_robustcomp.compressors.rotated_signs import pack_blocks, unpack_blocks
+from flwr_robustcomp.compressors.rotated import COMFORTABLE
+from flwr_robustcomp.compressors.rotated_signs import pack_blocks
 from flwr_robustcomp.compressors.rotation import MAX_BLOCK, block_sizes
-from flwr_robustcomp.compressors.segments import Mask, Runs, Segments
+from flwr_robustcomp.compressors.segments import Mask, Segments
 from flwr_robustcomp.compressors.sums import squares
-from flwr_robustcomp.compressors.values import as_numpy, is_finite, values_in_bytes
+from flwr_robustcomp.compressors.values import as_numpy, values_in_bytes
 from flwr_robustcomp.errors import WireError
 
 __all__ = ["HEADER", "MaskedForm"]
 
 HEADER = Drive.header + "I?"
 
-_SPARSE = MAX_BLOCK // 4
+_SPARSE = MAX_BLOCK // 5
 """The most touched coordinates of a sparse chunk."""
-
-_GAIN = 1.133
-"""`Eden` at two bits keeps 0.8825 of a vector. Entries are lengthened by the inverse, so that their rounding adds no bias."""
 
 _BATCH = 128
 """Sparse chunks that are written out at a time: 2 MiB in single precision."""
@@ -100,11 +100,11 @@ class MaskedForm:
         if has_entries:
             (scales, _), _, (signs, _), _ = tables
             entries = self._read_entries(rest, int(occupancy[sparse].sum()))
-            for chunks, _, bitmaps, factors in self._signs_of(entries, touched, sparse):
+            for chunks, bitmaps, factors in self._signs_of(entries, touched, sparse):
                 scales[chunks], signs[chunks] = np.asarray(values_in_bytes(factors)).reshape(chunks.size, -1), bitmaps
         elif len(rest):
             raise WireError(f"{len(rest)} bytes too many")
-        return Payload(payload.shape, self.dtype, tuple(scalars), cast("bytes", body.data))
+        return Payload(payload.shape, self.dtype, tuple(scalars), cast("bytes", memoryview(body.tobytes())))
 
     @property
     def _d(self) -> int:
@@ -112,7 +112,11 @@ class MaskedForm:
 
     @property
     def _entry_coder(self) -> Eden:
-        return Eden(bits=2, seed=self.drive.seed).for_round(self.drive.round_)
+        return Eden(bits=4, seed=self.drive.seed ^ 1).for_round(self.drive.round_)  # a rotation independent of Drive's
+
+    @property
+    def _largest_scale(self) -> float:
+        return torch.finfo(self.dtype).max / math.sqrt(MAX_BLOCK)
 
     def _sparse(self, occupancy: Integers) -> Integers:
         full = occupancy[: self._d // MAX_BLOCK]
@@ -141,28 +145,10 @@ class MaskedForm:
         ]
 
     def _entries(self, x: Floats, touched: Mask, sparse: Integers) -> bytes:
-        """Pack the touched entries of the sparse chunks; nothing where that would lose more than their signs do.
-
-        So the delta of `Drive` holds for every x. It seldom decides: the mask takes away most of the error of a sparse chunk.
-        """
-        wanted = self.segments.runs(touched & np.isin(self.segments.chunks, sparse)).gather(x)
-        lengthened = torch.from_numpy(wanted) * _GAIN
-        if not is_finite(lengthened):
-            return b""
-        packed = self._entry_coder.compress(lengthened).body
-        rows, excess = x[: x.size // MAX_BLOCK * MAX_BLOCK].reshape(-1, MAX_BLOCK), 0.0
-        try:
-            for chunks, runs, bitmaps, scales in self._signs_of(self._read_entries(packed, wanted.size), touched, sparse):
-                blocks = rows[chunks]
-                decoded = unpack_blocks(bitmaps, as_numpy(scales), chunks, self.drive.seed, self.drive.round_)
-                error = runs.gather(decoded.reshape(-1)) - runs.gather(blocks.reshape(-1))
-                # With either scale c, a block loses | ||x||^2 - c^2 B |.
-                with np.errstate(over="ignore", invalid="ignore"):
-                    direct = np.abs(squares(blocks) - np.square(self._quantise(blocks, chunks)[1]) * MAX_BLOCK)
-                    excess += float(squares(error[None])[0] - np.cumsum(direct)[-1])
-        except WireError:  # near the largest number of the dtype
-            return b""
-        return packed if excess <= 0 else b""
+        """Pack the touched entries of the sparse chunks; nothing where computing their signs could overflow."""
+        entries = self.segments.runs(touched & np.isin(self.segments.chunks, sparse)).gather(x)
+        fits = array_norm(entries) < min(COMFORTABLE[1], self._largest_scale / 2)
+        return self._entry_coder.compress(torch.from_numpy(entries)).body if fits else b""
 
     def _read_entries(self, data: bytes, count: int) -> Floats:
         coder, dtype = self._entry_coder, working_dtype(self.dtype)
@@ -172,8 +158,8 @@ class MaskedForm:
         coder.check(payload)
         return as_numpy(coder.decode(payload))
 
-    def _signs_of(self, entries: Floats, touched: Mask, sparse: Integers) -> Iterator[tuple[Integers, Runs, Bytes, Tensor]]:
-        """Yield batches of sparse chunks: their numbers, the places of their entries, their signs and their scales."""
+    def _signs_of(self, entries: Floats, touched: Mask, sparse: Integers) -> Iterator[tuple[Integers, Bytes, Tensor]]:
+        """Yield batches of sparse chunks: their numbers, their signs and their scales."""
         room = np.zeros(min(_BATCH, sparse.size) * MAX_BLOCK, entries.dtype)
         for start in range(0, sparse.size, _BATCH):
             chunks = sparse[start : start + _BATCH]
@@ -181,11 +167,11 @@ class MaskedForm:
             runs.scatter(room, entries)
             bitmaps, exact = self._quantise(room.reshape(-1, MAX_BLOCK)[: chunks.size], chunks)
             runs.clear(room)
-            if not exact.max() <= torch.finfo(self.dtype).max / MAX_BLOCK**0.5:
+            if not exact.max() <= self._largest_scale:
                 raise WireError(f"a sparse chunk overflows {self.dtype}")
             scales, entries = torch.from_numpy(exact).to(self.dtype), entries[runs.size :]
             bitmaps[as_numpy(scales) == 0] = 0xFF
-            yield chunks, runs, bitmaps, scales
+            yield chunks, bitmaps, scales
 
     def _quantise(self, blocks: Floats, chunks: Integers) -> tuple[Bytes, npt.NDArray[np.float64]]:
         """Return the signs and scales of `Drive` for full chunks, shape (k, MAX_BLOCK)."""

@@ -13,7 +13,7 @@ from flwr_robustcomp.compressors.rotation import MAX_BLOCK, block_sizes, call_by
 from flwr_robustcomp.compressors.sums import magnitudes
 from flwr_robustcomp.randomness import signs_seed
 
-__all__ = ["block_sums", "pack_blocks", "pack_rotated", "set_codes", "unpack_blocks", "unpack_rotated"]
+__all__ = ["block_sums", "pack_blocks", "pack_rotated", "set_codes", "unpack_rotated"]
 
 Floats = npt.NDArray[np.floating]
 Bytes = npt.NDArray[np.uint8]
@@ -80,17 +80,6 @@ def pack_blocks(rows: Floats, blocks: npt.NDArray[np.int64], seed: int, round_: 
     else:
         kernel(*map(kernels.address, (bitmaps, sums, rows, blocks)), blocks.size, signs_seed(seed, round_))
     return bitmaps, sums
-
-
-def unpack_blocks(bitmaps: Bytes, factors: Floats, blocks: npt.NDArray[np.int64], seed: int, round_: int) -> Floats:
-    """Return `unpack_rotated` of such blocks, shape (k, MAX_BLOCK), in the dtype of the factors."""
-    rows = np.empty((blocks.size, MAX_BLOCK), factors.dtype)
-    if (kernel := kernels.kernel(f"unpack_blocks_f{8 * rows.itemsize}")) is None:
-        for i, block in enumerate(blocks.tolist()):
-            unpack_rotated(rows[i], bitmaps[i], factors[i : i + 1], seed, round_, first=block * MAX_BLOCK)
-    else:
-        kernel(*map(kernels.address, (rows, bitmaps, factors, blocks)), blocks.size, signs_seed(seed, round_))
-    return rows
 
 
 def block_sums(of: Callable[[Floats], Sums], y: Floats, sizes: Sequence[int]) -> Sums:

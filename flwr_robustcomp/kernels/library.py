@@ -68,8 +68,6 @@ _ARGUMENTS = {
     "round_levels": "ppppppnnn",
     "square_buckets": "ppnn",
     "squares_f32": "pppnn",
-    "unpack_blocks_f32": "ppppnu",
-    "unpack_blocks_f64": "ppppnu",
     "unpack_eden_f32": "ppnpn",
     "unpack_eden_f64": "ppnpn",
     "unpack_rotated_f32": "pppnnu",

@@ -105,10 +105,3 @@ RC_EXPORT void RC(NAME(pack_blocks))(uint8_t *bitmap, double *sums, const REAL *
   for (size_t i = 0; i < count; i++)
     RC(NAME(pack_rotated))(bitmap + i * MAX_BLOCK / 8, sums + i, x + i * MAX_BLOCK, MAX_BLOCK, blocks[i] * MAX_BLOCK, seed);
 }
-
-/* As unpack_rotated, for such blocks. */
-RC_EXPORT void RC(NAME(unpack_blocks))(REAL *x, const uint8_t *bitmap, const REAL *factors, const int64_t *blocks, size_t count,
-                                       uint64_t seed) {
-  for (size_t i = 0; i < count; i++)
-    RC(NAME(unpack_rotated))(x + i * MAX_BLOCK, bitmap + i * MAX_BLOCK / 8, factors + i, MAX_BLOCK, blocks[i] * MAX_BLOCK, seed);
-}

@@ -36,8 +36,12 @@ def test_zeros_stay_zero(compressor: Compressor, dtype: torch.dtype, seed: int, 
     x[torch.from_numpy(draws.random(d) < share)] = 0
     if isinstance(compressor, TopK) and compressor.k is not None and d < compressor.k:
         return
-    q = keeping_zeros(compressor, ((d,),)).for_round(round_)
+    q = _keeping_every_zero(compressor).for_round(round_)
     assert not bool(q.decompress(q.compress(x, draws))[x == 0].any())
+
+
+def _keeping_every_zero(compressor):
+    return NonZeros(compressor) if isinstance(compressor, Drive) else keeping_zeros(compressor)
 
 
 @every
@@ -46,7 +50,7 @@ def test_rows_and_columns_of_zeros_stay_zero(compressor: Compressor) -> None:
         x = gaussian(48, dtype).reshape(6, 8)
         x[live:] = 0
         x[:, 1::3] = 0
-        q = keeping_zeros(compressor)
+        q = _keeping_every_zero(compressor)
         payload = q.compress(x, rng())
         back = q.decompress(payload)
         assert not bool(back[live:].any() or back[:, 1::3].any())

@@ -13,7 +13,6 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp import CompressionMod, to_arrays
 from flwr_robustcomp.compressors import Compressor, Drive, Identity, L1Sign
-from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import NormClipping, Spectral, fitted
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.layout import Layout
