@@ -154,6 +154,7 @@ def serve(
             seed=setup.scenario.seed,
             model_of=strategy.outgoing.contents.model_of,
             estimate_of=strategy.estimate_of,
+            roster=getattr(strategy, "roster", None),
         )
 
     def evaluate(server_round: int, arrays: ArrayRecord) -> MetricRecord:

@@ -31,6 +31,7 @@ from flwr_robustcomp.simulations.attacks.swamp import Swamp
 from flwr_robustcomp.simulations.attacks.under_eigenvalue import UnderEigenvalue
 from flwr_robustcomp.simulations.attacks.under_threshold import UnderThreshold
 from flwr_robustcomp.simulations.attacks.warm_up import WarmUp
+from flwr_robustcomp.simulations.attacks.weight_aware import WeightAware
 
 __all__ = [
     "ATTACKS",
@@ -61,6 +62,7 @@ __all__ = [
     "UnderEigenvalue",
     "UnderThreshold",
     "WarmUp",
+    "WeightAware",
 ]
 
 COLLUSIONS: dict[str, type[Collusion]] = {
@@ -88,6 +90,7 @@ COLLUSIONS: dict[str, type[Collusion]] = {
     "under-eigenvalue": UnderEigenvalue,
     "under-threshold": UnderThreshold,
     "warm-up": WarmUp,
+    "weight-aware": WeightAware,
 }
 """Every colluding attack by the name that scenarios use."""
 

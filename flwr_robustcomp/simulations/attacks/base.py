@@ -40,6 +40,8 @@ class Seen:
         What the Byzantine nodes would have sent after honest training: disguises that no filter has met before.
     sent : callable
         (vectors, shape (b, d)) -> the same as the server decodes them, Q(v_j), shape (b, d).
+    sizes, trusted : tuple of float, tuple of bool
+        What the server's roster declares of the h honest and then the b Byzantine nodes; empty without a roster.
     """
 
     honest: Tensor
@@ -51,6 +53,8 @@ class Seen:
     rng: np.random.Generator
     own: Tensor
     sent: Callable[[Tensor], Tensor]
+    sizes: tuple[float, ...] = ()
+    trusted: tuple[bool, ...] = ()
 
     @property
     def m(self) -> int:

@@ -21,6 +21,7 @@ from flwr_robustcomp.estimates import Estimate
 from flwr_robustcomp.flower import LOG, Run, wanted_ids
 from flwr_robustcomp.layout import DEFAULT_UNCOMPRESSED, shared_layout
 from flwr_robustcomp.randomness import generator
+from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.simulations.attacks.accomplice import MARK
 from flwr_robustcomp.simulations.attacks.base import Collusion, Seen, crafted
 from flwr_robustcomp.simulations.attacks.known_round import KnownRound
@@ -67,6 +68,8 @@ class ColludingGrid(Grid):
         ArrayRecord, unless it is packed: its replies then stay as they are.
     estimate_of : callable, optional
         A node id to the server's estimate of its updates, shape (d,), if there is one.
+    roster : Roster, optional
+        The server's, for attacks that know the weights.
 
     Notes
     -----
@@ -95,6 +98,7 @@ class ColludingGrid(Grid):
         seed: int = 0,
         model_of: Callable[[Message], ArrayRecord | None] | None = None,
         estimate_of: Callable[[int], torch.Tensor | None] | None = None,
+        roster: Roster | None = None,
     ) -> None:
         require(isinstance(attack, Collusion), "attack", attack, "a Collusion instance")
         require(adversary in get_args(Adversary), "adversary", adversary, f"one of {', '.join(get_args(Adversary))}")
@@ -110,6 +114,7 @@ class ColludingGrid(Grid):
         self._seed = seed
         self._model_of = model_of or self._plain_model
         self._estimate_of = estimate_of or (lambda node: None)
+        self._roster = None if roster is None else roster.resolved(self.partition_of)
         self._warned = False
         self._round: KnownRound | None = None
         self._state: Any = attack.init()
@@ -269,9 +274,10 @@ class ColludingGrid(Grid):
         def sent(rows: torch.Tensor) -> torch.Tensor:
             return torch.stack([one.decoded(row, rng(one)) for one, row in zip(byzantine, rows, strict=True)])  # (b, d)
 
+        nodes = [reply.message.metadata.src_node_id for reply in (*honest, *byzantine)]
         seen = Seen(
             torch.stack([one.x for one in honest]),  # (h, d)
-            tuple(one.message.metadata.src_node_id for one in honest),
+            tuple(nodes[: len(honest)]),
             tuple(one.norm for one in honest),
             len(byzantine),
             norm,
@@ -279,6 +285,8 @@ class ColludingGrid(Grid):
             generator(self._seed, f"collusion {self._attack.name}", round_=known.number),
             torch.stack([one.x for one in byzantine]),  # (b, d)
             sent,
+            () if self._roster is None else tuple(map(self._roster.weight, nodes)),
+            () if self._roster is None else tuple(self._roster[node].trusted for node in nodes),
         )
         try:
             x, self._state = crafted(self._attack, seen, known.state)

@@ -35,7 +35,7 @@ class MostAgreedSignFlip(Collusion):
     Where the honest agree, a turned sign moves a mean of signs the farthest; where they do not, signs stay honest, and they are
     the disguise: two colluders agree on ``share`` d coordinates more than two honest nodes do. Made for compressors that send
     signs. With a small share the colluders' common direction stays below the honest noise; the default was chosen for the harm
-    it does to `Spectral` under l1-sign on regressions like those of docs/robustness.md. The construction is this project's.
+    it does to `Spectral` under l1-sign on regressions as in examples/robustness.toml. The construction is this project's.
     """
 
     share: float = 0.1

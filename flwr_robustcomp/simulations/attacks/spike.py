@@ -40,7 +40,7 @@ class Spike(Collusion):
     with the sign turned at the spike. The attack aims at filters by inner products, against which all other directions are
     honest noise: the shorter the spike, the less its direction stands out of that noise, and the more of its senders stay.
     Length 1 is all of the honest length; the default was chosen for the harm it does to `Spectral` on regressions like those of
-    docs/robustness.md. The construction is this project's.
+    examples/robustness.toml. The construction is this project's.
     """
 
     length: float = 0.5

@@ -136,7 +136,7 @@ class Classification:
         self._images = load_images(data, data_dir) if sites is None else sites.examples
         self.site_names = sites.names if sites is not None and len(sites.names) > 1 else []
         if sites is not None and self.site_names:
-            require(nodes == len(sites.names), "nodes", nodes, f"{len(sites.names)}, the number of sites in {data_dir}")
+            sites.check_count(nodes)
             require(spec == PartitionSpec(), "problem.partition", partition, "left out where each site is a node")
             require(samples is None, "problem.samples", samples, "left out where each site is a node")
             shares = sites.shares

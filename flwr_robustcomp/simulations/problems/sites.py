@@ -46,6 +46,13 @@ class Sites:
     names: list[str]
     shares: list[_Integers]
 
+    def check_count(self, nodes: int) -> None:
+        """Raise unless there are so many sites; name the smallest, because a typo or a row of totals makes a site."""
+        smallest = sorted(zip(map(len, self.shares), self.names, strict=True))[:3]
+        sizes = ", ".join(f"{name!r} {size}" for size, name in smallest)
+        allowed = f"{len(self.names)}, the number of sites (fewest training rows: {sizes})"
+        require(nodes == len(self.names), "nodes", nodes, allowed)
+
 
 def load_sites(path: str, seed: int, *, label: str, site: str | None = None, features: Sequence[str] = ()) -> Sites:
     """Read the sites' rows, and hold out a fifth of each site for testing.

@@ -72,6 +72,8 @@ def _asked(run: Run) -> float:
     alpha, beta = scenario.byzantine / scenario.nodes, len(filtered(run.records[-1])) / scenario.asked
     if not alpha <= beta < 0.5:  # the theorems trim at least the Byzantine share
         return math.nan
+    if scenario.error_feedback == "auto":  # the record does not say which theorem applies
+        return math.nan
     if run.projects is None:
         needed = needed_delta(alpha, beta)
     else:

@@ -6,9 +6,9 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
-from flwr_robustcomp.simulations.records.record import RoundRecord
+from flwr_robustcomp.simulations.records.record import RoundRecord, node_names
 
-__all__ = ["Fates", "Span", "fates_of"]
+__all__ = ["Fates", "Span", "fates_of", "node_labels"]
 
 _MOST = 40
 """Rows that can be told apart on a page; of more nodes, only those that were left out most often are shown."""
@@ -117,9 +117,17 @@ def fates_of(
     told = every if len(every) <= _MOST else {*byzantine, *left_out}
     often = sorted(told, key=lambda node: (-len(left_out.get(node, ())), node))
     shown = sorted(often[:_MOST], key=lambda node: (node not in byzantine, node))
-    called = {node: f"{node}, Byzantine" if node in byzantine else str(node) for node in shown}
+    labels = node_labels(records)
+    called = {node: labels.get(node, str(node)) + ", Byzantine" * (node in byzantine) for node in shown}
     spans = [span for node, own in called.items() for span in _joined(own, left_out.get(node, []))]
     return Fates(name, title, [*called.values()], trained[-1]["round"] if trained else 0, spans, len(every) - len(shown))
+
+
+def node_labels(records: Sequence[RoundRecord]) -> dict[int, str]:
+    """Return the roster's names by node, with the id where two nodes share a name or a name looks like an id."""
+    names = node_names(records)
+    uses = Counter(names.values())
+    return {node: f"{name} ({node})" if uses[name] > 1 or name.isdecimal() else name for node, name in names.items()}
 
 
 def _joined(node: str, met: Sequence[tuple[int, str]]) -> list[Span]:

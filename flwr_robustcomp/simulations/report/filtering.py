@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Sequence
 from flwr_robustcomp.simulations.records.record import RoundRecord
 from flwr_robustcomp.simulations.report.block import Block, thinned
 from flwr_robustcomp.simulations.report.curves import lone_compressors
-from flwr_robustcomp.simulations.report.fates import Fates, fates_of
+from flwr_robustcomp.simulations.report.fates import Fates, fates_of, node_labels
 from flwr_robustcomp.simulations.report.section import Run, Section, Setting
 from flwr_robustcomp.simulations.report.series import Axis, Chart, Series, axis_of
 from flwr_robustcomp.simulations.report.tables import MISSING, Table
@@ -109,7 +109,8 @@ def nodes(section: Section) -> list[Block[Fates]]:
 def most_left_out(run: Run) -> list[list[str]]:
     """Return the nodes that were left out most often, with the number of rounds."""
     counts = Counter(node for record in run.records for node in filtered(record))
-    return [[str(node), f"{count:,} of {len(run.records) - 1:,}"] for node, count in counts.most_common(_MOST_NODES)]
+    labels, rounds = node_labels(run.records), len(run.records) - 1
+    return [[labels.get(node, str(node)), f"{count:,} of {rounds:,}"] for node, count in counts.most_common(_MOST_NODES)]
 
 
 def _times_left_out(run: Run, liars: Collection[int]) -> list[str]:

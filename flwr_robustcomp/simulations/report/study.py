@@ -193,7 +193,7 @@ def _loose(lines: Iterable[CellLine], known: set[str]) -> tuple[dict[str, list[S
         except ConfigurationError:
             unreadable.add(line.cell)
             continue
-        feedback = " with error feedback" if scenario.error_feedback else ""
+        feedback = {True: " with error feedback", False: "", "auto": ", error feedback auto"}[scenario.error_feedback]
         down = "" if scenario.downlink.name == "dense" else f", downlink {described(scenario.downlink)}"
         group = Group(
             scenario.byzantine,

@@ -21,7 +21,7 @@ def summary(section: Section, verdicts: Verdicts) -> list[str]:
     attack, then the bytes. Of a deployment: how it ended, and who was left out.
     """
     if section.deployed and section.runs:
-        return [_deployment_in_words(section, run) for run in section.runs]
+        return [_deployment_in_words(section, run) for run in section.runs] + _roster_warning(section)
     attacks = [setting for setting in section.settings if setting[1] != NO_ATTACK]
     seeds = len({cell.scenario.seed for cell in section.cells})
     lines = [
@@ -39,7 +39,14 @@ def summary(section: Section, verdicts: Verdicts) -> list[str]:
         for subject in _subjects(section):
             lines += beaten_in_words(section, verdicts, subject)
     lines += [text for setting in section.settings if (text := _extremes(section, verdicts, setting))]
-    return [line[0].upper() + line[1:] for line in [*lines, *cost_in_words(section)]]
+    return [line[0].upper() + line[1:] for line in [*lines, *cost_in_words(section), *_roster_warning(section)]]
+
+
+def _roster_warning(section: Section) -> list[str]:
+    """Repeat the first warning about lost data in a run without attack; under attack, dropping nodes is the point."""
+    clean = section.of(attack=NO_ATTACK)
+    warnings = [(run, text) for run in clean for record in run.records if (text := record.get("roster_warning"))]
+    return [f"{'The server' if section.deployed else run.cell.group.strategy} warned: {text}" for run, text in warnings[:1]]
 
 
 def _deployment_in_words(section: Section, run: Run) -> str:

@@ -10,7 +10,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Literal, Self
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
+from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator, model_validator
 
 from flwr_robustcomp.component import Component, flatten, one_line, unflatten
 from flwr_robustcomp.errors import ConfigurationError, UnknownKeyError, did_you_mean, require
@@ -56,8 +56,9 @@ class Scenario(BaseModel):
         Whether attacks on the update come before the compressor (section 4) or after it (section 5); see docs/attacks.md.
     compressor : Component
         One of `COMPRESSORS`; by default "l1-sign", and "sign" with the strategy ``majority-vote``.
-    error_feedback : bool
-        Whether clients keep and add what compression dropped.
+    error_feedback : bool or "auto"
+        Whether clients keep and add what compression dropped. "auto" is the default of an app: they do where it helps,
+        and a server that samples few nodes may choose the unbiased scale instead.
     client_momentum : float
         beta of the clients' momentum, in [0, 1).
     double_momentum : bool
@@ -98,7 +99,7 @@ class Scenario(BaseModel):
     attack: Component = Component(name="gaussian-noise")
     adversary: Literal["restricted", "arbitrary"] = "restricted"
     compressor: Component = Component(name="l1-sign")
-    error_feedback: bool = False
+    error_feedback: bool | Literal["auto"] = False
     client_momentum: float = Field(default=0.0, ge=0, lt=1)
     double_momentum: bool = False
     page_probability: float = Field(default=0.0, ge=0, le=1)
@@ -117,6 +118,12 @@ class Scenario(BaseModel):
     @classmethod
     def _compressor_of_the_strategy(cls, fields: Any) -> Any:
         return with_own_compressor(fields)
+
+    @field_validator("error_feedback", mode="before")
+    @classmethod
+    def _one_message_for_the_union(cls, value: Any) -> Any:
+        require(isinstance(value, bool) or value == "auto", "error_feedback", value, 'true or false, or "auto"')
+        return value
 
     @model_validator(mode="after")
     def _consistent(self) -> Self:

@@ -185,7 +185,7 @@ def client_mods(scenario: Scenario) -> list[Mod]:
     reply = make_problem(scenario).reply
     compression = CompressionMod(
         make_packing(scenario),
-        error_feedback=scenario.error_feedback,
+        error_feedback=None if scenario.error_feedback == "auto" else scenario.error_feedback,
         reply=reply,
         report_norm=reported_norm(scenario.strategy),
         report_delta=True,

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, Self
+from typing import Any, Literal, Self
 
 from pydantic import BaseModel, ConfigDict, Field, StrictInt, ValidationError
 
@@ -64,7 +64,7 @@ class SuiteStrategy(Component):
         Its name in tables and pictures; by default the strategy's own.
     compressor : Component, optional
         The one compressor that it runs with; by default each of the suite's.
-    error_feedback : bool, optional
+    error_feedback : bool or "auto", optional
         By default the base scenario's.
     granularity : {"model", "array"}, optional
         By default the base scenario's.
@@ -88,7 +88,7 @@ class SuiteStrategy(Component):
 
     label: str | None = None
     compressor: Component | None = None
-    error_feedback: bool | None = None
+    error_feedback: bool | Literal["auto"] | None = None
     granularity: Granularity | None = None
     client_momentum: float | None = None
     double_momentum: bool | None = None

@@ -8,6 +8,7 @@ from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import Scenario, run_scenario
 from flwr_robustcomp.simulations.problems import Classification
 from flwr_robustcomp.simulations.problems.sites import load_sites
+from flwr_robustcomp.simulations.report.fates import fates_of
 
 SIZES = {"Bern": 50, "NA": 10, "Zürich": 20}
 ROWS = [
@@ -55,7 +56,7 @@ def test_spreadsheets_and_files_per_site_read_like_the_plain_file(tmp_path):
         ("Bern,1,a,", {}, "line 82: column ill must have a value"),
         ("Bern,1,a,NA", {}, "line 82: column ill must have a value"),
         (",1,a,1", {}, "line 82: column site must have a value"),
-        ("Basel,1,a,1", {}, "nodes must be 4, the number of sites"),
+        ("Basel,1,a,1", {}, "nodes must be 4, the number of sites .*'Basel' 1"),
         ("", {"features": ["dose", "ill"]}, "without the label"),
         ("", {"partition": "dirichlet"}, "problem.partition must be left out"),
     ],
@@ -63,6 +64,16 @@ def test_spreadsheets_and_files_per_site_read_like_the_plain_file(tmp_path):
 def test_bad_tables_name_the_cause(tmp_path, row, options, message):
     with pytest.raises(ConfigurationError, match=message):
         Classification(3, 0, data="csv", data_dir=saved(tmp_path, f"{TEXT}\n{row}"), label="ill", site="site", **options)
+
+
+def test_the_names_of_sites_reach_the_report(tmp_path):
+    data = saved(tmp_path, TEXT.replace("NA,", "</script><b>NA,"))
+    problem = {"name": "classification", "data": "csv", "data_dir": data, "label": "ill", "site": "site", "hidden": 4}
+    attack = {"name": "scaling", "factor": -100.0, "partitions": [0]}
+    scenario = Scenario(
+        problem=problem, nodes=3, byzantine=1, attack=attack, rounds=1, strategy={"name": "robust-compressed", "roster": True}
+    )
+    assert fates_of(run_scenario(scenario), 3, {0}).names == ["</script><b>NA, Byzantine", "Bern", "Zürich"]
 
 
 def test_sites_train(tmp_path):
