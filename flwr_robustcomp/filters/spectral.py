@@ -56,7 +56,8 @@ class Spectral(Filter):
     than vectors it grows, and for d <= t + 1 there is no estimate at all: the budget is always spent.
 
     *Three or four vectors* have too few eigenvalues for that. With t = 1 the estimate is then the smallest lambda_1 of the
-    subsets that leave one vector out, which SMEA minimises. One subset is honest, so this too is at most lambda_H.
+    subsets that leave one vector out, which SMEA minimises. One subset is honest, so this too is at most lambda_H. It is the
+    tighter estimate, and so few vectors hardly spread their eigenvalues: the threshold is 1 + (kappa - 1) / 4, 1.5 by default.
 
     *Weights.* A vector that is trusted, or heavier than what is left of the budget (`Weights`), stays. The search goes on
     among the others. The two bounds below are for equal weights.
@@ -186,5 +187,6 @@ def _is_met(gram: Matrix, values: npt.NDArray[np.floating[Any]], trim: int, slac
     """Whether lambda_1 <= kappa lambda_{t+2}, of eigenvalues in ascending order; see `Spectral` for three and four vectors."""
     if trim == 1 and len(gram) < 5:
         others = (np.delete(np.delete(gram, i, axis=0), i, axis=1) for i in range(len(gram)))
-        return bool(values[-1] <= slack * max(min(np.linalg.eigvalsh(centred(rest))[-1] for rest in others), 0.0))
+        honest = min(np.linalg.eigvalsh(centred(rest))[-1] for rest in others)
+        return bool(values[-1] <= (1 + (slack - 1) / 4) * max(honest, 0.0))
     return bool(values[-1] <= slack * max(values[-trim - 2], 0.0))

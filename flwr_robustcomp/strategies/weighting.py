@@ -66,9 +66,10 @@ class WeightedUpdates:
         limit = np.inf if factor is None else length_limit(lengths, trim, factor)
         stopped = lengths > limit
         if self.weights is not None:
-            # Byzantine nodes can flatten the fitted scales. To drop a large node, even linear growth must not explain it.
-            further_growth = np.maximum(1.0, relative_sizes(self.weights.shares) / self.scales)
-            stopped = ~self.weights.trusted & (lengths / further_growth > limit)
+            stopped &= ~self.weights.trusted
+            if not self.weights.may_drop(np.flatnonzero(stopped).tolist()):
+                # More than can be Byzantine, so the fit may be too flat: spare what linear growth in size would explain.
+                stopped &= lengths / np.maximum(1.0, relative_sizes(self.weights.shares) / self.scales) > limit
         return [self.nodes[i] for i in np.flatnonzero(stopped | (np.maximum(self.norms, lengths) > LONGEST))]
 
     def without(self, nodes: Container[int]) -> WeightedUpdates:
