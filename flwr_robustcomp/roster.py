@@ -45,6 +45,9 @@ class Site:
         require(isinstance(self.trusted, bool), "trusted", self.trusted, "true or false")
 
 
+_UNLISTED = Site()
+
+
 @dataclass(frozen=True)
 class Roster:
     """Entries by the node id that Flower authenticates, or by ``"partition-N"`` until they are `resolved`.
@@ -60,7 +63,7 @@ class Roster:
     sites: Mapping[int | str, Site] = field(default_factory=dict)
 
     def __getitem__(self, node: int) -> Site:
-        return self.sites.get(node) or Site()
+        return self.sites.get(node) or _UNLISTED
 
     @functools.cached_property
     def names(self) -> dict[int, str]:

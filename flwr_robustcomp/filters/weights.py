@@ -83,8 +83,8 @@ def explained_lengths(norms: _Floats, sizes: _Floats) -> _Floats:
 
     That is size^p. The exponent depends on how clients train, and changes during a run: near 1 for local epochs of steps
     that agree, 1/2 for steps that are mostly noise, and 0 where all nodes take the same number of steps. So it is fitted in
-    each round, as a repeated median (Siegel 1982) of the slopes of log norm against log size, and held in [0, 1]. A slope
-    counts by the distance of its two log sizes, because that of nearly equal sizes is noise.
+    each round, as a repeated median (Siegel 1982) of the slopes of log norm against log size, and held in [0, 1]. The slope
+    between nearly equal sizes is noise and hardly counts. From a ratio of two all count alike, so no node has leverage.
 
     Examples
     --------
@@ -99,5 +99,6 @@ def explained_lengths(norms: _Floats, sizes: _Floats) -> _Floats:
     if not run.any():
         return np.ones_like(norms)
     slopes = np.divide(rise, run, out=np.zeros_like(run), where=run != 0)
-    by_node = np.quantile(slopes, 0.5, axis=1, weights=np.abs(run), method="inverted_cdf")
+    votes = np.square(np.square(np.minimum(np.abs(run), np.log(2))))
+    by_node = np.quantile(slopes, 0.5, axis=1, weights=votes, method="inverted_cdf")
     return np.asarray(relative ** np.clip(np.median(by_node), 0.0, 1.0))

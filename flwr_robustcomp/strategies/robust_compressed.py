@@ -42,7 +42,7 @@ from flwr_robustcomp.strategies.rule_checks import check_leaves, check_served
 from flwr_robustcomp.strategies.server_step import Plain, ServerStep, StepState
 from flwr_robustcomp.strategies.sketch import Runs, choose_runs, misleading, shown
 from flwr_robustcomp.strategies.trusted_root import AskedRoot, RootFunction, TrustedRoot, checked_root
-from flwr_robustcomp.strategies.weighting import LONGEST, WeightedUpdates, Weighting
+from flwr_robustcomp.strategies.weighting import LONGEST, WeightedUpdates, Weighting, federation_sizes
 from flwr_robustcomp.strategies.words import listed, node_label
 from flwr_robustcomp.theory import Adversary
 
@@ -75,7 +75,7 @@ class RobustCompressed(Remembering, CompressedStrategy):
     ----------
     trim : int or float
         How many Byzantine nodes to expect: a count, or a fraction in [0, 0.5) of the accepted replies, rounded up. With
-        unequal weights, t of m replies stand for t/m of the weight.
+        unequal weights, t of m replies stand for t/m of the connected nodes' weight.
     roster : mapping or str or Path, optional
         ``{node_id: {"name": ..., "examples": ..., "trusted": ...}}``, each field optional, or the path of a TOML or CSV file.
         Updates are weighted by ``examples``; a node without gets the smallest declared size. Trusted nodes are never dropped
@@ -198,6 +198,7 @@ class RobustCompressed(Remembering, CompressedStrategy):
         unequal = self.history.weighted or any(site.trusted for site in self.roster.sites.values())
         require(not unequal or isinstance(self.rule, Mean), "rule", self.rule.name, "mean where nodes are weighted or trusted")
         self._warned: set[str] = set()
+        self._connected: list[int] = []
         self._asked = 0  # nodes of the current round that do not abstain
         self._trims = bool(trim or any(filter_.trim for filter_ in self.filters))
         screen = checked_length_screen((_SCREEN if self._trims else None) if length_screen == "auto" else length_screen)
@@ -277,13 +278,14 @@ class RobustCompressed(Remembering, CompressedStrategy):
         self.roster = self.history.roster = self.roster.resolved(getattr(grid, "partition_of", None))
         messages = list(super().configure_train(server_round, arrays, config, grid))
         nodes = sorted(message.metadata.dst_node_id for message in messages)
-        if self.roster.sites and not any(node in self.roster.sites for node in grid.get_node_ids()):
+        self._connected = list(grid.get_node_ids()) if self.roster.sites or self.history.weighted else []
+        if self.roster.sites and not any(node in self.roster.sites for node in self._connected):
             self._warn("unlisted", "no connected node is in the roster: a SuperNode keeps its id only if it is authenticated")
         if self.weighting == "equal" and self.roster.smallest:
             if unlisted := [node_label(node, self.roster.names) for node in nodes if self.roster[node].examples is None]:
                 weight = f"weigh as its smallest, {self.roster.smallest} examples"
                 self._warn("unlisted", f"nodes without a size in the roster {weight}: {listed(unlisted)}")
-            self._check_coverage({node: self.roster.weight(node) for node in nodes})
+            self._check_coverage(federation_sizes(self._connected, self.roster), len(nodes))
         return messages
 
     def _need(self) -> Need:
@@ -295,16 +297,13 @@ class RobustCompressed(Remembering, CompressedStrategy):
         for update in [update for update in screened.accepted if self.roster[update.node_id].examples == 0]:
             screened.accepted.remove(update)
             screened.abstentions.append(update)
-        self._asked = len({*screened.asked, *screened.late}) - len(getattr(screened, "abstained", ()))
-        if self.weighting == "examples":
-            self._check_coverage({u.node_id: self.roster.weight(u.node_id, u.weight) for u in screened.accepted})
+        self._asked = len({*screened.asked, *screened.late}) - len(screened.abstained)
         return screened
 
-    def _check_coverage(self, weights: Mapping[int, float]) -> None:
-        m = sum(weight > 0 for weight in weights.values())
+    def _check_coverage(self, sizes: Mapping[int, float], m: int) -> None:
         if self._trims and m >= FEWEST_DEFENDED:
             trim = max(trim_of(part.trim, m) for part in (self, *self.filters))
-            self._warn("uncovered", uncovered_warning(weights, self.roster, trim / m))
+            self._warn("uncovered", uncovered_warning(sizes, self.roster, trim / m))
 
     def _warn(self, topic: str, warning: str | None) -> None:
         """Log the first warning on a topic."""
@@ -315,7 +314,11 @@ class RobustCompressed(Remembering, CompressedStrategy):
     def aggregate(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
         """Weigh, set aside what is too long, filter by inner products, aggregate straight from the bits, step."""
         trim = max(trim_of(round_.counted(part.trim), len(round_)) for part in (self, *self.filters))
-        updates = WeightedUpdates.of(round_, self.roster, self.weighting, trim, rescale=self.root is None)
+        believed = round_.updates if self.weighting == "examples" else ()
+        sizes = federation_sizes([*self._connected, *round_.nodes], self.roster, believed)
+        if believed:
+            self._check_coverage(sizes, len(round_))
+        updates = WeightedUpdates.of(round_, self.roster, sizes, trim, rescale=self.root is None)
         norms, lengths = _by_node(round_, updates.norms), _by_node(round_, updates.lengths)
         causes = dict.fromkeys(updates.overlong(trim, self.length_screen), "length-screen")
         runs, hidden = self._sketch(round_.without(causes), norms)

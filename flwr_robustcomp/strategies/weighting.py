@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
@@ -12,15 +12,23 @@ from flwr_robustcomp.filters import Matrix, Vectors
 from flwr_robustcomp.filters.length import length_limit
 from flwr_robustcomp.filters.weights import Weights, explained_lengths, relative_sizes
 from flwr_robustcomp.roster import Roster
+from flwr_robustcomp.strategies.replies.update import Update
 from flwr_robustcomp.strategies.round import Round
 
-__all__ = ["LONGEST", "WeightedUpdates", "Weighting"]
+__all__ = ["LONGEST", "WeightedUpdates", "Weighting", "federation_sizes"]
 
 Weighting = Literal["equal", "examples"]
 """Whether the example counts that clients report are believed."""
 
 LONGEST = 2.0**480
 """The largest norm that filters see: sums of products of longer vectors overflow."""
+
+
+def federation_sizes(connected: Iterable[int], roster: Roster, believed: Sequence[Update] = ()) -> dict[int, float]:
+    """Return each node's declared size, or else the count in its ``believed`` update, or else the mean of those counts."""
+    reported = {update.node_id: update.weight for update in believed}
+    typical = sum(reported.values()) / max(1, len(reported))
+    return {node: roster.weight(node, reported.get(node, typical)) for node in sorted({*connected, *reported})}
 
 
 @dataclass(frozen=True)
@@ -43,16 +51,20 @@ class WeightedUpdates:
     weights: Weights | None
 
     @classmethod
-    def of(cls, round_: Round, roster: Roster, weighting: Weighting, trim: int, *, rescale: bool) -> WeightedUpdates:
-        """Weigh a round; a trim of t among m updates stands for t/m of the weight."""
-        norms, believed = np.array(round_.norms()), weighting == "examples"
-        sizes = np.array([roster.weight(update.node_id, update.weight if believed else 0) for update in round_.updates], float)
+    def of(cls, round_: Round, roster: Roster, federation: Mapping[int, float], trim: int, *, rescale: bool) -> WeightedUpdates:
+        """Weigh a round, given `federation_sizes`.
+
+        A trim of t among m updates stands for t/m of the federation's weight, not of the round's: in a sample, or while a
+        large node is late, one Byzantine node can hold most of the round.
+        """
+        norms, sizes = np.array(round_.norms()), np.array([federation[node] for node in round_.nodes], float)
         trusted = np.array([roster[node].trusted for node in round_.nodes])
         if (sizes == sizes[0]).all() and not trusted.any():
             return cls(round_.nodes, norms, np.ones_like(norms), None)
         scales = explained_lengths(np.minimum(norms, LONGEST), sizes) if rescale else np.ones_like(norms)
         shares = np.maximum(sizes / sizes.sum(), np.finfo(float).tiny)
-        return cls(round_.nodes, norms, scales, Weights(shares, trusted, trim / len(round_)))
+        budget = trim / len(round_) * sum(federation.values()) / float(sizes.sum())
+        return cls(round_.nodes, norms, scales, Weights(shares, trusted, budget))
 
     @property
     def lengths(self) -> Matrix:

@@ -197,7 +197,7 @@ class RunHistory:
             seconds={} if timing is None else timing.seconds(time.monotonic()),
             alarm=None if report.step is None else self._watch.judge(report.step),
             minority_warning=None if report.spread is None else self._drops.judge(report.kept, report.trimmed),
-            abstained=getattr(screened, "abstained", ()),
+            abstained=tuple(sorted(screened.abstained)),
             examples={update.node_id: update.weight for update in screened.accepted if update.weight},
         )
         if self.roster is not None:
@@ -208,7 +208,7 @@ class RunHistory:
                 roster_warning=self._roster_watch.judge(report, self.roster, weighted=self.weighted),
             )
         report.log(self.reports[-1] if self.reports else None)
-        accepted = [update.node_id for update in screened.accepted] + list(getattr(screened, "abstained", ()))
+        accepted = [update.node_id for update in screened.accepted] + list(screened.abstained)
         self.ledger.enter(report.round_, screened.asked, accepted, screened.rejected)
         if report.rejected:
             LOG.warning("\t> rejected so far: %s", self.ledger.total())

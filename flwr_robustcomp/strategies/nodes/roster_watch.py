@@ -19,6 +19,9 @@ _STREAK = 3
 _MISPLACED = 0.2
 """Sizes differ widely if equal weights give this share of the weight to the wrong nodes (their total variation distance)."""
 
+_NEGLIGIBLE = 0.02
+"""Below this share of the weight, drops get no warning: the updates of tiny nodes are noisy, and often stand out."""
+
 _ADD_ROSTER = (
     'add strategy.roster = "/path/to/roster.toml" to the robustcomp table (`robustcomp roster RECORD` drafts the file)'
 )
@@ -56,8 +59,10 @@ class RosterWatch(BaseModel):
         total = sum(sizes.values())
         shares = {node: size / total for node, size in sizes.items()}
         warning = None if weighted else _unequal_sizes(shares, roster)
-        if warning is None and (dropped := [node for node in report.trimmed if self.streaks[node] >= _STREAK]):
-            held = f" and hold {sum(shares.get(node, 0) for node in dropped):.0%} of the round's data" if shares else ""
+        dropped = [node for node in report.trimmed if self.streaks[node] >= _STREAK]
+        lost = sum(shares.get(node, 0) for node in dropped)
+        if warning is None and dropped and (not weighted or lost >= _NEGLIGIBLE):
+            held = f" and hold {lost:.0%} of the round's data" if shares else ""
             fix = (
                 "add trusted = true to their roster entries" if roster.sites else f"{_ADD_ROSTER} and mark them trusted = true"
             )
