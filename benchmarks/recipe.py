@@ -16,6 +16,7 @@ import torch
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg, FedTrimmedAvg
+from threadpoolctl import threadpool_limits
 from torch import Tensor
 
 from benchmarks import trained
@@ -130,6 +131,7 @@ def prepare_server(model: str, nodes: int, strategy: str = "default", threads: i
             reply.content["arrays"][wire.MODEL_ARRAY] = wire.pack(q.compress(x), q)
         replies.append(reply)
     sent = statistics.mean(_bytes(reply.content) for reply in replies)
+    threadpool_limits(threads)
     torch.set_num_threads(threads)
 
     def arm() -> Callable[[], tuple[int, float, int]]:

@@ -32,6 +32,7 @@ from flwr_robustcomp.old_api import SECAGG_CONFIG, SECAGG_REFUSED
 from flwr_robustcomp.packing import RARELY_SAMPLED, Granularity, Packing
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.spans import Span, compress_rows, measured_deltas, parts_of
+from flwr_robustcomp.wire.dense import VectorBuffer
 
 __all__ = ["CompressionMod", "Packed"]
 
@@ -190,8 +191,10 @@ class CompressionMod(TrainingMod):
 
         arrays, dropped = ArrayRecord(), []
         for i, part in enumerate(parts):
-            x = read_update(layout, part.slots, model, replied, self.reply)
-            for slot in part.slots:
+            buffer = VectorBuffer(part.stop - part.start, layout.working_dtype)  # x, then x + e, then the new residual
+            x = buffer.view()
+            for slot in reversed(part.slots):  # malloc gives memory back from the end of its heap
+                read_update(layout, [slot], model, replied, self.reply, out=x[slot.start - part.start : slot.stop - part.start])
                 replied.pop(slot.name, None)
             residual, held = None if before is None else before[i], None
             if residual is not None and self.partial:
@@ -209,11 +212,12 @@ class CompressionMod(TrainingMod):
             for span, payload in zip(part.spans, packed.payloads[0], strict=True):
                 arrays[span.name or wire.MODEL_ARRAY] = wire.pack(payload, span.compressor)
             if packed.residuals is not None:
-                lost = packed.residuals[0]
-                dropped.append(wire.to_array(lost if held is None else lost.add_(held)))
-                del lost
+                _store(buffer.view(), packed.residuals[0], held)
             norms, deltas = packed.norms, packed.deltas
             del x, packed, residual, held  # the next part comes in their place, not beside them
+            if feedback:
+                dropped.append(buffer.finish())
+            del buffer
         sent = dict(arrays)
         for name, tensor in aside.items():
             arrays[name] = wire.to_array(tensor)
@@ -272,6 +276,14 @@ class CompressionMod(TrainingMod):
             norms=[] if order is None else [vector_norm(row, order) for row in rows],
             deltas=measured_deltas(rows, payloads, spans, dropped) if self.report_delta else [],
         )
+
+
+def _store(out: Tensor, residual: Tensor, held: Tensor | None) -> None:
+    """Write the new residual, unless it was computed in that place, and add what was held back of the old one."""
+    if residual.data_ptr() != out.data_ptr():
+        out.copy_(residual)
+    if held is not None:
+        out.add_(held)
 
 
 @dataclass(frozen=True)

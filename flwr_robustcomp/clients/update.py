@@ -93,14 +93,20 @@ def check_names(layout: Layout, names: Collection[str], *, partial: bool = False
 
 
 def read_update(
-    layout: Layout, slots: Sequence[Slot], model: Mapping[str, Tensor], arrays: Mapping[str, Array], reply: Reply
+    layout: Layout,
+    slots: Sequence[Slot],
+    model: Mapping[str, Tensor],
+    arrays: Mapping[str, Array],
+    reply: Reply,
+    *,
+    out: Tensor | None = None,
 ) -> Tensor:
-    """Read x of neighbouring arrays, in working precision; zero where an array is missing."""
+    """Read x of neighbouring arrays, in working precision, as a new vector or into ``out``; zero where an array is missing."""
     first = slots[0].start
-    x = torch.empty(slots[-1].stop - first, dtype=layout.working_dtype)
-    out = x.numpy()
+    x = torch.empty(slots[-1].stop - first, dtype=layout.working_dtype) if out is None else out
+    entries = x.numpy()
     for slot in slots:
-        part = out[slot.start - first : slot.stop - first].reshape(slot.shape)
+        part = entries[slot.start - first : slot.stop - first].reshape(slot.shape)
         if slot.name not in arrays:
             part[...] = 0
             continue

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import numpy as np
 import numpy.typing as npt
+import torch
 
 from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.bits import bitmap_rows, words_at
@@ -89,7 +90,7 @@ def _add(products: Floats, signs: Signs, scales: Floats, pieces: Pieces, wanted:
     rows = -(-m // _TILE)
 
     def work(first: int, last: int) -> None:
-        room = np.empty(rows * _TILE * _ROOM, np.uint64)
+        room = torch.empty(rows * _TILE * _ROOM, dtype=torch.int64).numpy()  # torch aligns it to a cache line
         add(place(products), first, last, *bodies, m, *tables, len(pieces), place(room), _ROOM)
 
     tiles = sum(rows - row for row in range(-(-wanted // _TILE)))

@@ -23,18 +23,31 @@ ALWAYS_INLINE __m256i in_both(const uint64_t *x, const uint64_t *y, size_t behin
 ALWAYS_INLINE __m256i differing_in_both(const uint64_t *x, const uint64_t *y, size_t behind) {
   return _mm256_and_si256(in_both(x, y, 0), differing(x + behind, y + behind, 0));
 }
+
+/* As compare_signs, for WIDE words after to_parities. The three counts of a row share their sum across the lanes. */
+static inline void compare_wide(counts differ, const uint64_t *x, const uint64_t *y, size_t stride) {
+  for (int a = 0; a < TILE; a++) {
+    __m256i row = _mm256_setzero_si256();
+    for (int b = TILE; b-- > 0;) {
+      const uint64_t *left = x + a * stride, *right = y + b * stride;
+      __asm__ volatile("" : "+r"(left), "+r"(right)); /* or the compiler copies their words to the stack, to save loads */
+      row = _mm256_add_epi64(_mm256_slli_epi64(row, 16), count_from_parities(differing, left, right, 0));
+    }
+    uint64_t sum = (uint64_t)(row[0] + row[1] + row[2] + row[3]);
+    for (int b = 0; b < TILE; b++) differ[a][b] = sum >> 16 * b & 0xFFFF;
+  }
+}
 #else /* the compiler counts as many at a time as the processor can */
 enum { WIDE = 1 << 30 };
 #define count_wide(words, x, y, n, behind) 0
+#define compare_wide(differ, x, y, stride) compare_signs(differ, x, y, stride, WIDE)
+#define to_parities(x) (void)0
 #endif
 
 /* In how many bits any of three vectors differs from any of three others; n words each, side by side. */
 static inline void compare_signs(counts differ, const uint64_t *x, const uint64_t *y, size_t stride, size_t n) {
   counts found = {{0}};
-  size_t wide = n / WIDE * WIDE;
-  for (int a = 0; wide && a < TILE; a++)
-    for (int b = 0; b < TILE; b++) found[a][b] = count_wide(differing, x + a * stride, y + b * stride, wide, 0);
-  for (size_t w = wide; w < n; w++)
+  for (size_t w = 0; w < n; w++)
     for (int a = 0; a < TILE; a++)
       for (int b = 0; b < TILE; b++) found[a][b] += count_ones(x[a * stride + w] ^ y[b * stride + w]);
   memcpy(differ, found, sizeof found);
@@ -61,6 +74,17 @@ static inline void compare_ternary(counts both, counts differ, const uint64_t *x
   }
 }
 
+/* Adds the products over a piece to tile (i, j), as far as it has rows and columns. Without `both` no entry is zero. */
+static inline __attribute__((always_inline)) void add_tile(double *restrict out, size_t m, const double *restrict scales, size_t i,
+                                                           size_t j, size_t rows, size_t columns, size_t size,
+                                                           uint64_t (*both)[TILE], counts differ) {
+  for (size_t a = 0; a < TILE && a < rows; a++)
+    for (size_t b = 0; b < TILE && b < columns; b++) {
+      int64_t product = (int64_t)(both ? both[a][b] : size) - 2 * (int64_t)differ[a][b];
+      out[(i * TILE + a) * m + j * TILE + b] += (double)product * scales[i * TILE + a] * scales[j * TILE + b];
+    }
+}
+
 /* out[i][j] += sum over pieces of <x_i, x_j> scale_i scale_j, for the tiles from to to - 1 of those on the diagonal and above.
  *
  * Piece p has the coordinates starts[p] to starts[p + 1] - 1 and the scales of block blocks[p]. minus may be NULL: then a bit
@@ -77,6 +101,7 @@ RC_EXPORT void RC(multiply_signs)(double *out, size_t from, size_t to, const uin
       for (size_t i = 0; i < m; i++) {
         uint64_t *own = room + i * words + used;
         copy_bits(own, plus[i], start, stop);
+        if (!minus && n == WIDE) to_parities(own);
         if (!minus) continue;
         copy_bits(own + n, minus[i], start, stop);
         for (size_t w = 0; w < n; w++) own[w] |= own[n + w];
@@ -93,12 +118,10 @@ RC_EXPORT void RC(multiply_signs)(double *out, size_t from, size_t to, const uin
           const double *own = scales + (size_t)blocks[p] * m;
           counts both, differ;
           if (minus) compare_ternary(both, differ, x, y, words, n);
+          else if (n == WIDE) compare_wide(differ, x, y, words);
           else compare_signs(differ, x, y, words, n);
-          for (size_t a = i * TILE; a < (i + 1) * TILE && a < m; a++)
-            for (size_t b = j * TILE; b < (j + 1) * TILE && b < m; b++) {
-              double agree = minus ? (double)both[a % TILE][b % TILE] : (double)size;
-              out[a * m + b] += (agree - 2 * (double)differ[a % TILE][b % TILE]) * own[a] * own[b];
-            }
+          if (!minus && (j + 1) * TILE <= m) add_tile(out, m, own, i, j, TILE, TILE, size, NULL, differ);
+          else add_tile(out, m, own, i, j, m - i * TILE, m - j * TILE, size, minus ? both : NULL, differ);
           x += planes * n, y += planes * n;
         }
       }

@@ -7,6 +7,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+import numpy as np
 import torch
 from flwr.app import Array, ArrayRecord
 from torch import Tensor
@@ -70,7 +71,9 @@ def next_model(
     arrays: dict[str, Array] = {name: wire.to_array(tensor) for name, tensor in aside.items()}
     distances: list[float] = []
     parts = parts_of(spans, layout.compressed, whole=radius is not None)
-    room = torch.empty(max(part.stop - part.start for part in parts), dtype=layout.working_dtype)
+    # Memory from numpy, which asks the system for huge pages: faults of small ones would take longer than the sum.
+    size = max(part.stop - part.start for part in parts)
+    room = torch.from_numpy(np.empty(size, f"f{layout.working_dtype.itemsize}"))
     for part in parts:
         w = room[: part.stop - part.start]
         moves = step.part(part, out=w) if isinstance(step, PackedSum) else step[part.start : part.stop]

@@ -22,7 +22,7 @@ from flwr_robustcomp.errors import ConfigurationError, WireError
 from flwr_robustcomp.one_slot import OneSlot
 from flwr_robustcomp.wire.packed import IDENTITY, pack, read_packed, stype_of
 
-__all__ = ["dense_values", "from_arrays", "read_dense", "shared_tensors", "to_array", "to_arrays", "view_dense"]
+__all__ = ["VectorBuffer", "dense_values", "from_arrays", "read_dense", "shared_tensors", "to_array", "to_arrays", "view_dense"]
 
 _NUMPY = "numpy.ndarray"
 _BFLOAT16 = stype_of(IDENTITY)
@@ -68,6 +68,27 @@ def to_array(tensor: Tensor) -> Array:
     # Joined, the entries are copied once.
     data = b"".join((_npy_header(ndarray.dtype.str, ndarray.shape), ndarray.reshape(-1).view(np.uint8).data))
     return Array(_dtype_str(ndarray.dtype), ndarray.shape, _NUMPY, data)
+
+
+class VectorBuffer:
+    """A vector of float32 or float64 that is computed in the very bytes that its Array will have.
+
+    An Array needs immutable bytes. `BytesIO` hands its own over without a copy once nothing views them, and copies otherwise.
+    """
+
+    def __init__(self, size: int, dtype: torch.dtype) -> None:
+        self._size, self._dtype = size, _FLOATING[dtype]
+        header = _npy_header(self._dtype.str, (size,))
+        self._file = BytesIO(bytes(len(header) + size * dtype.itemsize))
+        self._start = self._file.write(header)
+
+    def view(self) -> Tensor:
+        """Return the vector, to be written to; zeros at first."""
+        return torch.from_numpy(np.frombuffer(self._file.getbuffer(), self._dtype, offset=self._start))
+
+    def finish(self) -> Array:
+        """Return the vector as `to_array` would; let go of all views first."""
+        return Array(_dtype_str(self._dtype), (self._size,), _NUMPY, self._file.getvalue())
 
 
 def read_dense(array: Array, shape: tuple[int, ...] | None = None, dtype: torch.dtype | None = None) -> Tensor:
