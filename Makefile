@@ -96,8 +96,9 @@ check: docs lint types test test-deployment ## Everything that CI runs
 figures: $(READY) ## Reproduce the paper's figures 1 to 3 with 20 runs each (figure 4 needs data: docs/figures.md)
 	@for n in 1 2 3; do $(BIN)/robustcomp reproduce figure$$n --out $(OUT)/figures || exit $$?; done
 
-bench: $(READY) ## Measure speed, size and memory side by side; writes docs/benchmarks.md
-	@$(BIN)/python -m benchmarks
+bench: $(READY) ## Measure the default recipe on trained updates beside Flower's strategies (downloads two models; MNIST=FOLDER trains on MNIST)
+	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --upgrade --target $(OUT)/bench/packages 'transformers>=4.57,<5' "$$(grep '^numpy==' constraints.txt)"
+	@PYTHONPATH=$(OUT)/bench/packages $(BIN)/python -m benchmarks
 
 compressors: $(READY) ## Measure every compressor; writes docs/compressors.md
 	@OMP_NUM_THREADS=1 $(BIN)/robustcomp compressors --markdown docs/compressors.md

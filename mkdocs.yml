@@ -123,7 +123,6 @@ nav:
       - Privacy, measured: privacy.md
       - Hostile replies: hostile-replies.md
       - Wire format: wire-format.md
-      - Benchmarks: benchmarks.md
       - Changelog: changelog.md  # docs/site/hooks.py takes it from the root of the repository
       - API:
           - flwr_robustcomp: reference/api/flwr_robustcomp.md
