@@ -19,9 +19,12 @@ from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, Snapshot, writ
 from flwr_robustcomp.checkpoints.strategy_state import name_of
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.flower import LOG, start_options
+from flwr_robustcomp.flower.grids import grids_in
 from flwr_robustcomp.randomness import global_random_state
+from flwr_robustcomp.strategies.flower.inner import layers_of
 from flwr_robustcomp.strategies.flower.stateful import stateful
-from flwr_robustcomp.strategies.packed_strategy import PackedStrategy
+from flwr_robustcomp.strategies.observer import MetricNames
+from flwr_robustcomp.strategies.packed_strategy import PackedStrategy, is_user_code
 
 __all__ = ["Checkpointed", "KeepsNodeStates"]
 
@@ -111,7 +114,8 @@ class Checkpointed(Strategy):
             changed then. If another run is at work there, or the folder can no longer be written. If ``should_stop`` is given
             to a Flower that has none.
         """
-        more = start_options(None if should_stop is None else self._stops(grid, should_stop))
+        engine = next((layer for layer in grids_in(grid) if isinstance(layer, KeepsNodeStates)), grid)
+        more = start_options(None if should_stop is None else self._stops(engine, should_stop))
         with locked(self.path.parent):
             found = find_resumption(
                 self.path, run=self.run, strategy=self.strategy, initial=initial_arrays, num_rounds=num_rounds
@@ -119,22 +123,30 @@ class Checkpointed(Strategy):
             if found is not None:
                 round_ = found.snapshot.round_
                 LOG.info("Going on after round %d of %s; Flower counts the rounds that are left from 1", round_, self.path)
-                found.put_in_place(self.strategy, grid, self.app_state)
+                found.put_in_place(self.strategy, engine, self.app_state)
             self._begin(initial_arrays)
             if found is not None:
                 self._go_on(found)
-            # The strategy's own `start` does not run.
-            own = grid
-            if isinstance(self.strategy, PackedStrategy):
-                own, evaluate_fn = self.strategy.begin(grid, timeout), self.strategy.observed(evaluate_fn)
+            streaming = grid
+            for layer in layers_of(self.strategy):
+                if isinstance(layer, PackedStrategy):
+                    streaming, evaluate_fn = (
+                        layer.begin(grid, timeout, whole=layer is not self.strategy),
+                        layer.observed(evaluate_fn),
+                    )
+                    self._restore_metric_names(layer.history.metric_names)
+                if is_user_code(layer.start):
+                    LOG.warning("Checkpointed runs the rounds itself: %s.start is not called", type(layer).__name__)
             if not (left := num_rounds - self._done):
                 LOG.warning(
                     "All %d rounds are done already, and nothing is trained: give more rounds, or another folder than %s",
                     num_rounds,
                     self.path.parent.absolute(),
                 )
-            hook = self._hook(grid, num_rounds, evaluate_fn, evaluated=found is not None)
-            super().start(own, self._result.arrays, left, timeout, train_config, evaluate_config, evaluate_fn=hook, **more)
+            hook = self._hook(engine, num_rounds, evaluate_fn, evaluated=found is not None)
+            super().start(
+                streaming, self._result.arrays, left, timeout, train_config, evaluate_config, evaluate_fn=hook, **more
+            )
         return self._result
 
     def note(self, value: Any) -> None:
@@ -204,6 +216,12 @@ class Checkpointed(Strategy):
         self._entered = len(self._notes)
         self._mark = found.snapshot.history
         self._unsaved.extend(found.snapshot.rounds)  # none, but those of format 1, which had no history beside it
+
+    def _restore_metric_names(self, names: MetricNames) -> None:
+        """Let the observers' series keep the names that they had before the checkpoint."""
+        for server_round in range(self._done + 1):
+            names.label(self._result.evaluate_metrics_clientapp.get(server_round, {}), "nodes")
+            names.label(self._result.evaluate_metrics_serverapp.get(server_round, {}), "server")
 
     def _hook(
         self,

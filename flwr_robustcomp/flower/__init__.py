@@ -1,15 +1,15 @@
 """Every touch of Flower's internals, in one place, so that a Flower that changes them breaks one package and one test.
 
 Most of it serves our own grids: under `flwr run` and in a deployment Flower does this itself. Versions differ
-(docs/how-to/flower-versions.md). What differs is found by its name or parameter, never by comparing version numbers.
+(docs/integration.md). What differs is found by its name or parameter, never by comparing version numbers.
 """
 
 from __future__ import annotations
 
 import copy
+import importlib
 import inspect
 import logging
-import sys
 from collections.abc import Callable, Iterable, Mapping
 from importlib.metadata import PackageNotFoundError, version
 from typing import Any
@@ -56,6 +56,7 @@ __all__ = [
     "allow_time_to_end",
     "answering",
     "assume_identity",
+    "check_internals",
     "empty_run",
     "envelope",
     "flower_version",
@@ -66,6 +67,7 @@ __all__ = [
     "server_context",
     "start_options",
     "wanted_ids",
+    "warn_renamed",
     "with_sender",
 ]
 
@@ -108,6 +110,20 @@ SERVER_NODE_ID = 1
 
 UNKNOWN_ERROR = 0
 """The code of an error reply that Flower has no name for."""
+
+
+def warn_renamed(name: str, consequence: str) -> None:
+    """Report a private name that this Flower lacks."""
+    LOG.warning("Flower %s has no %s: %s. Upgrade flwr_robustcomp, or use an older Flower", flower_version(), name, consequence)
+
+
+def check_internals() -> None:
+    """Report renamed fields of messages: this package writes them through ``__dict__``, which would not fail."""
+    metadata = Metadata(0, "", 0, 0, "", "", 0.0, 1.0, "train")
+    written = [(metadata, name) for name in ("_run_id", "_src_node_id", "_message_id", "_reply_to_message_id")]
+    for owner, name in (*written, (RecordDict(), "_data")):
+        if name not in vars(owner):
+            warn_renamed(f"{type(owner).__name__}.{name}", "honest replies may be rejected")
 
 
 def assume_identity(run_id: int, node_id: int = SERVER_NODE_ID) -> None:
@@ -187,8 +203,13 @@ def _private_record(record: Any) -> Any:
 
 def allow_time_to_end(seconds: float) -> None:
     """Let this process take so long to end: Flower 1.42 kills it after five seconds, though it saves the node's state there."""
-    if (ending := sys.modules.get("flwr.supercore.exit.exit")) is not None:
-        vars(ending)["FORCE_EXIT_TIMEOUT_SECONDS"] = max(seconds, 5.0)
+    try:
+        ending = vars(importlib.import_module("flwr.supercore.exit.exit"))
+    except ImportError:
+        ending = {}
+    if "FORCE_EXIT_TIMEOUT_SECONDS" not in ending:
+        warn_renamed("supercore.exit.exit.FORCE_EXIT_TIMEOUT_SECONDS", "a node may lose a large state between rounds")
+    ending["FORCE_EXIT_TIMEOUT_SECONDS"] = max(seconds, 5.0)
 
 
 def server_context(run_id: int, run_config: dict[str, str | int | float | bool]) -> Context:

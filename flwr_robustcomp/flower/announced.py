@@ -31,12 +31,18 @@ from flwr.supercore.inflatable.inflatable_protobuf_utils import (
 from flwr.supercore.inflatable.inflatable_utils import inflate_object_from_contents, pull_objects
 
 from flwr_robustcomp.errors import in_words
-from flwr_robustcomp.flower import addressed
+from flwr_robustcomp.flower import LOG, addressed, warn_renamed
+from flwr_robustcomp.flower.grids import grids_in, is_simulated
 
 __all__ = ["Announced", "Most", "announced"]
 
 _CLIENTS = ("_client", "_grpc_stub")
 """Where a Grid keeps what talks to the SuperLink: from 1.33 on, and before."""
+
+_CALLS = ("PullMessages", "PullObject", "ConfirmMessageReceived")
+"""The client's methods that are used here."""
+
+_UNGUARDED = "replies are downloaded without a size limit, and one stalled upload can hold up a round"
 
 _UNAVAILABLE = 4
 """Flower's code for a reply that is not there."""
@@ -194,11 +200,20 @@ def announced(grid: Grid, requests: Mapping[str, Metadata], most: Most) -> Itera
     Returns
     -------
     iterator of Announced or Message, or None
-        A message is an error, where the SuperLink fails to tell of a node's replies. None for a Grid that does not download its
-        replies, such as a simulation's: `Grid.pull_messages` has them at once.
+        A message is an error, where the SuperLink fails to tell of a node's replies. None where `Grid.pull_messages` has to
+        fetch them: in a simulation, or, with a warning, where the Grid's client is out of reach.
     """
-    client = next((name for name in _CLIENTS if vars(grid).get(name) is not None), None)
-    return None if client is None else _of_each_node(grid, client, requests, most)
+    name = next((name for name in _CLIENTS if vars(grid).get(name) is not None), None)
+    if name is not None and hasattr(grid, "node") and all(hasattr(vars(grid)[name], call) for call in _CALLS):
+        return _of_each_node(grid, name, requests, most)
+    kind = type(grid)
+    if any(is_simulated(layer) or type(layer).__name__ == "InMemoryGrid" for layer in grids_in(grid)):
+        return None
+    if kind.__module__.startswith("flwr."):
+        warn_renamed(f"{kind.__name__}.{_CLIENTS[0]} with {', '.join(_CALLS)}", _UNGUARDED)
+    else:
+        LOG.warning("Download limits are off behind %s: %s. Wrap strategy.begin(grid) instead", kind.__name__, _UNGUARDED)
+    return None
 
 
 def _of_each_node(grid: Grid, name: str, requests: Mapping[str, Metadata], most: Most) -> Iterator[Announced | Message]:

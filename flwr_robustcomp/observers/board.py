@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Mapping
+from functools import cached_property
 
 from flwr_robustcomp.simulations.records.round_record import deployed_record
 from flwr_robustcomp.simulations.records.scalars import scalars
-from flwr_robustcomp.strategies.observer import Metrics, Observer
+from flwr_robustcomp.strategies.observer import MetricNames, Metrics, Observer
 from flwr_robustcomp.strategies.report import RoundReport
 
 __all__ = ["Board"]
@@ -46,4 +47,10 @@ class Board(Observer):
     def evaluated(self, server_round: int, metrics: Metrics, seconds: float | None) -> None:
         """Write an evaluation."""
         numbers = {name: value for name, value in metrics.items() if isinstance(value, int | float)}
-        self.write(server_round, numbers if seconds is None else {**numbers, "seconds/evaluation": seconds})
+        if seconds is not None:
+            numbers |= self._duration_names.label({"seconds/evaluation": seconds}, getattr(metrics, "source", "server"))
+        self.write(server_round, numbers)
+
+    @cached_property
+    def _duration_names(self) -> MetricNames:
+        return MetricNames()

@@ -59,7 +59,8 @@ class JsonLog(Observer):
 
     def evaluated(self, server_round: int, metrics: Metrics, seconds: float | None) -> None:
         """Write the line of an evaluation."""
-        self._write("evaluation", {"round": server_round, "metrics": dict(metrics), "seconds": seconds})
+        source = getattr(metrics, "source", "server")
+        self._write("evaluation", {"round": server_round, "source": source, "metrics": dict(metrics), "seconds": seconds})
 
     def _write(self, message: str, fields: dict[str, Any]) -> None:
         LOG.info(message, extra={_FIELDS: fields})

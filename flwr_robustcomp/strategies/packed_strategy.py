@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import functools
+import inspect
 import time
 from abc import abstractmethod
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
@@ -12,9 +14,12 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg, Result, Strategy
 from torch import Tensor
 
+from flwr_robustcomp.callers import callers
 from flwr_robustcomp.downlink import Downlink
-from flwr_robustcomp.errors import require
-from flwr_robustcomp.flower import LOG
+from flwr_robustcomp.downlink.records import array_bytes
+from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.flower import LOG, check_internals
+from flwr_robustcomp.flower.grids import grids_in, is_simulated
 from flwr_robustcomp.layout import Layout
 from flwr_robustcomp.packing import Packing
 from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
@@ -31,10 +36,11 @@ from flwr_robustcomp.strategies.replies.timing import Timing
 from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.strategies.streaming.overdue import Overdue
-from flwr_robustcomp.strategies.streaming.streaming_grid import StreamingGrid
+from flwr_robustcomp.strategies.streaming.stream import bursts_of
+from flwr_robustcomp.strategies.streaming.streaming_grid import GridStream, StreamingGrid
 from flwr_robustcomp.theory import Adversary
 
-__all__ = ["EvaluateFn", "PackedStrategy"]
+__all__ = ["EvaluateFn", "PackedStrategy", "is_user_code"]
 
 EvaluateFn = Callable[[int, ArrayRecord], MetricRecord | None]
 """Flower's ``evaluate_fn``: (round, model) to metrics."""
@@ -43,11 +49,38 @@ Configure = Callable[[int, ArrayRecord, ConfigRecord, Grid], Iterable[Message]]
 """One of Flower's ``configure_train`` and ``configure_evaluate``."""
 
 
+def is_user_code(method: object) -> bool:
+    """Whether a method is defined outside Flower and this package."""
+    return str(getattr(method, "__module__", "")).partition(".")[0] not in ("flwr", "flwr_robustcomp")
+
+
+def _begun(start: Callable[..., Result]) -> Callable[..., Result]:
+    """Wrap a user's ``start``, whatever its signature, so that it keeps deadlines, download limits and observers."""
+
+    @functools.wraps(start)
+    def begin_and_start(self: PackedStrategy, /, *args: Any, **options: Any) -> Result:
+        call = inspect.signature(start).bind(self, *args, **options)
+        if callable(evaluate_fn := call.arguments.get("evaluate_fn")):
+            call.arguments["evaluate_fn"] = self.observed(evaluate_fn)
+        for name, value in call.arguments.items():
+            if isinstance(value, Grid):
+                call.arguments[name] = self.begin(value, call.arguments.get("timeout", 3600))
+        return start(*call.args, **call.kwargs)
+
+    return begin_and_start
+
+
 class PackedStrategy(Strategy):
     """Base of `CompressedStrategy`, which describes the attributes, and of `Decompressed`.
 
     Whoever runs one need not know which of them it is.
     """
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        """Let a user's own ``start`` run on the Grid from `begin`, whether or not it calls ours."""
+        super().__init_subclass__(**options)
+        if is_user_code(cls.start):
+            cls.start = _begun(cls.start)  # type: ignore[method-assign]
 
     def _set_up(
         self,
@@ -81,13 +114,17 @@ class PackedStrategy(Strategy):
         self.outgoing = Outgoing(downlink, sampling.arrayrecord_key, self.history)
         self.ledger, self.reports = self.history.ledger, self.history.reports
         self._overdue: Overdue | None = None
+        self._asking: str | None = None  # the kind of the messages that are about to be sent
+        self._stream: GridStream | None = None  # of their replies, until they are aggregated
+        self._listed = False  # whether those were handed out as a list
 
     # -- a run ------------------------------------------------------------------------------------------------------------
 
-    def begin(self, grid: Grid, timeout: float | None, *, whole: bool = False) -> Grid:
-        """Begin a run, as `start` does; return the Grid to run it on.
+    def begin(self, grid: Grid, timeout: float | None = 3600, *, whole: bool | None = None) -> Grid:
+        """Begin a run, as `start` does; return a Grid that applies `Arrivals` and the download limits.
 
-        It is for whoever runs the rounds in the place of `start`. On any other Grid rounds work too, and wait for all replies.
+        Call it where a wrapper or your own loop runs the rounds: ``wrapper.start(strategy.begin(grid), ...)``. To wrap the
+        Grid, wrap the result: ``strategy.start(MyGrid(strategy.begin(grid)), ...)``.
 
         Parameters
         ----------
@@ -95,13 +132,77 @@ class PackedStrategy(Strategy):
             The run's.
         timeout : float or None
             Seconds that a round may take.
-        whole : bool
-            Whether the rounds need their replies as lists.
+        whole : bool, optional
+            Whether replies come as a list, as in Flower, or as a stream that only the strategy may read. By default a list,
+            unless ``arrivals.memory_limit`` is set. A subclass that overrides ``aggregate_train`` always gets a list.
         """
+        if any(isinstance(layer, StreamingGrid) and layer.overdue is self._overdue for layer in grids_in(grid)):
+            self.outgoing.timeout = self.arrivals.limit(timeout)
+            return grid
+        check_internals()
+        LOG.info("How long rounds wait: %s", self.arrivals)
+        limited = self.arrivals.memory_limit is not None
+        whole = (not limited if whole is None else whole) or self._is_overridden("start", "aggregate_train")
+        if whole and limited:
+            LOG.warning("arrivals.memory_limit is off: your own start or aggregate_train gets all replies as a list")
         self.outgoing.begin(self.arrivals.limit(timeout))
-        streaming = StreamingGrid(grid, self.arrivals, whole=whole, largest=self.receiver.largest_reply)
+        deliver = functools.partial(self._deliver, whole=whole)
+        streaming = StreamingGrid(grid, self.arrivals, largest=self.receiver.largest_reply, deliver=deliver)
         self._overdue = streaming.overdue
         return streaming
+
+    def _is_overridden(self, *methods: str) -> bool:
+        """Whether a user's subclass, or the object itself, defines one of these methods."""
+        definitions = (vars(owner).get(name) for owner in (self, *type(self).__mro__) for name in methods)
+        return any(method is not None and is_user_code(method) for method in definitions)
+
+    def _deliver(self, stream: GridStream, *, whole: bool) -> Iterable[Message]:
+        """Return a stream where only this class reads the replies, and otherwise a list, as Flower does."""
+        if (kind := self._asking) not in stream.kinds:  # the user's own messages
+            return list(stream)
+        self._asking, self._stream = None, stream
+        self._listed = whole or self._is_overridden(f"aggregate_{kind}")
+        if not self._listed:
+            return stream
+        replies: list[Message] = []
+        missing = self.arrivals.fewer(stream.asked)
+        for burst in bursts_of(self.outgoing.collect(stream)):
+            replies += burst
+            if missing is not None:  # quick garbage must not end a round
+                missing -= (
+                    len(self.receiver.screen(burst).accepted) if kind == "train" else sum(map(Message.has_content, burst))
+                )
+                if missing <= 0:
+                    stream.stop()
+        return replies
+
+    def _collect(self, replies: Iterable[Message]) -> Iterable[Message]:
+        """Serve the nodes that ask for the model again, unless `_deliver` has."""
+        return replies if self._listed else self.outgoing.collect(replies)
+
+    def _close_stream(self) -> dict[int, float]:
+        """Take unsent messages out of the traffic; return when each node replied."""
+        stream, self._stream, self._listed = self._stream, None, False
+        if stream is None:
+            return {}
+        if stream.held:
+            traffic = self.outgoing.traffic
+            traffic.sent -= sum(array_bytes(message.content) for message in stream.held)
+            traffic.dense -= traffic.dense * len(stream.held) // stream.asked
+        return stream.arrived
+
+    def _check_begun(self, grid: Grid) -> None:
+        """Say, in the first round, what is off because `begin` was not called."""
+        if self._overdue is not None or self.reports or not isinstance(grid, Grid):
+            return
+        wrapper = next((type(owner).__name__ for _, owner in callers("flwr", {"start"}) if isinstance(owner, Strategy)), None)
+        if wrapper is None and is_simulated(grid) and not self.arrivals.cuts:
+            return
+        remedy = f"{wrapper or 'your loop'} runs the rounds. Give it strategy.begin(grid) in place of grid"
+        remedy += f", where strategy is the {type(self).__name__}"
+        if wrapper is not None and self.arrivals.cuts:
+            raise ConfigurationError(f"arrivals.deadline and arrivals.surplus cannot apply, because {remedy}")
+        LOG.warning("Deadlines, the straggler cut-off and download limits are off, because %s", remedy)
 
     def start(
         self,
@@ -115,23 +216,32 @@ class PackedStrategy(Strategy):
         **later_options: Any,
     ) -> Result:
         """Run as Flower's `start` does, with later versions' options; the initial model stays where no round moves it."""
-        streaming, evaluate_fn = self.begin(grid, timeout), self.observed(evaluate_fn)
-        LOG.info("How long rounds wait: %s", self.arrivals)
-        result = super().start(
-            streaming, initial_arrays, num_rounds, timeout, train_config, evaluate_config, evaluate_fn, **later_options
-        )
+        streaming, evaluate_fn = self.begin(grid, timeout, whole=False), self.observed(evaluate_fn)
+        try:
+            result = super().start(
+                streaming, initial_arrays, num_rounds, timeout, train_config, evaluate_config, evaluate_fn, **later_options
+            )
+        except TypeError as error:
+            if "'robustcomp/" not in str(error) or not self._is_overridden("aggregate_train"):  # from `Array.numpy`
+                raise
+            name = type(self).__name__
+            raise ConfigurationError(
+                f"{name} reads arrays that are compressed: derive it from FedAvg and use Decompressed({name}(), compressor=...)"
+            ) from error
         return self._with_final_model(result, initial_arrays)
 
     def observed(self, evaluate_fn: EvaluateFn | None) -> EvaluateFn | None:
         """Return the function with which a run evaluates the model at the server, so that an `Observer` hears of it."""
-        if evaluate_fn is None:
-            return None
+        if evaluate_fn is None or getattr(evaluate_fn, "observed_by", None) is self:
+            return evaluate_fn
 
-        def evaluate(server_round: int, arrays: ArrayRecord) -> MetricRecord | None:
-            metrics = evaluate_fn(server_round, arrays)
-            self.history.evaluated(server_round, metrics)
+        def evaluate(server_round: int, *args: Any, **options: Any) -> MetricRecord | None:  # a user's start may pass more
+            metrics = evaluate_fn(server_round, *args, **options)
+            if isinstance(metrics, Mapping):
+                self.history.evaluated(server_round, metrics)
             return metrics
 
+        vars(evaluate)["observed_by"] = self
         return evaluate
 
     @staticmethod
@@ -152,14 +262,18 @@ class PackedStrategy(Strategy):
         need: Need,
     ) -> list[Message]:
         """Sample (`RunHistory.ask`); remember w_t and who was asked; pack the model."""
+        self._check_begun(grid)
         asked = self.history.ask(server_round, grid, sampling, sample, need)
         if self.packing.unbiased is not None:
             mark_rare_sampling(asked, len(list(grid.get_node_ids())), sampling.configrecord_key)
+        self._asking = "train" if asked else None
         return self.outgoing.pack(arrays, self.receiver.ask(server_round, arrays, asked), grid)
 
     def _received(self, replies: Iterable[Message]) -> Screened:
         """Screen the replies of a training round as they come; name the late ones."""
-        screened = self.receiver.screen(self.outgoing.collect(replies), self.arrivals)
+        screened = self.receiver.screen(self._collect(replies), self.arrivals)
+        arrived = self._close_stream()
+        screened.came = {node: arrived.get(node, read_at) for node, read_at in screened.came.items()}
         screened.timing = timing = Timing(self.receiver.asked_at, time.monotonic(), screened.came)
         screened.waited = timing.read_at - timing.asked_at if self.arrivals.cuts else None
         late = [] if self._overdue is None else self._overdue.came()
@@ -173,15 +287,18 @@ class PackedStrategy(Strategy):
     ) -> list[Message]:
         """Sample by ``configure``, unless no reply to training can ever be accepted (`RunHistory.check`)."""
         self.history.check()
-        return self.outgoing.pack(arrays, self._evaluation.ask(configure(server_round, arrays, config, grid)), grid)
+        asked = self._evaluation.ask(configure(server_round, arrays, config, grid))
+        self._asking = "evaluate" if asked else None
+        return self.outgoing.pack(arrays, asked, grid)
 
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> MetricRecord | None:
         """Sum up the metrics of the replies that pass screening; count accepted and rejected ones."""
-        accepted = self._evaluation.screen(self.outgoing.collect(replies), self.arrivals)
+        accepted = self._evaluation.screen(self._collect(replies), self.arrivals)
+        self._close_stream()
         if not accepted and not self._evaluation.rejected:
             return None
         result = self._summed_up(server_round, accepted)
-        self.history.evaluated(server_round, result)
+        self.history.evaluated(server_round, result, "nodes")
         result.update(self._evaluation.counts(len(accepted)))
         result.update(self.outgoing.traffic.evaluation_metrics())
         return result

@@ -22,8 +22,8 @@ class Arrivals:
     ----------
     straggler_factor : float or None
         Once more than half of the nodes have replied, the others have this many times as long as these took, and a minute at
-        least. A node that stayed silent three times in a row is not waited for, until it replies again. None waits for
-        everybody, up to Flower's timeout.
+        least. A node that was late three times in a row is not waited for, until it replies in time again. None waits for slow
+        nodes and counts them, up to Flower's timeout.
     deadline : float or None
         Seconds after which a round goes on with the replies that have come; None for no such limit. The `Policy`'s
         quorum, and what the strategy needs, hold as ever: with fewer replies the model stays as it is. In the first round nodes
@@ -41,6 +41,9 @@ class Arrivals:
     -----
     *One silent node must not stop a run.* Flower waits an hour for it, in every round, for the SuperLink takes a SuperNode that
     hangs for a living one. In simulations of this package every node replies, so none is a straggler there.
+
+    *A busy node gets no further message* until it has answered the last one. A SuperNode works off its messages in order, so a
+    slow one would fall further behind in every round.
 
     *Liars answer first.* With m nodes asked and s of them not waited for, the first m - s replies hold every liar, and the
     honest nodes among the late ones are missing. So a ``trim`` that is a share counts the late nodes too: it stands for as many

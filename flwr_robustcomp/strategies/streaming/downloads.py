@@ -40,6 +40,7 @@ class Downloads:
         self._grid = grid
         self._largest = largest
         self.requests = 0
+        self._guarded = True
         self._slow: dict[int, Announced] = {}
         self._long: set[int] = set()  # nodes whose download took long once: no later one is waited for
         weakref.finalize(self, _drop, self._slow)  # a run is over where nobody holds its Grid
@@ -51,7 +52,9 @@ class Downloads:
         """
         under_way = {one.request.message_id for one in self._slow.values()}
         left = {key: request for key, request in requests.items() if key not in under_way}
-        if (replies := announced(self._grid, left, self._largest())) is None:
+        replies = announced(self._grid, left, self._largest()) if self._guarded else None
+        if replies is None:
+            self._guarded = False  # so that its warning appears once
             ids = list(left)
             self.requests = -(-len(ids) // _AT_ONCE)
             for start in range(0, len(ids), _AT_ONCE):

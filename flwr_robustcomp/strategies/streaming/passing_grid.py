@@ -1,61 +1,7 @@
-"""A Grid in front of another, to change one thing of it."""
+"""The released import path of `PassingGrid`."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Any
-
-from flwr.app import Message
-from flwr.serverapp import Grid
-
-from flwr_robustcomp.flower import Run
+from flwr_robustcomp.flower.grids import PassingGrid
 
 __all__ = ["PassingGrid"]
-
-
-class PassingGrid(Grid):
-    """Passes everything on to a Grid, its own attributes included, such as a simulation's partitions.
-
-    Parameters
-    ----------
-    grid : Grid
-        The Grid.
-    """
-
-    def __init__(self, grid: Grid) -> None:
-        self._grid = grid
-
-    def __getattr__(self, name: str) -> Any:
-        """Return an attribute of the Grid's own."""
-        if name == "_grid":  # copying and unpickling ask an object that has nothing yet
-            raise AttributeError(name)
-        return getattr(self._grid, name)
-
-    def set_run(self, run: Run) -> None:
-        """Set the run."""
-        self._grid.set_run(run)
-
-    @property
-    def run(self) -> Run:
-        """Return the run."""
-        return self._grid.run
-
-    def create_message(self, *args: Any, **options: Any) -> Message:
-        """Make an instruction message."""
-        return self._grid.create_message(*args, **options)
-
-    def get_node_ids(self) -> Iterable[int]:
-        """Return the node ids."""
-        return self._grid.get_node_ids()
-
-    def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
-        """Send messages; return their ids."""
-        return self._grid.push_messages(messages)
-
-    def pull_messages(self, *args: Any, **options: Any) -> Iterable[Message]:
-        """Return the replies that have come; the parameters are those of the Grid, which differ among Flower's versions."""
-        return self._grid.pull_messages(*args, **options)
-
-    def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> Iterable[Message]:
-        """Send messages; return the replies."""
-        return self._grid.send_and_receive(messages, timeout=timeout)

@@ -47,8 +47,8 @@ class Patience:
 
     @property
     def has_most(self) -> bool:
-        """Whether more than half of the messages have a reply; never without a factor."""
-        return self._factor is not None and 2 * self._replied > self._asked
+        """Whether more than half of the messages have a reply."""
+        return 2 * self._replied > self._asked
 
     def __str__(self) -> str:
         return f"{self.end - self._begun:.0f} s, {self._factor:g} times what most nodes took and {_LEAST:g} s at least"

@@ -11,10 +11,10 @@ from flwr.serverapp import Grid
 
 from flwr_robustcomp.flower import LOG, Metadata
 from flwr_robustcomp.flower.announced import Most
+from flwr_robustcomp.flower.grids import PassingGrid, grids_in, is_simulated
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.strategies.streaming.downloads import Downloads
-from flwr_robustcomp.strategies.streaming.overdue import Overdue
-from flwr_robustcomp.strategies.streaming.passing_grid import PassingGrid
+from flwr_robustcomp.strategies.streaming.overdue import Overdue, kind_of
 from flwr_robustcomp.strategies.streaming.patience import Patience
 from flwr_robustcomp.strategies.streaming.stream import Stream
 
@@ -26,6 +26,9 @@ by the shortest pause. The longest is what Flower itself waits."""
 
 _REST = 0.005
 """Seconds between two looks for each request that one takes, so that the SuperLink has time for its nodes."""
+
+_RETRY = 3600.0
+"""Seconds for which a silent node counts as busy, unless the run's timeout is longer."""
 
 
 class StreamingGrid(PassingGrid):
@@ -41,6 +44,8 @@ class StreamingGrid(PassingGrid):
         Whether to return a list all the same, for loops that look at the replies more than once.
     largest : callable
         As in `Downloads`.
+    deliver : callable, optional
+        Turns the stream of replies into what `send_and_receive` returns.
 
     Attributes
     ----------
@@ -53,27 +58,47 @@ class StreamingGrid(PassingGrid):
     class that overrides it alone, or one that says so by an attribute ``whole_rounds``.
     """
 
-    def __init__(self, grid: Grid, arrivals: Arrivals, *, whole: bool = False, largest: Callable[[], Most] = Most) -> None:
+    def __init__(
+        self,
+        grid: Grid,
+        arrivals: Arrivals,
+        *,
+        whole: bool = False,
+        largest: Callable[[], Most] = Most,
+        deliver: Callable[[GridStream], Iterable[Message]] = lambda stream: stream,
+    ) -> None:
         super().__init__(grid)
         self.overdue = Overdue(keeps=arrivals.late == "next")
         self._downloads = Downloads(grid, largest)
         self._arrivals = arrivals
-        self._whole = whole
+        self._deliver = list if whole else deliver
         self._first = True
+        if _has_its_own_way(grid) and (arrivals.surplus or not any(map(is_simulated, grids_in(grid)))):
+            LOG.warning(
+                "%s has its own send_and_receive: download limits, arrivals.straggler_factor and arrivals.surplus are off, "
+                "and a deadline is passed as its timeout. If it wraps a Grid, wrap strategy.begin(grid) instead",
+                type(grid).__name__,
+            )
 
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> Iterable[Message]:
-        """Send messages; return a `Stream` of their replies."""
-        limit = self._arrivals.limit(timeout)
+        """Send messages; return their replies."""
+        arrivals, limit = self._arrivals, self._arrivals.limit(timeout)
         if _has_its_own_way(self._grid):
             return self._grid.send_and_receive(messages, timeout=limit)
-        # Nodes that have to start first, as a simulation's do, may all be late in the first round: it waits for one of them.
-        simulated = getattr(self._grid, "wait_for_any", None) is not None  # every node of it replies, however busy the machine
-        factor = None if simulated else self._arrivals.straggler_factor
-        first = timeout if self._first else limit
-        stream = GridStream(self._grid, self._downloads, limit, self.overdue, first=first, factor=factor)
+        simulated = is_simulated(self._grid)  # there a node is slow because the machine is busy
+        stream = GridStream(
+            self._grid,
+            self._downloads,
+            limit,
+            self.overdue,
+            first=timeout if self._first else limit,  # nodes that have to start may all be late in the first round
+            factor=None if simulated else arrivals.straggler_factor,
+            retry_after=0.0 if simulated else max(timeout or 0.0, _RETRY),
+            wait_for_busy=arrivals.cuts or arrivals.late == "next",
+        )
         self._first = False
         stream.push(list(messages))
-        return list(stream) if self._whole else stream
+        return self._deliver(stream)
 
 
 class GridStream(Stream):
@@ -93,6 +118,21 @@ class GridStream(Stream):
         Seconds to wait for the first reply, ``timeout`` or more. If it comes after the timeout, that begins anew with it.
     factor : float or None
         As `Arrivals.straggler_factor`.
+    retry_after : float
+        As in `Overdue.busy`.
+    wait_for_busy : bool
+        Whether to wait for busy nodes, too: a deadline or a surplus leaves nodes behind that are about to finish.
+
+    Attributes
+    ----------
+    asked : int
+        How many messages were pushed, the held ones included.
+    kinds : set of str
+        Of the messages, such as ``"train"``.
+    held : list of Message
+        Messages to busy nodes. Each is sent when its node becomes free, or never.
+    arrived : dict of int to float
+        When each node replied, by `time.monotonic`.
     """
 
     def __init__(
@@ -104,6 +144,8 @@ class GridStream(Stream):
         *,
         first: float | None,
         factor: float | None = None,
+        retry_after: float = 0.0,
+        wait_for_busy: bool = False,
     ) -> None:
         self._grid = grid
         self._downloads = downloads
@@ -113,16 +155,37 @@ class GridStream(Stream):
         self._end = self._begun + (math.inf if first is None else first)
         self._waiting: dict[str, Metadata] = {}
         self._patience = Patience(factor, self._begun)
+        self._gives_up = factor is not None
+        self._retry_after = retry_after
+        self._wait_for_busy = wait_for_busy
+        self._sent_at: dict[str, float] = {}
+        self.asked = 0
+        self.kinds: set[str] = set()
+        self.held: list[Message] = []
+        self.arrived: dict[int, float] = {}
 
     def push(self, messages: Sequence[Message]) -> None:
         """Send messages and wait for their replies; those that the Grid could not send are not waited for."""
+        self.kinds.update(kind_of(message.metadata) for message in messages)
+        self.asked += len(messages)
+        self.held += messages
+        self._patience.ask(len(messages))
+        self._send_to_free_nodes()
+
+    def _send_to_free_nodes(self) -> None:
+        messages: list[Message] = []
+        pending, self.held = self.held, []
+        for message in pending:
+            (self.held if self._overdue.busy(message.metadata.dst_node_id, self._retry_after) else messages).append(message)
+        count = len(messages)
         ids = list(self._grid.push_messages(messages)) if messages else []
-        if len(ids) != len(messages):  # some were left out, and the others have their ids
-            sent = {one.metadata.message_id: one for one in messages}
-            messages = [sent[one] for one in ids]
-        asked = {key: one.metadata for key, one in zip(ids, messages, strict=True) if key}
-        self._waiting.update(asked)
-        self._patience.ask(len(asked))
+        if len(ids) != count:  # some were left out, and the others have their ids
+            by_id = {message.metadata.message_id: message for message in messages}
+            messages = [by_id[key] for key in ids]
+        sent = {key: message.metadata for key, message in zip(ids, messages, strict=True) if key}
+        self._waiting.update(sent)
+        self._sent_at.update(dict.fromkeys(sent, time.monotonic()))
+        self._patience.ask(len(sent) - count)
 
     def stop(self) -> None:
         """End with this look at what has come."""
@@ -131,16 +194,31 @@ class GridStream(Stream):
     def bursts(self) -> Iterator[list[Message]]:
         """Yield what comes until nothing is missing or the time is over."""
         try:
-            while self._waiting and not self._only_lost():
+            while self._awaits_replies():
                 over = time.monotonic() >= self._end  # asked before the look, which finds all that came in time
                 yield from self._look()
-                if over or self._end == -math.inf or not self._more_may_come():
+                if over or self._end == -math.inf or not self._awaits_replies():
+                    break
+                self._send_to_free_nodes()
+                if not self._more_may_come():
                     break
         finally:
-            if self._waiting and self._patience.end == self._end < math.inf:
-                LOG.warning("\t> the round went on after %s (arrivals.straggler_factor)", self._patience)
-            self._overdue.add(self._waiting)
-            self._waiting = {}
+            self._leave_behind()
+
+    def _leave_behind(self) -> None:
+        """Log why the round goes on without some nodes, and hand their requests to `Overdue`."""
+        if self._awaits_replies() and self._patience.end == self._end < math.inf:
+            LOG.warning("\t> the round went on after %s (arrivals.straggler_factor)", self._patience)
+        if self.held:
+            LOG.info(
+                "\t> sent nothing, still busy with an earlier round: %s", _nodes(message.metadata for message in self.held)
+            )
+        if slow := list(filter(self._is_lost, self._waiting.values())):
+            LOG.info("\t> not waited for, late three times in a row: %s", _nodes(slow))
+        for message in self.held if self._wait_for_busy else ():
+            self._overdue.missed(message.metadata)
+        self._overdue.add(self._waiting, self._sent_at, min(self._timeout, self._patience.end - self._begun))
+        self._waiting = {}
 
     def _after(self, reply: float) -> float:
         """Return when the stream ends, given when a reply came."""
@@ -155,23 +233,34 @@ class GridStream(Stream):
                     if (request := self._waiting.pop(reply.metadata.reply_to_message_id, None)) is not None:
                         self._overdue.answered(request, reply)
                         self._patience.hear(now)
+                        self.arrived[request.dst_node_id] = now
                 self._end = min(self._end, self._after(now), self._patience.end)
                 yield came
 
-    def _only_lost(self) -> bool:
-        """Whether most nodes have replied, and all others have been silent for several rounds."""
-        return self._patience.has_most and all(self._overdue.lost(request.dst_node_id) for request in self._waiting.values())
+    def _awaits_replies(self) -> bool:
+        """Whether a reply is worth waiting for; any is, until most nodes have replied."""
+        if not self._patience.has_most:
+            return bool(self._waiting or self.held)
+        busy = [message.metadata for message in self.held] if self._wait_for_busy else []
+        return not all(map(self._is_lost, [*self._waiting.values(), *busy]))
+
+    def _is_lost(self, request: Metadata) -> bool:
+        return self._gives_up and self._overdue.lost(request.dst_node_id, kind_of(request))
 
     def _more_may_come(self) -> bool:
         """Wait a while; return whether to look again."""
         now = time.monotonic()
         left = max(0.0, self._end - now)
-        if self._waiting and (wait := getattr(self._grid, "wait_for_any", None)) is not None:
+        if (wait := getattr(self._grid, "wait_for_any", None)) is not None:
             return bool(wait(list(self._waiting), None if left == math.inf else left))
-        if self._waiting:
-            pause = max(_SHORTEST, _SHARE * (now - self._begun), _REST * self._downloads.requests)
-            time.sleep(min(left, _LONGEST, pause))
+        pause = max(_SHORTEST, _SHARE * (now - self._begun), _REST * self._downloads.requests)
+        time.sleep(min(left, _LONGEST, pause))
         return True
+
+
+def _nodes(requests: Iterable[Metadata], most: int = 8) -> str:
+    nodes = sorted({request.dst_node_id for request in requests})
+    return ", ".join(map(str, nodes[:most])) + (f" and {len(nodes) - most} more" if len(nodes) > most else "")
 
 
 def _has_its_own_way(grid: Grid) -> bool:
