@@ -108,7 +108,7 @@ def prepare(nodes: int, shapes: list[list[int]]) -> Step:
         made.append(wire.packed_fields(Payload((d,), torch.float32, (scale,), body), L1Sign()))
     uplink = _Uplink(nodes, made)
     strategy = NormThreshold(compressor=L1Sign(), trim=_TRIM, fraction_evaluate=0.0)
-    grid = strategy.begin(uplink, None)
+    grid = strategy.begin(uplink, None, whole=False)
 
     def arm() -> Callable[[], dict[str, Any]]:
         with quiet_flower():

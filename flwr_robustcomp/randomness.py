@@ -21,12 +21,17 @@ from flwr_robustcomp.errors import ConfigurationError
 
 __all__ = [
     "check_global_random_state",
+    "detach_sampler",
     "distinct_positions",
     "generator",
     "global_random_state",
     "hashed_places",
     "integer_gaussians",
     "random_signs",
+    "reseed_global_generators",
+    "restored_sampler",
+    "sampler_state",
+    "sampling_from",
     "secret_gaussians",
     "secret_seed",
     "seeded_python",
@@ -123,11 +128,55 @@ def _torch_seed(seed: int, purpose: str, round_: int, partition: int) -> int:
     return int(generator(seed, purpose, round_=round_, partition=partition).integers(2**63))
 
 
+@contextmanager
+def sampling_from(sampler: random.Random) -> Iterator[None]:
+    """Let Flower sample nodes from a separate generator, which can be stored because no privacy noise comes from it."""
+    before = random.getstate()
+    random.setstate(sampler.getstate())
+    try:
+        yield
+    finally:
+        sampler.setstate(random.getstate())
+        random.setstate(before)
+
+
+def detach_sampler() -> random.Random:
+    """Return a generator that continues Python's global one, and reseed that, so that neither predicts the other."""
+    sampler = random.Random()
+    sampler.setstate(random.getstate())
+    random.seed()
+    return sampler
+
+
+def sampler_state(sampler: random.Random) -> dict[str, Any]:
+    """Return a generator's state as a JSON value."""
+    version, words, gauss = sampler.getstate()
+    return {"python": [version, list(words), gauss]}
+
+
+def restored_sampler(state: object) -> random.Random:
+    """Return the generator that `sampler_state` described; `ConfigurationError` for any other value."""
+    match state:
+        case {"python": [3, [*words], None | float() as gauss]} if (
+            len(words) == 625 and all(type(word) is int and 0 <= word < 2**32 for word in words) and words[-1] <= 624
+        ):
+            sampler = random.Random()
+            sampler.setstate((3, tuple(words), gauss))
+            return sampler
+    raise ConfigurationError("random must hold the state of Python's Mersenne Twister")
+
+
+def reseed_global_generators() -> None:
+    """Seed the global generators of Python, NumPy and torch from the operating system."""
+    random.seed()
+    np.random.seed()  # noqa: NPY002 (Flower's privacy noise comes from it)
+    torch.manual_seed(secret_seed())
+
+
 def global_random_state() -> dict[str, Any]:
     """Return the states of the global generators of Python and NumPy as a JSON value.
 
-    Nothing of this package draws from them. Flower samples nodes with Python's, and its strategies with differential privacy
-    draw noise from NumPy's.
+    Privacy noise comes from them, Flower's from NumPy's. Storing this state reveals the noise, and restoring it repeats it.
     """
     version, internal, gauss = random.getstate()
     name, keys, position, has_gauss, cached = np.random.get_state(legacy=True)  # noqa: NPY002 (Flower's, not ours)
@@ -158,21 +207,12 @@ def set_global_random_state(state: dict[str, Any]) -> None:
 def _generator_states(state: object) -> tuple[tuple[Any, ...], tuple[Any, ...]]:
     """Return the arguments of both `setstate`, which themselves take values that crash the generator later."""
     match state:
-        case {
-            "python": [3, [*internal], gauss],
-            "numpy": ["MT19937", [*keys], position, 0 | 1 as spare, float(cached)],
-        } if (
-            len(internal) == 625
-            and len(keys) == 624
-            and all(type(word) is int and 0 <= word < 2**32 for word in (*internal, *keys))
-            and type(spare) is int
-            and (gauss is None or isinstance(gauss, float))
-            and all(type(place) is int and 0 <= place <= 624 for place in (internal[-1], position))
+        case {"numpy": ["MT19937", [*keys], position, 0 | 1 as spare, float(cached)]} if (
+            len(keys) == 624
+            and all(type(word) is int and 0 <= word < 2**32 for word in (*keys, position, spare))
+            and position <= 624
         ):
-            return (
-                (3, tuple(internal), gauss),
-                ("MT19937", np.array(keys, dtype=np.uint32), position, spare, cached),
-            )
+            return restored_sampler(state).getstate(), ("MT19937", np.array(keys, dtype=np.uint32), position, spare, cached)
     raise ConfigurationError("random must hold the states of Python's and NumPy's Mersenne Twisters")
 
 

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
-from typing import Any
+from random import Random
+from typing import Any, cast
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp import Grid
@@ -20,7 +22,7 @@ from flwr_robustcomp.checkpoints.strategy_state import name_of
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.flower import LOG, start_options
 from flwr_robustcomp.flower.grids import grids_in
-from flwr_robustcomp.randomness import global_random_state
+from flwr_robustcomp.randomness import detach_sampler, restored_sampler, sampler_state, sampling_from
 from flwr_robustcomp.strategies.flower.inner import layers_of
 from flwr_robustcomp.strategies.flower.stateful import stateful
 from flwr_robustcomp.strategies.observer import MetricNames
@@ -52,9 +54,11 @@ class Checkpointed(Strategy):
 
     Notes
     -----
-    Saved are the model, the round, the state of the strategy and of the global generators of Python and NumPy (from which
-    Flower samples nodes), the histories that `start` returns, and on this package's own grids the states of all nodes. In a
+    Saved are the model, the round, the state of the strategy and of the generator that samples nodes,
+    the histories that `start` returns, and on this package's own grids the states of all nodes. In a
     deployment nodes keep their states themselves; docs/checkpoints.md says for how long.
+
+    The global generators are never saved, and a resumed run reseeds them: privacy noise must not repeat.
 
     A checkpoint is taken when a round has ended with the server's evaluation. A server that dies before that repeats the round.
 
@@ -125,6 +129,7 @@ class Checkpointed(Strategy):
                 LOG.info("Going on after round %d of %s; Flower counts the rounds that are left from 1", round_, self.path)
                 found.put_in_place(self.strategy, engine, self.app_state)
             self._begin(initial_arrays)
+            self._sampler = detach_sampler() if found is None else restored_sampler(found.snapshot.random)
             if found is not None:
                 self._go_on(found)
             streaming = grid
@@ -176,7 +181,10 @@ class Checkpointed(Strategy):
 
     def configure_train(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> Iterable[Message]:
         """Ask as the strategy does in this round of the whole run."""
-        return self.strategy.configure_train(self._done + server_round, arrays, config, grid)
+        if self._sampler is None and server_round == 1:
+            LOG.warning("No checkpoints are written, because Checkpointed.start does not run: make it the outermost wrapper")
+        with self._sampling():
+            return list(self.strategy.configure_train(self._done + server_round, arrays, config, grid))
 
     def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """Let the strategy aggregate; remember its metrics."""
@@ -187,7 +195,8 @@ class Checkpointed(Strategy):
 
     def configure_evaluate(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> Iterable[Message]:
         """Ask as the strategy does in this round of the whole run."""
-        return self.strategy.configure_evaluate(self._done + server_round, arrays, config, grid)
+        with self._sampling():
+            return list(self.strategy.configure_evaluate(self._done + server_round, arrays, config, grid))
 
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> MetricRecord | None:
         """Let the strategy aggregate; remember its metrics."""
@@ -196,9 +205,13 @@ class Checkpointed(Strategy):
             self._result.evaluate_metrics_clientapp[self._done + server_round] = metrics
         return metrics
 
+    def _sampling(self) -> AbstractContextManager[None]:
+        return nullcontext() if self._sampler is None else sampling_from(self._sampler)
+
     def _begin(self, initial_arrays: ArrayRecord) -> None:
         """Forget what an earlier `start` of this object left."""
         self._done = 0
+        self._sampler: Random | None = None
         self._result = Result(arrays=initial_arrays)
         self._notes: list[Any] = []
         self._entered = 0  # so many notes are in entries
@@ -279,7 +292,7 @@ class Checkpointed(Strategy):
             "app": self.app_state,
         }
         nodes = grid.node_states() if isinstance(grid, KeepsNodeStates) else {}
-        random = global_random_state()
+        random = sampler_state(cast(Random, self._sampler))
         write_snapshot(self.path, Snapshot(server_round, self.run, name_of(self.strategy), random, records, nodes, mark))
         self._mark = mark
         self._unsaved.clear()

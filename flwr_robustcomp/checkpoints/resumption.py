@@ -18,7 +18,7 @@ from flwr_robustcomp.checkpoints.snapshot import Snapshot, read_snapshot
 from flwr_robustcomp.checkpoints.strategy_state import name_of, restore_strategy
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
 from flwr_robustcomp.flower import LOG
-from flwr_robustcomp.randomness import check_global_random_state, set_global_random_state
+from flwr_robustcomp.randomness import reseed_global_generators, restored_sampler
 from flwr_robustcomp.strategies.flower.stateful import check_state, stateful
 
 __all__ = ["Resumption", "find_resumption"]
@@ -54,7 +54,7 @@ class Resumption:
             If the strategy refuses its state; strategy, nodes, generators and ``app_state`` are then as they were.
         """
         found, before = self.snapshot, stateful(strategy).state()
-        # First what can fail. The generators were checked; records that were built can be copied.
+        # First what can fail. Records that were built can be copied.
         try:
             restore_strategy(strategy, found.records["strategy"])
         except Exception as error:  # a strategy of somebody's own may raise anything
@@ -69,7 +69,8 @@ class Resumption:
             LOG.warning("Nodes of this grid keep their states themselves: those of %d nodes are left aside", len(found.nodes))
         app_state.clear()
         app_state.update(found.records["app"])
-        set_global_random_state(found.random)
+        # An app that seeds its generators when it starts would draw the privacy noise of round 1 again.
+        reseed_global_generators()
 
 
 def find_resumption(path: Path, *, run: str, strategy: Strategy, initial: ArrayRecord, num_rounds: int) -> Resumption | None:
@@ -85,7 +86,7 @@ def find_resumption(path: Path, *, run: str, strategy: Strategy, initial: ArrayR
         return None
     try:
         model = _model(found)
-        check_global_random_state(found.random)
+        restored_sampler(found.random)
     except ValueError as error:
         raise damaged(path, error) from error
     for what, ours, theirs in (

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import zipfile
@@ -24,8 +25,8 @@ __all__ = ["CHECKPOINT_FILE", "Snapshot", "read_snapshot", "write_snapshot"]
 CHECKPOINT_FILE = "checkpoint.npz"
 """Name of the file in a checkpoint's folder."""
 
-_FORMAT = 2
-_READ = (1, 2)
+_FORMAT = 3
+_READ = (1, 2, 3)  # 1 and 2 also hold the state of NumPy's generator, which is ignored
 _MANIFEST = "manifest.json"
 
 
@@ -42,7 +43,7 @@ class Snapshot:
     strategy : str
         The types of the strategy and of those inside it.
     random : dict
-        The state of the global generators that sampling draws from, as `global_random_state` gives it.
+        The state of the generator that samples nodes, as `sampler_state` gives it.
     records : dict of str to RecordDict
         ``model``, ``strategy`` and ``app``.
     nodes : dict of int to RecordDict
@@ -89,11 +90,12 @@ def write_snapshot(path: Path, snapshot: Snapshot) -> None:
             _write(file, snapshot)
             file.flush()
             os.fsync(file.fileno())
-        folder = os.open(path.parent, os.O_RDONLY)
-        try:
-            os.fsync(folder)  # the new names, the history's among them, must survive a power cut too
-        finally:
-            os.close(folder)
+        with contextlib.suppress(PermissionError):  # Windows cannot open a folder
+            folder = os.open(path.parent, os.O_RDONLY)
+            try:
+                os.fsync(folder)  # the new names, the history's among them, must survive a power cut too
+            finally:
+                os.close(folder)
     except OSError as error:
         raise ConfigurationError(f"checkpoint must be a writable folder, got {str(path.parent)!r}: {error.strerror}") from error
 

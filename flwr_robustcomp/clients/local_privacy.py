@@ -4,16 +4,22 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from typing import cast
 
 import numpy as np
 import torch
-from flwr.app import ConfigRecord, Context, RecordDict
+from flwr.app import ConfigRecord, Context, Message, RecordDict
+from flwr.clientapp.typing import ClientAppCallable
 from torch import Tensor
 
+from flwr_robustcomp import wire
 from flwr_robustcomp.clients.exchange import Exchange, TrainingMod
-from flwr_robustcomp.clients.node import partition_of, round_of
+from flwr_robustcomp.clients.node import array_records, is_training, partition_of, round_of
+from flwr_robustcomp.clients.privacy_ledger import ledger_path, spend
+from flwr_robustcomp.clients.state_folder import OPEN_FOLDER, SETTING
 from flwr_robustcomp.clients.update import Reply, dense_update, packed_names, with_update
 from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.randomness import generator, secret_gaussians
 from flwr_robustcomp.theory import noise_for
 
@@ -31,7 +37,8 @@ class LocalPrivacy(TrainingMod):
     epsilon : float
         What all replies of this node together may cost, positive; infinite for clipping without noise, which is not private.
     replies : int
-        How many there may be, at least 1. The server asks, but the node counts: it keeps the number in ``Context.state``.
+        How many there may be, at least 1. The server asks, but the node counts: over all runs and restarts if it has a state
+        folder, and otherwise in ``Context.state``, which lasts for one run.
     clipping_norm : float
         C: longer updates are shortened to it. Positive.
     delta : float
@@ -57,12 +64,16 @@ class LocalPrivacy(TrainingMod):
     such readers. Source: the Gaussian mechanism (Dwork and Roth 2014, appendix A), with noise of the size that is needed and
     not more (`theory.noise_for`).
 
+    *Further ArrayRecords* of a training reply, such as control variates, are clipped together with the update and get the same
+    noise. Other replies may only hold arrays that the server sent.
+
     *Listed last, innermost.* What other mods make of the noisy update, one bit for each coordinate for example, is computed
     from what is private already, and costs nothing (Dwork and Roth 2014, proposition 2.1). That holds for a momentum and for
     a residual, too.
 
-    *Not covered:* the metrics of a reply, and whether there is one. The proof is about real numbers. Those of a computer are
-    rounded, which has given away what noise should hide (Mironov 2012); packed signs leave no such digits but in their scales.
+    *Not covered:* metrics, ConfigRecords, whether there is a reply, and the initial model that the old API's
+    ``get_parameters`` returns. The proof is about real numbers. Those of a computer are rounded,
+    which has given away what noise should hide (Mironov 2012); packed signs leave no such digits but in their scales.
 
     An update that is not finite counts as zero: an error would tell of it.
 
@@ -99,6 +110,22 @@ class LocalPrivacy(TrainingMod):
         self.deviation = clipping_norm * noise_for(epsilon, replies, delta)
         """Standard deviation of the noise in each coordinate."""
 
+    def __call__(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
+        """Make a training reply private; refuse any other reply that has arrays of the node's own."""
+        if is_training(message) or message.metadata.message_type == "get_parameters":
+            return super().__call__(message, context, call_next)
+
+        def checked(request: Message, context: Context) -> Message:
+            received = [array.data for record in array_records(request.content).values() for array in record.values()]
+            answer = call_next(request, context)
+            for name, record in array_records(answer.content).items() if answer.has_content() else ():
+                if any(array.data not in received for array in record.values()):
+                    kind = request.metadata.message_type
+                    raise ConfigurationError(f"LocalPrivacy adds noise in training only: remove {name!r} from the {kind} reply")
+            return answer
+
+        return super().__call__(message, context, checked)
+
     def rewrite(self, exchange: Exchange, context: Context) -> None:
         """Count, clip, add noise."""
         layout = exchange.layout
@@ -110,10 +137,28 @@ class LocalPrivacy(TrainingMod):
         if layout.uncompressed:
             named = ", ".join(slot.name for slot in layout.uncompressed[:8])
             raise ConfigurationError(f"the model must hold floating arrays alone for LocalPrivacy, got {named}: use GroupNorm")
-        context.state[self.record] = self.counted(context.state)  # first: an attempt that fails later may have told something
+        further = _further_arrays(exchange)
+        self._spend(context)  # first: an attempt that fails later may have revealed something
         x, aside = dense_update(layout, exchange.model, exchange.arrays, self.reply)
-        self.release(x[None], [self.generator(self.seed, round_of(exchange.message), partition_of(context))])
-        exchange.write(with_update(layout, exchange.model, x, aside, self.reply))
+        parts = [x, *(tensor.reshape(-1) for record in further.values() for tensor in record.values())]
+        joint = torch.cat(parts) if further else x
+        self.release(joint[None], [self.generator(self.seed, round_of(exchange.message), partition_of(context))])
+        noisy = iter(joint.split([len(part) for part in parts]))
+        exchange.write(with_update(layout, exchange.model, next(noisy).to(x.dtype), aside, self.reply))
+        for key, record in further.items():
+            tensors = {name: next(noisy).reshape(tensor.shape).to(tensor.dtype) for name, tensor in record.items()}
+            exchange.answer.content[key] = wire.to_arrays(tensors)
+
+    def _spend(self, context: Context) -> None:
+        """Count a reply in the node's state, and in its state folder."""
+        counted = self.counted(context.state)
+        earlier = cast(int, counted["replies"]) - 1
+        if self.deviation and (folder := OPEN_FOLDER.get()) is not None:
+            path = ledger_path(folder, context.node_config.get("partition-id"))
+            spend(path, (self.clipping_norm / self.deviation) ** 2, self.replies, earlier=earlier)
+        elif self.deviation and not earlier and self.seed is None:
+            LOG.warning("LocalPrivacy's budget starts again with every run and restart: set %s in --node-config", SETTING)
+        context.state[self.record] = counted
 
     def counted(self, state: RecordDict) -> ConfigRecord:
         """Return what a node keeps after one more reply; `ConfigurationError` if it may not give one."""
@@ -151,3 +196,13 @@ class LocalPrivacy(TrainingMod):
             for part in row.split(_BLOCK):
                 noise = secret_gaussians(len(part)) if rng is None else rng.standard_normal(len(part))
                 part.add_(torch.from_numpy(noise).mul_(self.deviation))
+
+
+def _further_arrays(exchange: Exchange) -> dict[str, dict[str, Tensor]]:
+    """Return a reply's ArrayRecords beside the model; `ConfigurationError` for an array that can hold no noise."""
+    records = array_records(exchange.answer.content)
+    further = {key: wire.from_arrays(record) for key, record in records.items() if key != exchange.key}
+    for key, record in further.items():
+        for name, tensor in record.items():
+            require(tensor.is_floating_point(), f"array {name!r} of {key!r}", tensor.dtype, "floating for LocalPrivacy")
+    return further

@@ -4,21 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+import torch
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, RecordDict
 from flwr.clientapp.typing import ClientAppCallable
 from torch import Tensor
 
 from flwr_robustcomp.clients.exchange import Exchange, TrainingMod
 from flwr_robustcomp.clients.filed_arrays import in_memory
-from flwr_robustcomp.clients.node import array_records, partition_of, round_of, seed_of
+from flwr_robustcomp.clients.node import array_records, round_of, seed_of
 from flwr_robustcomp.clients.node_vector import NodeVector
 from flwr_robustcomp.clients.old_api import is_old
 from flwr_robustcomp.clients.update import Reply, dense_update, with_update
 from flwr_robustcomp.compressors.values import is_finite
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.flower import addressed
+from flwr_robustcomp.flower import LOG, addressed
 from flwr_robustcomp.layout import DEFAULT_UNCOMPRESSED
-from flwr_robustcomp.randomness import generator, global_random_state, seeded_torch, set_global_random_state
+from flwr_robustcomp.randomness import generator, global_random_state, set_global_random_state
 
 __all__ = ["FULL_BATCH", "PAGE", "wants_full_batch"]
 
@@ -30,6 +31,11 @@ _ESTIMATE = NodeVector("robustcomp.page", "h", "PAGE's estimate")
 
 _MODEL = "robustcomp.page.model"
 """Name of the ArrayRecord in `Context.state` with the model that h belongs to."""
+
+_OTHER_MINIBATCH = (
+    "PAGE needs the same minibatch twice, and training draws from a global generator. Seed the minibatch by the round and set "
+    "rewind=False, or set rewind=True if training adds no privacy noise"
+)
 
 
 class PAGE(TrainingMod):
@@ -49,6 +55,10 @@ class PAGE(TrainingMod):
         Of the coin, equal on all nodes; by default the run config's ``seed``, else 0.
     key : str, optional
         As for `CompressionMod`.
+    rewind : bool, optional
+        True rewinds the global generators of Python, NumPy and torch's CPU before the second call. Never set it where training
+        or an inner mod adds privacy noise, as Opacus and ``LocalDpMod`` do: the noise would cancel. False leaves them alone.
+        So does the default, with a warning if training draws from them.
 
     Raises
     ------
@@ -60,9 +70,8 @@ class PAGE(TrainingMod):
     With unbiased compressors and `strategies.ByzEF21` this is Byz-DASHA-PAGE (Rammal et al. 2024). `theory.ByzDashaPage` has
     the theorem: the noise of minibatches leaves no floor, and steps need not become shorter for that.
 
-    *What the training function has to do.* Most need no change. Between full rounds it is called twice, and has to draw the
-    same minibatch both times. It does, if it draws from the global generators of Python, NumPy or torch, which are put back
-    before the second call, or from one that follows from the round. If the request's config has ``"full-batch"``, it should
+    *What the training function has to do.* Between full rounds it is called twice, and has to draw the same minibatch both
+    times: from a generator seeded by the round, or with ``rewind``. If the request's config has ``"full-batch"``, it should
     take all examples (`wants_full_batch`). One that does not look makes h_t a minibatch's gradient in these rounds.
 
     *Losses need no care.* h and the model that it belongs to are kept together, whatever became of the reply. A node without
@@ -89,11 +98,14 @@ class PAGE(TrainingMod):
         uncompressed: Sequence[str] = DEFAULT_UNCOMPRESSED,
         seed: int | None = None,
         key: str | None = None,
+        rewind: bool | None = None,
     ) -> None:
         require(0 < probability <= 1, "probability", probability, "in (0, 1]")
         super().__init__(reply, uncompressed, key)
         self.probability = probability
         self.seed = seed
+        self.rewind = rewind
+        self._warned = False
 
     def __call__(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
         """Let the node train, once or twice, and reply with h."""
@@ -106,17 +118,23 @@ class PAGE(TrainingMod):
         last = context.state.get(_MODEL)
         if not isinstance(last, ArrayRecord) or not _fits(last, message) or self._is_full(message, context):
             return super().train(_asking_for_all(message), context, call_next)
-        draws = global_random_state()
-        answer = self._ask_alike(message, context, call_next)
+        draws, torch_draws = global_random_state(), torch.get_rng_state()
+        answer = self.ask(message, context, call_next)
         if answer.has_error():
             return answer
         now = self.exchange(message, answer)
         kept = _ESTIMATE.load(context.state, now.layout.dim, now.layout.working_dtype)
         if kept is None:  # of an app that left out other arrays
             return super().train(_asking_for_all(message), context, call_next)
-        set_global_random_state(draws)
+        if self.rewind:
+            set_global_random_state(draws)
+            torch.set_rng_state(torch_draws)
+        elif self.rewind is None and not self._warned:
+            self._warned = draws != global_random_state() or not torch.equal(torch_draws, torch.get_rng_state())
+            if self._warned:
+                LOG.warning(_OTHER_MINIBATCH)
         earlier = addressed(RecordDict({**message.content, now.received: ArrayRecord(dict(in_memory(last)))}), message.metadata)
-        answer = self._ask_alike(earlier, context, call_next)
+        answer = self.ask(earlier, context, call_next)
         if answer.has_error():
             return answer
         before = self.exchange(earlier, answer)
@@ -130,12 +148,6 @@ class PAGE(TrainingMod):
     def rewrite(self, exchange: Exchange, context: Context) -> None:
         """Reply with the full gradient as it is, and remember it."""
         _keep(dense_update(exchange.layout, exchange.model, exchange.arrays, self.reply)[0], exchange, context)
-
-    def _ask_alike(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
-        """Ask the node, with the same draws from torch's generator whenever it is asked in this round."""
-        round_, partition = round_of(message), partition_of(context)
-        with seeded_torch(seed_of(context, self.seed), "page's minibatch", round_=round_, partition=partition):
-            return self.ask(message, context, call_next)
 
     def _is_full(self, message: Message, context: Context) -> bool:
         """Whether the coin says so; it does where the server tells no round, for then it would always fall alike."""

@@ -6,6 +6,7 @@ import contextlib
 import copy
 import re
 from collections.abc import Callable, Collection, Mapping
+from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
@@ -17,10 +18,13 @@ from flwr_robustcomp.downlink.records import array_bytes, shares_data
 from flwr_robustcomp.errors import UnknownKeyError, WireError, did_you_mean, require
 from flwr_robustcomp.flower import LOG
 
-__all__ = ["SETTING", "state_folder", "with_vectors"]
+__all__ = ["OPEN_FOLDER", "SETTING", "state_folder", "with_vectors"]
 
 SETTING = "robustcomp.state_folder"
 """The key of a SuperNode's ``--node-config`` that names the folder."""
+
+OPEN_FOLDER: ContextVar[Path | None] = ContextVar("state_folder", default=None)
+"""The folder inside `with_vectors`, which takes it out of the node's config so that inner mods do not load the files again."""
 
 _FILED = ".file"
 """Behind the name of an ArrayRecord in `Context.state`: of the record that says which file has its bytes."""
@@ -83,9 +87,11 @@ def with_vectors(context: Context, handle: Callable[[Context], T]) -> T:
     own.node_config = {key: value for key, value in context.node_config.items() if not key.startswith("robustcomp")}
     emptied = names | {name + _FILED for name in names}
     own.state = RecordDict({**{name: one for name, one in context.state.items() if name not in emptied}, **found})
+    opened = OPEN_FOLDER.set(folder)
     try:
         return handle(own)
     finally:
+        OPEN_FOLDER.reset(opened)
         unchanged = {name: filed[name] for name, arrays in found.items() if _holds(own.state, name, arrays)}
         kept = files.put(own.state, filed, unchanged)
         for name in set(context.state) - set(kept):

@@ -1,4 +1,4 @@
-"""A run in which everything that a checkpoint must keep matters: sampling, residuals, noise, momentum, evaluation."""
+"""A run in which everything that a checkpoint must keep matters: sampling, residuals, momentum, evaluation."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import random
 from collections.abc import Callable
 from typing import Any
 
-import numpy as np
 import torch
 from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
@@ -64,13 +63,11 @@ def play(
     """Run a strategy; raise `Stopped` out of the evaluation of a round, before its checkpoint."""
     if seed is not None:
         random.seed(seed)
-        np.random.seed(seed)  # noqa: NPY002 (the global generator is what is tested)
 
     def evaluate(server_round: int, arrays: ArrayRecord) -> MetricRecord:
         if server_round == stop_at:
             raise Stopped
-        noise = float(np.random.normal())  # noqa: NPY002
-        return MetricRecord({"norm": sum(float(t.norm()) for t in from_arrays(arrays).values()), "noise": noise})
+        return MetricRecord({"norm": sum(float(t.norm()) for t in from_arrays(arrays).values())})
 
     with grid or InProcessGrid(APP, NODES) as open_grid:
         return strategy.start(open_grid, to_arrays(START), num_rounds=rounds, evaluate_fn=evaluate)

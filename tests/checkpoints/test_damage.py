@@ -147,7 +147,7 @@ MANIFESTS: dict[str, tuple[Callable[[Any], Any], str]] = {
     "an empty model": (lambda m: replaced(m, ("records", "model"), []), "nothing refers to|must have a model"),
     "random as garbage": (lambda m: {**m, "random": {"python": "?", "numpy": []}}, "random must hold"),
     "no random": (lambda m: {**m, "random": {}}, "random must hold"),
-    "a place behind the generator's end": (lambda m: replaced(m, ("random", "numpy", 2), 10**6), "random must hold"),
+    "a place behind the generator's end": (lambda m: replaced(m, ("random", "python", 1, 624), 10**6), "random must hold"),
     "an array referred to twice": (
         lambda m: replaced(m, ("nodes", "1000", 0, 2, 0, 1, "bytes"), 0),
         "member '0.npy' must be there, and be referred to once",

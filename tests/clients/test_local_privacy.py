@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from flwr.app import ConfigRecord
+from flwr.app import ConfigRecord, Context, RecordDict
 
 from flwr_robustcomp import CompressionMod, Drive, L1Sign, RobustCompressed, to_arrays
 from flwr_robustcomp.clients import ClientMomentum, LocalPrivacy
@@ -130,3 +130,66 @@ def test_a_scenario_has_its_rounds_for_a_budget() -> None:
     assert scenario.key != scenario.varied(privacy="none").key
     with pytest.raises(ConfigurationError, match="privacy must be one of local, got 'loca'"):
         check_components(scenario.varied(privacy="loca"))
+
+
+def adding(tensors):
+    def mod(message, context, call_next):
+        answer = call_next(message, context)
+        answer.content["control"] = to_arrays(tensors)
+        return answer
+
+    return mod
+
+
+def test_further_arrays_share_the_clip_and_the_noise():
+    control = adding({"c": torch.ones(50, 80, dtype=torch.float64)})
+    reply = moved(10.0, private(epsilon=math.inf), control)(request(MODEL), node())
+    lengths = (
+        (flat(MODEL) - flat(replied(reply).to_torch_state_dict())).norm(),
+        np.linalg.norm(reply.content["control"]["c"].numpy()),
+    )
+    assert math.hypot(*lengths) == pytest.approx(0.5, rel=1e-4)
+    noisy = (
+        moved(10.0, CompressionMod(Drive()), private(seed=0), control)(request(MODEL), node()).content["control"]["c"].numpy()
+    )
+    assert noisy.shape == (50, 80) and noisy.std() == pytest.approx(private().deviation, rel=0.05)
+
+
+def test_arrays_that_would_leave_without_noise_are_refused():
+    with pytest.raises(ConfigurationError, match="'labels' of 'control' must be floating"):
+        moved(1.0, private(), adding({"labels": torch.arange(3)}))(request(MODEL), node())
+    with pytest.raises(ConfigurationError, match="remove 'control' from the evaluate reply"):
+        moved(1.0, private(), adding(gaussian_model(1)))(request(MODEL, kind="evaluate"), node())
+    assert moved(1.0, private(), adding(MODEL))(request(MODEL, kind="evaluate"), node()).has_content()
+
+
+def replies_given(folder, mod, attempts, **config):
+    """Ask a node that restarts before each request, under a new run id and node id."""
+    for attempt in range(attempts):
+        context = Context(attempt, attempt, {"robustcomp.state_folder": str(folder), **config}, RecordDict(), {})
+        try:
+            moved(1.0, CompressionMod(Drive()), mod)(request(MODEL), context)
+        except ConfigurationError:
+            return attempt
+    return attempts
+
+
+def test_the_budget_outlives_restarts_runs_and_settings(tmp_path):
+    assert replies_given(tmp_path, private(replies=2), 1) == 1
+    assert replies_given(tmp_path, private(replies=6), 9) == 3  # half of it was left
+    assert replies_given(tmp_path, private(replies=3), 9, **{"partition-id": 1}) == 3
+
+
+@pytest.mark.parametrize("content", ["0.0", "nan\n", "-5\n", "?\n"])
+def test_a_damaged_ledger_is_no_new_budget(tmp_path, content):
+    (tmp_path / "privacy-spent.txt").write_text(content)
+    assert replies_given(tmp_path, private(), 1) == 0
+
+
+def test_a_first_ledger_takes_over_the_count_in_the_state(tmp_path, caplog):
+    client, context = moved(1.0, private(replies=3)), node()
+    update(client, context)
+    assert "robustcomp.state_folder" in caplog.text
+    context.node_config = {"robustcomp.state_folder": str(tmp_path)}
+    update(client, context)
+    assert replies_given(tmp_path, private(replies=3), 9) == 1

@@ -74,7 +74,10 @@ def is_heads(round_: int) -> bool:
 @pytest.mark.parametrize("draw", [by_numpy, by_torch, lambda: random.randrange(8)], ids=["numpy", "torch", "python"])
 @pytest.mark.parametrize("weights", [False, True], ids=["update", "weights"])
 def test_it_is_the_recursion(draw: Callable[[], int], weights: bool) -> None:
-    client, rng = Client(PAGE(P, reply="weights" if weights else "update"), draw, weights=weights), np.random.default_rng(1)
+    client, rng = (
+        Client(PAGE(P, reply="weights" if weights else "update", rewind=True), draw, weights=weights),
+        np.random.default_rng(1),
+    )
     h, last, kinds = torch.zeros(3), torch.zeros(3), set()
     for round_ in range(1, 20):
         w = torch.from_numpy(rng.standard_normal(3))

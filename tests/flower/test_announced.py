@@ -14,9 +14,10 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, MetricRec
 from flwr.supercore.inflatable.inflatable_object import add_header_to_object_body
 from flwr.supercore.inflatable.inflatable_utils import pull_objects
 
-from flwr_robustcomp.flower import Metadata, assume_identity, envelope, with_sender
+from flwr_robustcomp.flower import Metadata, allow_time_to_end, assume_identity, check_internals, envelope, with_sender
 from flwr_robustcomp.flower import announced as downloading
 from flwr_robustcomp.flower.announced import Most, announced
+from flwr_robustcomp.flower.grids import PassingGrid
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies.streaming.downloads import Downloads
 from flwr_robustcomp.strategies.streaming.overdue import Overdue
@@ -218,3 +219,23 @@ def test_looks_are_further_apart_where_each_node_is_asked_about(link: Superlink)
             downloads = Downloads(grid)
             assert _answered(downloads.pull(_metadata(_ask(100)))) == {}
             assert downloads.requests == requests
+
+
+def test_downloads_behind_a_wrapper_say_once_that_their_limits_are_off(link, caplog):
+    requests, downloads = _ask(1), Downloads(PassingGrid(link.grid()))
+    link.announce(_reply(requests["request-1"]))
+    assert [len(burst) for _ in range(2) for burst in downloads.pull(_metadata(requests))] == [1, 0]
+    assert caplog.text.count("Download limits are off behind PassingGrid") == 1
+
+
+def test_renamed_private_names_are_reported(link, monkeypatch, caplog):
+    check_internals()
+    allow_time_to_end(5.0)
+    assert announced(link.grid(), {}, Most()) is not None and not caplog.text
+    monkeypatch.delattr(Superlink, "PullObject")
+    monkeypatch.delattr("flwr.supercore.exit.exit.FORCE_EXIT_TIMEOUT_SECONDS")
+    monkeypatch.setattr(Metadata, "__init__", lambda *_: None)
+    check_internals()
+    allow_time_to_end(5.0)
+    assert announced(link.grid(), {}, Most()) is None
+    assert all(name in caplog.text for name in ("PullObject", "FORCE_EXIT_TIMEOUT_SECONDS", "Metadata._message_id"))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 
 import pytest
@@ -49,21 +50,61 @@ def test_a_minority_can_neither_hold_up_a_round_nor_shut_anybody_out(
     assert clock.now <= POLLS * max(60.0, 10 * POLLS * unit * max(honest))
 
 
-def test_a_node_that_never_answers_costs_three_waits(clock: Clock, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_node_that_never_answers_costs_one_wait(clock: Clock, caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level("WARNING", logger="flwr"):
         reports = _rounds(clock, lambda _, i: math.inf if i == 3 else 10.0, 4, 20)
     assert [report.late for report in reports] == [(1003,)] * 20
-    assert 3 * 100.0 + 17 * 10.0 <= clock.now <= POLLS * (POLLS * 3 * 100.0 + 17 * 10.0)
+    assert 100.0 + 19 * 10.0 <= clock.now <= POLLS * (POLLS * 100.0 + 19 * 10.0)
+    assert 4 * reports[1].bytes_sent == 3 * reports[0].bytes_sent
     (line,) = {one.getMessage() for one in caplog.records if "straggler_factor" in one.getMessage()}
     assert "the round went on after 10" in line and "10 times what most nodes took" in line
 
 
-def test_a_lost_node_that_replies_is_waited_for_again(clock: Clock) -> None:
-    def seconds(push: int, partition: int) -> float:
-        return 10.0 if partition < 3 else 330.0 if push == 1 else math.inf if push < 5 else 50.0
+class NoQueue(SlowGrid):
+    """Fails when a node is sent a message while it works on another."""
 
-    reports = _rounds(clock, seconds, 4, 8)
-    assert [bool(report.late) for report in reports] == [True] * 4 + [False] * 4
+    def push_messages(self, messages):
+        busy_until = vars(self).setdefault("busy_until", {})
+        ids = super().push_messages(messages)
+        for message_id, message in zip(ids, messages, strict=True):
+            if busy_until.get(message.metadata.dst_node_id, 0.0) > self._clock.now:
+                pytest.fail("work was queued on a busy node")
+            busy_until[message.metadata.dst_node_id] = self._due[message_id]
+        return ids
+
+
+@given(
+    seconds=st.lists(st.sampled_from([10.0, 10.0, 30.0, 70.0, 600.0]), min_size=1, max_size=13),
+    arrivals=st.sampled_from([None, Arrivals(surplus=1), Arrivals(deadline=60.0), Arrivals(deadline=60.0, late="next")]),
+)
+@settings(max_examples=25, deadline=None, derandomize=True)
+def test_no_work_is_queued_on_a_busy_node(seconds, arrivals):
+    with pytest.MonkeyPatch.context() as patch:
+        reports = _rounds(
+            Clock(patch), lambda push, i: seconds[(push + i) % len(seconds)] if i else 10.0, 5, 6, arrivals, NoQueue
+        )
+    assert not any(report.rejected for report in reports)
+
+
+def test_a_slow_node_costs_three_waits_and_counts_again_once_it_is_fast(clock, caplog):
+    strategy, ends = NormThreshold(compressor=Identity()), []
+
+    class QuickEvaluation(NoQueue):
+        def push_messages(self, messages):
+            slow = messages[0].metadata.message_type == "train" and clock.now < 1000
+            self._delay = lambda _, i: 200.0 if slow and i == 3 else 10.0
+            return super().push_messages(messages)
+
+    with QuickEvaluation(clock, None, app(lambda w: w, [CompressionMod(Identity())]), 4, polled=True) as grid:
+        strategy.start(grid, to_arrays(MODEL), 55, evaluate_fn=lambda *_: ends.append(clock.now))
+    assert sum(end - start > 60 for start, end in itertools.pairwise(ends)) == 3
+    assert all(1003 in report.kept for report in strategy.reports[-3:])
+    assert caplog.text.count("straggler_factor = 0") == 1
+
+
+def test_a_node_that_lost_its_message_is_asked_again_after_an_hour(clock):
+    reports = _rounds(clock, lambda push, i: math.inf if (push, i) == (1, 3) else 1000.0, 4, 7)
+    assert [bool(report.late) for report in reports] == [True] * 4 + [False] * 3
 
 
 def test_an_error_of_the_superlink_is_no_sign_of_life(clock: Clock) -> None:
