@@ -204,7 +204,7 @@ def announced(grid: Grid, requests: Mapping[str, Metadata], most: Most) -> Itera
         fetch them: in a simulation, or, with a warning, where the Grid's client is out of reach.
     """
     name = next((name for name in _CLIENTS if vars(grid).get(name) is not None), None)
-    if name is not None and hasattr(grid, "node") and all(hasattr(vars(grid)[name], call) for call in _CALLS):
+    if name is not None and hasattr(grid, "node") and (not requests or all(hasattr(vars(grid)[name], call) for call in _CALLS)):
         return _of_each_node(grid, name, requests, most)
     kind = type(grid)
     if any(is_simulated(layer) or type(layer).__name__ == "InMemoryGrid" for layer in grids_in(grid)):
