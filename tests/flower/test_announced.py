@@ -229,13 +229,14 @@ def test_downloads_behind_a_wrapper_say_once_that_their_limits_are_off(link, cap
 
 
 def test_renamed_private_names_are_reported(link, monkeypatch, caplog):
+    requests = _metadata(_ask(1))
     check_internals()
     allow_time_to_end(5.0)
-    assert announced(link.grid(), _metadata(_ask(1)), Most()) is not None and not caplog.text
+    assert announced(link.grid(), requests, Most()) is not None and not caplog.text
     monkeypatch.delattr(Superlink, "PullObject")
     monkeypatch.delattr("flwr.supercore.exit.exit.FORCE_EXIT_TIMEOUT_SECONDS")
     monkeypatch.setattr(Metadata, "__init__", lambda *_: None)
     check_internals()
     allow_time_to_end(5.0)
-    assert announced(link.grid(), _metadata(_ask(1)), Most()) is None
+    assert announced(link.grid(), requests, Most()) is None
     assert all(name in caplog.text for name in ("PullObject", "FORCE_EXIT_TIMEOUT_SECONDS", "Metadata._message_id"))

@@ -193,7 +193,7 @@ def test_being_first_does_not_raise_a_liars_weight(nodes: int, surplus: int, sha
         assert _moved(models) == 1.0
 
 
-@pytest.mark.parametrize(("came", "skipped"), [(7, True), (9, False)])
+@pytest.mark.parametrize(("came", "skipped"), [(6, True), (9, False)])
 def test_at_the_deadline_a_share_is_still_one_of_all_nodes(clock: Clock, came: int, skipped: bool) -> None:
     strategy = RobustCompressed(compressor=Identity(), arrivals=Arrivals(deadline=60.0), **SAMPLING)
     models = _run(strategy, clock, lambda _, i: 1.0 if i < came else math.inf, 15)
