@@ -20,13 +20,14 @@ from torch import Tensor
 
 from flwr_robustcomp.errors import ConfigurationError, WireError
 from flwr_robustcomp.one_slot import OneSlot
-from flwr_robustcomp.wire.packed import IDENTITY, pack, read_packed, stype_of
+from flwr_robustcomp.wire.packed import IDENTITY, stype_of
 
 __all__ = ["VectorBuffer", "dense_values", "from_arrays", "read_dense", "shared_tensors", "to_array", "to_arrays", "view_dense"]
 
 _NUMPY = "numpy.ndarray"
 _BFLOAT16 = stype_of(IDENTITY)
 _FLOATING = {torch.float16: np.dtype(np.float16), torch.float32: np.dtype(np.float32), torch.float64: np.dtype(np.float64)}
+_MAX_SIDES = 32  # as many as every numpy allows
 _MAX_HEADER = 4096  # an honest npy header of plain numbers has about a hundred bytes, and parsed ones are cached
 _WARNED_OF = re.compile(rb"\\|[0-9][a-zA-Z]")  # in no honest header; Python 3.12 warns of some on stderr, thread-unsafely muted
 
@@ -61,9 +62,8 @@ def to_array(tensor: Tensor) -> Array:
     """Write a dense tensor as an Array that `Array.numpy` reads; bfloat16, which numpy lacks, goes by the identity codec."""
     tensor = tensor.detach().cpu().contiguous()
     if tensor.dtype == torch.bfloat16:
-        if not tensor.numel():
-            return Array("bfloat16", tuple(tensor.shape), _BFLOAT16, b"")
-        return pack(IDENTITY.compress(tensor), IDENTITY)
+        # The identity codec's bytes, but a dense array may hold NaN and infinity, which no payload may.
+        return Array("bfloat16", tuple(tensor.shape), _BFLOAT16, tensor.view(torch.int16).numpy().tobytes())
     ndarray = tensor.numpy()
     # Joined, the entries are copied once.
     data = b"".join((_npy_header(ndarray.dtype.str, ndarray.shape), ndarray.reshape(-1).view(np.uint8).data))
@@ -149,7 +149,11 @@ def _bfloat16_view(array: Array, shape: tuple[int, ...] | None) -> npt.NDArray[n
     """Check an Array of the identity codec against the wanted shape; return a read-only view of its bytes, as integers."""
     shape = tuple(array.shape) if shape is None else shape
     if 0 not in shape:
-        return np.frombuffer(read_packed(array, IDENTITY, shape, torch.bfloat16).body, np.int16).reshape(shape)
+        if tuple(array.shape) != shape or min(shape, default=1) < 0 or len(shape) > _MAX_SIDES:
+            raise WireError(f"shape must be {shape[:8]} and one that an array can have, got {tuple(array.shape)[:8]}")
+        if len(array.data) != 2 * math.prod(shape):
+            raise WireError(f"data must be {2 * math.prod(shape)} bytes, got {len(array.data)}")
+        return np.frombuffer(array.data, np.int16).reshape(shape)
     if tuple(array.shape) != shape or array.data:
         raise WireError(f"an empty array must be of shape {shape} and have no bytes, got {tuple(array.shape)[:8]}")
     try:

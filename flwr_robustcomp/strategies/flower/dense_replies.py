@@ -181,7 +181,7 @@ def in_model_dtypes(arrays: ArrayRecord, model: dict[str, Tensor], changed: set[
 def _is_rounding_of(after: Tensor, before: Tensor) -> bool:
     """Whether an aggregate of equal arrays differs from them by arithmetic alone, and not by noise or a strategy's decision."""
     if not after.is_floating_point():
-        return False
+        return not after.numpy().any()  # the old API's FedAvg casts each weight to the array's dtype, which makes it 0
     info, before = torch.finfo(after.dtype), before.to(after.dtype)
     close = torch.isclose(after.clamp(info.min, info.max), before, rtol=_ROUNDINGS * info.eps, atol=0.0)
     return bool((close | ~before.isfinite()).all())

@@ -10,6 +10,7 @@ from flwr.app import ArrayRecord, Message
 from torch import Tensor
 
 from flwr_robustcomp import wire
+from flwr_robustcomp.buffers import statistics_of
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower import LOG, Metadata
 from flwr_robustcomp.flower.announced import Most
@@ -63,6 +64,7 @@ class UpdateReceiver:
         self.model: dict[str, Tensor] = {}
         self._expected: RoundRequest | None = None
         self._last: RoundRequest | None = None
+        self._statistics_checked = False
         self._round: int | None = None
         self._checked: Layout | None = None
 
@@ -136,7 +138,23 @@ class UpdateReceiver:
     def screen(self, replies: Iterable[Message], arrivals: Arrivals | None = None) -> Screened:
         """Screen a round's replies as they come; ``arrivals`` says for how many of a stream's to wait, and where they wait."""
         arrivals = Arrivals() if arrivals is None else arrivals
-        return screen(replies, self.expected, arrivals.fewer(len(self.expected.nodes)), arrivals.bytes_in_memory)
+        screened = screen(replies, self.expected, arrivals.fewer(len(self.expected.nodes)), arrivals.bytes_in_memory)
+        self._warn_of_compressed_statistics(screened)
+        return screened
+
+    def _warn_of_compressed_statistics(self, screened: Screened) -> None:
+        """Say once if nodes do not send the model's statistics exactly, as clients of earlier releases cannot."""
+        if self._statistics_checked or not screened.accepted or not self.packing.uncompressed:
+            return
+        if nodes := [update.node_id for update in screened.accepted if not update.exact]:
+            self._statistics_checked = True
+            if names := sorted(statistics_of(self.model) & {slot.name for slot in self.expected.layout.compressed}):
+                LOG.warning(
+                    "Nodes %s do not send the arrays %s exactly. If these are BatchNorm statistics that the nodes share, "
+                    "variances can turn negative: upgrade flwr_robustcomp there, or list them in robustcomp.uncompressed",
+                    nodes[:8],
+                    names[:8],
+                )
 
     def stand_in(self, screened: Screened, replies: Iterable[Message]) -> None:
         """Let late replies to the last round stand in for nodes that have not replied to this one, in place.
