@@ -72,5 +72,5 @@ class Directions(Filter):
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
         """Let `Spectral` look at the unit vectors."""
-        units = Vectors.of_gram(vectors.cosines, Beside(weights=vectors.weights))
+        units = Vectors.of_gram(vectors.cosines, Beside(weights=vectors.weights, dimension=vectors.dimension))
         return Spectral(trim, self.slack, self.resume_slack).combine(units, trim)

@@ -58,6 +58,7 @@ class Spectral(Filter):
     *Three or four vectors* have too few eigenvalues for that. With t = 1 the estimate is then the smallest lambda_1 of the
     subsets that leave one vector out, which SMEA minimises. One subset is honest, so this too is at most lambda_H. It is the
     tighter estimate, and so few vectors hardly spread their eigenvalues: the threshold is 1 + (kappa - 1) / 4, 1.5 by default.
+    In few dimensions honest eigenvalues do spread, by about (1 + sqrt(m / d))^4, and it grows by that factor, up to 2 kappa.
 
     *Weights.* A vector that is trusted, or heavier than what is left of the budget (`Weights`), stays. The search goes on
     among the others. The two bounds below are for equal weights.
@@ -142,22 +143,22 @@ class Spectral(Filter):
         honest, crowd = m - trim, trim + (math.sqrt(2) - 1) * (math.ceil(trim / _STEPS) - 1)
         if honest <= crowd:
             return math.inf
-        stopped = math.sqrt(max(self.slack or 0.0, self.resume_slack) * trim / (m - trim))
+        stopped = math.sqrt(max(self.slack or 0.0, self.resume_slack) * (2 if m < 5 else 1) * trim / (m - trim))
         spent = 2 * math.sqrt(2) * honest / (honest - crowd) * math.sqrt(trim * m / ((m - trim) * (m - 2 * trim)))
         return 1 + max(stopped, spent)
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
         """Drop a few at a time until the rule is met or the budget is spent."""
-        m, slack = len(vectors), self.slack
+        m, d, slack = len(vectors), vectors.dimension, self.slack
         examined, most = np.arange(m), math.ceil(trim / _STEPS)
         # Most rounds are quiet, and eigenvalues alone cost a third of what they cost with their vectors.
-        if trim and self.is_quiet(vectors.gram, trim):
+        if trim and self.is_quiet(vectors.gram, trim, d):
             return kept_rows(examined, m)
         dropped: list[int] = []
         while (left := trim - len(dropped)) > 0 and examined.size >= trim + (3 if trim > 1 else 2):
             gram = vectors.gram[np.ix_(examined, examined)]
             values, vectors_of = np.linalg.eigh(centred(gram))
-            if slack is not None and _is_met(gram, values, trim, min(slack, self.resume_slack) if dropped else slack):
+            if slack is not None and _is_met(gram, values, trim, min(slack, self.resume_slack) if dropped else slack, d):
                 break
             # All that is left is the same but for rounding: no direction means anything. What is gone has no say in it.
             if is_rounding(float(values[-1]), gram):
@@ -172,10 +173,10 @@ class Spectral(Filter):
             examined = np.delete(examined, worst)  # a vector that must stay is no cover for the next outlier
         return kept_rows(np.delete(np.arange(m), dropped), m)
 
-    def is_quiet(self, gram: Matrix, trim: int) -> bool:
+    def is_quiet(self, gram: Matrix, trim: int, d: float = math.inf) -> bool:
         """Whether all vectors of a Gram matrix, shape (m, m), pass; never with a fixed budget."""
         values: Matrix = np.asarray(np.linalg.eigvalsh(centred(gram)), np.float64)
-        return self.slack is not None and _is_met(gram, values, trim, self.slack)
+        return self.slack is not None and _is_met(gram, values, trim, self.slack, d)
 
 
 def _warn_of_calm() -> None:
@@ -183,10 +184,11 @@ def _warn_of_calm() -> None:
     warnings.warn(message, DeprecationWarning, stacklevel=3)
 
 
-def _is_met(gram: Matrix, values: npt.NDArray[np.floating[Any]], trim: int, slack: float) -> bool:
+def _is_met(gram: Matrix, values: npt.NDArray[np.floating[Any]], trim: int, slack: float, d: float) -> bool:
     """Whether lambda_1 <= kappa lambda_{t+2}, of eigenvalues in ascending order; see `Spectral` for three and four vectors."""
     if trim == 1 and len(gram) < 5:
         others = (np.delete(np.delete(gram, i, axis=0), i, axis=1) for i in range(len(gram)))
         honest = min(np.linalg.eigvalsh(centred(rest))[-1] for rest in others)
-        return bool(values[-1] <= (1 + (slack - 1) / 4) * max(honest, 0.0))
+        threshold = min(2 * slack, (1 + (slack - 1) / 4) * (1 + math.sqrt(len(gram) / d)) ** 4)
+        return bool(values[-1] <= threshold * max(honest, 0.0))
     return bool(values[-1] <= slack * max(values[-trim - 2], 0.0))

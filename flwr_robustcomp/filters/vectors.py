@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import TypeVar
@@ -61,6 +62,8 @@ class Beside:
         coefficients of shape (k, m).
     weights : Weights or None
         None where all vectors weigh the same and none is trusted.
+    dimension : float
+        d; infinite if unknown.
 
     Examples
     --------
@@ -77,6 +80,7 @@ class Beside:
     root: Callable[[], Root] | None = None
     losses: Callable[[Matrix], Matrix] | None = None
     weights: Weights | None = None
+    dimension: float = math.inf
 
 
 class Vectors:
@@ -105,6 +109,7 @@ class Vectors:
         self.norms = norms
         self._gram = gram
         self._beside = beside or Beside()
+        self.dimension = self._beside.dimension
 
     @classmethod
     def of_gram(cls, gram: Matrix, beside: Beside | None = None) -> Vectors:
@@ -226,6 +231,7 @@ class Vectors:
             root=own.root and (lambda: replace(self.root, products=self.root.products[picked] * scales)),
             losses=_composed(own.losses, chosen),
             weights=own.weights and own.weights.subset(picked),
+            dimension=self.dimension,
         )
 
     def _mixed(self, coefficients: Matrix) -> Beside:
@@ -235,6 +241,7 @@ class Vectors:
             history=own.history and (lambda: coefficients @ self.history @ coefficients.T),
             root=own.root and (lambda: replace(self.root, products=coefficients @ self.root.products)),
             losses=_composed(own.losses, coefficients),
+            dimension=self.dimension,
         )
 
 

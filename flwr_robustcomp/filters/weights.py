@@ -13,6 +13,10 @@ _Floats = npt.NDArray[np.float64]
 _Indices = npt.NDArray[np.intp]
 
 _ROUNDING = 1e-9
+_EXPONENTS = np.linspace(0, 1, 101)
+_HONEST_SPREAD = 0.4
+"""Of log lengths: an update 1.5 times off the fit begins to count as an outlier."""
+
 _WIDEST = 2.0**20
 """The largest ratio of a size to the median that explains length; it keeps products of rescaled updates finite."""
 
@@ -83,8 +87,8 @@ def explained_lengths(norms: _Floats, sizes: _Floats) -> _Floats:
 
     That is size^p. The exponent depends on how clients train, and changes during a run: near 1 for local epochs of steps
     that agree, 1/2 for steps that are mostly noise, and 0 where all nodes take the same number of steps. So it is fitted in
-    each round, as a repeated median (Siegel 1982) of the slopes of log norm against log size, and held in [0, 1]. The slope
-    between nearly equal sizes is noise and hardly counts. From a ratio of two all count alike, so no node has leverage.
+    each round, within [0, 1], to bring the log lengths closest to their median. Welsch's loss is bounded, so an outlier has
+    no pull on the fit, however large its node is.
 
     Examples
     --------
@@ -94,11 +98,9 @@ def explained_lengths(norms: _Floats, sizes: _Floats) -> _Floats:
     array([1., 1., 1., 1., 5.])
     """
     relative = relative_sizes(sizes)
-    x, y = np.log(relative[norms > 0]), np.log(norms[norms > 0])
-    run, rise = x[:, None] - x, y[:, None] - y  # (k, k)
-    if not run.any():
+    moving = norms > 0
+    if not moving.any():
         return np.ones_like(norms)
-    slopes = np.divide(rise, run, out=np.zeros_like(run), where=run != 0)
-    votes = np.square(np.square(np.minimum(np.abs(run), np.log(2))))
-    by_node = np.quantile(slopes, 0.5, axis=1, weights=votes, method="inverted_cdf")
-    return np.asarray(relative ** np.clip(np.median(by_node), 0.0, 1.0))
+    lengths = np.log(norms[moving]) - np.outer(_EXPONENTS, np.log(relative[moving]))  # (exponents, nodes)
+    residuals = (lengths - np.median(lengths, axis=1, keepdims=True)) / _HONEST_SPREAD
+    return np.asarray(relative ** _EXPONENTS[np.exp(-np.square(residuals)).sum(axis=1).argmax()])

@@ -328,7 +328,7 @@ class RobustCompressed(Remembering, CompressedStrategy):
         try:
             require(len(left) > 0, "updates left by the length screen", 0, "at least 1")
             root = None if self.root is None else self.root.asked(left, self.filters, LONGEST)
-            beside = Beside(signs=left.signs, history=self.remember(left), weights=updates.weights)
+            beside = Beside(signs=left.signs, history=self.remember(left), weights=updates.weights, dimension=round_.layout.dim)
             beside = beside if root is None else root.beside(beside)
             vectors = updates.rescaled(Vectors(updates.norms, lambda: left.gram(runs), beside))
             result, weakened = filtered(self.filters, vectors, round_, len(stopped), max(len(round_), self._asked))

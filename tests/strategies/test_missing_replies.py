@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp import CompressionMod, to_arrays
 from flwr_robustcomp.compressors import Compressor, Drive, Identity, L1Sign
-from flwr_robustcomp.filters import NormClipping, Spectral, fitted
+from flwr_robustcomp.filters import Beside, NormClipping, Spectral, Vectors, fitted
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.layout import Layout
 from flwr_robustcomp.simulations import InProcessGrid
@@ -79,6 +79,13 @@ def test_a_reversed_update_is_dropped_among_few_nodes_even_if_one_is_late(nodes,
     strategy.aggregate_train(1, answers(strategy, [-sent[0], *sent[1:]], Identity())[:replies])
     report = strategy.reports[-1]
     assert (report.skipped, list(report.trimmed)) == (None, [1000])
+
+
+@pytest.mark.parametrize("d", [10, 1000])
+@pytest.mark.parametrize("m", [3, 4])
+def test_honest_noise_rarely_stands_out_among_few_nodes(m, d):
+    rounds = np.random.default_rng(0).standard_normal((100, m, d))
+    assert sum(len(Spectral().combine(Vectors.of_gram(x @ x.T, Beside(dimension=d)), 1)) < m for x in rounds) <= 10
 
 
 @pytest.mark.parametrize("m", range(1, 30))
