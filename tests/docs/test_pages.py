@@ -14,13 +14,16 @@ from typing import Any
 import numpy as np
 import pytest
 from flwr.clientapp import ClientApp
+from flwr.clientapp.mod import fixedclipping_mod
 
-from flwr_robustcomp import Settings
+from flwr_robustcomp import CompressionMod, Drive, Settings, to_arrays
 from flwr_robustcomp.component import flatten
 from flwr_robustcomp.filters import FILTERS
+from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import SCENARIO_STRATEGIES as STRATEGIES
 from flwr_robustcomp.simulations.scenario.suite import Suite
+from tests.apps import app, gaussian_model
 from tests.docs.blocks import PAGES, ROOT, Block, blocks_of
 from tests.docs.commands import agrees, check, lines, run
 from tests.optional import HAS_BYZFL
@@ -42,7 +45,7 @@ PLAYED_ELSEWHERE = {"docs/deployment.md": "tests/deployment plays it on real pro
 DIFFS = {"README.md", "docs/index.md"}
 """Pages that show the change between the two examples; tests/test_readme.py holds README.md to it, a test below the other."""
 
-IN_CONTEXT = "docs/how-to/add-to-my-app.md"
+IN_CONTEXT = "docs/integration.md"
 """The page that shows the same change as `diff -u` does."""
 
 
@@ -193,3 +196,11 @@ def test_every_strategy_and_filter_is_listed_and_has_a_line_in_the_example() -> 
     rows = tomllib.loads((ROOT / "examples/defences.toml").read_text(encoding="utf-8"))["strategies"]
     used = {row["name"] for row in rows} | {one for row in rows for one in re.split("[+:]", row.get("filters", "spectral"))}
     assert {*STRATEGIES, *FILTERS} <= used | {"byzfl", "fed-nl"}  # the one is an extra, the other needs Hessians
+
+
+def test_the_private_threshold_of_the_privacy_page_trains():
+    scope = {}
+    exec("\n".join(block.text for block in blocks_of("docs/privacy.md")), scope)
+    client = app(lambda w: {name: tensor - 1 for name, tensor in w.items()}, [CompressionMod(Drive()), fixedclipping_mod])
+    with InProcessGrid(client, 10) as grid:
+        assert scope["run"](grid, to_arrays(gaussian_model())).train_metrics_clientapp[3]["robustcomp.kept"] == 8
