@@ -70,6 +70,8 @@ class Checkpointed(Strategy):
     'checkpoint.npz'
     """
 
+    _sampler: Random | None  # None until `start`
+
     def __init__(
         self,
         strategy: Strategy,
@@ -211,7 +213,7 @@ class Checkpointed(Strategy):
     def _begin(self, initial_arrays: ArrayRecord) -> None:
         """Forget what an earlier `start` of this object left."""
         self._done = 0
-        self._sampler: Random | None = None
+        self._sampler = None
         self._result = Result(arrays=initial_arrays)
         self._notes: list[Any] = []
         self._entered = 0  # so many notes are in entries

@@ -143,7 +143,7 @@ class LocalPrivacy(TrainingMod):
         parts = [x, *(tensor.reshape(-1) for record in further.values() for tensor in record.values())]
         joint = torch.cat(parts) if further else x
         self.release(joint[None], [self.generator(self.seed, round_of(exchange.message), partition_of(context))])
-        noisy = iter(joint.split([len(part) for part in parts]))
+        noisy = iter(torch.split(joint, [len(part) for part in parts]))
         exchange.write(with_update(layout, exchange.model, next(noisy).to(x.dtype), aside, self.reply))
         for key, record in further.items():
             tensors = {name: next(noisy).reshape(tensor.shape).to(tensor.dtype) for name, tensor in record.items()}
