@@ -25,19 +25,19 @@ from flwr_robustcomp.simulations import InProcessGrid, run_server_app
 from tests import old_apps
 
 
-def run(strategy, model, train=lambda arrays: [(w + 1) / 2 for w in arrays], evaluate=list, rounds=1):
+def run(strategy, model, train=lambda arrays: [(w + 1) / 2 for w in arrays], evaluate=list, rounds=1, reply="weights"):
     def replying(function):
-        def reply(message, context):
+        def answer(message, context):
             arrays = ArrayRecord(function(message.content["arrays"].to_numpy_ndarrays()))
             metrics = MetricRecord({"num-examples": 3, "loss": 0.5})
             return Message(RecordDict({"arrays": arrays, "metrics": metrics}), reply_to=message)
 
-        return reply
+        return answer
 
     app = ClientApp(mods=[configured_mod])
     app.train()(replying(train))
     app.evaluate()(replying(evaluate))
-    with InProcessGrid(app, 6) as grid:
+    with InProcessGrid(app, 6, run_config={"robustcomp.reply": reply}) as grid:
         return strategy.start(grid, ArrayRecord(model), num_rounds=rounds)
 
 
@@ -108,3 +108,25 @@ def test_the_mod_refuses_secure_aggregation():
         content = RecordDict({"secaggplus_configs": ConfigRecord({"stage": "setup"})})
         (reply,) = grid.send_and_receive([Message(content, node, "train") for node in grid.get_node_ids()])
     assert "without this plugin" in reply.error.reason
+
+
+def test_a_strategy_that_reads_updates_gets_them_or_the_line_to_add(caplog):
+    model, deltas = [np.linspace(-3, 3, 1024)], lambda arrays: [np.full_like(w, 0.01) for w in arrays]
+    result = run(Decompressed(FedAvg(), compressor=Drive(), reply="update"), model, deltas, reply="update")
+    mean_update = result.arrays["0"].numpy()
+    assert mean_update.mean() > 0.005 and np.abs(mean_update).max() < 0.05
+    run(Decompressed(FedAvg(), compressor=Drive()), model)
+    assert 'reply="update"' not in caplog.text
+    run(Decompressed(FedAvg(), compressor=Drive()), model, deltas, rounds=2)
+    assert caplog.text.count('reply="update"') == 1
+
+
+def test_local_layers_end_the_first_round_of_the_old_api_too():
+    class Personal(old_apps.Client):
+        def fit(self, parameters, config):
+            return parameters[:1], 3, {}
+
+    app = old_apps.client_app([configured_mod], lambda node: Personal(node, {}))
+    inner = OldFedAvg(initial_parameters=old_apps.parameters(old_apps.MODEL), min_available_clients=4, min_fit_clients=4)
+    with pytest.raises(ConfigurationError, match="shared layers"):
+        old_apps.run(app, lambda: DecompressedFit(inner, compressor=Drive()), rounds=1)

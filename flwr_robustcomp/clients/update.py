@@ -188,12 +188,12 @@ def tied_arrays(layout: Layout, model: Mapping[str, Tensor], arrays: Mapping[str
     for slot in layout.compressed:
         if slot.name not in arrays:
             continue
-        data = arrays[slot.name].data
-        candidates = sources.setdefault((slot.shape, slot.dtype, data[-64:]), [])
-        source = next((other for other in candidates if arrays[other.name].data == data), None)
+        array = arrays[slot.name]
+        candidates = sources.setdefault((slot.shape, slot.dtype, wire.last_bytes(array)), [])
+        source = next((other for other in candidates if wire.same_bytes(arrays[other.name], array)), None)
         if source is None:
             candidates.append(slot)
-        elif not same_values(before(slot), _values(arrays[slot.name], slot)) and same_values(before(slot), before(source)):
+        elif not same_values(before(slot), _values(array, slot)) and same_values(before(slot), before(source)):
             tied[slot.name] = source.name
     return tied
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
@@ -14,7 +14,7 @@ from flwr.serverapp.strategy import Result, Strategy
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Choice, Compressor
 from flwr_robustcomp.downlink import Downlink
-from flwr_robustcomp.errors import in_words, where
+from flwr_robustcomp.errors import in_words, require, where
 from flwr_robustcomp.flower import LOG, private_copy
 from flwr_robustcomp.packing import Granularity, Packing
 from flwr_robustcomp.strategies.aggregation import is_finite_model, median_delta, step_length
@@ -27,6 +27,7 @@ from flwr_robustcomp.strategies.flower.dense_replies import (
     dense_replies,
     has_form_of,
     in_model_dtypes,
+    warn_of_updates,
     with_content,
 )
 from flwr_robustcomp.strategies.flower.handing_over import lenient, odd_ones, sums_up_itself, without_odd_ones
@@ -70,6 +71,9 @@ class Decompressed(ResumableWrapper, PackedStrategy):
         As for `CompressedStrategy`. ``kept`` of a `RoundReport` are the replies handed to the inner strategy.
     downlink, arrivals : Downlink, Arrivals, optional
         How the model travels to the nodes, and how long a round waits; by default as Flower does both.
+    reply : {"weights", "update"}
+        What the inner strategy receives. With "update" it is gamma Q(x) itself, for strategies that read deltas or gradients
+        (SCAFFOLD, FedNova); the clients' mod then needs ``reply="update"``, too.
 
     Attributes
     ----------
@@ -124,12 +128,15 @@ class Decompressed(ResumableWrapper, PackedStrategy):
         policy: Policy | None = None,
         downlink: Downlink | None = None,
         arrivals: Arrivals | None = None,
+        reply: Literal["weights", "update"] = "weights",
     ) -> None:
         check_inner(strategy, packed=(CompressedStrategy, Decompressed))
         check_step_size(step_size)
+        require(reply in ("weights", "update"), "reply", reply, "one of weights, update")
         self.strategy = strategy
         self._core = core = core_of(strategy)
         self.step_size = step_size
+        self._reply = reply
         packing = Packing.of(compressor, granularity, uncompressed)
         self._set_up(
             packing,
@@ -213,6 +220,8 @@ class Decompressed(ResumableWrapper, PackedStrategy):
         screened = self._received(replies)
         leave_out(screened, self.strategy, self._core)
         before = {name: getattr(self._core, name) for name in carried_by(self._core) or ()}
+        if self._reply == "weights" and self.step_size == 1 and not self.reports:
+            warn_of_updates(screened.accepted, self.receiver.expected, "Decompressed")
         changed: set[str] = set()
         arrays, metrics, skipped = self._aggregated(server_round, screened, before, changed)
         called = skipped is None
@@ -286,12 +295,13 @@ class Decompressed(ResumableWrapper, PackedStrategy):
                 self._core.arrayrecord_key,
                 clipped=is_clipped(self.strategy),
                 changed=changed,
+                reply=self._reply,
             )
             contents = [message.content for message in dense]
             abstentions = contents_as_sent(screened.abstentions, self.receiver.expected)
             try:
                 with (
-                    lenient(self._core, abstentions, training=True),
+                    lenient(self._core, training=True, abstentions=abstentions),
                     np.errstate(over="ignore", invalid="ignore"),  # what overflows is found afterwards
                 ):
                     arrays, told = self._inner("aggregate_train")(server_round, dense)

@@ -8,7 +8,18 @@ before it looks at, or allocates for, the content.
 from __future__ import annotations
 
 from flwr_robustcomp.wire import exact
-from flwr_robustcomp.wire.dense import dense_values, from_arrays, read_dense, shared_tensors, to_array, to_arrays, view_dense
+from flwr_robustcomp.wire.dense import (
+    LazyArray,
+    dense_values,
+    from_arrays,
+    last_bytes,
+    read_dense,
+    same_bytes,
+    shared_tensors,
+    to_array,
+    to_arrays,
+    view_dense,
+)
 from flwr_robustcomp.wire.packed import (
     MODEL_ARRAY,
     NORM_RECORD,
@@ -28,17 +39,20 @@ __all__ = [
     "MODEL_ARRAY",
     "NORM_RECORD",
     "ROUND_RECORD",
+    "LazyArray",
     "PackedReader",
     "compressor_of",
     "dense_values",
     "exact",
     "from_arrays",
     "is_packed",
+    "last_bytes",
     "norm_key",
     "pack",
     "packed_fields",
     "read_dense",
     "read_packed",
+    "same_bytes",
     "shared_arrays",
     "shared_tensors",
     "stype_of",

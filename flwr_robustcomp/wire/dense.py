@@ -6,7 +6,7 @@ import ast
 import math
 import re
 import struct
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import lru_cache
 from io import BytesIO
 from types import SimpleNamespace
@@ -22,7 +22,19 @@ from flwr_robustcomp.errors import ConfigurationError, WireError
 from flwr_robustcomp.one_slot import OneSlot
 from flwr_robustcomp.wire.packed import IDENTITY, stype_of
 
-__all__ = ["VectorBuffer", "dense_values", "from_arrays", "read_dense", "shared_tensors", "to_array", "to_arrays", "view_dense"]
+__all__ = [
+    "LazyArray",
+    "VectorBuffer",
+    "dense_values",
+    "from_arrays",
+    "last_bytes",
+    "read_dense",
+    "same_bytes",
+    "shared_tensors",
+    "to_array",
+    "to_arrays",
+    "view_dense",
+]
 
 _NUMPY = "numpy.ndarray"
 _BFLOAT16 = stype_of(IDENTITY)
@@ -91,6 +103,21 @@ class VectorBuffer:
         return Array(_dtype_str(self._dtype), (self._size,), _NUMPY, self._file.getvalue())
 
 
+class LazyArray(Array):
+    """A dense Array whose bytes are made when they are read; ``read`` must widen bfloat16 to float32."""
+
+    _read: Callable[[], Tensor]
+
+    def __init__(self, like: Tensor, read: Callable[[], Tensor]) -> None:
+        dtype = "float32" if like.dtype == torch.bfloat16 else str(like.dtype).removeprefix("torch.")
+        vars(self).update(dtype=dtype, shape=tuple(like.shape), stype=_NUMPY, _read=read)
+
+    @property
+    def data(self) -> bytes:  # type: ignore[override]
+        """The npy bytes, made anew each time."""
+        return to_array(self._read()).data
+
+
 def read_dense(array: Array, shape: tuple[int, ...] | None = None, dtype: torch.dtype | None = None) -> Tensor:
     """Read a dense Array; where shape and dtype are given they are enforced.
 
@@ -143,6 +170,16 @@ def dense_values(array: Array, shape: tuple[int, ...], dtype: torch.dtype) -> np
     if ndarray.dtype.newbyteorder("=") != _FLOATING[dtype]:
         raise WireError(f"dtype must be {dtype}, got {ndarray.dtype}")
     return ndarray
+
+
+def same_bytes(first: Array, second: Array) -> bool:
+    """Whether two Arrays hold equal bytes; shared bytes are not read, and others only up to the first difference."""
+    return first.data == second.data
+
+
+def last_bytes(array: Array) -> bytes:
+    """Return the end of an Array's bytes: a cheap key that equal Arrays share."""
+    return array.data[-64:]
 
 
 def _bfloat16_view(array: Array, shape: tuple[int, ...] | None) -> npt.NDArray[np.generic]:

@@ -7,15 +7,16 @@ import functools
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
+import numpy as np
 import torch
-from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp import Grid
 from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.buffers import same_values
 from flwr_robustcomp.estimates import ESTIMATE
-from flwr_robustcomp.flower import private_copy
+from flwr_robustcomp.flower import LOG, private_copy
 from flwr_robustcomp.one_slot import OneSlot
 from flwr_robustcomp.spans import DELTA_METRIC, decompress_spans
 from flwr_robustcomp.strategies.flower.private import never_zero
@@ -31,6 +32,7 @@ __all__ = [
     "has_form_of",
     "in_model_dtypes",
     "local_models",
+    "warn_of_updates",
     "with_content",
 ]
 
@@ -68,6 +70,7 @@ def dense_replies(
     *,
     clipped: bool,
     changed: set[str] | None = None,
+    reply: str = "weights",
 ) -> list[Message]:
     """Return ordinary replies of w_t - gamma Q(x), with all that the clients sent besides.
 
@@ -85,10 +88,12 @@ def dense_replies(
         Whether Flower's clipping on the server reads them.
     changed : set of str, optional
         Collects the names of the arrays that some node changed.
+    reply : {"weights", "update"}
+        With "update" the replies hold gamma Q(x) itself.
     """
     keys = Counter(update.key for update in updates)
     key = next((name for name, count in keys.items() if 2 * count > len(updates)), key)  # Flower needs one key for all
-    models = local_models(updates, receiver.expected, step_size, clipped=clipped, changed=changed)
+    models = local_models(updates, receiver.expected, step_size, clipped=clipped, changed=changed, reply=reply)
     return [
         with_content(update.message, _content(update.message.content, key, wire.to_arrays(_for_numpy(model)), alone=clipped))
         for update, model in zip(updates, models, strict=True)
@@ -107,24 +112,10 @@ def contents_as_sent(updates: Sequence[Update], expected: RoundRequest) -> list[
         arrays = ArrayRecord()
         if ESTIMATE not in update.message.content:  # else the payload is a difference of updates, and gives no model
             for name, tensor in expected.of(update.node_id).model.items():
-                arrays[name] = _LazyArray(tensor, functools.partial(read, update, name))
+                arrays[name] = wire.LazyArray(tensor, functools.partial(read, update, name))
         content = _content(update.message.content, update.key, arrays, alone=False)
         contents.append(RecordDict({name: record for name, record in content.items() if not name.startswith(RESERVED)}))
     return contents
-
-
-class _LazyArray(Array):
-    """A dense Array whose bytes are made when they are read."""
-
-    _read: Callable[[], Tensor]
-
-    def __init__(self, like: Tensor, read: Callable[[], Tensor]) -> None:
-        dtype = "float32" if like.dtype == torch.bfloat16 else str(like.dtype).removeprefix("torch.")
-        vars(self).update(dtype=dtype, shape=tuple(like.shape), stype="numpy.ndarray", _read=read)
-
-    @property
-    def data(self) -> bytes:  # type: ignore[override]
-        return wire.to_array(self._read()).data
 
 
 def local_models(
@@ -134,6 +125,7 @@ def local_models(
     *,
     clipped: bool = False,
     changed: set[str] | None = None,
+    reply: str = "weights",
 ) -> Iterator[dict[str, Tensor]]:
     """Yield each node's trained model, from the one that it was sent; add the arrays that differ from it to ``changed``."""
     flattened: OneSlot[Tensor] = OneSlot()
@@ -141,13 +133,36 @@ def local_models(
         request = expected.of(update.node_id)
         w = flattened.get([request], None, functools.partial(request.layout.flatten, request.model))
         step = decompress_spans(update.payloads, request.spans, w.dtype).mul_(step_size)
-        model = request.layout.join(w - step, update.aside | update.exact)
+        model = request.layout.join(step if reply == "update" else w - step, update.aside | update.exact)
         model |= {name: model[source] for name, source in update.tied.items()}
         if clipped and all(torch.equal(model[slot.name], request.model[slot.name]) for slot in request.layout.compressed):
             model = request.layout.join(never_zero(w, step.zero_()), update.aside)
         if changed is not None:
             changed.update(name for name in model.keys() - changed if not _equal(model[name], request.model[name]))
         yield model
+
+
+def warn_of_updates(updates: Sequence[Update], expected: RoundRequest, wrapper: str) -> None:
+    """Warn if most clients seem to reply with updates where weights are expected.
+
+    The mod then compresses x = w_t - update, which is about w_t, and the error is as large as the model. For trained weights
+    <x, w_t> is near zero. Drive keeps 2 / pi of an inner product, so the threshold is half of <w_t, w_t>.
+    """
+    updates = [update for update in updates if update.node_id not in expected.personal]
+    w = expected.layout.flatten(expected.model).nan_to_num_(0.0, 0.0, 0.0)
+    if not updates or not (threshold := float(w @ w) / 2):
+        return
+    with np.errstate(over="ignore", invalid="ignore"):  # a hostile scale
+        products = sum(
+            span.compressor.dot([update.payloads[index] for update in updates], w[span.start : span.stop])
+            for index, span in enumerate(expected.spans)
+        )
+    if 2 * np.count_nonzero(np.greater(products, threshold)) > len(updates):
+        LOG.warning(
+            "The replies look like updates, not weights. If your strategy reads them as updates, "
+            'set robustcomp.reply = "update" and pass reply="update" to %s',
+            wrapper,
+        )
 
 
 def _equal(first: Tensor, second: Tensor) -> bool:

@@ -83,13 +83,17 @@ def aggregate_metrics(
     return median_metrics(contents, weight_key)
 
 
-def lenient(core: FedAvg, abstentions: Sequence[RecordDict] = (), *, training: bool) -> AbstractContextManager[None]:
+def lenient(
+    core: FedAvg, medians: Callable[[], MetricRecord] | None = None, *, training: bool, abstentions: Sequence[RecordDict] = ()
+) -> AbstractContextManager[None]:
     """Let a FedAvg take replies that are not alike, for the time of a ``with`` block.
 
     Parameters
     ----------
     core : FedAvg
         Flower's, or a descendant.
+    medians : callable, optional
+        Returns what replaces Flower's mean of metrics; by default the medians over the replies that it was given.
     abstentions : sequence of RecordDict
         Replies that count zero examples: only the metric function sees them.
     training : bool
@@ -115,6 +119,8 @@ def lenient(core: FedAvg, abstentions: Sequence[RecordDict] = (), *, training: b
         return valid, errors
 
     def summed_up(contents: list[RecordDict], weight_key: str) -> MetricRecord:
+        if theirs is FLOWERS_MEAN and medians is not None:
+            return medians()
         if theirs is FLOWERS_MEAN:
             return median_metrics([content for _, content in as_sent] or contents, weight_key)  # of all, not Krum's choice
         whole = {id(reduced): content for reduced, content in as_sent}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Any, cast
+from typing import Any, Literal, cast
 
 import numpy as np
 from flwr.app import Array, ArrayRecord
@@ -28,7 +28,7 @@ from flwr_robustcomp.flower import (
 from flwr_robustcomp.old_api import WEIGHT_KEY
 from flwr_robustcomp.packing import Granularity, Packing
 from flwr_robustcomp.strategies.aggregation import is_finite_model, median_delta, step_length
-from flwr_robustcomp.strategies.flower.dense_replies import has_form_of, in_model_dtypes, local_models
+from flwr_robustcomp.strategies.flower.dense_replies import has_form_of, in_model_dtypes, local_models, warn_of_updates
 from flwr_robustcomp.strategies.nodes.history import RunHistory
 from flwr_robustcomp.strategies.old_api.alike_metrics import aggregated, attributes_of, restore
 from flwr_robustcomp.strategies.old_api.available_clients import AvailableClients
@@ -65,7 +65,7 @@ class DecompressedFit(OldApiStrategy):
     compressor, granularity, uncompressed
         As for `Decompressed`. Arrays have no names in the old API but their numbers, ``"0"``, ``"1"``, ...; batch
         statistics are recognised (`buffers`).
-    step_size, on_round, policy
+    step_size, on_round, policy, reply
         As for `Decompressed`.
 
     Attributes
@@ -106,6 +106,7 @@ class DecompressedFit(OldApiStrategy):
         uncompressed: Sequence[str] | None = None,
         on_round: Callable[[RoundReport], None] | None = None,
         policy: Policy | None = None,
+        reply: Literal["weights", "update"] = "weights",
     ) -> None:
         require(
             isinstance(strategy, OldApiStrategy),
@@ -114,8 +115,10 @@ class DecompressedFit(OldApiStrategy):
             "one of flwr.server.strategy (Decompressed is for those of flwr.serverapp.strategy)",
         )
         check_step_size(step_size)
+        require(reply in ("weights", "update"), "reply", reply, "one of weights, update")
         self.strategy = strategy
         self.step_size = step_size
+        self._reply = reply
         self.packing = Packing.of(compressor, granularity, uncompressed)
         self.receiver = UpdateReceiver(self.packing, weight_key=WEIGHT_KEY, weight_required=True)
         self._evaluation = EvaluationReceiver(WEIGHT_KEY)
@@ -176,6 +179,8 @@ class DecompressedFit(OldApiStrategy):
         before = attributes_of(self.strategy)
         parameters: Parameters | None = None
         metrics: dict[str, Scalar] = {}
+        if self._reply == "weights" and self.step_size == 1 and not self.reports:
+            warn_of_updates(screened.accepted, self.receiver.expected, "DecompressedFit")
         changed: set[str] = set()
         why = "the inner strategy gave no result"
         try:
@@ -232,7 +237,7 @@ class DecompressedFit(OldApiStrategy):
     ) -> list[tuple[ClientProxy, FitRes]]:
         """Return ordinary results, by ascending node id, of w_t - gamma Q(x)."""
         by_node = {node_of(proxy): (proxy, result) for proxy, result in results}
-        models = local_models(updates, self.receiver.expected, self.step_size, changed=changed)
+        models = local_models(updates, self.receiver.expected, self.step_size, changed=changed, reply=self._reply)
         dense = []
         for update, model in zip(updates, models, strict=True):
             proxy, result = by_node[update.node_id]

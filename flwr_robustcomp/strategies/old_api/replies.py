@@ -210,4 +210,5 @@ def _words(failure: BaseException) -> str:
 def _code(failure: BaseException) -> int:
     """Return Flower's code: kept by its workflow, lost by its client proxy, whose text has the class that the app raised."""
     held = failure.args[0] if failure.args else None
-    return held.code if isinstance(held, Error) else _RAISED if "(reason: <class '" in str(failure) else _LOST
+    raised = any(mark in str(failure) for mark in ("(reason: <class '", "(reason: the ClientApp raised "))  # or our Grids'
+    return held.code if isinstance(held, Error) else _RAISED if raised else _LOST

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from flwr.app import MetricRecord, RecordDict
 
 from flwr_robustcomp.strategies.replies.common import RESERVED, Metrics, are_finite, common_to_most
 
-__all__ = ["TOLD", "all_finite", "filled_contents", "finite_metrics", "median_metrics", "medians"]
+__all__ = ["TOLD", "all_finite", "filled_contents", "finite_metrics", "median_metrics", "medians", "summed_up"]
 
 TOLD = f"{RESERVED}told."
 """Before a metric's name: the number of clients that its median is over."""
@@ -76,6 +76,24 @@ def finite_metrics(content: RecordDict) -> Metrics:
     """Return the metrics in a reply's first MetricRecord that hold neither NaN nor infinity."""
     record = next(iter(content.metric_records.values()), MetricRecord())
     return {name: value for name, value in record.items() if are_finite(value if isinstance(value, list) else [value])}
+
+
+def summed_up(
+    function: Callable[[list[RecordDict], str], MetricRecord],
+    metrics: Sequence[Metrics],
+    weights: Sequence[int | float],
+    weight_key: str,
+) -> MetricRecord:
+    """Return what a metrics aggregation function makes of the clients' metrics, as a record of its own.
+
+    `median_metrics` gets them as they are. Any other function gets `filled_contents`, for Flower's own raise unless all
+    contents are alike; it is not called where no metric is agreed.
+    """
+    if function is median_metrics:
+        return medians(metrics, weight_key)
+    if not _agreed(metrics, weight_key)[0]:
+        return MetricRecord()
+    return MetricRecord(dict(function(filled_contents(metrics, weights, weight_key), weight_key)))
 
 
 def filled_contents(metrics: Sequence[Metrics], weights: Sequence[int | float], weight_key: str) -> list[RecordDict]:

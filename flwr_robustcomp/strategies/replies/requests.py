@@ -20,7 +20,9 @@ def model_in(message: Message, key: str) -> ArrayRecord | None:
 
 def same_model(first: ArrayRecord, second: ArrayRecord) -> bool:
     """Whether two records hold equal bytes under the same names; shared bytes are not read."""
-    return first is second or (list(first) == list(second) and all(first[name].data == second[name].data for name in first))
+    return first is second or (
+        list(first) == list(second) and all(wire.same_bytes(first[name], second[name]) for name in first)
+    )
 
 
 def with_round(message: Message, server_round: int, *, override: bool) -> Message:
