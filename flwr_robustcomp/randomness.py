@@ -20,6 +20,7 @@ import torch
 from flwr_robustcomp.errors import ConfigurationError
 
 __all__ = [
+    "Sampler",
     "check_global_random_state",
     "detach_sampler",
     "distinct_positions",
@@ -39,6 +40,9 @@ __all__ = [
     "set_global_random_state",
     "signs_seed",
 ]
+
+Sampler = random.Random
+"""The kind of generator with which Flower samples nodes."""
 
 _GOLDEN = np.uint64(0x9E3779B97F4A7C15)
 _MIX_1 = np.uint64(0xBF58476D1CE4E5B9)
@@ -129,7 +133,7 @@ def _torch_seed(seed: int, purpose: str, round_: int, partition: int) -> int:
 
 
 @contextmanager
-def sampling_from(sampler: random.Random) -> Iterator[None]:
+def sampling_from(sampler: Sampler) -> Iterator[None]:
     """Let Flower sample nodes from a separate generator, which can be stored because no privacy noise comes from it."""
     before = random.getstate()
     random.setstate(sampler.getstate())
@@ -140,27 +144,27 @@ def sampling_from(sampler: random.Random) -> Iterator[None]:
         random.setstate(before)
 
 
-def detach_sampler() -> random.Random:
+def detach_sampler() -> Sampler:
     """Return a generator that continues Python's global one, and reseed that, so that neither predicts the other."""
-    sampler = random.Random()
+    sampler = Sampler()
     sampler.setstate(random.getstate())
     random.seed()
     return sampler
 
 
-def sampler_state(sampler: random.Random) -> dict[str, Any]:
+def sampler_state(sampler: Sampler) -> dict[str, Any]:
     """Return a generator's state as a JSON value."""
     version, words, gauss = sampler.getstate()
     return {"python": [version, list(words), gauss]}
 
 
-def restored_sampler(state: object) -> random.Random:
+def restored_sampler(state: object) -> Sampler:
     """Return the generator that `sampler_state` described; `ConfigurationError` for any other value."""
     match state:
         case {"python": [3, [*words], None | float() as gauss]} if (
             len(words) == 625 and all(type(word) is int and 0 <= word < 2**32 for word in words) and words[-1] <= 624
         ):
-            sampler = random.Random()
+            sampler = Sampler()
             sampler.setstate((3, tuple(words), gauss))
             return sampler
     raise ConfigurationError("random must hold the state of Python's Mersenne Twister")

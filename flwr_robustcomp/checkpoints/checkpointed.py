@@ -6,7 +6,6 @@ import json
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
-from random import Random
 from typing import Any, cast
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
@@ -22,7 +21,7 @@ from flwr_robustcomp.checkpoints.strategy_state import name_of
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.flower import LOG, start_options
 from flwr_robustcomp.flower.grids import grids_in
-from flwr_robustcomp.randomness import detach_sampler, restored_sampler, sampler_state, sampling_from
+from flwr_robustcomp.randomness import Sampler, detach_sampler, restored_sampler, sampler_state, sampling_from
 from flwr_robustcomp.strategies.flower.inner import layers_of
 from flwr_robustcomp.strategies.flower.stateful import stateful
 from flwr_robustcomp.strategies.observer import MetricNames
@@ -70,7 +69,7 @@ class Checkpointed(Strategy):
     'checkpoint.npz'
     """
 
-    _sampler: Random | None  # None until `start`
+    _sampler: Sampler | None  # None until `start`
 
     def __init__(
         self,
@@ -294,7 +293,7 @@ class Checkpointed(Strategy):
             "app": self.app_state,
         }
         nodes = grid.node_states() if isinstance(grid, KeepsNodeStates) else {}
-        random = sampler_state(cast(Random, self._sampler))
+        random = sampler_state(cast(Sampler, self._sampler))
         write_snapshot(self.path, Snapshot(server_round, self.run, name_of(self.strategy), random, records, nodes, mark))
         self._mark = mark
         self._unsaved.clear()

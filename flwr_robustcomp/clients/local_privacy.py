@@ -116,10 +116,10 @@ class LocalPrivacy(TrainingMod):
             return super().__call__(message, context, call_next)
 
         def checked(request: Message, context: Context) -> Message:
-            received = [array.data for record in array_records(request.content).values() for array in record.values()]
+            received = [array for record in array_records(request.content).values() for array in record.values()]
             answer = call_next(request, context)
             for name, record in array_records(answer.content).items() if answer.has_content() else ():
-                if any(array.data not in received for array in record.values()):
+                if not all(any(wire.same_bytes(array, sent) for sent in received) for array in record.values()):
                     kind = request.metadata.message_type
                     raise ConfigurationError(f"LocalPrivacy adds noise in training only: remove {name!r} from the {kind} reply")
             return answer
