@@ -34,7 +34,7 @@ def roster_command(
     entries = _entries(runs[-1])
     if not entries:
         raise ConfigurationError(f"{folder} records no sizes: a simulation with equal nodes has none, and needs no roster")
-    typer.echo("\n\n".join([_HEADER, *entries]))
+    typer.echo("\n\n".join([_HEADER, *entries]).encode())  # TOML is UTF-8 in any locale
 
 
 def _entries(records: Sequence[RoundRecord]) -> list[str]:

@@ -9,7 +9,7 @@ from typing import ClassVar
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.base import Filter
 from flwr_robustcomp.filters.spectral import Spectral
-from flwr_robustcomp.filters.vectors import Matrix, Vectors
+from flwr_robustcomp.filters.vectors import Beside, Matrix, Vectors
 
 __all__ = ["OverTime"]
 
@@ -86,8 +86,12 @@ class OverTime(Filter):
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
         """Let the other filter look at the histories."""
-        return self.filter.combine(Vectors.of_gram(vectors.history), trim)
+        return self.filter.combine(_histories(vectors), trim)
 
     def relief(self, vectors: Vectors, trim: int) -> Matrix | None:
         """Return that of the histories."""
-        return self.filter.relief(Vectors.of_gram(vectors.history), trim)
+        return self.filter.relief(_histories(vectors), trim)
+
+
+def _histories(vectors: Vectors) -> Vectors:
+    return Vectors.of_gram(vectors.history, Beside(weights=vectors.weights, dimension=vectors.dimension))

@@ -236,6 +236,7 @@ class RobustCompressed(Remembering, CompressedStrategy):
 
         It holds with at most as many Byzantine nodes as the filters trim, none where that is zero, and if the length screen
         stops no honest update. With a sketch only the screen's bound is promised: inner products are then estimates.
+        It is the bound for equal weights; docs/roster.md has the one for unequal weights.
 
         Raises
         ------
@@ -251,6 +252,8 @@ class RobustCompressed(Remembering, CompressedStrategy):
 
     def outside_theory(self, layout: Layout, nodes: int, adversary: Adversary = "arbitrary") -> tuple[int, str] | None:
         """Return a logging level and a line on what is proved; None for the filter `Norm` and a mean, which are Algorithm 2."""
+        if self.history.weighted:
+            return INFO, "no theorem covers unequal weights: the default filters bound lengths only (docs/roster.md)"
         if [type(one) for one in self.filters] == [Norm] and isinstance(self.rule, Mean):
             return None
         return INFO, length_line(self.filters, self.rule, nodes, trim_of(self.trim, nodes), self.reach(nodes))
