@@ -40,7 +40,7 @@ _COMMANDS: dict[str, tuple[Callable[..., None], str]] = {
     "compare": (compare_command, "compare examples/regression.toml --out out/regression"),
     "report": (report_command, "report out/regression"),
     "watch": (watch_command, "watch out/regression"),
-    "roster": (roster_command, "roster records > roster.toml"),
+    "roster": (roster_command, "roster records"),
     "reproduce": (reproduce_command, "reproduce figure1 --runs 2"),
     "advise": (advise_command, "advise --nodes 200 --byzantine 20 --compressor l1-sign"),
     "list": (list_command, "list attacks"),

@@ -19,13 +19,21 @@ from flwr_robustcomp.filters.specimen import specimen
 from flwr_robustcomp.strategies.report import Verdict
 from flwr_robustcomp.strategies.round import Round
 
-__all__ = ["FEWEST_DEFENDED", "distances", "filtered", "named_filters", "verdicts"]
+__all__ = ["FEWEST_DEFENDED", "apply_filters", "distances", "filtered", "named_filters", "verdicts"]
 
 FEWEST_DEFENDED = 3
 """The fewest nodes among which the honest ones outnumber a Byzantine one."""
 
 
-def filtered(filters: Sequence[Filter], vectors: Vectors, round_: Round, stopped: int, asked: int) -> tuple[Walk, str | None]:
+def filtered(filters: Sequence[Filter], vectors: Vectors, round_: Round, stopped: int) -> tuple[Matrix, str | None]:
+    """Return what `apply_filters` does, with the coefficients alone, shape (k, m)."""
+    result, weakened = apply_filters(filters, vectors, round_, stopped, len(round_) + round_.missing + len(round_.rejected))
+    return result.rows, weakened
+
+
+def apply_filters(
+    filters: Sequence[Filter], vectors: Vectors, round_: Round, stopped: int, asked: int
+) -> tuple[Walk, str | None]:
     """Return what filters leave, and for whom of the expected liars they no longer work, in words.
 
     Where they have too few, faulty replies spend the trim. Where that is not enough, shares fit what is left, as long as one of

@@ -28,7 +28,7 @@ from flwr_robustcomp.roster import RosterSource, load_roster
 from flwr_robustcomp.rules import RULES, Mean, Rule
 from flwr_robustcomp.rules.base import surviving_shares
 from flwr_robustcomp.strategies.compressed import CompressedStrategy
-from flwr_robustcomp.strategies.filtering import FEWEST_DEFENDED, distances, filtered, named_filters, verdicts
+from flwr_robustcomp.strategies.filtering import FEWEST_DEFENDED, apply_filters, distances, named_filters, verdicts
 from flwr_robustcomp.strategies.guarantee import length_line
 from flwr_robustcomp.strategies.length_screen import checked_length_screen, longest_left
 from flwr_robustcomp.strategies.nodes.enough_nodes import Need
@@ -334,7 +334,7 @@ class RobustCompressed(Remembering, CompressedStrategy):
             beside = Beside(signs=left.signs, history=self.remember(left), weights=updates.weights, dimension=round_.layout.dim)
             beside = beside if root is None else root.beside(beside)
             vectors = updates.rescaled(Vectors(updates.norms, lambda: left.gram(runs), beside))
-            result, weakened = filtered(self.filters, vectors, round_, len(stopped), max(len(round_), self._asked))
+            result, weakened = apply_filters(self.filters, vectors, round_, len(stopped), max(len(round_), self._asked))
             expected = max(0, trim_of(round_.left_to_trim(self.trim), len(round_)) - len(stopped))
             check_leaves(self.rule, expected, len(left))
         except ConfigurationError as error:
