@@ -67,7 +67,7 @@ _SAMPLES: dict[str, list[Sample]] = {
     "byzfl": [Sample("ByzFL(Krum)", OURS["byzfl"], {"aggregator": "Krum"}, extra=True)],
     "fed-nl": [Sample("FedNL", FedNL, {"filters": "norm"})],
     "majority-vote": [Sample("SignMajorityVote", SignMajorityVote, {"step_size": 0.1}, Sign())],
-    "node-momentum": [Sample("NodeMomentum", NodeMomentum, {"trim": 0})],
+    "node-momentum": [Sample("NodeMomentum", NodeMomentum, {"trim": 0, "length_screen": 5.0})],
     "norm-threshold": [
         Sample("NormThreshold", NormThreshold),
         Sample("NormThreshold, reported", NormThreshold, {"norm": "reported"}),

@@ -200,12 +200,16 @@ class RobustCompressed(Remembering, CompressedStrategy):
         self._warned: set[str] = set()
         self._connected: list[int] = []
         self._asked = 0  # nodes of the current round that do not abstain
-        self._trims = bool(trim or any(filter_.trim for filter_ in self.filters))
         screen = checked_length_screen((_SCREEN if self._trims else None) if length_screen == "auto" else length_screen)
         # The median of the lengths says nothing where most may lie, and a root says it better.
         self.length_screen = None if any(one.trusts_root for one in self.filters) else screen
         self.sketch = sketch
         self.seed = secret_seed() if seed is None else seed
+
+    @property
+    def _trims(self) -> list[int | float]:
+        """The strategy's trim and those of its filters, where they are not zero."""
+        return [trim for trim in (self.trim, *(filter_.trim for filter_ in self.filters)) if trim]
 
     def shows(self) -> tuple[str, ...]:
         """Return what filters may ask for beside norms and inner products: fields of `Beside`."""
@@ -305,7 +309,7 @@ class RobustCompressed(Remembering, CompressedStrategy):
 
     def _check_coverage(self, sizes: Mapping[int, float], m: int) -> None:
         if self._trims and m >= FEWEST_DEFENDED:
-            trim = max(trim_of(part.trim, m) for part in (self, *self.filters))
+            trim = max(trim_of(trim, m) for trim in self._trims)
             self._warn("uncovered", uncovered_warning(sizes, self.roster, trim / m))
 
     def _warn(self, topic: str, warning: str | None) -> None:
@@ -316,7 +320,7 @@ class RobustCompressed(Remembering, CompressedStrategy):
 
     def aggregate(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
         """Weigh, set aside what is too long, filter by inner products, aggregate straight from the bits, step."""
-        trim = max(trim_of(round_.counted(part.trim), len(round_)) for part in (self, *self.filters))
+        trim = max(trim_of(round_.counted(trim), len(round_)) for trim in self._trims) if self._trims else 0
         believed = round_.updates if self.weighting == "examples" else ()
         sizes = federation_sizes([*self._connected, *round_.nodes], self.roster, believed)
         if believed:
