@@ -55,10 +55,11 @@ def aggregate_metrics(
     def call(replies: Iterable[RecordDict]) -> MetricRecord:  # on copies: it may pop what it reads
         return MetricRecord(dict(function([private_copy(reply) for reply in replies], weight_key) or {}))
 
+    result: MetricRecord | None = None
     try:
         result = call(contents)
     except Exception as error:  # noqa: BLE001 - the user's function, on what clients chose to send
-        problem, result = f"raised {in_words(error)}", None
+        problem = f"raised {in_words(error)}"
         odd = odd_ones(contents)
         usual = [content for index, content in enumerate(contents) if index not in odd]
     else:
