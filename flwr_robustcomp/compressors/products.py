@@ -89,7 +89,7 @@ def decoded_products(
     """Return the inner products of the rows of ``size`` entries that m >= 1 payloads decode to, in double precision."""
     gram = torch.zeros(len(payloads), len(payloads), dtype=torch.float64)
     for _, block in column_blocks(decode, payloads, size):
-        for columns in block.split(_COLUMNS, dim=1):
+        for columns in torch.split(block, _COLUMNS, dim=1):
             wide = columns.double()
             gram.addmm_(wide, wide.T)
     # Some processors' kernels add up the two triangles in different orders; a + b = b + a is the same number for both.

@@ -78,7 +78,8 @@ def pack_blocks(rows: Floats, blocks: npt.NDArray[np.int64], seed: int, round_: 
         for i, block in enumerate(blocks.tolist()):
             bitmaps[i], (sums[i],) = pack_rotated(rows[i], seed, round_, first=block * MAX_BLOCK)
     else:
-        kernel(*map(kernels.address, (bitmaps, sums, rows, blocks)), blocks.size, signs_seed(seed, round_))
+        place = kernels.address
+        kernel(place(bitmaps), place(sums), place(rows), place(blocks), blocks.size, signs_seed(seed, round_))
     return bitmaps, sums
 
 

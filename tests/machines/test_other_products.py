@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from flwr_robustcomp.compressors import Compressor, products, sparse_products
+from flwr_robustcomp.compressors import Compressor, columns, sparse_products
 from flwr_robustcomp.compressors.bits import pack_bits
 from flwr_robustcomp.compressors.sign_sums import accumulate_signs
 from tests.compressors.samples import ALL, gaussian, rng
@@ -19,8 +19,8 @@ every = pytest.mark.parametrize("compressor", ALL, ids=repr)
 
 def test_the_double_has_two_triangles_that_differ(monkeypatch: pytest.MonkeyPatch) -> None:
     with_other_products(monkeypatch)
-    x = gaussian(5 * 64).reshape(5, 64)
-    found = products._products(x, x)
+    x = gaussian(5 * 64).reshape(5, 64).double()
+    found = torch.zeros(5, 5, dtype=x.dtype).addmm_(x, x.T).numpy()
     assert not np.array_equal(found, found.T)
     assert np.allclose(found, found.T, rtol=1e-13)
 
@@ -32,9 +32,7 @@ def test_gram_matrices_are_symmetric_whatever_the_kernels_add_first(
 ) -> None:
     payloads = [compressor.compress(gaussian(d, seed=seed) + 0.3, rng(seed)) for seed in range(7)]
     whole = compressor.inner_products(payloads)
-    monkeypatch.setattr(
-        "flwr_robustcomp.compressors.columns._BLOCK_BYTES", 3 * d * 4
-    )  # so that there are blocks beside the diagonal
+    monkeypatch.setattr(columns, "_BLOCK_BYTES", 3 * d * 4)  # so that there are several blocks
     monkeypatch.setattr(sparse_products, "_GROUP_ENTRIES", d)
     with_other_products(monkeypatch)
     gram = compressor.inner_products(payloads)

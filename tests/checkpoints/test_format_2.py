@@ -1,0 +1,30 @@
+"""A checkpoint that release 0.2.0 wrote goes on along that release's curve."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from flwr_robustcomp.checkpoints import CHECKPOINT_FILE, read_snapshot
+from flwr_robustcomp.simulations import Scenario, run_scenario
+
+SCENARIO = {
+    "nodes": 8,
+    "sampled": 6,
+    "byzantine": 1,
+    "rounds": 5,
+    "error_feedback": True,
+    "compressor": {"name": "drive"},
+    "problem": {"name": "least-squares", "samples": 48, "dimension": 6},
+    "strategy": {"name": "robust-compressed", "trim": 1, "step_size": 0.2},
+}
+ERRORS = [1.70948846, 1.47929810, 1.23319608, 1.04429581, 0.88461230, 0.68359752]
+
+
+def test_it_goes_on_and_forgets_the_generator_of_privacy_noise(tmp_path):
+    folder, played = shutil.copytree(Path(__file__).parent / "golden/format-2", tmp_path / "run"), []
+    assert "numpy" in read_snapshot(folder / CHECKPOINT_FILE).random
+    records = run_scenario(Scenario.parse(SCENARIO), checkpoint=folder, observe=played.append)
+    assert [record["round"] for record in played] == [3, 4, 5]
+    assert [record["error"] for record in records] == pytest.approx(ERRORS)
+    assert "numpy" not in read_snapshot(folder / CHECKPOINT_FILE).random
