@@ -13,12 +13,17 @@ from sklearn.datasets import load_digits
 
 @functools.cache
 def make_model(lr: float = 0.1) -> keras.Model:
-    """Return a perceptron with one hidden layer of 128 on images of 8 x 8 pixels: 9,610 parameters.
+    """Return a perceptron with one hidden layer of 128 and BatchNorm, on images of 8 x 8 pixels: 10,122 weights.
 
     A process has one: TensorFlow traces every new model anew, which takes longer than the training here.
     """
     model = keras.Sequential(
-        [keras.Input((64,)), keras.layers.Dense(128, activation="relu"), keras.layers.Dense(10, activation="softmax")]
+        [
+            keras.Input((64,)),
+            keras.layers.Dense(128, activation="relu"),
+            keras.layers.BatchNormalization(momentum=0.9),
+            keras.layers.Dense(10, activation="softmax"),
+        ]
     )
     model.compile(keras.optimizers.SGD(lr), loss="sparse_categorical_crossentropy", metrics=["accuracy"])
     return model
