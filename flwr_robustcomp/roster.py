@@ -26,6 +26,8 @@ PARTITION = "partition-"
 _FIELDS = ("name", "examples", "trusted")
 _ID_COLUMNS = ("nodeid", "node", "id")
 _TRUTH = {"true": True, "yes": True, "y": True, "x": True, "1": True, "false": False, "no": False, "n": False, "0": False}
+# As German, French, Spanish and Italian spreadsheets save a boolean cell.
+_TRUTH |= dict.fromkeys(("wahr", "vrai", "verdadero", "vero"), True) | dict.fromkeys(("falsch", "faux", "falso"), False)
 _SPREADSHEET_DIGITS = 15
 
 

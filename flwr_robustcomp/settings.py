@@ -164,6 +164,7 @@ class Settings(BaseModel):
             hint = did_you_mean(min(unknown), cls.model_fields)
             if min(unknown) in ("roster", "weighting"):
                 hint = f", did you mean {TABLE}.strategy.{min(unknown)}?"
+            hint += "; it belongs in a SuperNode's --node-config" if min(unknown) == "state_folder" else ""
             raise UnknownKeyError(f"{TABLE}.{min(unknown)} is no setting, allowed: {known}{hint}")
         try:
             return cls.model_validate(data)

@@ -13,6 +13,7 @@ from flwr.clientapp.typing import ClientAppCallable
 from torch import Tensor
 
 from flwr_robustcomp import wire
+from flwr_robustcomp.buffers import statistics_of
 from flwr_robustcomp.clients.exchange import Exchange, TrainingMod
 from flwr_robustcomp.clients.node import array_records, is_training, partition_of, round_of
 from flwr_robustcomp.clients.privacy_ledger import ledger_path, spend
@@ -135,7 +136,7 @@ class LocalPrivacy(TrainingMod):
                 "ClientApp(mods=[CompressionMod(...), LocalPrivacy(...)]), got it before"
             )
         if layout.uncompressed:
-            named = ", ".join(slot.name for slot in layout.uncompressed[:8])
+            named = ", ".join(f"array {slot.name!r}" for slot in layout.uncompressed[:8])
             raise ConfigurationError(f"the model must hold floating arrays alone for LocalPrivacy, got {named}: use GroupNorm")
         further = _further_arrays(exchange)
         self._spend(context)  # first: an attempt that fails later may have revealed something
@@ -144,7 +145,10 @@ class LocalPrivacy(TrainingMod):
         joint = torch.cat(parts) if further else x
         self.release(joint[None], [self.generator(self.seed, round_of(exchange.message), partition_of(context))])
         noisy = iter(torch.split(joint, [len(part) for part in parts]))
-        exchange.write(with_update(layout, exchange.model, next(noisy).to(x.dtype), aside, self.reply))
+        x = next(noisy).to(x.dtype)
+        if self.deviation and self.reply == "weights":
+            _keep_variances_positive(x, exchange)
+        exchange.write(with_update(layout, exchange.model, x, aside, self.reply))
         for key, record in further.items():
             tensors = {name: next(noisy).reshape(tensor.shape).to(tensor.dtype) for name, tensor in record.items()}
             exchange.answer.content[key] = wire.to_arrays(tensors)
@@ -196,6 +200,16 @@ class LocalPrivacy(TrainingMod):
             for part in row.split(_BLOCK):
                 noise = secret_gaussians(len(part)) if rng is None else rng.standard_normal(len(part))
                 part.add_(torch.from_numpy(noise).mul_(self.deviation))
+
+
+def _keep_variances_positive(x: Tensor, exchange: Exchange) -> None:
+    """Leave a running variance as it was where the noisy update x would make it negative; this costs no privacy."""
+    statistics = statistics_of(exchange.model)
+    for slot in exchange.layout.compressed:
+        before, step = exchange.model[slot.name].reshape(-1), x[slot.start : slot.stop]
+        may_be_variance = slot.name.endswith("running_var") or (slot.name in statistics and "mean" not in slot.name)
+        if may_be_variance and before.min() >= 0 and before.any():
+            step[step >= before] = 0
 
 
 def _further_arrays(exchange: Exchange) -> dict[str, dict[str, Tensor]]:

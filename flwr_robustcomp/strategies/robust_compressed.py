@@ -54,6 +54,9 @@ RECIPE = "loose-clipping+directions+spectral"
 _SCREEN = 5.0
 """The default length screen, in median norms."""
 
+_SCREEN_OF_TWO = 100.0
+"""The same for two nodes. Neither outvotes the other, so it only stops an update that has blown up."""
+
 _WANTED_NODES = 5
 """The first round waits briefly for this many: Byzantine nodes can be the first to connect."""
 
@@ -101,7 +104,7 @@ class RobustCompressed(Remembering, CompressedStrategy):
         gamma of the default step; 1 where clients reply with weights. Not together with ``step``.
     length_screen : float or None or "auto"
         Before any filter, drop what is longer than this many times the median norm (`filters.Length`). None or 0 for no screen.
-        "auto" is 5, and no screen with ``trim`` 0.
+        "auto" is 5, or 100 for two nodes, and no screen with ``trim`` 0.
     sketch : int, optional
         Estimate inner products from about this many coordinates, drawn anew each round, where the model has more.
     memory : float or None
@@ -203,6 +206,7 @@ class RobustCompressed(Remembering, CompressedStrategy):
         screen = checked_length_screen((_SCREEN if self._trims else None) if length_screen == "auto" else length_screen)
         # The median of the lengths says nothing where most may lie, and a root says it better.
         self.length_screen = None if any(one.trusts_root for one in self.filters) else screen
+        self._auto_screen = length_screen == "auto"
         self.sketch = sketch
         self.seed = secret_seed() if seed is None else seed
 
@@ -251,7 +255,7 @@ class RobustCompressed(Remembering, CompressedStrategy):
         trim = trim_of(self.trim, nodes)
         bounds = bounds_of(fitted(self.filters, nodes), nodes, yielding=True)
         own = self.rule.reach(bounds, trim) if self.sketch is None else math.inf
-        screen = math.inf if self.length_screen is None else self.length_screen
+        screen = self._screen_for(nodes) or math.inf
         return min(own, self.rule.reach(Bounds(screen, screen, math.inf, min(bounds.count, nodes - trim), nodes), trim))
 
     def outside_theory(self, layout: Layout, nodes: int, adversary: Adversary = "arbitrary") -> tuple[int, str] | None:
@@ -295,6 +299,10 @@ class RobustCompressed(Remembering, CompressedStrategy):
             self._check_coverage(federation_sizes(self._connected, self.roster), len(nodes))
         return messages
 
+    def _screen_for(self, nodes: int) -> float | None:
+        widened = self._auto_screen and self.length_screen is not None and nodes < FEWEST_DEFENDED
+        return _SCREEN_OF_TWO if widened else self.length_screen
+
     def _need(self) -> Need:
         return replace(super()._need(), wanted=_WANTED_NODES if self._trims else 0)
 
@@ -327,7 +335,7 @@ class RobustCompressed(Remembering, CompressedStrategy):
             self._check_coverage(sizes, len(round_))
         updates = WeightedUpdates.of(round_, self.roster, sizes, trim, rescale=self.root is None)
         norms, lengths = _by_node(round_, updates.norms), _by_node(round_, updates.lengths)
-        causes = dict.fromkeys(updates.overlong(trim, self.length_screen), "length-screen")
+        causes = dict.fromkeys(updates.overlong(trim, self._screen_for(max(len(round_), self._asked))), "length-screen")
         runs, hidden = self._sketch(round_.without(causes), norms)
         causes |= dict.fromkeys(hidden, "sketch")
         stopped = {node: lengths[node] for node in causes}

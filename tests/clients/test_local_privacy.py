@@ -43,6 +43,13 @@ def test_without_noise_what_is_left_is_clipping(by: float) -> None:
     assert float(x.norm()) == pytest.approx(min(0.5, by * math.sqrt(23)), rel=1e-3)
 
 
+@pytest.mark.parametrize("names", [("running_mean", "running_var"), ("moving_mean", "moving_variance"), ("1", "2")])
+def test_noise_makes_no_variance_negative(names):
+    model = {"0": torch.ones(2, 50), names[0]: torch.zeros(50), names[1]: torch.full((50,), 0.1)}
+    reply = replied(moved(0.0, private(seed=0))(request(model), node())).to_torch_state_dict()
+    assert reply[names[0]].min() < 0 < reply[names[1]].min() < 0.1
+
+
 def test_the_noise_is_that_of_the_budget() -> None:
     mod = private(seed=1)
     rows = torch.zeros(1, 200_000)
@@ -90,7 +97,7 @@ def test_the_wrong_order_ends_in_one_sentence() -> None:
 
 def test_arrays_without_noise_are_refused() -> None:
     model = {**MODEL, "batches": torch.tensor(3)}
-    with pytest.raises(ConfigurationError, match="floating arrays alone for LocalPrivacy, got batches"):
+    with pytest.raises(ConfigurationError, match="floating arrays alone for LocalPrivacy, got array 'batches'"):
         app(lambda w: w, [private()])(request(model), node())
 
 

@@ -177,3 +177,11 @@ def test_a_count_fits_what_an_earlier_filter_has_left() -> None:
     assert strategy.reports[-1].weakened == "spectral for 3 of 4" and strategy.reach(20) == 1.0
     strategy.aggregate_train(1, replies[:10])
     assert strategy.reports[-1].skipped == "'spectral' with trim 4 needs at least 11 updates, got 9"  # too few came
+
+
+@pytest.mark.parametrize(("longer", "screen", "kept"), [(20, "auto", 2), (1000, "auto", 1), (20, 5, 1)])
+def test_of_two_nodes_the_larger_is_screened_only_if_it_blows_up(longer, screen, kept):
+    strategy = RobustCompressed(compressor=Identity(), length_screen=screen, **SAMPLING)
+    (update,) = updates(1)
+    strategy.aggregate_train(1, answers(strategy, [update, longer * update], Identity()))
+    assert len(strategy.reports[-1].kept) == kept

@@ -54,15 +54,15 @@ class RosterWatch(BaseModel):
         sizes = {
             node: size
             for node in (*report.kept, *report.trimmed)
-            if (size := roster[node].examples or report.examples.get(node))
+            if (size := roster.weight(node) if roster.smallest else report.examples.get(node))
         }
         total = sum(sizes.values())
         shares = {node: size / total for node, size in sizes.items()}
-        warning = None if weighted else _unequal_sizes(shares, roster)
+        warning = None if weighted else _unequal_sizes(shares, roster, report.trimmed)
         dropped = [node for node in report.trimmed if self.streaks[node] >= _STREAK]
         lost = sum(shares.get(node, 0) for node in dropped)
         if warning is None and dropped and (not weighted or lost >= _NEGLIGIBLE):
-            held = f" and hold {lost:.0%} of the round's data" if shares else ""
+            held = f" and {'hold' if roster.smallest else 'report'} {lost:.0%} of the round's data" if shares else ""
             fix = (
                 "add trusted = true to their roster entries" if roster.sites else f"{_ADD_ROSTER} and mark them trusted = true"
             )
@@ -84,19 +84,21 @@ def uncovered_warning(weights: Mapping[int, float], roster: Roster, budget: floa
     return (
         f"the guarantee covers Byzantine nodes with up to {budget:.0%} of the weight, and each of these holds more: "
         f"{_with_shares(heavy, shares, roster)}. Such a node can steer the model. Declare fewer examples for it in the "
-        "roster, raise trim, or accept it with trusted = true"
+        "roster, or accept it with trusted = true"
     )
 
 
-def _unequal_sizes(shares: Mapping[int, float], roster: Roster) -> str | None:
+def _unequal_sizes(shares: Mapping[int, float], roster: Roster, trimmed: Collection[int]) -> str | None:
     large = [node for node, share in shares.items() if share > 1 / len(shares)]
     held = sum(shares[node] for node in large)
     if not large or held - len(large) / len(shares) < _MISPLACED:
         return None
     fix = "add examples = N to each roster entry" if roster.sites else _ADD_ROSTER
+    dropped = f"; {count} of them dropped in this round" if (count := sum(node in trimmed for node in large)) else ""
     return (
         f"sizes differ widely, but weights are equal: {len(large)} of {len(shares)} nodes report {held:.0%} of the data: "
-        f'{_with_shares(large, shares, roster)}. To weight by size, {fix}, or strategy.weighting = "examples" if no node lies'
+        f"{_with_shares(large, shares, roster)}{dropped}. To weight the mean by size, {fix}, "
+        'or strategy.weighting = "examples" if no node lies'
     )
 
 
