@@ -73,7 +73,7 @@ def test_a_value_and_a_table_of_the_same_name_are_refused() -> None:
 
 
 def test_a_parameter_of_another_member_names_that_member() -> None:
-    config = {"robustcomp.strategy.weighting": "examples"}
+    config = {"robustcomp.strategy.norm": "reported"}
     with pytest.raises(ConfigurationError, match=r"no parameter of 'robust-compressed', .*; it belongs to norm-threshold$"):
         Settings.from_run_config(config)
 
