@@ -42,6 +42,8 @@ class Seen:
         (vectors, shape (b, d)) -> the same as the server decodes them, Q(v_j), shape (b, d).
     sizes, trusted : tuple of float, tuple of bool
         What the server's roster declares of the h honest and then the b Byzantine nodes; empty without a roster.
+    total_size : float
+        The declared size of all nodes, sampled or not; 0 without a roster.
     """
 
     honest: Tensor
@@ -55,6 +57,7 @@ class Seen:
     sent: Callable[[Tensor], Tensor]
     sizes: tuple[float, ...] = ()
     trusted: tuple[bool, ...] = ()
+    total_size: float = 0.0
 
     @property
     def m(self) -> int:

@@ -287,6 +287,7 @@ class ColludingGrid(Grid):
             sent,
             () if self._roster is None else tuple(map(self._roster.weight, nodes)),
             () if self._roster is None else tuple(self._roster[node].trusted for node in nodes),
+            0.0 if self._roster is None else sum(map(self._roster.weight, self.get_node_ids())),
         )
         try:
             x, self._state = crafted(self._attack, seen, known.state)

@@ -48,7 +48,8 @@ class WeightAware(Unseen):
         honest, h = seen.honest, len(seen.honest)
         sizes = np.maximum(np.array(seen.sizes or [1] * seen.m, dtype=np.float64), 1.0)
         shares = sizes / sizes.sum()
-        weights = Weights(shares, np.array(seen.trusted or [False] * seen.m), believed_trim(seen, self.trim) / seen.m)
+        budget = believed_trim(seen, self.trim) / seen.m * max(1.0, seen.total_size / sizes.sum())
+        weights = Weights(shares, np.array(seen.trusted or [False] * seen.m), budget)
         norms = _lengths(torch.cat([honest, seen.own])).flatten().double().numpy()
         scales = explained_lengths(norms, sizes)
         explained = torch.from_numpy(np.median(norms / scales) * scales[h:, None]).to(honest.dtype)  # (b, 1)
@@ -70,7 +71,9 @@ class WeightAware(Unseen):
 
     def _coefficients(self, seen: Seen, gram: Matrix, weights: Weights) -> Matrix:
         """Return the coefficient of each update in the server's aggregate, shape (m,)."""
-        vectors, filters = Vectors.of_gram(gram, Beside(weights=weights)), self.chain(seen)
+        unequal = weights.trusted.any() or np.ptp(weights.shares) > 0
+        beside = Beside(weights=weights if unequal else None, dimension=seen.honest.shape[1])
+        vectors, filters = Vectors.of_gram(gram, beside), self.chain(seen)
         rescaled = vectors.scaled(1 / explained_lengths(vectors.norms, weights.shares))
         try:
             rows, _ = chain_as_left(filters, rescaled, [True] * len(filters))
