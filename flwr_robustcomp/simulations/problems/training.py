@@ -128,5 +128,5 @@ def local_weights(
             for i, slope in enumerate(torch.autograd.grad(loss, parameters, allow_unused=True)):
                 if slope is not None:
                     step = velocities[i].mul_(sgd.momentum).add_(slope) if velocities else slope
-                    parameters[i].data.add_(step, alpha=-sgd.learning_rate)
+                    parameters[i].detach().add_(step, alpha=-sgd.learning_rate)
     return {name: tensor.detach().clone() for name, tensor in module.state_dict().items()}
