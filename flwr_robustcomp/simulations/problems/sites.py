@@ -146,7 +146,8 @@ def _labels(tables: Sequence[Table], column: str) -> _Integers:
             if None in numbers:
                 raise table.error(numbers.index(None), f"column {column} must have a value in every row, got none")
             values += numbers
-    classes, labels = np.unique(np.array(values or [cell.casefold() for cell in cells]), return_inverse=True)
+    keys = np.array(values) if values else np.array([cell.casefold() for cell in cells])
+    classes, labels = np.unique(keys, return_inverse=True)
     require(len(classes) >= 2, "problem.label", column, "a column with at least 2 classes")
     return labels.astype(np.int64)
 
