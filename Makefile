@@ -17,10 +17,10 @@ export RAY_USAGE_STATS_ENABLED := 0
 export NO_MKDOCS_2_WARNING := 1
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo suite report-picture watch-picture test test-fast test-deployment test-flower unlike looks \
+.PHONY: help setup demo suite report-picture watch-picture test test-fast test-deployment test-flower looks \
   lint types docs docs-serve docs-release check \
-  figures bench compressors robustness minibatch hostile fuzz fuzz-filters fuzz-replies \
-  threat-model theory settings accuracy traffic frontier apps test-machines wheels release-check tasks clean
+  figures bench compressors hostile fuzz fuzz-filters fuzz-replies \
+  threat-model theory settings results apps test-machines wheels release-check tasks clean
 
 help: ## Show this help
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-15s %s\n", $$1, $$2}'
@@ -103,21 +103,6 @@ bench: $(READY) ## Measure the default recipe on trained updates beside Flower's
 compressors: $(READY) ## Measure every compressor; writes docs/compressors.md
 	@OMP_NUM_THREADS=1 $(BIN)/robustcomp compressors --markdown docs/compressors.md
 
-robustness: $(READY) ## Nine defences and the defaults against every attack on updates (hours; resumes); writes docs/robustness.md, default-filters.md
-	@OMP_NUM_THREADS=1 $(BIN)/robustcomp compare examples/default-filters.toml examples/robustness.toml examples/colluders.toml \
-	  --out $(OUT)/robustness
-	@$(BIN)/robustcomp report $(OUT)/robustness
-	@$(BIN)/python -m benchmarks.default_filters --records $(OUT)/robustness
-	@$(BIN)/python -m benchmarks.robustness --records $(OUT)/robustness
-
-minibatch: $(READY) ## Ten defences against eleven attacks with minibatch training, IID and Dirichlet (about twenty minutes); writes docs/minibatch.md
-	@OMP_NUM_THREADS=1 $(BIN)/robustcomp compare examples/minibatch-iid.toml examples/minibatch-dirichlet.toml --out $(OUT)/minibatch
-	@$(BIN)/robustcomp report $(OUT)/minibatch
-	@$(BIN)/python -m benchmarks.minibatch --records $(OUT)/minibatch
-
-unlike: $(READY) ## Five defences against eight attacks on nodes alike and unlike, with the recommended compression (900 runs; resumes); writes docs/unlike.md
-	@OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.unlike
-
 fuzz: $(READY) ## Feed a million changed payloads to every decoder
 	@OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.fuzz_payloads
 
@@ -130,19 +115,10 @@ fuzz-replies: $(READY) ## Send a million spoilt replies to every strategy
 theory: $(READY) ## Look for a counterexample to every bound of the theory, and re-make the tables of remark 2 and of the dimension (ten minutes); writes docs/theory-searched.md
 	@OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.theory --markdown docs/theory-searched.md
 
-accuracy: $(READY) ## Train with every compressor, on nodes alike and unlike, and under attack (an hour; resumes); writes docs/accuracy.md
-	@OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.accuracy
+results: $(READY) ## Accuracy, attacks, backdoors and traffic on the federations of docs/results.md (DATA=FOLDER; under an hour; resumes)
+	@OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.federations $(DATA) --out $(OUT)/federations.csv
 
-traffic: $(READY) ## Bytes both ways to an accuracy, by how the model travels down (hours; resumes; MNIST=FOLDER adds MNIST); writes docs/traffic.md
-	@OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.traffic $(if $(MNIST),--data $(MNIST))
-
-frontier: $(READY) ## Bytes both ways until a target: the paper's algorithms and those that followed (an hour; resumes); writes docs/frontier.md
-	@OMP_NUM_THREADS=1 $(BIN)/robustcomp compare examples/second-order.toml examples/learnt-hessians.toml examples/first-order.toml \
-	  examples/frontier-logistic.toml examples/frontier-regression.toml examples/frontier-digits.toml \
-	  examples/frontier-dirichlet.toml --out $(OUT)/frontier
-	@$(BIN)/python -m benchmarks.frontier --records $(OUT)/frontier
-
-apps: $(READY) ## Run the apps under examples/apps, plain and robust, on the Flower of .venv; writes docs/apps.md
+apps: $(READY) ## Run the apps under examples/apps, plain and robust, on the Flower of .venv; writes benchmarks/results/apps.md
 	@$(BIN)/python -m benchmarks.apps
 
 wheels: $(READY) ## Build the source archive and the wheel of this system into out/dist, and install each in an empty environment
