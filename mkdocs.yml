@@ -78,15 +78,11 @@ nav:
   - How to:
       - how-to/index.md
       - Which compressor, which defence: how-to/choose.md
-      - Add it to your app: how-to/add-to-my-app.md
-      - Replace a stock strategy: how-to/from-stock-strategies.md
-      - Use the old API: how-to/old-api.md
-      - Frameworks: how-to/frameworks.md
+      - Add it to your app: integration.md
+      - Unequal nodes: roster.md
       - Train a large model: how-to/large-models.md
-      - Send more than a model, or less: how-to/unusual-replies.md
-      - Privacy: how-to/privacy.md
+      - Privacy: privacy.md
       - Trust a sample of your own: how-to/trusted-root.md
-      - Versions of Flower and Python: how-to/flower-versions.md
       - Deploy: deployment.md
       - A deployment with a compressed downlink: downlink-deployment.md
       - "Operate: a runbook": how-to/operate.md
@@ -109,18 +105,10 @@ nav:
       - Problems, data and models: problems.md
       - Command line: reference/command-line.md
       - The report: report.md
-      - Accuracy, measured: accuracy.md
-      - Traffic, measured: traffic.md
-      - Bytes until a target: frontier.md
-      - Apps, measured: apps.md
+      - Results: results.md
       - Compressors, measured: compressors.md
       - Filters and rules: filters.md
       - Attacks: attacks.md
-      - Defences against attacks: robustness.md
-      - The default filters: default-filters.md
-      - Filters with minibatch training: minibatch.md
-      - Defences on unlike nodes: unlike.md
-      - Privacy, measured: privacy.md
       - Hostile replies: hostile-replies.md
       - Wire format: wire-format.md
       - Changelog: changelog.md  # docs/site/hooks.py takes it from the root of the repository

@@ -118,15 +118,11 @@ def local_weights(
         Of the order of images, anew in every epoch.
     """
     module.load_state_dict(dict(model))
-    # The steps of torch.optim.SGD, whose bookkeeping costs a small network as much as its forward pass.
-    parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
-    velocities = [torch.zeros_like(parameter) for parameter in parameters] if sgd.momentum else []
+    optimizer = torch.optim.SGD(module.parameters(), lr=sgd.learning_rate, momentum=sgd.momentum)
     for _ in range(sgd.epochs):
         order = torch.from_numpy(rng.permutation(len(labels))).to(labels.device)
         for batch in torch.split(order, sgd.batch_size):
-            loss = functional.cross_entropy(module(images.index_select(0, batch)), labels.index_select(0, batch))
-            for i, slope in enumerate(torch.autograd.grad(loss, parameters, allow_unused=True)):
-                if slope is not None:
-                    step = velocities[i].mul_(sgd.momentum).add_(slope) if velocities else slope
-                    parameters[i].detach().add_(step, alpha=-sgd.learning_rate)
+            optimizer.zero_grad()
+            functional.cross_entropy(module(images[batch]), labels[batch]).backward()  # type: ignore[no-untyped-call]
+            optimizer.step()
     return {name: tensor.detach().clone() for name, tensor in module.state_dict().items()}
