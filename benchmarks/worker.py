@@ -7,7 +7,7 @@ Extra memory is the peak of the resident set (VmHWM, reset through /proc/self/cl
 when garbage is collected and freed memory has been given back. Linux only.
 
 A virtual machine gets memory that it has not used lately from its host, many times slower than its own. So a worker asks for
-some before the clock starts (`warm_memory`); otherwise a case would pay for what others had used before it.
+what its last repetition needed before the clock starts (`warm_memory`); otherwise a case would pay for the others.
 """
 
 from __future__ import annotations
@@ -31,9 +31,6 @@ from typing import Any, Self
 import numpy as np
 
 __all__ = ["Measurement", "Step", "Worker", "status", "warm_memory"]
-
-_SPARE = 2 << 30
-"""Bytes that are asked for before a repetition, more than most cases need."""
 
 Step = Callable[[], Callable[[], Any]]
 """Prepares one repetition, untimed; the function that it returns is timed. Its result must fit into JSON."""
@@ -89,11 +86,11 @@ class Worker:
             self._process.wait()
 
 
-def _measure(step: Step) -> Measurement:
+def _measure(step: Step, spare: int) -> Measurement:
     timed = step()
     gc.collect()
     ctypes.CDLL(None).malloc_trim(0)
-    warm_memory(_SPARE)
+    warm_memory(spare)
     before = status("VmRSS")
     Path("/proc/self/clear_refs").write_text("5", encoding="ascii")  # VmHWM starts anew
     started = time.perf_counter()
@@ -124,8 +121,11 @@ def main() -> None:
         os.dup2(2, 1)
         module, _, function = sys.argv[1].partition(":")
         step: Step = getattr(importlib.import_module(module), function)(**json.loads(sys.argv[2]))
+        needed = 0
         for _ in sys.stdin:
-            results.write(json.dumps(asdict(_measure(step))) + "\n")
+            measurement = _measure(step, needed * 5 // 4)
+            needed = measurement.extra_bytes
+            results.write(json.dumps(asdict(measurement)) + "\n")
             results.flush()
 
 
