@@ -66,7 +66,7 @@ test-deployment: $(READY) ## Run a deployment on loopback: SuperLink, SuperNodes
 	@$(BIN)/python -m pytest --numprocesses 3 --dist loadfile -m deployment
 
 test-flower: $(READY) ## Try another Flower, VERSION=1.38 or nightly (default: the oldest): fast tests and flwr run; TOUCHES=1 for CI's part
-	@$(BIN)/python -m benchmarks.flower_version $(VERSION) --out $(OUT)/flower $(if $(TOUCHES),--touches) $(if $(PREPARE),--prepare)
+	@$(BIN)/python -m scripts.flower_version $(VERSION) --out $(OUT)/flower $(if $(TOUCHES),--touches) $(if $(PREPARE),--prepare)
 
 lint: $(READY) ## Check style, format and the direction of imports
 	@$(BIN)/ruff check .
@@ -104,45 +104,45 @@ compressors: $(READY) ## Measure every compressor; writes docs/compressors.md
 	@OMP_NUM_THREADS=1 $(BIN)/robustcomp compressors --markdown docs/compressors.md
 
 fuzz: $(READY) ## Feed a million changed payloads to every decoder
-	@OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.fuzz_payloads
+	@OMP_NUM_THREADS=1 $(BIN)/python -m tests.support.fuzz_payloads
 
 fuzz-filters: $(READY) ## Hold every chain of filters to what it promises, against a million sets of colluding vectors
-	@OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.fuzz_filters
+	@OMP_NUM_THREADS=1 $(BIN)/python -m tests.support.fuzz_filters
 
 fuzz-replies: $(READY) ## Send a million spoilt replies to every strategy
-	@OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.fuzz_replies
+	@OMP_NUM_THREADS=1 $(BIN)/python -m tests.support.fuzz_replies
 
 theory: $(READY) ## Look for a counterexample to every bound of the theory, and re-make the tables of remark 2 and of the dimension (ten minutes); writes docs/theory-searched.md
-	@OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.theory --markdown docs/theory-searched.md
+	@OMP_NUM_THREADS=1 $(BIN)/python -m scripts.theory --markdown docs/theory-searched.md
 
 results: $(READY) ## Accuracy, attacks, backdoors and traffic on the federations of docs/results.md (DATA=FOLDER; under an hour; resumes)
-	@OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.federations $(DATA) --out $(OUT)/federations.csv
+	@OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.accuracy.federations $(DATA) --out $(OUT)/federations.csv
 
 apps: $(READY) ## Run the apps under examples/apps, plain and robust, on the Flower of .venv; writes benchmarks/results/apps.md
 	@$(BIN)/python -m benchmarks.apps
 
 wheels: $(READY) ## Build the source archive and the wheel of this system into out/dist, and install each in an empty environment
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable '.[release]'
-	@$(BIN)/python -m benchmarks.wheels --out $(OUT)/dist
+	@$(BIN)/python -m scripts.wheels --out $(OUT)/dist
 
 release-check: $(DOCS_READY) docs ## Say what this clone lacks for a release; then build and try its files, and cut its notes from CHANGELOG.md
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable '.[release]'
-	@$(BIN)/python -m benchmarks.release --out $(OUT)/dist
+	@$(BIN)/python -m scripts.release --out $(OUT)/dist
 
 tasks: $(READY) ## Type five tasks from the pages into a fresh environment and measure them; writes docs/index.md
 	@$(BIN)/python -m tests.docs.tasks
 
 test-machines: $(READY) ## Run the numerical tests under other threads and vector widths
-	@$(BIN)/python -m benchmarks.machines
+	@$(BIN)/python -m scripts.machines
 
 settings: $(READY) ## Write the tables of settings into the pages, from the code
-	@$(BIN)/python -m benchmarks.settings_tables
+	@$(BIN)/python -m scripts.settings_tables
 
 threat-model: $(READY) ## Write the computed tables of docs/threat-model.md
-	@OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.threat_model
+	@OMP_NUM_THREADS=1 $(BIN)/python -m scripts.threat_model
 
 hostile: $(READY) ## Try every kind of hostile reply on every strategy; writes docs/hostile-replies.md
-	@OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.hostile
+	@OMP_NUM_THREADS=1 $(BIN)/python -m scripts.hostile
 
 clean: ## Remove what the targets made
 	@rm -rf $(VENV) $(OUT) .pytest_cache .mypy_cache .ruff_cache .hypothesis

@@ -6,8 +6,8 @@ import argparse
 
 from rich.console import Console
 
-from benchmarks import arriving, downlink, figure4, recipe, regression, rounds, signs, superlink
-from benchmarks.machine import describe
+from benchmarks.harness.machine import describe
+from benchmarks.speed import arriving, downlink, figure4, recipe, regression, rounds, signs, superlink
 
 _RECIPE = {"server": recipe.server, "client": recipe.client, "costly": recipe.costly, "scaling": recipe.scaling}
 _SUBJECTS = {

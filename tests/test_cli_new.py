@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from benchmarks.apps_folders import accuracy_in, run_config_of, run_in_process
+from benchmarks.apps.folders import accuracy_in, run_config_of, run_in_process
 from flwr_robustcomp.cli.new import FRAMEWORKS
 from tests.command_line import Main
 

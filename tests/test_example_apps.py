@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.apps_catalogue import APPS, EXTRA, NODES, App
-from benchmarks.apps_folders import accuracy_in, changed_lines, run_config_of, run_in_process, with_attacker
-from benchmarks.apps_page import KINDS, Found, merged, page, read, write
-from benchmarks.stock_flower import Backend, flwr_run
+from benchmarks.apps.catalogue import APPS, EXTRA, NODES, App
+from benchmarks.apps.folders import accuracy_in, changed_lines, run_config_of, run_in_process, with_attacker
+from benchmarks.apps.page import KINDS, Found, merged, page, read, write
+from benchmarks.harness.stock_flower import Backend, flwr_run
 from flwr_robustcomp import Settings
 from tests.simulations.kit import nothing_left_running
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from packaging.requirements import Requirement
 
-from benchmarks.flower_version import LEFT_OUT, ROOT, TOUCHES, allowed_pins, oldest_version, requirement_of
+from scripts.flower_version import LEFT_OUT, ROOT, TOUCHES, allowed_pins, oldest_version, requirement_of
 
 PINS = """# A comment.
 cryptography==50.0.2

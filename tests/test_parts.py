@@ -8,15 +8,15 @@ from typing import Any
 
 import pytest
 
-from benchmarks.parts import compressors as compressor_samples
-from benchmarks.parts import filters as filter_samples
-from benchmarks.parts import problems as problem_samples
-from benchmarks.parts import strategies as strategy_samples
-from benchmarks.parts.table import filled, gaps
 from flwr_robustcomp import clients, compressors, filters, rules
 from flwr_robustcomp.simulations import attacks, problems
 from flwr_robustcomp.strategies.registry import OURS
 from flwr_robustcomp.theory import CATALOGUE
+from tests.support.parts import compressors as compressor_samples
+from tests.support.parts import filters as filter_samples
+from tests.support.parts import problems as problem_samples
+from tests.support.parts import strategies as strategy_samples
+from tests.support.parts.table import filled, gaps
 
 REGISTRIES: dict[str, tuple[Mapping[str, Any], ModuleType]] = {
     "COMPRESSORS": (compressors.COMPRESSORS, compressors),
@@ -35,11 +35,11 @@ _PROBLEMS = filled(
 
 SAMPLED: dict[str, tuple[Mapping[str, Any], Mapping[str, object], str]] = {
     "compressors": (compressors.COMPRESSORS, CATALOGUE, "flwr_robustcomp/theory/catalogue.py, _ENTRIES"),
-    "filters": (filters.FILTERS, filter_samples.SAMPLES, "benchmarks/parts/filters.py, _SAMPLES"),
+    "filters": (filters.FILTERS, filter_samples.SAMPLES, "tests/support/parts/filters.py, _SAMPLES"),
     "rules": (rules.RULES, filled(rules.RULES, {}, lambda part: [part()]), "its own file: a default for each parameter"),
-    "strategies": (OURS, strategy_samples.SAMPLES, "benchmarks/parts/strategies.py, _SAMPLES"),
+    "strategies": (OURS, strategy_samples.SAMPLES, "tests/support/parts/strategies.py, _SAMPLES"),
     "attacks": (attacks.ATTACKS, _ATTACKS, "its own file: a default for each parameter"),
-    "problems": (problems.PROBLEMS, _PROBLEMS, "benchmarks/parts/problems.py, SMALL"),
+    "problems": (problems.PROBLEMS, _PROBLEMS, "tests/support/parts/problems.py, SMALL"),
 }
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from benchmarks.privacy import scenarios, tables, written
+from benchmarks.accuracy.privacy import scenarios, tables, written
 
 _PAGE = Path(__file__).parents[1] / "docs" / "privacy.md"
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.stock_flower import Backend, LocalFlower
+from benchmarks.harness.stock_flower import Backend, LocalFlower
 from tests.quickstart import PLAIN, ROBUST, run_in_process
 from tests.simulations.kit import nothing_left_running
 

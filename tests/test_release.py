@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.release import ROOT, faults_in_files, faults_in_git, notes
+from scripts.release import ROOT, faults_in_files, faults_in_git, notes
 
 FILES = ("pyproject.toml", "CITATION.cff", "CHANGELOG.md", "README.md", "flwr_robustcomp/__init__.py")
 

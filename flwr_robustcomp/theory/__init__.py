@@ -7,7 +7,7 @@ on compressed updates; `node_estimates`, estimates that the server keeps, and `v
 compressors; `learnt_hessians`, Newton steps with Hessians that it learns; `trimmed_newton` and `trimmed_cubic`, Newton
 directions and cubic steps with a threshold; `server_momentum` and `delayed_momentum`, momenta that the server keeps;
 `privacy_budget`, what private replies cost; and the theory of a compressed downlink in `lag`, `primal_feedback` and
-`both_ways`. docs/theory.md tells the same in prose, and benchmarks/claims searches every bound for a counterexample.
+`both_ways`. docs/theory.md tells the same in prose, and tests/support/claims searches every bound for a counterexample.
 """
 
 from __future__ import annotations

@@ -25,7 +25,6 @@ from flwr.serverapp.strategy import (
     Strategy,
 )
 
-from benchmarks.parts.strategies import installed
 from flwr_robustcomp import QSGD, Checkpointed, Decompressed, NormThreshold, RobustCompressed, Sign, to_arrays
 from flwr_robustcomp.checkpoints import CHECKPOINT_FILE, HISTORY_FILE, read_snapshot, write_snapshot
 from flwr_robustcomp.clients.error_feedback import RESIDUAL
@@ -35,6 +34,7 @@ from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import Adam, ByzEF21, ByzFL, Momentum
 from tests.checkpoints.kit import APP, NODES, SAMPLING, START, Stopped, client_app, play, told
 from tests.optional import HAS_BYZFL
+from tests.support.parts.strategies import installed
 
 Q = QSGD(levels=2)
 

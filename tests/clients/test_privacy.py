@@ -15,7 +15,6 @@ from flwr.clientapp.typing import ClientAppCallable, Mod
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from benchmarks.parts.compressors import SAMPLES
 from flwr_robustcomp.clients.error_feedback import compress_with_feedback
 from flwr_robustcomp.clients.node import clipping_norm
 from flwr_robustcomp.clients.privacy import check_mod_order, within_clip
@@ -31,6 +30,7 @@ from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.layout import Layout, Slot
 from flwr_robustcomp.spans import Span, compress_spans, decompress_spans
 from tests.apps import app, gaussian_model, node, request
+from tests.support.parts.compressors import SAMPLES
 
 MODEL = gaussian_model(0)
 LAYOUT = Layout.of(MODEL)

@@ -9,7 +9,6 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from benchmarks.parts.compressors import TRAINING
 from flwr_robustcomp import CompressionMod, NormThreshold, from_arrays, to_arrays
 from flwr_robustcomp.compressors import Compressor, Identity, L1Sign, LowRank
 from flwr_robustcomp.errors import ConfigurationError
@@ -17,6 +16,7 @@ from flwr_robustcomp.packing import Granularity
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.runs.run import quiet_flower
 from tests.apps import Model, app
+from tests.support.parts.compressors import TRAINING
 
 NODES = 3
 every = pytest.mark.parametrize("name", sorted(TRAINING))

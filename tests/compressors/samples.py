@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as npst
 from torch import Tensor
 
-from benchmarks.parts.compressors import SAMPLES
 from flwr_robustcomp.compressors import DTYPES
+from tests.support.parts.compressors import SAMPLES
 
 ALL = [compressor for samples in SAMPLES.values() for compressor in samples]
 DTYPE_LIST = list(DTYPES.values())

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from benchmarks.fuzz_payloads import fuzz, subjects
 from flwr_robustcomp.theory import CATALOGUE
+from tests.support.fuzz_payloads import fuzz, subjects
 
 
 def test_no_input_is_anything_but_refused_or_canonical() -> None:

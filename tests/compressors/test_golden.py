@@ -8,7 +8,6 @@ import pytest
 import torch
 from flwr.app import Array
 
-from benchmarks.parts.compressors import TYPICAL
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import (
     COMPRESSORS,
@@ -31,6 +30,7 @@ from flwr_robustcomp.compressors import (
 )
 from flwr_robustcomp.theory import label
 from tests.compressors.samples import rng
+from tests.support.parts.compressors import TYPICAL
 
 X = torch.tensor([1.0, -2.0, 3.0, 0.0, -0.5, 0.25, 4.0, -8.0, 0.125])
 """Mean magnitude 18.875 / 9 = 2.0972...; signs + - + + - + + - +, so bits 1, 01101101: bytes 6d 01. With QSGD(4) the levels are

@@ -19,9 +19,9 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from benchmarks.machine import free_ports
-from benchmarks.processes import Family, Process
-from benchmarks.run_config import ConfigValue, run_config_toml, toml_value
+from benchmarks.harness.machine import free_ports
+from benchmarks.harness.processes import Family, Process
+from benchmarks.harness.run_config import ConfigValue, run_config_toml, toml_value
 from tests.deployment.credentials import make_certificates, make_node_key
 from tests.deployment.relay import Relay, relay
 from tests.deployment.warm import READY, Forked, fork, write_commands

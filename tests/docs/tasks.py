@@ -16,8 +16,8 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from benchmarks.machine import cores
-from benchmarks.stock_flower import LocalFlower
+from benchmarks.harness.machine import cores
+from benchmarks.harness.stock_flower import LocalFlower
 from tests.docs.blocks import ROOT, Block, blocks_of
 from tests.quickstart import PLAIN
 

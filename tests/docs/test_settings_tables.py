@@ -6,8 +6,8 @@ import re
 
 import pytest
 
-from benchmarks.settings_tables import TABLES, descriptions, written
 from flwr_robustcomp import ConfigurationError, NormThreshold, Settings
+from scripts.settings_tables import TABLES, descriptions, written
 from tests.docs.blocks import PAGES, ROOT
 
 MARK = re.compile(r"^<!-- settings: (\S+) -->$", re.MULTILINE)

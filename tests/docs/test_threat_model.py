@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.gains import table
-from benchmarks.threat_model import reaches
+from benchmarks.accuracy.gains import table
+from scripts.threat_model import reaches
 
 ROOT = Path(__file__).parents[2]
 TEXT = (ROOT / "docs/threat-model.md").read_text(encoding="utf-8")

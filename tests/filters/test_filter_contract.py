@@ -7,8 +7,6 @@ from typing import Any
 import numpy as np
 import pytest
 
-from benchmarks.parts.filters import SAMPLES
-from benchmarks.parts.vectors import known
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import (
     Bucketing,
@@ -23,6 +21,8 @@ from flwr_robustcomp.filters import (
     chain,
 )
 from flwr_robustcomp.testing import FILTER_PROMISES, Promise
+from tests.support.parts.filters import SAMPLES
+from tests.support.parts.vectors import known
 
 ALL = [one for samples in SAMPLES.values() for one in samples]
 every = pytest.mark.parametrize("rule", ALL, ids=repr)

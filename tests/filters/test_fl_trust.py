@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from benchmarks.colluding_vectors import SHAPES, Colluder, rows_of
-from benchmarks.parts.vectors import known
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import Beside, FLTrust, Length, Norm, NormClipping, Root, Vectors, chain, reach_of
+from tests.support.colluding_vectors import SHAPES, Colluder, rows_of
+from tests.support.parts.vectors import known
 
 colluders = st.builds(
     Colluder,

@@ -10,7 +10,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from benchmarks.parts.filters import SAMPLES
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import (
     Beside,
@@ -30,6 +29,7 @@ from flwr_robustcomp.filters import (
     reach_of,
 )
 from flwr_robustcomp.filters.chains import own_budgets
+from tests.support.parts.filters import SAMPLES
 
 Rows = npt.NDArray[np.float64]
 

@@ -9,9 +9,6 @@ import pytest
 from hypothesis import HealthCheck, given, settings, target
 from hypothesis import strategies as st
 
-from benchmarks.colluding_vectors import CROWDS, SHAPES, Colluder, rows_of
-from benchmarks.fuzz_filters import least, outcome, play
-from benchmarks.parts.filters import CHAINS
 from flwr_robustcomp.filters import (
     FILTERS,
     Bucketing,
@@ -28,6 +25,9 @@ from flwr_robustcomp.filters import (
     chain,
     reach_of,
 )
+from tests.support.colluding_vectors import CROWDS, SHAPES, Colluder, rows_of
+from tests.support.fuzz_filters import least, outcome, play
+from tests.support.parts.filters import CHAINS
 
 lengths = st.one_of(
     st.floats(0.3, 5.0),

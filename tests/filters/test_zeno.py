@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from benchmarks.parts.vectors import known
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import Beside, NearestNeighborMixing, Vectors, Zeno, chain
+from tests.support.parts.vectors import known
 
 
 @given(m=st.integers(2, 20), d=st.integers(1, 20), rho=st.sampled_from([0.0, 0.01, 1.0]), seed=st.integers(0, 200))

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from benchmarks.parts.vectors import known
 from flwr_robustcomp.filters import Filter, NearestNeighborMixing, Spectral, Vectors, chain
 from tests.filters.test_filter_contract import ALL, vectors
 from tests.machines.doubles import other_last_bits, with_other_eigenvectors
+from tests.support.parts.vectors import known
 
 Matrix = npt.NDArray[np.float64]
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from benchmarks import machines
-from benchmarks.machines import Setting, settings
+from scripts import machines
+from scripts.machines import Setting, settings
 
 WIDE = ["X86_V3", "X86_V4", "AVX512_ICL"]
 

@@ -9,11 +9,11 @@ import numpy.typing as npt
 import pytest
 import torch
 
-from benchmarks.colluding_vectors import draw, rows_of
 from flwr_robustcomp.compressors import Compressor, Drive, Identity, L1Sign, NonZeros
 from flwr_robustcomp.filters import Bounds
 from flwr_robustcomp.rules import RULES, Mass, Mean, Rule
 from tests.compressors.samples import ALL, DTYPE_LIST, gaussian, rng
+from tests.support.colluding_vectors import draw, rows_of
 
 Rows = npt.NDArray[np.float64]
 

@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from benchmarks.fuzz_filters import least
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import FILTERS, Vectors, bounds_of, chain_rows
 from flwr_robustcomp.rules import RULES
+from tests.support.fuzz_filters import least
 
 CHAINS = [
     *("sign-guard", "flame", "norm", "spectral", "norm-clipping", "length+nearest-neighbor-mixing", "length+bucketing"),

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from benchmarks.federations import SERVERS, Cell, attackers, measure, scenario_of
+from benchmarks.accuracy.federations import SERVERS, Cell, attackers, measure, scenario_of
 from flwr_robustcomp import Settings
 from flwr_robustcomp.simulations import Scenario, run_scenario
 

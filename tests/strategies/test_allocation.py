@@ -10,11 +10,11 @@ import torch
 from flwr.app import ArrayRecord, Message
 from flwr.serverapp.strategy import FedAvg
 
-from benchmarks.parts.compressors import TYPICAL
 from flwr_robustcomp.compressors import Compressor, Identity, Sign
 from flwr_robustcomp.strategies import Decompressed, NormThreshold, SignMajorityVote
 from tests.allocations import allocated
 from tests.strategies.rounds import SAMPLING, answers
+from tests.support.parts.compressors import TYPICAL
 
 MODEL = {"w": torch.zeros(512, 1024)}
 DENSE = MODEL["w"].nbytes

@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from benchmarks.fuzz_replies import HONEST, HOSTILE, Arena
-from benchmarks.fuzz_subjects import SUBJECTS
-from benchmarks.reply_mutations import MUTATIONS
+from tests.support.fuzz_replies import HONEST, HOSTILE, Arena
+from tests.support.fuzz_subjects import SUBJECTS
+from tests.support.reply_mutations import MUTATIONS
 
 steps = st.tuples(st.sampled_from([*MUTATIONS, "repeat", "vector", "collude"]), st.integers(0, 2**32 - 1))
 rounds = st.lists(st.lists(steps, max_size=5), min_size=HOSTILE, max_size=HOSTILE)

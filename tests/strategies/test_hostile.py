@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from benchmarks.hostile import BUILT_IN, OURS, honest_replies, outcome
-from benchmarks.hostile_replies import NORMS, VECTORS, kinds
-from benchmarks.parts.strategies import installed
 from flwr_robustcomp.compressors import L1Sign
 from flwr_robustcomp.strategies import Decompressed, Reason
+from scripts.hostile import BUILT_IN, OURS, honest_replies, outcome
+from tests.support.hostile_replies import NORMS, VECTORS, kinds
+from tests.support.parts.strategies import installed
 
 KINDS = kinds()
 STRATEGIES: dict[str, Any] = {**OURS, "Decompressed(FedAvg)": lambda: Decompressed(BUILT_IN["FedAvg"](), compressor=L1Sign())}

@@ -11,7 +11,6 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from benchmarks.parts.filters import options_of
 from flwr_robustcomp.compressors import Compressor, Identity, L1Sign, TopK
 from flwr_robustcomp.compressors.norms import vector_norm
 from flwr_robustcomp.errors import ConfigurationError
@@ -21,6 +20,7 @@ from flwr_robustcomp.strategies import ByzFL, NormThreshold, RobustCompressed
 from flwr_robustcomp.strategies.policy import Policy
 from tests.optional import needs_byzfl
 from tests.strategies.rounds import SAMPLING, answers, q
+from tests.support.parts.filters import options_of
 
 SCREENED = sorted(name for name, rule in FILTERS.items() if not rule.trusts_root)
 D, HONEST, LIARS = 30, 9, 4

@@ -9,8 +9,6 @@ import pytest
 import torch
 from flwr.app import Error, Message
 
-from benchmarks.parts.filters import options_of
-from benchmarks.parts.vectors import known
 from flwr_robustcomp.compressors import ByShape, Compressor, Drive, Identity, L1Sign, SparseTernary, TernGrad, TopK
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import FILTERS, Filter, NormClipping, Spectral, Vectors, chain, chain_rows
@@ -19,6 +17,8 @@ from flwr_robustcomp.strategies.server_step import Momentum
 from tests.apps import gaussian_model
 from tests.compressors.samples import ALL, gaussian
 from tests.strategies.rounds import SAMPLING, answer, answers, ask, moved, q, root_of, updates
+from tests.support.parts.filters import options_of
+from tests.support.parts.vectors import known
 
 XS = updates(11)
 XS[4] = 3 * XS[4]

@@ -12,7 +12,6 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from benchmarks.forged_payloads import Upward, forge
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import NORM_ORDERS, Compressor, CrossPolytope, L1Sign, Payload, Sign, TopK
 from flwr_robustcomp.errors import ConfigurationError, WireError
@@ -20,6 +19,7 @@ from flwr_robustcomp.filters.base import check_trim, trim_of
 from flwr_robustcomp.filters.norm import shortest
 from flwr_robustcomp.strategies.sort_norm import combine_norms, sort_norm
 from tests.compressors.samples import ALL, gaussian, rng
+from tests.support.forged_payloads import Upward, forge
 
 norm_lists = st.lists(st.floats(0, 1e6), min_size=1, max_size=30)
 

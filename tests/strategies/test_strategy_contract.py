@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from benchmarks.parts.strategies import Sample, installed
 from flwr_robustcomp.strategies import CompressedStrategy
 from flwr_robustcomp.testing import STRATEGY_PROMISES, Promise
+from tests.support.parts.strategies import Sample, installed
 
 
 @pytest.mark.parametrize("promise", STRATEGY_PROMISES, ids=lambda one: one.name)

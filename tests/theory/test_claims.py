@@ -10,10 +10,10 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from benchmarks.claims.adversarial import projected, share_of
-from benchmarks.remark_2 import METHODS, NODES, floor_of
-from benchmarks.theory import CLAIMS, SLACK, UNBOUNDED, as_markdown, search
+from benchmarks.accuracy.remark_2 import METHODS, NODES, floor_of
 from flwr_robustcomp import theory
+from scripts.theory import CLAIMS, SLACK, UNBOUNDED, as_markdown, search
+from tests.support.claims.adversarial import projected, share_of
 
 Claim = Callable[[np.random.Generator], float]
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from benchmarks.dimension import ATTACKS, COMPRESSORS, FILTERS, SAMPLES, SkewedMean, floor_of, lower_bound
+from benchmarks.accuracy.dimension import ATTACKS, COMPRESSORS, FILTERS, SAMPLES, SkewedMean, floor_of, lower_bound
 from flwr_robustcomp.simulations.problems import Problem, true_labels
 
 

@@ -12,8 +12,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from benchmarks.forged_payloads import Upward, forge, longest
-from benchmarks.gains import table
+from benchmarks.accuracy.gains import table
 from flwr_robustcomp.compressors import (
     QSGD,
     Compressor,
@@ -32,6 +31,7 @@ from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.theory import CATALOGUE, label
 from flwr_robustcomp.theory.gain import SortRule, gain, typical_length
 from tests.compressors.samples import ALL, gaussian
+from tests.support.forged_payloads import Upward, forge, longest
 
 RULES: list[SortRule] = ["reported", "larger", "compressed"]
 

@@ -10,11 +10,11 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from benchmarks.claims.cubic import falls_by_cubic_steps, steps_of_unlike_nodes
-from benchmarks.theory import search
 from flwr_robustcomp.clients import cubic_direction
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.theory import TrimmedCubic, contraction, step_spread
+from scripts.theory import search
+from tests.support.claims.cubic import falls_by_cubic_steps, steps_of_unlike_nodes
 
 GOOD: dict[str, Any] = {"delta": 1.0, "alpha": 0.0, "beta": 0.0, "smoothness": 1.0, "roughness": 1.0, "regularization": 1.0}
 

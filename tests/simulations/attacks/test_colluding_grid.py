@@ -12,7 +12,6 @@ from flwr.app import Context, Message, RecordDict
 from flwr.clientapp.typing import ClientAppCallable, Mod
 from flwr.serverapp import Grid
 
-from benchmarks.parts.compressors import COMPONENTS
 from flwr_robustcomp import wire
 from flwr_robustcomp.clients import Schedule
 from flwr_robustcomp.clients.incoming import with_model
@@ -32,6 +31,7 @@ from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
 from flwr_robustcomp.strategies.nodes.history import RunHistory
 from tests.apps import app, replied
 from tests.simulations.kit import digits, small, snapshot, training_messages
+from tests.support.parts.compressors import COMPONENTS
 
 LABELLED = [name for name, cls in ATTACKS.items() if cls.kind == "label"]
 

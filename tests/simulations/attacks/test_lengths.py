@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 import torch
 
-from benchmarks.parts.compressors import COMPONENTS
 from flwr_robustcomp.compressors import COMPRESSORS, Compressor, Drive, Identity, L1Sign, Sign, TopK
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.simulations import run_scenario
@@ -27,6 +26,7 @@ from flwr_robustcomp.simulations.attacks import (
 from flwr_robustcomp.simulations.attacks.lengths import against, carried, decoded_at, honest_length, orthonormal
 from tests.simulations.attacks.kit import gaussian, lengths, seen_of
 from tests.simulations.kit import digits, small
+from tests.support.parts.compressors import COMPONENTS
 
 AIMED = [Bounce, CancellingPairs, MostAgreedSignFlip, Rod, RodWithResiduals, SlowDrift, Spike, Swamp]
 aimed = pytest.mark.parametrize("attack", AIMED, ids=lambda cls: cls.name)

@@ -10,7 +10,6 @@ import torch
 from flwr.app import ArrayRecord, Context, Message
 from flwr.clientapp import ClientApp
 
-from benchmarks.parts.compressors import COMPONENTS
 from flwr_robustcomp import wire
 from flwr_robustcomp.clients.error_feedback import RESIDUAL
 from flwr_robustcomp.clients.incoming import ARRAYS
@@ -25,6 +24,7 @@ from flwr_robustcomp.simulations.engines.batch import BatchClientApp, train_batc
 from flwr_robustcomp.simulations.problems import LeastSquares
 from flwr_robustcomp.simulations.scenario.setup import make_strategy
 from tests.simulations.kit import DIGITS, SMALL, normless, record_values, snapshot, training_messages
+from tests.support.parts.compressors import COMPONENTS
 
 ROUNDS = 3
 

@@ -7,8 +7,8 @@ from sklearn.datasets import load_digits
 from torch import Tensor
 from torch.nn import functional
 
-from benchmarks.parts.problems import SMALL
 from flwr_robustcomp.simulations.problems import PROBLEMS, Digits, LeastSquares, Problem
+from tests.support.parts.problems import SMALL
 
 
 def same(labels: Tensor, classes: int) -> Tensor:

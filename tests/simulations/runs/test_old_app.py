@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from benchmarks.stock_flower import Backend, LocalFlower
+from benchmarks.harness.stock_flower import Backend, LocalFlower
 from tests.simulations.kit import ROOT, nothing_left_running
 
 pytestmark = pytest.mark.processes

@@ -10,7 +10,6 @@ from typing import Any, get_args
 import numpy as np
 import pytest
 
-from benchmarks.parts.compressors import COMPONENTS
 from flwr_robustcomp.compressors import COMPRESSORS
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import InProcessGrid, Scenario, run_scenario, run_server_app
@@ -21,6 +20,7 @@ from flwr_robustcomp.simulations.scenario.setup import SCENARIO_STRATEGIES, byza
 from flwr_robustcomp.strategies.flower.builtin import FLOWER_STRATEGIES
 from tests.optional import needs_byzfl
 from tests.simulations.kit import digits, small
+from tests.support.parts.compressors import COMPONENTS
 
 SEEDS = [0, 1]
 

@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 import torch
 
-from benchmarks.parts.problems import SMALL
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import Scenario, run_scenario
 from flwr_robustcomp.simulations.problems import PROBLEMS, RootedProblem, true_labels
@@ -17,6 +16,7 @@ from flwr_robustcomp.simulations.scenario.setup import check_components, make_pr
 from flwr_robustcomp.simulations.scenario.suite import Suite
 from flwr_robustcomp.strategies import RobustCompressed
 from tests.simulations.kit import small
+from tests.support.parts.problems import SMALL
 
 ROOTED: dict[str, Any] = {
     "problem": {"name": "classification", "hidden": 8, "training": "local", "learning_rate": 0.2},

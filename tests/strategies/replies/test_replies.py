@@ -12,13 +12,13 @@ from flwr.serverapp.strategy import FedAvg
 from hypothesis import given
 from hypothesis import strategies as st
 
-from benchmarks.hostile_replies import HOSTILE
 from flwr_robustcomp.compressors import L1Sign
 from flwr_robustcomp.strategies import Decompressed, NormThreshold, Reason, Rejection
 from flwr_robustcomp.strategies.replies.inbox import Inbox
 from flwr_robustcomp.strategies.replies.reply_size import EVALUATION, Limits, size_of
 from flwr_robustcomp.strategies.report import STRANGERS
 from tests.strategies.rounds import SAMPLING, answers, ask, moved, updates
+from tests.support.hostile_replies import HOSTILE
 
 XS = updates(9)
 STRATEGIES: dict[str, Callable[[], Any]] = {

@@ -12,12 +12,12 @@ import torch
 from flwr.app import ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedMedian
 
-from benchmarks.hostile_replies import HARMLESS, HOSTILE
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import L1Sign, Sign, TopK, vector_norm
 from flwr_robustcomp.strategies import Decompressed, NormThreshold, Reason, SignMajorityVote
 from flwr_robustcomp.strategies.report import STRANGERS
 from tests.strategies.rounds import SAMPLING, answer, answers, ask, moved, updates
+from tests.support.hostile_replies import HARMLESS, HOSTILE
 
 XS = updates(9)
 

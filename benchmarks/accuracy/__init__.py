@@ -1,0 +1,1 @@
+"""Accuracy and error under compression, attack and privacy noise."""

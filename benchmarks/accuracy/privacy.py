@@ -1,0 +1,120 @@
+"""`python -m benchmarks.accuracy.privacy`: epsilon, Byzantine share, bits and accuracy: the tables of docs/privacy.md.
+
+132 short runs, about a quarter of an hour on one core; it resumes. The second table is about secure aggregation over groups of
+nodes, which the filter ``bucketing`` stands for: what comes after it sees means of groups alone.
+"""
+
+from __future__ import annotations
+
+import argparse
+import math
+import re
+import statistics
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from flwr_robustcomp.simulations import Scenario
+from flwr_robustcomp.simulations.records.curves import Curves
+from flwr_robustcomp.simulations.runs.sweep import run_cells
+from flwr_robustcomp.strategies.robust_compressed import RECIPE
+from flwr_robustcomp.theory import noise_for
+
+__all__ = ["COLUMNS", "EPSILONS", "GROUPS", "LIARS", "private", "scenarios", "summed", "tables", "written"]
+
+NODES, ROUNDS, SEEDS = 200, 10, (0, 1, 2)
+EPSILONS = (math.inf, 32.0, 8.0, 2.0)
+GROUPS, LIARS = (0, 1, 2, 3), (10, 20, 40)
+"""Groups of 2**k nodes."""
+
+_LAST = 3
+"""Accuracy is the mean over so many last rounds, and over the seeds."""
+
+COLUMNS: dict[str, dict[str, Any]] = {
+    "nobody lies, 64 bits": {"compressor": "identity"},
+    "nobody lies, 1 bit": {},
+    "the same, with filters": {"filters": RECIPE, "trim": 40},
+    "10 % lie, with filters": {"byzantine": 20, "filters": RECIPE, "trim": 20},
+    "20 % lie, with filters": {"byzantine": 40, "filters": RECIPE, "trim": 40},
+    "20 % hide from the filters": {"byzantine": 40, "filters": RECIPE, "trim": 40, "attack": "under-eigenvalue"},
+    "20 % lie, without": {"byzantine": 40},
+    "650 coordinates, nobody lies": {"problem": {"name": "classification", "model": "logistic"}},
+}
+"""What the columns of the first table run."""
+
+
+def private(epsilon: float, seed: int, *, filters: str = "", trim: int = 0, **changes: Any) -> Scenario:
+    """Return a run in which all replies of a node together cost epsilon."""
+    strategy = {"name": "robust-compressed", "filters": filters, "trim": trim, "length_screen": 0.0, "step_size": 3.0}
+    fields: dict[str, Any] = {
+        "problem": {"name": "logistic-regression", "data": "digits"},
+        "compressor": {"name": "drive", "unbiased_scale": True},
+        "privacy": {"name": "local", "epsilon": epsilon, "clipping_norm": 0.5},
+        "attack": "under-threshold",
+        **changes,
+    }
+    return Scenario.parse({**fields, "nodes": NODES, "rounds": ROUNDS, "strategy": strategy, "seed": seed})
+
+
+def summed(doublings: int, liars: int, seed: int) -> Scenario:
+    """Return a run without noise whose server sees the means of groups of 2**doublings nodes."""
+    groups = math.ceil(NODES / 2**doublings)
+    filters = "+".join(["bucketing"] * doublings + [RECIPE])
+    trim = min(liars, (groups - 3) // 2)  # the filters need a majority of honest groups
+    attack = {"name": "inner-product", "epsilon": 30.0}
+    return private(math.inf, seed, filters=filters, trim=trim, byzantine=liars, attack=attack)
+
+
+def tables(curves: Curves) -> dict[str, str]:
+    """Return the tables of docs/privacy.md by the names of their marks."""
+
+    def cell(scenarios: Sequence[Scenario]) -> str:
+        found = [float(record["accuracy"]) for one in scenarios for record in curves[one.key][-_LAST:]]
+        return f"{statistics.mean(found):.2f}"
+
+    budgets = [["epsilon", "noise / clip", *COLUMNS]]
+    for epsilon in EPSILONS:
+        cells = (cell([private(epsilon, seed, **changes) for seed in SEEDS]) for changes in COLUMNS.values())
+        budgets.append(["no noise" if epsilon == math.inf else f"{epsilon:g}", f"{noise_for(epsilon, ROUNDS):.1f}", *cells])
+    groups = [["nodes in a group", *(f"{100 * liars // NODES} % lie" for liars in LIARS)]]
+    for doublings in GROUPS:
+        groups.append([f"{2**doublings}", *(cell([summed(doublings, liars, s) for s in SEEDS]) for liars in LIARS)])
+    return {"budgets": _table(budgets), "groups": _table(groups)}
+
+
+def written(page: str, curves: Curves) -> str:
+    """Return the page with these tables between its marks."""
+    for name, table in tables(curves).items():
+        marks = re.compile(rf"(<!-- {name} -->\n).*?(<!-- /{name} -->)", re.DOTALL)
+        page = marks.sub(lambda found, table=table: f"{found[1]}{table}\n{found[2]}", page)  # type: ignore[misc]
+    return page
+
+
+def _table(rows: Sequence[Sequence[str]]) -> str:
+    lines = [f"| {' | '.join(row)} |" for row in rows]
+    return "\n".join([lines[0], "|" + "--:|" * len(rows[0]), *lines[1:]])
+
+
+def scenarios() -> list[Scenario]:
+    """Return all runs, those of the first seed first."""
+    return [
+        one
+        for seed in SEEDS
+        for one in (
+            *(private(epsilon, seed, **changes) for epsilon in EPSILONS for changes in COLUMNS.values()),
+            *(summed(doublings, liars, seed) for doublings in GROUPS for liars in LIARS),
+        )
+    ]
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--records", type=Path, default=Path("out/privacy"))
+    parser.add_argument("--out", type=Path, default=Path("docs/privacy.md"))
+    options = parser.parse_args()
+    curves = run_cells(scenarios(), options.records)
+    options.out.write_text(written(options.out.read_text(encoding="utf-8"), curves), encoding="utf-8")
+
+
+if __name__ == "__main__":
+    main()

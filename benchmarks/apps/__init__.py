@@ -1,0 +1,1 @@
+"""The example apps, plain beside robust: ``make apps``."""

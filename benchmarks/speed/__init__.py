@@ -1,0 +1,1 @@
+"""Time, memory and traffic; ``python -m benchmarks`` runs them."""

@@ -1,0 +1,148 @@
+"""The tables of settings in the documentation, from the code: ``python -m scripts.settings_tables`` writes them.
+
+A page asks for one by two marks, ``<!-- settings: policy -->`` and ``<!-- /settings -->``; what is between them is replaced.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+import re
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from flwr_robustcomp.component import Component, parameters_of
+from flwr_robustcomp.compressors import CHOICES, COMPRESSORS, Choice, Compressor
+from flwr_robustcomp.downlink import DOWNLINKS
+from flwr_robustcomp.filters import FILTERS
+from flwr_robustcomp.rules import RULES
+from flwr_robustcomp.settings import Settings
+from flwr_robustcomp.strategies import Arrivals, Policy, RobustCompressed
+from flwr_robustcomp.strategies.flower.builtin import FLOWER_STRATEGIES
+from flwr_robustcomp.strategies.registry import OURS, STEPS, settable
+from flwr_robustcomp.strategies.robust_compressed import RECIPE
+
+__all__ = ["TABLES", "descriptions", "written"]
+
+Rows = Iterable[tuple[str, ...]]
+
+_DOCS = Path(__file__).parents[1] / "docs"
+_MARKED = re.compile(r"(<!-- settings: ([\w-]+) -->\n).*?(<!-- /settings -->)", re.DOTALL)
+_SECTION = re.compile(r"^(?:Parameters|Attributes)\n-{3,}\n(.*?)(?=^\S[^\n]*\n-{3,}$|\Z)", re.MULTILINE | re.DOTALL)
+_ITEM = re.compile(r"^(\w[\w, ]*?)(?: : [^\n]*)?\n((?:(?: {4}[^\n]*)?\n?)+)", re.MULTILINE)
+
+
+def _parameters(factory: Callable[..., Any], parameters: Iterable[inspect.Parameter] | None = None, **instead: Any) -> Rows:
+    """Yield name, default and meaning of each parameter; ``instead`` has defaults that differ from the constructor's."""
+    told = descriptions(factory)
+    for one in parameters_of(factory) if parameters is None else parameters:
+        yield f"`{one.name}`", _toml(instead.get(one.name, _default(factory, one))), told[one.name]
+
+
+def _members(registry: Mapping[str, Callable[..., Any]], settable_of: Callable[[str], Any] = lambda name: None) -> Rows:
+    """Yield the parameters of all members of a registry, each with its name before the first."""
+    for name, factory in registry.items():
+        for i, row in enumerate([*_parameters(factory, settable_of(name))] or [("", "", "no parameters")]):
+            yield ("" if i else f"`{name}`", *row)
+
+
+def _keys() -> Rows:
+    told = descriptions(Settings)
+    for name, field in Settings.model_fields.items():
+        yield f"`robustcomp.{name}`", _toml(field.get_default(call_default_factory=True)), told[name]
+
+
+def _flower_strategies() -> Rows:
+    for name, cls in FLOWER_STRATEGIES.items():
+        yield f"`{name}`", ", ".join(f"`{one.name}` ({_toml(_default(cls, one))})" for one in settable(name))
+
+
+def _names() -> Rows:
+    yield "`filters`", ", ".join(f"`{name}`" for name in FILTERS)
+    yield "`rule`", ", ".join(f"`{name}`" for name in RULES)
+
+
+_PARAMETER = ("parameter", "default", "meaning")
+_NAME = ("name", *_PARAMETER)
+
+_OTHERS = {name: cls for name, cls in OURS.items() if cls is not RobustCompressed}
+
+TABLES: dict[str, tuple[tuple[str, ...], Callable[[], Rows]]] = {
+    "keys": (("key", "default", "meaning"), _keys),
+    "default-strategy": (_PARAMETER, partial(_parameters, RobustCompressed, settable("robust-compressed"), filters=RECIPE)),
+    "strategies": (_NAME, partial(_members, _OTHERS, settable)),
+    "flower-strategies": (("name", "parameters (default)"), _flower_strategies),
+    "names": (("parameter", "names"), _names),
+    "compressors": (_NAME, partial(_members, COMPRESSORS)),
+    "choices": (_NAME, partial(_members, CHOICES)),
+    "downlinks": (_NAME, partial(_members, DOWNLINKS)),
+    "steps": (_NAME, partial(_members, STEPS)),
+    "policy": (_PARAMETER, partial(_parameters, Policy)),
+    "arrivals": (_PARAMETER, partial(_parameters, Arrivals)),
+}
+"""The head and the rows of each table, by the name that marks use."""
+
+
+def written(text: str) -> str:
+    """Return a page with its tables as they should be."""
+    return _MARKED.sub(lambda found: found[1] + _table(*TABLES[found[2]]) + found[3], text)
+
+
+def _table(head: tuple[str, ...], rows: Callable[[], Rows]) -> str:
+    return "".join(f"| {' | '.join(row)} |\n" for row in [head, ["---"] * len(head), *rows()])
+
+
+def _default(factory: Callable[..., Any], parameter: inspect.Parameter) -> Any:
+    """Return the default of a parameter, that of a dataclass's factory included."""
+    if dataclasses.is_dataclass(factory):
+        for one in dataclasses.fields(factory):
+            if one.name == parameter.name and one.default_factory is not dataclasses.MISSING:
+                return one.default_factory()
+    return parameter.default
+
+
+def _toml(value: Any) -> str:
+    """Return a value as a run config would have it, as Markdown."""
+    match value:
+        case inspect.Parameter.empty:
+            return "required"
+        case None | ():
+            return "*none*"
+        case bool():
+            return f"`{str(value).lower()}`"
+        case str():
+            return f'`"{value}"`'
+        case Component() | Compressor() | Choice():
+            return f'`"{value.name}"`'
+        case _:
+            return f"`{value}`"
+
+
+def descriptions(factory: Callable[..., Any]) -> dict[str, str]:
+    """Return what the docstring of a class and those of its bases say of each parameter, in one line of Markdown each."""
+    told: dict[str, str] = {}
+    for one in reversed(factory.__mro__ if isinstance(factory, type) else (factory,)):
+        for section in _SECTION.findall(inspect.cleandoc(one.__doc__ or "")):
+            for names, text in _ITEM.findall(section + "\n"):
+                told |= dict.fromkeys(names.split(", "), _cell(text))
+    return told
+
+
+def _cell(text: str) -> str:
+    """Return the text of a docstring as it can stand in a table of Markdown."""
+    line = " ".join(text.split()).replace("``", "`").replace("|", r"\|")
+    return re.sub(r"(`[^`]*`)|\*", lambda found: found[1] or r"\*", line)
+
+
+def main() -> None:
+    """Write the tables of all pages."""
+    for page in _DOCS.rglob("*.md"):
+        old = page.read_text(encoding="utf-8")
+        if (new := written(old)) != old:
+            page.write_text(new, encoding="utf-8")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,78 @@
+"""``make wheels``: the files of a release for this system, each installed in an empty environment and tried there.
+
+The kernels need nothing but the C library's oldest functions, so that a wheel made on any Linux serves all of them; auditwheel
+looks at that, and writes it into the wheel's tag. A wheel for another system is made on that system.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import subprocess
+import sys
+import tempfile
+import venv
+from collections.abc import Sequence
+from pathlib import Path
+
+__all__ = ["install_and_try", "main", "make"]
+
+ROOT = Path(__file__).parents[1]
+
+_TRY = """
+import torch
+from flwr_robustcomp import Drive, kernels
+x = torch.arange(1.0, 9000.0)
+payload = Drive().compress(x)
+assert len(payload.body) < x.numel() / 7 and Drive().measured_delta(x) > 0.6
+print("kernels:", ", ".join(kernels.available()))
+"""
+
+
+def make(out: Path) -> list[Path]:
+    """Build the source archive, and from it the wheel; return their paths.
+
+    Raises
+    ------
+    subprocess.CalledProcessError
+        If a step fails; what it printed stands above.
+    """
+    out.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory() as scratch:
+        _run(sys.executable, "-m", "build", "--outdir", scratch, str(ROOT))
+        (archive,) = Path(scratch).glob("*.tar.gz")
+        (wheel,) = Path(scratch).glob("*.whl")
+        if "-linux_" in wheel.name:
+            _run(sys.executable, "-m", "auditwheel", "repair", "--wheel-dir", f"{scratch}/tagged", str(wheel))
+            (wheel,) = Path(scratch, "tagged").glob("*.whl")
+        return [file.replace(out / file.name) for file in (archive, wheel)]
+
+
+def install_and_try(file: Path) -> None:
+    """Install a file with all that it needs in an empty environment, compress a vector, and ask `robustcomp doctor`."""
+    with tempfile.TemporaryDirectory() as folder:
+        venv.create(folder, with_pip=True)
+        scripts = Path(folder, "Scripts" if sys.platform == "win32" else "bin")
+        pins = ("--constraint", str(ROOT / "constraints.txt"))
+        _run(str(scripts / "python"), "-m", "pip", "install", "--quiet", "--disable-pip-version-check", *pins, str(file))
+        _run(str(scripts / "python"), "-c", _TRY, cwd=folder)
+        _run(str(scripts / "robustcomp"), "doctor", cwd=folder)
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Make the files and try them."""
+    parser = argparse.ArgumentParser(prog="python -m scripts.wheels", description=str(__doc__).partition("\n")[0])
+    parser.add_argument("--out", type=Path, default=Path("out/dist"), help="folder for the files")
+    for file in make(parser.parse_args(arguments).out):
+        print(f"== {file}", flush=True)
+        install_and_try(file)
+
+
+def _run(*command: str, cwd: str | None = None) -> None:
+    # auditwheel looks for patchelf on the path, and that is beside this Python, activated or not.
+    path = os.pathsep.join((str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)))
+    subprocess.run(command, check=True, cwd=cwd, env={**os.environ, "PATH": path})
+
+
+if __name__ == "__main__":
+    main()
