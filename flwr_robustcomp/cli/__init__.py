@@ -1,84 +1,117 @@
-"""`robustcomp`: argument parsing, progress and error lines, one file a command; the work is done elsewhere."""
+"""The `robustcomp` command line: one module per command, imported when that command is used."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Annotated
+import logging
+import pkgutil
+from typing import Annotated, NamedTuple, NoReturn
 
 import click
 import typer
+from typer.core import TyperGroup
 
-from flwr_robustcomp.cli.advise import advise_command
-from flwr_robustcomp.cli.compare import compare_command
-from flwr_robustcomp.cli.compressors import compressors_command
-from flwr_robustcomp.cli.console import CONFIGURATION, FAILED, fail
-from flwr_robustcomp.cli.doctor import doctor_command, package_version
-from flwr_robustcomp.cli.listing import list_command
-from flwr_robustcomp.cli.new import new_command
-from flwr_robustcomp.cli.report import report_command
-from flwr_robustcomp.cli.reproduce import reproduce_command
-from flwr_robustcomp.cli.roster import roster_command
-from flwr_robustcomp.cli.run import run
-from flwr_robustcomp.cli.watch import watch_command
+from flwr_robustcomp import __version__
 from flwr_robustcomp.errors import ConfigurationError, QuorumError
-from flwr_robustcomp.simulations.records.record import RecordError
-from flwr_robustcomp.simulations.runs.run import quiet_flower
-from flwr_robustcomp.simulations.runs.sweep import SweepError
 
 __all__ = ["app", "main"]
 
+
+class _Command(NamedTuple):
+    function: str
+    summary: str
+    example: str
+
+
+_COMMANDS = {
+    "new": _Command("new:new_command", "Write a Flower app that uses the plugin.", "my-app --framework numpy"),
+    "run": _Command("run:run", "Simulate one scenario.", "examples/scenario.toml --set rounds=20"),
+    "compare": _Command(
+        "compare:compare_command",
+        "Compare strategies, compressors and attacks.",
+        "examples/regression.toml --out out/regression",
+    ),
+    "report": _Command("report:report_command", "Make an HTML report of recorded runs.", "out/regression"),
+    "watch": _Command("watch:watch_command", "Follow a run in the browser or the terminal.", "out/regression"),
+    "roster": _Command("roster:roster_command", "Draft a roster from the sizes that nodes reported.", "records"),
+    "reproduce": _Command("reproduce:reproduce_command", "Reproduce one of the paper's figures.", "figure1 --runs 2"),
+    "advise": _Command(
+        "advise:advise_command", "Say which theorems cover a configuration.", "--nodes 200 --byzantine 20 --compressor l1-sign"
+    ),
+    "list": _Command("listing:list_command", "List attacks, compressors, defences, filters or problems.", "attacks"),
+    "compressors": _Command("compressors:compressors_command", "Measure every compressor.", "--dimension 10000"),
+    "doctor": _Command("doctor:doctor_command", "Show versions, compiled kernels, threads and GPUs.", ""),
+}
+
+
+class _LazyGroup(TyperGroup):
+    """A group of placeholders, which gives the real command when one is looked up by name."""
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        if cmd_name not in _COMMANDS:
+            return super().get_command(ctx, cmd_name)
+        command = _COMMANDS[cmd_name]
+        function = pkgutil.resolve_name(f"{__name__}.{command.function}")
+        single = typer.Typer(add_completion=False)
+        single.command(cmd_name, epilog=f"Example: robustcomp {cmd_name} {command.example}".rstrip())(function)
+        return typer.main.get_command(single)
+
+    def format_help(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        TyperGroup(commands=dict(self.commands), params=self.params, help=self.help).format_help(ctx, formatter)
+
+
 app = typer.Typer(
-    help="Byzantine-robust, communication-efficient federated learning: advise, simulate, compare, report, reproduce.",
+    cls=_LazyGroup,
+    help="Byzantine-robust, communication-efficient federated learning with Flower.",
     no_args_is_help=True,
     pretty_exceptions_enable=False,
     # Newer versions of click name the nearest command themselves.
     suggest_commands=not hasattr(click.exceptions, "NoSuchCommand"),
 )
-_COMMANDS: dict[str, tuple[Callable[..., None], str]] = {
-    "new": (new_command, "new my-app --framework numpy"),
-    "run": (run, "run examples/scenario.toml --set rounds=20"),
-    "compare": (compare_command, "compare examples/regression.toml --out out/regression"),
-    "report": (report_command, "report out/regression"),
-    "watch": (watch_command, "watch out/regression"),
-    "roster": (roster_command, "roster records"),
-    "reproduce": (reproduce_command, "reproduce figure1 --runs 2"),
-    "advise": (advise_command, "advise --nodes 200 --byzantine 20 --compressor l1-sign"),
-    "list": (list_command, "list attacks"),
-    "compressors": (compressors_command, "compressors --dimension 10000"),
-    "doctor": (doctor_command, "doctor"),
-}
-"""Every command with an example, which its help shows."""
-
-for _name, (_command, _example) in _COMMANDS.items():
-    app.command(name=_name, epilog=f"Example: robustcomp {_example}")(_command)
+for _name, _command in _COMMANDS.items():
+    app.command(_name, help=_command.summary)(lambda: None)
 
 
 def _print_version(asked: bool) -> None:
     if asked:
-        typer.echo(f"robustcomp {package_version() or 'from a folder'}")
+        typer.echo(f"robustcomp {__version__}")
         raise typer.Exit
 
 
 @app.callback()
-def _options(
+def _before_command(
+    context: typer.Context,
     version: Annotated[
         bool, typer.Option("--version", help="Print the version.", callback=_print_version, is_eager=True)
     ] = False,
 ) -> None:
-    """Take the options that belong to no command."""
+    """Silence Flower's lines for every round, which would drown a progress bar."""
+    from flwr_robustcomp.flower import LOG
+
+    level = LOG.level
+    context.call_on_close(lambda: LOG.setLevel(level))
+    LOG.setLevel(logging.ERROR)
 
 
 def main() -> None:
-    """Run the command line; a configuration's fault is one line and exit status 2."""
+    """Run the command line. A bad setting is one line and exit status 2; a failed run is one line and status 1."""
     try:
-        with quiet_flower():
-            app(standalone_mode=True)
-    except ConfigurationError as error:
+        app(standalone_mode=True)
+    except (ConfigurationError, OSError, RuntimeError) as error:
+        _exit_with(error)
+
+
+def _exit_with(error: Exception) -> NoReturn:
+    """Print an expected error as one line and exit; raise any other again."""
+    from flwr_robustcomp.cli.console import CONFIGURATION, FAILED, fail
+
+    if isinstance(error, ConfigurationError):
         fail(f"error: {error}", CONFIGURATION)
-    except (QuorumError, RecordError, SweepError) as error:
-        fail(f"error: {error}", FAILED)
-    except OSError as error:
-        if error.filename is None:
-            raise
-        # Of a path that was given: a folder that may not be read, or a name that is too long.
+    if isinstance(error, OSError) and error.filename is not None:
         fail(f"error: {str(error.filename)!r} cannot be used: {error.strerror}", CONFIGURATION)
+
+    from flwr_robustcomp.simulations.records.record import RecordError
+    from flwr_robustcomp.simulations.runs.sweep import SweepError
+
+    if isinstance(error, QuorumError | RecordError | SweepError):
+        fail(f"error: {error}", FAILED)
+    raise error
