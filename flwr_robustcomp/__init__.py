@@ -7,49 +7,69 @@ Ramchandran, "Communication-Efficient and Byzantine-Robust Distributed Learning"
 
 from __future__ import annotations
 
-from flwr_robustcomp.checkpoints import Checkpointed
-from flwr_robustcomp.clients import CompressionMod, old_client, training_labels
-from flwr_robustcomp.compressors import (
-    QSGD,
-    ByName,
-    ByShape,
-    BySize,
-    CrossPolytope,
-    Drive,
-    Eden,
-    Identity,
-    L1Sign,
-    LowRank,
-    NonZeros,
-    RandomK,
-    RotatedQuantizer,
-    Sign,
-    SparseTernary,
-    SphericalNet,
-    TernGrad,
-    TopK,
-)
-from flwr_robustcomp.downlink import Downlink
-from flwr_robustcomp.errors import ConfigurationError, QuorumError, WireError
-from flwr_robustcomp.filters import Filter
-from flwr_robustcomp.packing import Packing
-from flwr_robustcomp.settings import Settings, configured_mod
-from flwr_robustcomp.strategies import (
-    Adam,
-    Arrivals,
-    ByzFL,
-    Decompressed,
-    DecompressedFit,
-    Momentum,
-    NormThreshold,
-    OldStrategy,
-    Policy,
-    RobustCompressed,
-    RoundReport,
-    SignMajorityVote,
-    TrustedRoot,
-)
-from flwr_robustcomp.wire import from_arrays, to_arrays
+from typing import TYPE_CHECKING
+
+from flwr_robustcomp._compat import moved as _moved
+from flwr_robustcomp._internal.lazy import lazy_exports
+
+if TYPE_CHECKING:
+    from flwr_robustcomp.checkpoints import Checkpointed
+    from flwr_robustcomp.clients import CompressionMod, configured_mod, old_client, training_labels
+    from flwr_robustcomp.compressors import (
+        QSGD,
+        ByName,
+        ByShape,
+        BySize,
+        CrossPolytope,
+        Drive,
+        Eden,
+        Identity,
+        L1Sign,
+        LowRank,
+        NonZeros,
+        RandomK,
+        RotatedQuantizer,
+        Sign,
+        SparseTernary,
+        SphericalNet,
+        TernGrad,
+        TopK,
+    )
+    from flwr_robustcomp.downlink import Downlink
+    from flwr_robustcomp.errors import ConfigurationError, QuorumError, WireError
+    from flwr_robustcomp.filters import Filter
+    from flwr_robustcomp.packing import Packing
+    from flwr_robustcomp.settings import Settings
+    from flwr_robustcomp.strategies import (
+        Adam,
+        Arrivals,
+        ByzFL,
+        Decompressed,
+        DecompressedFit,
+        Momentum,
+        NormThreshold,
+        OldStrategy,
+        Policy,
+        RobustCompressed,
+        RoundReport,
+        SignMajorityVote,
+        TrustedRoot,
+    )
+    from flwr_robustcomp.wire import from_arrays, to_arrays
+else:
+    __getattr__, __dir__ = lazy_exports(
+        __name__,
+        "errors",
+        "compressors",
+        "packing",
+        "downlink",
+        "wire",
+        "clients",
+        "filters",
+        "strategies",
+        "settings",
+        "checkpoints",
+    )
 
 __all__ = [
     "QSGD",
@@ -100,3 +120,5 @@ __all__ = [
 ]
 
 __version__ = "0.2.0"
+
+_moved.install()

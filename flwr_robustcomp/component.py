@@ -14,7 +14,18 @@ from pydantic import BaseModel, ConfigDict, TypeAdapter, ValidationError, model_
 
 from flwr_robustcomp.errors import ConfigurationError, MissingParameterError, UnknownKeyError, did_you_mean
 
-__all__ = ["Base", "Component", "build", "find_subclass", "flatten", "one_line", "parameters_of", "resolve", "unflatten"]
+__all__ = [
+    "Base",
+    "Component",
+    "build",
+    "described",
+    "find_subclass",
+    "flatten",
+    "one_line",
+    "parameters_of",
+    "resolve",
+    "unflatten",
+]
 
 T = TypeVar("T")
 
@@ -295,3 +306,8 @@ def flatten(tables: Mapping[str, Any]) -> dict[str, Any]:
         else:
             flat[key] = value
     return flat
+
+
+def described(component: Component) -> str:
+    """Return a component's name and its parameters."""
+    return " ".join([component.name, *(f"{key}={value}" for key, value in component.params.items())])

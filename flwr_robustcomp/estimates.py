@@ -24,10 +24,10 @@ from pydantic import Field
 from torch import Tensor
 
 from flwr_robustcomp.compressors import Compressor, Payload
-from flwr_robustcomp.compressors.values import values_in_bytes
+from flwr_robustcomp.compressors.coding.values import values_in_bytes
 from flwr_robustcomp.downlink.typed_record import TypedRecord
 from flwr_robustcomp.errors import WireError
-from flwr_robustcomp.spans import Span, decompress_spans
+from flwr_robustcomp.packing.spans import Span, decompress_spans
 
 __all__ = ["ESTIMATE", "Estimate", "halved", "mended", "moved"]
 

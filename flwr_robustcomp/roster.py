@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from flwr_robustcomp._internal.tables import column_key, is_missing, read_table, read_text
 from flwr_robustcomp.errors import ConfigurationError, did_you_mean, printable, require, require_one_of
-from flwr_robustcomp.tables import column_key, is_missing, read_table, read_text
 
 __all__ = ["PARTITION", "Roster", "RosterSource", "Site", "load_roster"]
 

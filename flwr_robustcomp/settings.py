@@ -12,27 +12,15 @@ the client lists a mod that reads the same table, ``ClientApp(mods=[configured_m
 
 from __future__ import annotations
 
-import copy
-import difflib
-import functools
-import json
-import re
-from collections.abc import Mapping
 from typing import Any, Self
 
-from flwr.app import Context, Message
-from flwr.clientapp.typing import ClientAppCallable
-from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator, model_validator
+from pydantic import model_validator
 
-from flwr_robustcomp.clients import CompressionMod
-from flwr_robustcomp.clients.update import Reply
-from flwr_robustcomp.component import Component, build, one_line, parameters_of, unflatten
-from flwr_robustcomp.compressors import Choice, Compressor
+from flwr_robustcomp.clients.mods.configured import TABLE, ClientSettings, configured_mod
+from flwr_robustcomp.component import Component, build, parameters_of
 from flwr_robustcomp.downlink import DOWNLINKS, Downlink
-from flwr_robustcomp.errors import ConfigurationError, UnknownKeyError, did_you_mean, require
+from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters import FILTERS
-from flwr_robustcomp.layout import DEFAULT_UNCOMPRESSED
-from flwr_robustcomp.packing import Granularity, Packing, build_compressor
 from flwr_robustcomp.strategies import Arrivals, CompressedStrategy, Decompressed, Policy, RobustCompressed, TrustedRoot
 from flwr_robustcomp.strategies.registry import (
     STEPS,
@@ -40,22 +28,15 @@ from flwr_robustcomp.strategies.registry import (
     build_strategy,
     find_strategy,
     reported_norm,
-    with_own_compressor,
 )
 
 __all__ = ["STEPS", "STRATEGIES", "TABLE", "Settings", "build_strategy", "configured_mod", "reported_norm"]
-
-TABLE = "robustcomp"
-"""The table of the run config."""
-
-_SPELT = "robust[-_]?comp"
-"""How it is written by mistake."""
 
 _OPTIONAL = ("patience", "quarantine_after")
 """Parameters of `Policy` that may be None."""
 
 
-class Settings(BaseModel):
+class Settings(ClientSettings):
     """One table for both sides.
 
     Attributes
@@ -107,97 +88,19 @@ class Settings(BaseModel):
     (True, 0.1)
     """
 
-    model_config = ConfigDict(extra="forbid", frozen=True, strict=True)
-
-    compressor: Component = Component(name="drive")
-    strategy: Component = Component(name="robust-compressed")
-    error_feedback: bool | None = None
-    granularity: Granularity = "model"
-    reply: Reply = "weights"
-    key: str | None = None
-    partial: bool = False
-    uncompressed: str = ",".join(DEFAULT_UNCOMPRESSED)
-    downlink: Component = Component(name="dense")
-    step: Component | None = None
-    policy: dict[str, Any] = Field(default_factory=dict)
-    arrivals: dict[str, Any] = Field(default_factory=dict)
-
-    @model_validator(mode="before")
-    @classmethod
-    def _compressor_of_the_strategy(cls, fields: Any) -> Any:
-        return with_own_compressor(fields)
-
-    @field_validator("strategy", mode="before")
-    @classmethod
-    def _changed_default(cls, value: Any) -> Any:
-        return {"name": "robust-compressed", **value} if isinstance(value, Mapping) else value
-
     @model_validator(mode="after")
     def _buildable(self) -> Self:
-        # Clients check the table too, and only the server has the roster's file.
+        # A client may build `Settings` too, and only the server has the roster's file.
         unread = {"roster": ""} if isinstance(self.strategy.params.get("roster"), str) else {}
         shared = self.model_copy(update={"strategy": Component(name=self.strategy.name, **{**self.strategy.params, **unread})})
         shared.make_strategy(**({"root": _ANY_ROOT} if self._asks_for_root() else {}))
         self.make_mod()
         return self
 
-    @classmethod
-    def from_run_config(cls, config: Mapping[str, str | int | float | bool]) -> Self:
-        """Read the table from Flower's run config, whose nested keys are joined by dots; other tables are ignored.
-
-        Raises
-        ------
-        ConfigurationError
-            In one line: every bad key, its value and what is allowed.
-        """
-        heads = {key.split(".")[0] for key in config}
-        if joined := sorted(head for head in heads if re.match(rf"{_SPELT}($|[-_])", head, re.IGNORECASE) and head != TABLE):
-            raise ConfigurationError(f"settings must be in the table {TABLE}, as {TABLE}.compressor is, got {joined[0]!r}")
-        if TABLE not in heads and (near := difflib.get_close_matches(TABLE, heads, n=1, cutoff=0.76)):
-            raise ConfigurationError(f"{TABLE} must be the name of the table, got {near[0]!r}")
-        own = {key: copy.deepcopy(value) for key, value in config.items() if key.split(".")[0] == TABLE}
-        data = unflatten(own).get(TABLE, {})
-        if not isinstance(data, dict):
-            raise ConfigurationError(f"{TABLE} must be a table of the run config, got {data!r}")
-        if unknown := data.keys() - cls.model_fields:
-            known = ", ".join(f"{TABLE}.{name}" for name in sorted(cls.model_fields))
-            hint = did_you_mean(min(unknown), cls.model_fields)
-            if min(unknown) in ("roster", "weighting"):
-                hint = f", did you mean {TABLE}.strategy.{min(unknown)}?"
-            hint += "; it belongs in a SuperNode's --node-config" if min(unknown) == "state_folder" else ""
-            raise UnknownKeyError(f"{TABLE}.{min(unknown)} is no setting, allowed: {known}{hint}")
-        try:
-            return cls.model_validate(data)
-        except ValidationError as error:
-            raise ConfigurationError(one_line(error, prefix=f"{TABLE}.")) from None  # pydantic says the same in more lines
-
     def _asks_for_root(self) -> bool:
         """Return whether the filters are for a strategy with a root, which a table cannot have: `make_strategy` is given it."""
         names = str(self.strategy.params.get("filters", "")).split("+")
         return any(FILTERS[name].trusts_root for name in names if name in FILTERS)
-
-    def make_packing(self) -> Packing:
-        """Build what both sides share: how the model's arrays travel."""
-        patterns = tuple(pattern.strip() for pattern in self.uncompressed.split(",") if pattern.strip())
-        return Packing(build_compressor(f"{TABLE}.compressor", self.compressor), self.granularity, patterns)
-
-    def make_compressor(self) -> Compressor | Choice:
-        """Build Q."""
-        return self.make_packing().compressor
-
-    def make_mod(self) -> CompressionMod:
-        """Build the client's mod."""
-        feedback = self.error_feedback
-        if feedback is None and self.compressor.params.get("unbiased_scale") is False:
-            feedback = True  # as by default, but the user has chosen the scale, so the server does not
-        return CompressionMod(
-            self.make_packing(),
-            error_feedback=feedback,
-            reply=self.reply,
-            report_norm=reported_norm(self.strategy),
-            key=self.key,
-            partial=self.partial,
-        )
 
     def make_strategy(self, **options: Any) -> CompressedStrategy | Decompressed:
         """Build the server's strategy.
@@ -255,16 +158,3 @@ class Settings(BaseModel):
 
 _ANY_ROOT = TrustedRoot(lambda server_round, arrays: arrays, lambda server_round, arrays: 0.0)
 """In the place of the root that only the server has, where both sides check the table."""
-
-
-def configured_mod(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
-    """Compress as the run config's table says: a `CompressionMod` for `ClientApp(mods=[...])`, which is made before any config.
-
-    A table that cannot work raises `ConfigurationError`, which Flower reports to the server as an error of this node.
-    """
-    return _mod(json.dumps(dict(context.run_config), sort_keys=True, default=str))(message, context, call_next)
-
-
-@functools.lru_cache(maxsize=4)
-def _mod(config: str) -> CompressionMod:
-    return Settings.from_run_config(json.loads(config)).make_mod()

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from flwr_robustcomp import from_arrays, to_arrays
 from flwr_robustcomp.flower import addressed, envelope
-from flwr_robustcomp.layout import Layout
+from flwr_robustcomp.packing.layout import Layout
 
 Model = dict[str, Tensor]
 

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from flwr_robustcomp import CompressionMod, Decompressed, NormThreshold, RobustCompressed
 from flwr_robustcomp.compressors import Compressor, Drive, L1Sign, TopK
 from flwr_robustcomp.simulations import InProcessGrid
-from flwr_robustcomp.strategies.options import FedAvgOptions
+from flwr_robustcomp.strategies.base import FedAvgOptions
 
 NODES, ROUNDS = 5, 16
 SAMPLING: FedAvgOptions = {"fraction_evaluate": 0.0, "min_train_nodes": NODES, "min_available_nodes": NODES}

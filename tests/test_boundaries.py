@@ -13,7 +13,7 @@ PACKAGE = Path(flwr_robustcomp.__file__).parent
 FILES = sorted(path.relative_to(PACKAGE).as_posix() for path in PACKAGE.rglob("*.py"))
 
 PUBLIC_FLOWER = ("flwr.app", "flwr.clientapp", "flwr.serverapp")
-FREE_OF_FLOWER = ("compressors/", "theory/", "layout.py", "spans.py", "randomness.py", "errors.py")
+FREE_OF_FLOWER = ("compressors/", "theory/", "packing/", "randomness.py", "errors.py")
 
 RANDOM_MODULES = ("random", "np.random", "numpy.random", "torch.random", "secrets")
 GENERATORS = {
@@ -29,17 +29,17 @@ _FOLDER = "simulations/problems/folder.py"
 
 READS_BYTES = {
     "struct.unpack": set(),
-    "struct.unpack_from": {"wire/packed.py", "wire/dense.py", "compressors/nested.py"},
+    "struct.unpack_from": {"wire/packed.py", "wire/dense.py", "compressors/coding/nested.py"},
     "struct.iter_unpack": set(),
     "int.from_bytes": set(),
     "ast.literal_eval": {"wire/dense.py"},
     # Foreign bodies are checked by `wire` before a compressor looks at them; the parcels of Ray and random bytes are our own.
     "np.frombuffer": {
         *("wire/dense.py", "simulations/engines/parcel.py", _FOLDER, "randomness.py"),
-        *("compressors/bits.py", "compressors/entropy.py", "compressors/ternary.py"),
-        *("compressors/coded_levels.py", "compressors/scaled_blocks.py", "compressors/tunstall.py"),
+        *("compressors/coding/bits.py", "compressors/coding/entropy.py", "compressors/coding/ternary.py"),
+        *("compressors/coding/levels.py", "compressors/_rotated.py", "compressors/coding/positions.py"),
     },
-    "torch.frombuffer": {"compressors/values.py"},
+    "torch.frombuffer": {"compressors/coding/values.py"},
     "np.load": {_FOLDER},
     "torch.load": set(),
     "pickle.load": set(),
@@ -55,11 +55,11 @@ TOUCHES_ARRAY_DATA = {
         "wire/dense.py",
         "wire/shared.py",
         "downlink/records.py",
-        "strategies/replies/reply_size.py",
+        "strategies/replies/common.py",
         "simulations/engines/parcel.py",
     ),
     "checkpoints/records.py",
-    "clients/filed_arrays.py",
+    "clients/state/folder.py",
     "testing/payload.py",
 }
 """Besides `wire`: screening counts bytes, Ray's parcels carry them, checkpoints and nodes keep them, tests change them."""
@@ -110,7 +110,17 @@ def test_mathematics_does_not_import_flwr() -> None:
         if file.startswith(FREE_OF_FLOWER):
             assert [name for name in _imports(file) if _inside(name, ("flwr",))] == [], file
             own = {name.split(".")[1] for name in _imports(file) if _inside(name, ("flwr_robustcomp",))}
-            assert own <= {"compressors", "errors", "kernels", "layout", "one_slot", "randomness", "spans", "theory"}, file
+            assert own <= {
+                "_internal",
+                "component",
+                "compressors",
+                "errors",
+                "kernels",
+                "packing",
+                "privacy_budget",
+                "randomness",
+                "theory",
+            }, file
 
 
 def test_only_randomness_py_makes_generators() -> None:

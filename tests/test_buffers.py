@@ -9,8 +9,8 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAdam, FedAvgM, FedMedian
 
 from flwr_robustcomp import CompressionMod, Decompressed, Downlink, Drive, RobustCompressed, from_arrays, to_arrays, wire
-from flwr_robustcomp.buffers import is_mask, possible_statistics, statistics_of
 from flwr_robustcomp.clients import ClientMomentum
+from flwr_robustcomp.packing.buffers import is_mask, possible_statistics, statistics_of
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import ByzEF21
 

@@ -9,7 +9,7 @@ import pytest
 
 from flwr_robustcomp.cli import app, console
 from flwr_robustcomp.cli.listing import KINDS
-from flwr_robustcomp.simulations.records.curves import read_curves
+from flwr_robustcomp.records.curves import read_curves
 from tests.command_line import Main
 from tests.docs.commands import check
 from tests.simulations.bad_inputs import COMMON

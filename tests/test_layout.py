@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.layout import Layout, shared_layout
+from flwr_robustcomp.packing.layout import Layout, shared_layout
 
 
 def _model() -> dict[str, Any]:

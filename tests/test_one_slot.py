@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from flwr_robustcomp.one_slot import OneSlot
+from flwr_robustcomp._internal.one_slot import OneSlot
 
 
 def test_the_same_subjects_and_options_are_made_once() -> None:

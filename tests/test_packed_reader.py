@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Compressor, Drive, L1Sign, Payload, TopK, keeping_zeros
-from flwr_robustcomp.compressors.values import round_to
+from flwr_robustcomp.compressors.coding.values import round_to
 from flwr_robustcomp.errors import WireError
 
 SHAPE = (23,)

@@ -11,12 +11,13 @@ from flwr.app import ArrayRecord, Message
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from flwr_robustcomp import spans, to_arrays, wire
+from flwr_robustcomp import to_arrays, wire
 from flwr_robustcomp.clients import CompressionMod
-from flwr_robustcomp.clients.error_feedback import RESIDUAL
+from flwr_robustcomp.clients.mods.compression import RESIDUAL
 from flwr_robustcomp.compressors import QSGD, Compressor, Drive, L1Sign, RandomK
-from flwr_robustcomp.layout import Slot
-from flwr_robustcomp.spans import Span, parts_of
+from flwr_robustcomp.packing import spans
+from flwr_robustcomp.packing.layout import Slot
+from flwr_robustcomp.packing.spans import Span, parts_of
 from flwr_robustcomp.strategies import Adam, CompressedStrategy, NormThreshold, RobustCompressed
 from tests.apps import Model, app, node, replied, request
 from tests.strategies.rounds import SAMPLING, answers, updates

@@ -25,7 +25,7 @@ from flwr_robustcomp import (
     TrustedRoot,
     configured_mod,
 )
-from flwr_robustcomp.layout import DEFAULT_UNCOMPRESSED
+from flwr_robustcomp.packing.layout import DEFAULT_UNCOMPRESSED
 from flwr_robustcomp.settings import STRATEGIES
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import Adam, Momentum

@@ -21,7 +21,7 @@ from flwr_robustcomp.compressors import (
     TopK,
     working_dtype,
 )
-from flwr_robustcomp.spans import Span, compress_rows, decompress_rows, measured_deltas
+from flwr_robustcomp.packing.spans import Span, compress_rows, decompress_rows, measured_deltas
 from tests.compressors.samples import gaussian, rng
 
 SOME = [

@@ -2,8 +2,8 @@
 
 import pytest
 
+from flwr_robustcomp._internal.tables import read_table
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.tables import read_table
 
 
 def table_of(tmp_path, text, encoding="utf-8", **options):

@@ -18,12 +18,12 @@ from typing import Any, NamedTuple, cast
 
 from torch import Tensor
 
+from flwr_robustcomp._internal.tables import read_table
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations.problems import Classification
 from flwr_robustcomp.simulations.runs.run import quiet_flower, run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import make_problem
-from flwr_robustcomp.tables import read_table
 
 Fields = dict[str, Any]
 

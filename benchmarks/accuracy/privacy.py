@@ -14,8 +14,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from flwr_robustcomp.records.curves import Curves
 from flwr_robustcomp.simulations import Scenario
-from flwr_robustcomp.simulations.records.curves import Curves
 from flwr_robustcomp.simulations.runs.sweep import run_cells
 from flwr_robustcomp.strategies.robust_compressed import RECIPE
 from flwr_robustcomp.theory import noise_for

@@ -122,8 +122,8 @@ def _steps(share: int, hidden: int, nodes: int = 30) -> list[tuple[str, ...]]:
     import torch
 
     from flwr_robustcomp import L1Sign
-    from flwr_robustcomp.compressors.sums import squares
-    from flwr_robustcomp.layout import Layout
+    from flwr_robustcomp.compressors.ops.norms import squares
+    from flwr_robustcomp.packing.layout import Layout
 
     threads = torch.get_num_threads()
     torch.set_num_threads(1)

@@ -23,10 +23,10 @@ from benchmarks.harness import trained
 from benchmarks.harness.report import Section, Table, milliseconds, times
 from benchmarks.harness.worker import Measurement, Step, Worker
 from flwr_robustcomp import CompressionMod, Drive, NonZeros, Settings, wire
-from flwr_robustcomp.compressors.rotation import MAX_BLOCK
-from flwr_robustcomp.compressors.segments import segments_of
+from flwr_robustcomp.compressors.masked_drive import segments_of
+from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK
 from flwr_robustcomp.flower import private_copy
-from flwr_robustcomp.layout import Layout
+from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.runs.run import quiet_flower
 

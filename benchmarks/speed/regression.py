@@ -102,7 +102,7 @@ def _clocks() -> Iterator[dict[str, float]]:
     """Put a clock around the functions of a round for a while; yields the seconds spent in each."""
     from flwr_robustcomp import wire
     from flwr_robustcomp.clients import CompressionMod
-    from flwr_robustcomp.clients.gaussian_noise import GaussianNoise
+    from flwr_robustcomp.clients.attacks.updates import GaussianNoise
     from flwr_robustcomp.simulations import InProcessGrid, app
     from flwr_robustcomp.simulations.engines import batch
     from flwr_robustcomp.simulations.problems import LeastSquares

@@ -18,8 +18,8 @@ from flwr_robustcomp.compressors import Compressor, Drive, L1Sign
 from flwr_robustcomp.packing import Packing
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies import RobustCompressed
-from flwr_robustcomp.strategies.replies.update import Update
-from flwr_robustcomp.strategies.round import Round
+from flwr_robustcomp.strategies.core.round import Round
+from flwr_robustcomp.strategies.replies.common import Update
 
 __all__ = ["main", "prepare"]
 

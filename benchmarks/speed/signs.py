@@ -13,13 +13,11 @@ import torch
 from benchmarks.harness.report import Section, Table, Target, milliseconds, times
 from benchmarks.speed.limits import Limits
 from flwr_robustcomp import kernels
-from flwr_robustcomp.compressors.columns import Signs
-from flwr_robustcomp.compressors.rotation import rotate
-from flwr_robustcomp.compressors.sign_bits import pack_signs
-from flwr_robustcomp.compressors.sign_dots import sign_dots
-from flwr_robustcomp.compressors.sign_pairs import sign_products
-from flwr_robustcomp.compressors.sign_sums import accumulate_block_signs
-from flwr_robustcomp.compressors.sums import magnitudes
+from flwr_robustcomp.compressors.ops.columns import Signs
+from flwr_robustcomp.compressors.ops.hadamard import rotate
+from flwr_robustcomp.compressors.ops.norms import magnitudes
+from flwr_robustcomp.compressors.ops.signs import accumulate_block_signs, sign_dots, sign_products
+from flwr_robustcomp.compressors.sign import pack_signs
 from flwr_robustcomp.rules.sign_ranks import add_uncut_signs
 
 __all__ = ["measure"]

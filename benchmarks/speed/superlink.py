@@ -16,7 +16,7 @@ from benchmarks.harness.report import Section, Table, Target, megabytes, times
 from benchmarks.harness.run_config import ConfigValue
 from benchmarks.harness.tcp_counter import TcpCounter
 from benchmarks.harness.usage import Usage
-from flwr_robustcomp.clients.state_folder import SETTING
+from flwr_robustcomp.clients.state.folder import SETTING
 from tests.deployment.deployment import Deployment, wait_for
 
 __all__ = ["measure"]

@@ -13,10 +13,10 @@ from typing import Any
 
 from flwr.app import MetricRecord, RecordDict
 
+from flwr_robustcomp._internal.files import open_own, open_regular
 from flwr_robustcomp.checkpoints.fields import damaged, field, typed, whole
 from flwr_robustcomp.checkpoints.records import describe, rebuild
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.files import open_own, open_regular
 
 __all__ = ["HISTORIES", "HISTORY_FILE", "Entry", "Mark", "append_history", "read_history"]
 

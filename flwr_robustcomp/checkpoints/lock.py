@@ -11,8 +11,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO
 
+from flwr_robustcomp._internal.files import open_own
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.files import open_own
 from flwr_robustcomp.flower import LOG
 
 if sys.platform == "win32":

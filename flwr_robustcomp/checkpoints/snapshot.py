@@ -12,13 +12,13 @@ from typing import Any, BinaryIO
 
 from flwr.app import RecordDict
 
+from flwr_robustcomp._internal.files import open_regular, replacing
 from flwr_robustcomp.checkpoints import fields
 from flwr_robustcomp.checkpoints.archive import Members
 from flwr_robustcomp.checkpoints.format_1 import take_rounds
 from flwr_robustcomp.checkpoints.history import Entry, Mark
 from flwr_robustcomp.checkpoints.records import describe, rebuild
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.files import open_regular, replacing
 
 __all__ = ["CHECKPOINT_FILE", "Snapshot", "read_snapshot", "write_snapshot"]
 

@@ -109,7 +109,7 @@ def _exit_with(error: Exception) -> NoReturn:
     if isinstance(error, OSError) and error.filename is not None:
         fail(f"error: {str(error.filename)!r} cannot be used: {error.strerror}", CONFIGURATION)
 
-    from flwr_robustcomp.simulations.records.record import RecordError
+    from flwr_robustcomp.records.record import RecordError
     from flwr_robustcomp.simulations.runs.sweep import SweepError
 
     if isinstance(error, QuorumError | RecordError | SweepError):

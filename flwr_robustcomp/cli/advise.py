@@ -16,9 +16,9 @@ from flwr_robustcomp.cli.assignments import assignments, toml_value
 from flwr_robustcomp.component import Component, build
 from flwr_robustcomp.compressors import CHOICES, COMPRESSORS, Compressor
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.layout import Layout
+from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies import RobustCompressed
-from flwr_robustcomp.strategies.filtering import named_filters
+from flwr_robustcomp.strategies.core.filtering import named_filters
 from flwr_robustcomp.strategies.trusted_root import TrustedRoot
 from flwr_robustcomp.theory import label, shortfall
 from flwr_robustcomp.theory.advice import Advice, advise

@@ -27,11 +27,11 @@ from flwr_robustcomp.cli.console import (
     telling,
 )
 from flwr_robustcomp.errors import require
+from flwr_robustcomp.records.curves import ROUNDS_FILE, read_curves
+from flwr_robustcomp.records.tensorboard import tensorboard
 from flwr_robustcomp.simulations.comparison.compare import Finding, compare, load_suite
 from flwr_robustcomp.simulations.comparison.summary import format_metric
-from flwr_robustcomp.simulations.records.curves import ROUNDS_FILE, read_curves
 from flwr_robustcomp.simulations.records.provenance import note_start
-from flwr_robustcomp.simulations.records.tensorboard import tensorboard
 from flwr_robustcomp.simulations.runs.run import quiet_flower
 from flwr_robustcomp.simulations.scenario.suite import SuiteCell
 

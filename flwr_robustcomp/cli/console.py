@@ -16,9 +16,9 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
 
 from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.records.curves import ROUNDS_FILE
+from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.simulations.comparison.summary import format_metric
-from flwr_robustcomp.simulations.records.curves import ROUNDS_FILE
-from flwr_robustcomp.simulations.records.record import RoundRecord
 from flwr_robustcomp.simulations.runs.sweep import Finished
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import make_problem

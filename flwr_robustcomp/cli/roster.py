@@ -13,9 +13,9 @@ from typing import Annotated
 import typer
 
 from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.records.curves import read_curves
+from flwr_robustcomp.records.record import RoundRecord, node_names
 from flwr_robustcomp.roster import PARTITION
-from flwr_robustcomp.simulations.records.curves import read_curves
-from flwr_robustcomp.simulations.records.record import RoundRecord, node_names
 
 __all__ = ["roster_command"]
 

@@ -14,14 +14,14 @@ from flwr_robustcomp.cli import console
 from flwr_robustcomp.cli.assignments import assignments
 from flwr_robustcomp.cli.console import BOARD, DRY_RUN, QUIET, SET, Bar, import_from_here, interruptible, number, speak
 from flwr_robustcomp.errors import require, require_one_of
+from flwr_robustcomp.records.curves import ROUNDS_FILE, read_curves
+from flwr_robustcomp.records.record import Recorder, RoundRecord
+from flwr_robustcomp.records.tensorboard import tensorboard
+from flwr_robustcomp.records.traffic import Volume, volume
 from flwr_robustcomp.simulations.comparison.summary import format_metric
 from flwr_robustcomp.simulations.records.cell_index import CELLS_FILE, cell_lines, check_folder, in_words
 from flwr_robustcomp.simulations.records.cost import COSTS_FILE, Meter
-from flwr_robustcomp.simulations.records.curves import ROUNDS_FILE, read_curves
 from flwr_robustcomp.simulations.records.provenance import note_start
-from flwr_robustcomp.simulations.records.record import Recorder, RoundRecord
-from flwr_robustcomp.simulations.records.tensorboard import tensorboard
-from flwr_robustcomp.simulations.records.traffic import Volume, volume
 from flwr_robustcomp.simulations.runs.run import Engine, run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.coverage import outside_theory, too_small_a_trim

@@ -16,15 +16,28 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.clients.incoming import with_model
 from flwr_robustcomp.clients.node import array_records, is_training, model_keys
 from flwr_robustcomp.clients.old_api import explain, through_old_api
-from flwr_robustcomp.clients.saving import allow_time_to_save
-from flwr_robustcomp.clients.state_folder import with_vectors
+from flwr_robustcomp.clients.state.folder import with_vectors
 from flwr_robustcomp.clients.update import Reply, check_reply, read_exact
 from flwr_robustcomp.downlink.records import HEADER
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.layout import Layout, checked_patterns, shared_layout
+from flwr_robustcomp.flower import allow_time_to_end
 from flwr_robustcomp.old_api import FIT_MODEL
+from flwr_robustcomp.packing.layout import Layout, checked_patterns, shared_layout
 
-__all__ = ["Exchange", "TrainingMod"]
+__all__ = ["Exchange", "TrainingMod", "allow_time_to_save"]
+
+_SLOWEST = 1e6
+"""Bytes that even a busy machine saves in a second; on two full cores, 80 MB took more than Flower's five seconds."""
+
+
+def allow_time_to_save(context: Context) -> None:
+    """Let the process end later, the more the node keeps.
+
+    Otherwise Flower 1.42 kills the process in the middle. The node then has no replica and no residual in the next round, and
+    Flower answers one of the next messages with an error.
+    """
+    size = sum(record.count_bytes() for record in context.state.array_records.values())
+    allow_time_to_end(5.0 + size / _SLOWEST)
 
 
 @dataclass(frozen=True)

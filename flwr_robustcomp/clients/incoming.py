@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from flwr.app import Array, ArrayRecord, ConfigRecord, Context, Message, RecordDict
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.downlink.form import Form
+from flwr_robustcomp._internal.one_slot import OneSlot
+from flwr_robustcomp.downlink.config import Form
 from flwr_robustcomp.downlink.records import (
     HEADER,
     HELD,
@@ -27,7 +28,6 @@ from flwr_robustcomp.downlink.records import (
 from flwr_robustcomp.downlink.replica import Replica
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.flower import LOG, private_copy
-from flwr_robustcomp.one_slot import OneSlot
 
 __all__ = ["ARRAYS", "Received", "Unreadable", "receive", "with_model"]
 

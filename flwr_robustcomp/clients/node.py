@@ -8,10 +8,11 @@ from collections.abc import Collection
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.spans import DELTA_METRIC
+from flwr_robustcomp.packing.spans import DELTA_METRIC
 
 __all__ = [
     "CLIPPING_NORM",
+    "LABEL_RECORD",
     "array_records",
     "clipping_norm",
     "is_training",
@@ -22,6 +23,9 @@ __all__ = [
     "round_of",
     "seed_of",
 ]
+
+LABEL_RECORD = "robustcomp.labels"
+"""Name of the ConfigRecord by which a label attack reaches the training function."""
 
 
 _MODEL = "arrays"

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from flwr.app import ConfigRecord, Context, Message
 from torch import Tensor
 
-from flwr_robustcomp.clients.label_attack import LABEL_RECORD, LabelAttack, Poison
+from flwr_robustcomp.clients.node import LABEL_RECORD
 from flwr_robustcomp.component import find_subclass
 from flwr_robustcomp.errors import ConfigurationError
+
+if TYPE_CHECKING:
+    from flwr_robustcomp.clients.attacks import Poison
 
 __all__ = ["poison_of", "training_images", "training_labels"]
 
@@ -17,6 +22,8 @@ def poison_of(message: Message) -> Poison | None:
     record = message.content.get(LABEL_RECORD)
     if not isinstance(record, ConfigRecord):
         return None
+    from flwr_robustcomp.clients.attacks import LabelAttack, Poison  # noqa: PLC0415 - honest clients load no attack
+
     params = dict(record)
     name, seed, partition = (str(params.pop(key)) for key in ("attack", "seed", "partition"))
     # The mod that marked the message has imported the class; a message never makes this process import one.

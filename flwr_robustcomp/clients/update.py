@@ -13,11 +13,11 @@ from flwr.app import Array, ArrayRecord
 from torch import Tensor
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.buffers import same_values, statistics_of
 from flwr_robustcomp.compressors import Compressor, NonZeros, Payload, keeping_zeros, working_dtype
-from flwr_robustcomp.compressors.values import is_finite
+from flwr_robustcomp.compressors.coding.values import is_finite
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
-from flwr_robustcomp.layout import Layout, Slot
+from flwr_robustcomp.packing.buffers import same_values, statistics_of
+from flwr_robustcomp.packing.layout import Layout, Slot
 
 __all__ = [
     "Reply",

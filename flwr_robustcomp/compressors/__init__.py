@@ -5,8 +5,12 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
+from flwr_robustcomp._internal.lazy import lazy_exports
 from flwr_robustcomp.compressors.base import Compressor
 from flwr_robustcomp.compressors.choice import ByName, ByShape, BySize, Choice
+from flwr_robustcomp.compressors.coding.values import check_finite, values_from_bytes, values_to_bytes
 from flwr_robustcomp.compressors.cross_polytope import CrossPolytope
 from flwr_robustcomp.compressors.drive import Drive
 from flwr_robustcomp.compressors.eden import Eden
@@ -14,7 +18,7 @@ from flwr_robustcomp.compressors.identity import Identity
 from flwr_robustcomp.compressors.keeping_zeros import keeping_zeros
 from flwr_robustcomp.compressors.low_rank import LowRank
 from flwr_robustcomp.compressors.non_zeros import NonZeros
-from flwr_robustcomp.compressors.norms import NORM_ORDERS, vector_norm
+from flwr_robustcomp.compressors.ops.norms import NORM_ORDERS, vector_norm
 from flwr_robustcomp.compressors.payload import DTYPES, Payload, dtype_name, working_dtype
 from flwr_robustcomp.compressors.qsgd import QSGD
 from flwr_robustcomp.compressors.random_k import RandomK
@@ -24,7 +28,9 @@ from flwr_robustcomp.compressors.sparse_ternary import SparseTernary
 from flwr_robustcomp.compressors.spherical_net import SphericalNet
 from flwr_robustcomp.compressors.tern_grad import TernGrad
 from flwr_robustcomp.compressors.top_k import TopK
-from flwr_robustcomp.compressors.values import check_finite, values_from_bytes, values_to_bytes
+
+if not TYPE_CHECKING:
+    __getattr__, __dir__ = lazy_exports(__name__)
 
 __all__ = [
     "CHOICES",

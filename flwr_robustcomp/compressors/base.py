@@ -4,22 +4,28 @@ from __future__ import annotations
 
 import math
 import struct
-from abc import abstractmethod
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import ClassVar
+from typing import ClassVar, Self
 
 import numpy as np
+import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from flwr_robustcomp.compressors.form import Form, Scalars
-from flwr_robustcomp.compressors.norms import vector_norm
+from flwr_robustcomp.compressors.coding.values import as_numpy, is_finite
+from flwr_robustcomp.compressors.ops.columns import Columns
+from flwr_robustcomp.compressors.ops.norms import vector_norm
+from flwr_robustcomp.compressors.ops.products import dense_dots, dense_products, widened
+from flwr_robustcomp.compressors.ops.signs import SignCounts, dense_counts
 from flwr_robustcomp.compressors.payload import DTYPES, Payload, working_dtype
-from flwr_robustcomp.compressors.queries import Queries
-from flwr_robustcomp.compressors.values import is_finite
-from flwr_robustcomp.errors import require
+from flwr_robustcomp.errors import WireError, require
 
 __all__ = ["Compressor", "Scalars"]
+
+Scalars = tuple[int | float, ...]
+"""The header fields of a payload."""
+
 
 _FLOATING = frozenset(DTYPES.values())
 _LARGE = (2**12, 2**12)
@@ -28,12 +34,12 @@ _LARGE = (2**12, 2**12)
 _FLOATING_NAMES = f"one of {', '.join(DTYPES)}"
 
 
-class Compressor(Form, Queries):
+class Compressor(ABC):
     """A delta-approximate compressor Q with its packed form; immutable, and free of any state.
 
     A subclass is a frozen dataclass whose fields are its parameters. It says what its parameters guarantee (`delta`), how a
     vector is packed (`encode`, `decode`) and what makes bytes a member of its image (`check`). Framing and validation stand
-    here once. `Queries` has what a server asks of packed vectors. Few compressors see more than a flat vector; those override
+    here once. The server's queries decode unless overridden. Few compressors see more than a flat vector; those override
     the methods that take a shape (`delta_of`, `body_size_of`, `check_shape`, `encode_array`).
 
     Attributes
@@ -42,6 +48,8 @@ class Compressor(Form, Queries):
         The name in the registry, in scenarios and on the wire.
     version : int
         Version of the packed form; any change of a byte raises it, and the old form stays readable (`upgraded`).
+    older_versions : tuple of int
+        Versions that `upgraded` reads.
     header : str
         `struct` format, little-endian, of `Payload.scalars`.
     embeds_norm : bool
@@ -76,6 +84,8 @@ class Compressor(Form, Queries):
     """
 
     name: ClassVar[str]
+    version: ClassVar[int] = 1
+    older_versions: ClassVar[tuple[int, ...]] = ()
     header: ClassVar[str] = "<"
     embeds_norm: ClassVar[bool] = True
     randomized: ClassVar[bool] = False
@@ -208,7 +218,7 @@ class Compressor(Form, Queries):
         """Raise ValueError, naming the parameter, if the parameters do not fit arrays of a shape."""
         self.check_size(math.prod(shape))
 
-    def check_size(self, d: int) -> None:
+    def check_size(self, d: int) -> None:  # noqa: B027 - most have no limit
         """Raise ValueError, naming the parameter, if vectors of d coordinates are too short for the parameters."""
 
     @abstractmethod
@@ -220,7 +230,7 @@ class Compressor(Form, Queries):
         So a compressor that draws nothing makes an arbitrary sender (section 5) no stronger than a restricted one (section 4):
         the bytes are those of an honest compressor. One that draws does not: a sender of its own bytes chooses the draws too,
         and can send what an honest one sends with probability zero. Nor does `check` see the norm that is reported. Both
-        are bounded by what replies are sorted by, `strategies.sort_norm.sort_norm`.
+        are bounded by what replies are sorted by, `strategies.replies.sort_norm.sort_norm`.
         """
 
     def encode_array(self, array: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
@@ -230,3 +240,166 @@ class Compressor(Form, Queries):
     @abstractmethod
     def encode(self, flat: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
         """Pack a vector on the CPU, shape (d,), into the scalars of the header and the body; finite as for `encode_array`."""
+
+    @abstractmethod
+    def decode(self, payload: Payload) -> Tensor:
+        """Unpack to shape (d,), in the payload's dtype; the inverse of `encode` on what `check` lets pass."""
+
+    def decompress(self, payload: Payload) -> Tensor:
+        """Return Q(x), of the payload's shape and dtype."""
+        return self.decode(payload).reshape(payload.shape)
+
+    def decompress_rows(self, payloads: Sequence[Payload]) -> Tensor:
+        """Return k decompressed tensors of one size as rows, shape (k, d)."""
+        return torch.stack([self.decode(payload) for payload in payloads])
+
+    def subtract(self, rows: Tensor, payloads: Sequence[Payload]) -> None:
+        """Turn k vectors, shape (k, d) in working precision, into x - Q(x) in place, given their own payloads."""
+        rows.sub_(self.decompress_rows(payloads))
+
+    # -- the server's queries: override those that the packed form can answer without decoding -----------------------------
+
+    def norm(self, payload: Payload, order: float = 2) -> float:
+        """Return ||Q(x)||_q of a packed vector, q in {1, 2, inf}."""
+        return vector_norm(self.decompress(payload), order)
+
+    def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
+        """Return the smallest and largest ||x||_q that any x with this Q(x) can have.
+
+        A norm that a client reports (Algorithm 1) is believed only inside these bounds.
+        """
+        return 0.0, math.inf
+
+    def sign_counts(self, payload: Payload) -> SignCounts:
+        """Return how many entries of Q(x) are negative, zero and positive; by default of the decoded vector."""
+        return dense_counts(self.decode(payload))
+
+    def accumulate(self, out: Tensor, payloads: Sequence[Payload], weights: Sequence[float]) -> None:
+        """Add sum_i weights[i] * Q_i to ``out`` in place.
+
+        Parameters
+        ----------
+        out : Tensor, shape (d,), float32 or float64, contiguous, on the CPU
+            The accumulator.
+        payloads : sequence of Payload, m of them
+            All of d coordinates.
+        weights : sequence of float, m of them
+            Their weights.
+        """
+        for payload, weight in zip(payloads, weights, strict=True):
+            out.add_(self.decode(payload).to(out.dtype), alpha=weight)
+
+    def inner_products(
+        self, payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None = None
+    ) -> npt.NDArray[np.float64]:
+        """Return the inner products <Q_i, Q_j> of packed vectors.
+
+        Parameters
+        ----------
+        payloads : sequence of Payload, m of them
+            All of d coordinates.
+        chosen : numpy.ndarray of int, shape (s,), optional
+            A sketch: only these runs of 64 coordinates count, out of ceil(d / 64), and the result is scaled up by their
+            share. Drawn uniformly without replacement, it is unbiased.
+
+        Returns
+        -------
+        numpy.ndarray, shape (m, m), float64
+            Symmetric.
+
+        Notes
+        -----
+        This dense fall-back decodes each payload once; see `products.dense_products`.
+        """
+        return dense_products(self.decompress_rows, payloads, chosen)
+
+    def columns(self, payloads: Sequence[Payload]) -> Columns:
+        """Return packed vectors for a rule that goes by coordinates; all payloads are of one model and round."""
+        return Columns(payloads, payloads[0].size, self.decompress_rows)
+
+    def dot(self, payloads: Sequence[Payload], x: Tensor) -> npt.NDArray[np.float64]:
+        """Return the inner products <Q_i, x> of m packed vectors with a dense one, shape (d,), as float64 of shape (m,).
+
+        Equal to ``decompress(payload) @ x`` in double precision within 1e-6 ||Q_i|| ||x||, or 4 eps ||Q_i|| ||x|| for half
+        types, whose rounding of Q(x) a packed form need not share. This fall-back decodes one payload at a time.
+        """
+        return dense_dots((as_numpy(self.decode(payload)) for payload in payloads), widened(x))
+
+    # -- wire identity and composition: most compressors need none of this -------------------------------------------------
+
+    @property
+    def codec(self) -> str:
+        """The name on the wire: the compressor's own, then ``+`` and the name of what it is composed with, if anything."""
+        return self.name
+
+    def for_round(self, round_: int) -> Self:
+        """Return the compressor of one round; another only where client and server draw the same numbers anew each round."""
+        return self
+
+    def for_shapes(self, shapes: Sequence[Sequence[int]]) -> Self:
+        """Return the compressor of vectors that consist of arrays of these shapes; another only where that is of use."""
+        return self
+
+    def for_part(self, count: int, d: int) -> Compressor:
+        """Return the compressor of ``count`` out of d coordinates; another only where a parameter counts coordinates."""
+        return self
+
+    @property
+    def wants_non_zeros(self) -> bool:
+        """Whether mods and strategies give it the entries alone that are not zero, because it would give the others a value."""
+        return not self.keeps_zeros and not self.wants_matrices
+
+    @classmethod
+    def header_of(cls, inner: Sequence[type[Compressor]]) -> str:
+        """Return `header`, given the compressors named after the first ``+`` in `codec`."""
+        return cls.header
+
+    @classmethod
+    def from_payload(cls, scalars: Scalars, body: bytes, inner: Sequence[type[Compressor]]) -> Self:
+        """Return the compressor that wrote a payload; the wire carries every parameter that decoding needs.
+
+        Parameters
+        ----------
+        scalars : tuple of int or float
+            The payload's.
+        body : bytes
+            The payload's; a composed compressor finds the header of the other there.
+        inner : sequence of type
+            The compressors named after the first ``+`` in `codec`.
+        """
+        if inner:
+            raise WireError(f"{cls.name!r} is not composed with anything")
+        return cls.from_scalars(scalars)
+
+    @classmethod
+    def from_scalars(cls, scalars: Scalars) -> Self:
+        """Return the compressor that wrote these scalars, for those that are not composed."""
+        return cls()
+
+    def upgraded(self, payload: Payload, version: int) -> Payload:
+        """Return a payload of one of `older_versions` as one of the current version; `check` sees it next.
+
+        Raises
+        ------
+        WireError
+            If the payload is not canonical in its own version.
+        """
+        raise WireError(f"{self.name!r} has no version {version}")
+
+    @property
+    def plain(self) -> Compressor | None:
+        """Another compressor whose payloads are read as this one's, through `adopted`; None where there is none."""
+        return None
+
+    @property
+    def other_forms(self) -> tuple[Compressor, ...]:
+        """All compressors whose payloads are read as this one's, first the one that users know."""
+        return () if self.plain is None else (self.plain,)
+
+    def adopted(self, payload: Payload) -> Payload:
+        """Return a payload of one of `other_forms` as one of this compressor."""
+        return payload
+
+    def sent_as(self, payload: Payload) -> tuple[Compressor, Payload]:
+        """Return what travels for a payload, and the compressor under whose name it does; the inverse of `adopted`."""
+        return self, payload

@@ -13,9 +13,9 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp.compressors.base import Compressor, Scalars
-from flwr_robustcomp.compressors.bits import pack_uints, packed_size, padding_is_zero, unpack_uints
+from flwr_robustcomp.compressors.coding.bits import pack_uints, packed_size, padding_is_zero, unpack_uints
+from flwr_robustcomp.compressors.coding.values import as_numpy
 from flwr_robustcomp.compressors.payload import Payload
-from flwr_robustcomp.compressors.values import as_numpy
 from flwr_robustcomp.errors import WireError, require
 
 __all__ = ["CrossPolytope"]

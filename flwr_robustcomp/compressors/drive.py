@@ -13,20 +13,23 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
+from flwr_robustcomp.compressors._rotated import COMFORTABLE, ScaledBlocks
 from flwr_robustcomp.compressors.base import Scalars
-from flwr_robustcomp.compressors.bits import packed_size, padding_is_zero, unpack_bits, view_bytes
-from flwr_robustcomp.compressors.columns import Columns, Signs
-from flwr_robustcomp.compressors.norms import array_norm
+from flwr_robustcomp.compressors.coding.bits import packed_size, padding_is_zero, unpack_bits, view_bytes
+from flwr_robustcomp.compressors.coding.values import as_numpy, values_to_bytes
+from flwr_robustcomp.compressors.ops.columns import Columns, Signs
+from flwr_robustcomp.compressors.ops.hadamard import (
+    MAX_BLOCK,
+    block_sizes,
+    block_sums,
+    pack_rotated,
+    set_codes,
+    unpack_rotated,
+    unrotate,
+)
+from flwr_robustcomp.compressors.ops.norms import array_norm, magnitudes, squares
+from flwr_robustcomp.compressors.ops.signs import accumulate_block_signs, sign_dots, sign_products
 from flwr_robustcomp.compressors.payload import Payload
-from flwr_robustcomp.compressors.rotated import COMFORTABLE
-from flwr_robustcomp.compressors.rotated_signs import block_sums, pack_rotated, set_codes, unpack_rotated
-from flwr_robustcomp.compressors.rotation import MAX_BLOCK, block_sizes, unrotate
-from flwr_robustcomp.compressors.scaled_blocks import ScaledBlocks
-from flwr_robustcomp.compressors.sign_dots import sign_dots
-from flwr_robustcomp.compressors.sign_pairs import sign_products
-from flwr_robustcomp.compressors.sign_sums import accumulate_block_signs
-from flwr_robustcomp.compressors.sums import magnitudes, squares
-from flwr_robustcomp.compressors.values import as_numpy, values_to_bytes
 from flwr_robustcomp.errors import WireError
 
 __all__ = ["Drive"]

@@ -10,9 +10,9 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp.compressors.base import Compressor, Scalars
-from flwr_robustcomp.compressors.norms import vector_norm
+from flwr_robustcomp.compressors.coding.values import check_finite, values_from_bytes, values_to_bytes
+from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.payload import Payload
-from flwr_robustcomp.compressors.values import check_finite, values_from_bytes, values_to_bytes
 
 __all__ = ["Identity"]
 

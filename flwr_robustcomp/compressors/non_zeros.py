@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import itertools
 import math
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
 from typing import ClassVar, Self, cast
 
 import numpy as np
@@ -14,23 +15,155 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from flwr_robustcomp.compressors.as_values import AsValues
+from flwr_robustcomp.compressors._sparse import Sparsified
 from flwr_robustcomp.compressors.base import Compressor, Scalars
-from flwr_robustcomp.compressors.columns import Columns
-from flwr_robustcomp.compressors.nested import Unspoken, check_length, no_scalars, upgraded_with
-from flwr_robustcomp.compressors.non_zero_columns import OneSupport, after_signs, joined, signs_among_zeros
+from flwr_robustcomp.compressors.coding.bits import pack_bits, packed_size, unpack_bits, view_bytes
+from flwr_robustcomp.compressors.coding.nested import Unspoken, check_length, no_scalars, upgraded_with
+from flwr_robustcomp.compressors.coding.support import Shape, largest_support, read_older_support, read_support, write_support
+from flwr_robustcomp.compressors.coding.values import as_numpy
+from flwr_robustcomp.compressors.ops.columns import Columns, Signs
+from flwr_robustcomp.compressors.ops.products import decoded_products, dense_products
+from flwr_robustcomp.compressors.ops.signs import SignCounts, among_zeros, sign_products
+from flwr_robustcomp.compressors.ops.sparse import Entries, sparse_products
 from flwr_robustcomp.compressors.payload import Payload
-from flwr_robustcomp.compressors.products import decoded_products, dense_products, mixed_products
 from flwr_robustcomp.compressors.sign import L1Sign
-from flwr_robustcomp.compressors.sign_counts import SignCounts, among_zeros
-from flwr_robustcomp.compressors.sign_pairs import sign_products
-from flwr_robustcomp.compressors.sparse_products import Entries, sparse_products
-from flwr_robustcomp.compressors.sparsified import Sparsified
-from flwr_robustcomp.compressors.support import Shape, largest_support, read_older_support, read_support, write_support
-from flwr_robustcomp.compressors.values import as_numpy
 from flwr_robustcomp.errors import WireError, require
 
-__all__ = ["NonZeros"]
+__all__ = ["AsValues", "NonZeros", "OneSupport", "after_signs", "joined", "mixed_products", "signs_among_zeros"]
+
+
+class AsValues(Compressor):
+    """A compressor whose guarantee is that of ``values``, on fewer entries.
+
+    Attributes
+    ----------
+    values : Compressor
+        The other.
+    """
+
+    values: Compressor
+
+    @property
+    def embeds_norm(self) -> bool:  # type: ignore[override]
+        """Whether ``values`` does."""
+        return self.values.embeds_norm
+
+    @property
+    def randomized(self) -> bool:  # type: ignore[override]
+        """Whether ``values`` draws."""
+        return self.values.randomized
+
+    @property
+    def exact_decode(self) -> bool:  # type: ignore[override]
+        """Whether that of ``values`` is."""
+        return self.values.exact_decode
+
+    @property
+    def projects(self) -> bool:  # type: ignore[override]
+        """Whether ``values`` projects: <x, Q(x)> is that of the non-zero entries."""
+        return self.values.projects
+
+    @property
+    def unbiased(self) -> bool:
+        """Whether ``values`` is."""
+        return self.values.unbiased
+
+    @property
+    def pointwise(self) -> bool:
+        """Whether the delta of ``values`` is."""
+        return self.values.pointwise
+
+    def delta(self, d: int) -> float | None:
+        """Return that of ``values``, which fewer entries make no smaller."""
+        return self.values.delta(d)
+
+    def omega(self, d: int) -> float | None:
+        """Return that of ``values``, which fewer entries make no larger."""
+        return self.values.omega(d)
+
+    def check_size(self, d: int) -> None:
+        """Ask what ``values`` does."""
+        self.values.check_size(d)
+
+
+@dataclass(frozen=True)
+class OneSupport:
+    """Vectors whose entries are not zero at the same places.
+
+    Attributes
+    ----------
+    chosen : sequence of int
+        Which of the vectors they are.
+    mask : numpy.ndarray of bool, shape (d,), or None
+        The places; None for all.
+    entries : Columns
+        Of the entries at these places.
+    """
+
+    chosen: Sequence[int]
+    mask: npt.NDArray[np.bool_] | None
+    entries: Columns
+
+
+def joined(payloads: Sequence[Payload], rows: Callable[[Sequence[Payload]], Tensor], groups: Iterable[OneSupport]) -> Columns:
+    """Return the columns of all vectors, given by their supports; those in no group are zero.
+
+    With one support a rule need not look at the zeros. With several, signs of one scale become signs and zeros; everything else
+    becomes dense.
+    """
+    rest = iter(groups)  # one mask at a time is in memory
+    first = list(itertools.islice(rest, 1))
+    if first and len(first[0].chosen) == len(payloads):
+        return first[0].entries if first[0].mask is None else _behind(first[0].entries, first[0].mask)
+    d = payloads[0].size
+    return Columns(payloads, d, rows, signs=signs_among_zeros(itertools.chain(first, rest), len(payloads), d))
+
+
+def _behind(entries: Columns, mask: npt.NDArray[np.bool_]) -> Columns:
+    """Return columns that a vector leaves for the places of a mask."""
+
+    def to_model(vector: Tensor) -> Tensor:
+        dense = torch.zeros(mask.size, dtype=vector.dtype)
+        dense[torch.from_numpy(np.flatnonzero(mask))] = entries.in_model(vector)
+        return dense
+
+    return replace(entries, to_model=to_model)
+
+
+def signs_among_zeros(groups: Iterable[OneSupport], m: int, d: int) -> Signs | None:
+    """Return m vectors of d coordinates as signs of one scale and zeros, None where they are not that."""
+    zeros = bytes(packed_size(d))
+    scales, plus, minus = np.zeros((m, 1)), [zeros] * m, [zeros] * m
+    for group in groups:
+        signs = group.entries.signs
+        if signs is None or group.entries.to_model is not None or len(signs.sizes) > 1:
+            return None
+        places = None if group.mask is None else np.flatnonzero(group.mask)
+        for i, scale, positive, negative in zip(group.chosen, signs.scales, signs.plus, _minus(signs), strict=True):
+            scales[i], plus[i], minus[i] = scale, _spread(positive, places, d), _spread(negative, places, d)
+    return Signs(scales, (d,), plus, minus)
+
+
+def after_signs(rows: Iterable[npt.NDArray[np.floating]], signs: Signs) -> Signs:
+    """Return dense rows of -c, 0 and c, and after them packed signs of one scale, as one set of vectors."""
+    scales, plus, minus = zip(*(([np.abs(row).max()], pack_bits(row > 0), pack_bits(row < 0)) for row in rows), strict=True)
+    return Signs(np.concatenate([scales, signs.scales]), signs.sizes, [*plus, *signs.plus], [*minus, *_minus(signs)])
+
+
+def _minus(signs: Signs) -> Sequence[bytes]:
+    if signs.minus is not None:
+        return signs.minus
+    everywhere = view_bytes(pack_bits(np.ones(sum(signs.sizes), np.bool_)))
+    return [(view_bytes(plus) ^ everywhere).tobytes() for plus in signs.plus]
+
+
+def _spread(bitmap: bytes, places: npt.NDArray[np.intp] | None, d: int) -> bytes:
+    if places is None:
+        return bitmap
+    bits = np.zeros(d, np.bool_)
+    bits[places] = unpack_bits(bitmap, places.size)
+    return pack_bits(bits)
+
 
 _LENGTH = "<I"
 _Group = tuple[list[int], npt.NDArray[np.bool_] | None, Compressor, list[Payload]]
@@ -341,3 +474,17 @@ class NonZeros(AsValues):
         """Return the arrays that an array of this shape consists of."""
         whole = len(shape) == 1 and self.shapes and sum(map(math.prod, self.shapes)) == shape[0]
         return self.shapes if whole else (shape,)
+
+
+def mixed_products(compressor: Compressor, payloads: Sequence[Payload], usual: Sequence[int]) -> npt.NDArray[np.float64]:
+    """Return the inner products of payloads of which those at the places ``usual`` can be multiplied while packed.
+
+    Each of the others costs two decodings and its m products.
+    """
+    odd = sorted(set(range(len(payloads))) - set(usual))
+    packed, gram = [payloads[i] for i in usual], np.empty((len(payloads), len(payloads)))
+    gram[np.ix_(usual, usual)] = compressor.inner_products(packed)
+    gram[np.ix_(odd, odd)] = dense_products(compressor.decompress_rows, [payloads[i] for i in odd], None)
+    for i in odd:
+        gram[i, usual] = gram[usual, i] = compressor.dot(packed, compressor.decode(payloads[i]))
+    return gram

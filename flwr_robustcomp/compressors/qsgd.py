@@ -13,24 +13,24 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp.compressors.base import Compressor, Scalars
-from flwr_robustcomp.compressors.bucket_values import bucket_values, values_size
-from flwr_robustcomp.compressors.buckets import (
+from flwr_robustcomp.compressors.coding.legacy import read_older_levels
+from flwr_robustcomp.compressors.coding.levels import Integers, LevelForm, PackedLevels
+from flwr_robustcomp.compressors.coding.positions import Coding, check_coding
+from flwr_robustcomp.compressors.coding.values import as_numpy, round_to, values_to_bytes
+from flwr_robustcomp.compressors.ops.buckets import (
+    Magnitudes,
     bucket_norms,
     bucket_of_exponent,
     bucket_sizes,
+    bucket_values,
     check_bucket,
     exponent_of_bucket,
     in_bucket,
+    levels_at_random,
+    values_size,
 )
-from flwr_robustcomp.compressors.fixed_levels import Integers
-from flwr_robustcomp.compressors.levels import LevelForm, PackedLevels
-from flwr_robustcomp.compressors.magnitudes import Magnitudes
-from flwr_robustcomp.compressors.norms import array_norm
-from flwr_robustcomp.compressors.older_levels import read_older_levels
+from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.compressors.payload import Payload, working_dtype
-from flwr_robustcomp.compressors.positions import Coding, check_coding
-from flwr_robustcomp.compressors.rounding import levels_at_random
-from flwr_robustcomp.compressors.values import as_numpy, round_to, values_to_bytes
 from flwr_robustcomp.errors import WireError, require
 
 __all__ = ["QSGD"]

@@ -11,14 +11,13 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
+from flwr_robustcomp.compressors._sparse import Sparsified, check_sparsity
 from flwr_robustcomp.compressors.base import Scalars
-from flwr_robustcomp.compressors.norms import vector_norm
+from flwr_robustcomp.compressors.coding.values import as_numpy, check_finite, values_from_bytes, values_to_bytes
+from flwr_robustcomp.compressors.ops.norms import vector_norm
+from flwr_robustcomp.compressors.ops.signs import SignCounts, among_zeros, dense_counts
+from flwr_robustcomp.compressors.ops.sparse import Entries
 from flwr_robustcomp.compressors.payload import Payload
-from flwr_robustcomp.compressors.sign_counts import SignCounts, among_zeros, dense_counts
-from flwr_robustcomp.compressors.sparse_products import Entries
-from flwr_robustcomp.compressors.sparsified import Sparsified
-from flwr_robustcomp.compressors.sparsity import check_sparsity
-from flwr_robustcomp.compressors.values import as_numpy, check_finite, values_from_bytes, values_to_bytes
 from flwr_robustcomp.errors import WireError, require
 from flwr_robustcomp.randomness import distinct_positions, hashed_places, signs_seed
 

@@ -12,13 +12,13 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
+from flwr_robustcomp.compressors._rotated import Rotated
 from flwr_robustcomp.compressors.base import Scalars
-from flwr_robustcomp.compressors.bits import pack_uints, packed_size, padding_is_zero, unpack_uints
-from flwr_robustcomp.compressors.norms import array_norm
+from flwr_robustcomp.compressors.coding.bits import pack_uints, packed_size, padding_is_zero, unpack_uints
+from flwr_robustcomp.compressors.coding.values import values_from_bytes, values_to_bytes
+from flwr_robustcomp.compressors.ops.hadamard import largest_block
+from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.compressors.payload import Payload, working_dtype
-from flwr_robustcomp.compressors.rotated import Rotated
-from flwr_robustcomp.compressors.rotation import largest_block
-from flwr_robustcomp.compressors.values import values_from_bytes, values_to_bytes
 from flwr_robustcomp.errors import WireError, require
 
 __all__ = ["RotatedQuantizer"]

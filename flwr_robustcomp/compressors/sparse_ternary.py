@@ -13,18 +13,15 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
+from flwr_robustcomp.compressors._sparse import Sparsified, check_sparsity, largest_entries
 from flwr_robustcomp.compressors.base import Scalars
-from flwr_robustcomp.compressors.bits import pack_bits, packed_size, padding_is_zero, unpack_bits
-from flwr_robustcomp.compressors.older_positions import read_older_positions
-from flwr_robustcomp.compressors.older_signs import read_older_signs
+from flwr_robustcomp.compressors.coding.bits import pack_bits, packed_size, padding_is_zero, unpack_bits
+from flwr_robustcomp.compressors.coding.legacy import read_older_positions, read_older_signs
+from flwr_robustcomp.compressors.coding.positions import Coding, check_coding, largest_size, read_positions, write_positions
+from flwr_robustcomp.compressors.coding.values import as_numpy, check_scale, round_to
+from flwr_robustcomp.compressors.ops.signs import SignCounts
+from flwr_robustcomp.compressors.ops.sparse import Entries, sparse_products
 from flwr_robustcomp.compressors.payload import Payload
-from flwr_robustcomp.compressors.positions import Coding, check_coding, largest_size, read_positions, write_positions
-from flwr_robustcomp.compressors.selection import largest_entries
-from flwr_robustcomp.compressors.sign_counts import SignCounts
-from flwr_robustcomp.compressors.sparse_products import Entries, sparse_products
-from flwr_robustcomp.compressors.sparsified import Sparsified
-from flwr_robustcomp.compressors.sparsity import check_sparsity
-from flwr_robustcomp.compressors.values import as_numpy, check_scale, round_to
 from flwr_robustcomp.errors import WireError
 
 __all__ = ["SparseTernary"]

@@ -13,29 +13,28 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp.compressors.base import Compressor, Scalars
-from flwr_robustcomp.compressors.bucket_values import bucket_values, values_size
-from flwr_robustcomp.compressors.buckets import (
+from flwr_robustcomp.compressors.coding.legacy import read_older_levels
+from flwr_robustcomp.compressors.coding.levels import Bitmaps, LevelForm, PackedLevels, unpacked
+from flwr_robustcomp.compressors.coding.positions import Coding, check_coding
+from flwr_robustcomp.compressors.coding.ternary import Planes, accumulate_ternary, check_planes, non_zeros_of
+from flwr_robustcomp.compressors.coding.values import as_numpy, check_scale, values_to_bytes
+from flwr_robustcomp.compressors.ops.buckets import (
     bucket_of_exponent,
     bucket_peaks,
     bucket_sizes,
+    bucket_values,
     check_bucket,
     exponent_of_bucket,
     in_bucket,
     root_mean_squares,
+    signs_at_random,
     spread,
+    values_size,
 )
-from flwr_robustcomp.compressors.columns import Columns, Signs
-from flwr_robustcomp.compressors.fixed_levels import Bitmaps
-from flwr_robustcomp.compressors.levels import LevelForm, PackedLevels, unpacked
-from flwr_robustcomp.compressors.norms import array_norm
-from flwr_robustcomp.compressors.older_levels import read_older_levels
+from flwr_robustcomp.compressors.ops.columns import Columns, Signs
+from flwr_robustcomp.compressors.ops.norms import array_norm
+from flwr_robustcomp.compressors.ops.signs import SignCounts, bitmap_counts, dense_counts, sign_products
 from flwr_robustcomp.compressors.payload import Payload, working_dtype
-from flwr_robustcomp.compressors.positions import Coding, check_coding
-from flwr_robustcomp.compressors.rounding import signs_at_random
-from flwr_robustcomp.compressors.sign_counts import SignCounts, bitmap_counts, dense_counts
-from flwr_robustcomp.compressors.sign_pairs import sign_products
-from flwr_robustcomp.compressors.ternary import Planes, accumulate_ternary, check_planes, non_zeros_of
-from flwr_robustcomp.compressors.values import as_numpy, check_scale, values_to_bytes
 from flwr_robustcomp.errors import WireError, require
 
 __all__ = ["TernGrad"]

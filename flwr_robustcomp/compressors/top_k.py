@@ -13,18 +13,16 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
+from flwr_robustcomp.compressors._sparse import Sparsified, check_sparsity, check_values, largest_entries
 from flwr_robustcomp.compressors.base import Compressor, Scalars
+from flwr_robustcomp.compressors.coding.legacy import read_older_positions
+from flwr_robustcomp.compressors.coding.nested import nest, nested_compressor, unnest, upgraded_with
+from flwr_robustcomp.compressors.coding.positions import Coding, check_coding, largest_size, read_positions, write_positions
+from flwr_robustcomp.compressors.coding.values import as_numpy
 from flwr_robustcomp.compressors.identity import Identity
-from flwr_robustcomp.compressors.nested import nest, nested_compressor, unnest, upgraded_with
-from flwr_robustcomp.compressors.older_positions import read_older_positions
+from flwr_robustcomp.compressors.ops.signs import SignCounts, among_zeros
+from flwr_robustcomp.compressors.ops.sparse import Entries
 from flwr_robustcomp.compressors.payload import Payload
-from flwr_robustcomp.compressors.positions import Coding, check_coding, largest_size, read_positions, write_positions
-from flwr_robustcomp.compressors.selection import largest_entries
-from flwr_robustcomp.compressors.sign_counts import SignCounts, among_zeros
-from flwr_robustcomp.compressors.sparse_products import Entries
-from flwr_robustcomp.compressors.sparsified import Sparsified
-from flwr_robustcomp.compressors.sparsity import check_sparsity, check_values
-from flwr_robustcomp.compressors.values import as_numpy
 from flwr_robustcomp.errors import WireError
 
 __all__ = ["TopK"]

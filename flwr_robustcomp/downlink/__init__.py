@@ -7,7 +7,6 @@ the one file here that knows Flower's records. Who holds what is `strategies.dow
 
 from __future__ import annotations
 
-from flwr_robustcomp.downlink.config import DOWNLINKS, Downlink
-from flwr_robustcomp.downlink.form import Form, cheapest
+from flwr_robustcomp.downlink.config import DOWNLINKS, Downlink, Form, cheapest
 
 __all__ = ["DOWNLINKS", "Downlink", "Form", "cheapest"]

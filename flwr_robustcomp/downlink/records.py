@@ -18,7 +18,7 @@ from pydantic import Field
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import DTYPES, dtype_name
-from flwr_robustcomp.downlink.form import Form
+from flwr_robustcomp.downlink.config import Form
 from flwr_robustcomp.downlink.replica import Added, Change, Part, Replaced, Replica, kept_dtype
 from flwr_robustcomp.downlink.typed_record import TypedRecord
 from flwr_robustcomp.errors import WireError

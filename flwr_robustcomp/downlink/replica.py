@@ -16,10 +16,10 @@ from fnmatch import fnmatchcase
 import torch
 from torch import Tensor
 
-from flwr_robustcomp.buffers import is_mask, same_values, statistics_of
 from flwr_robustcomp.compressors import DTYPES, Compressor, Payload, working_dtype
-from flwr_robustcomp.compressors.values import is_finite, values_in_bytes
+from flwr_robustcomp.compressors.coding.values import is_finite, values_in_bytes
 from flwr_robustcomp.errors import WireError
+from flwr_robustcomp.packing.buffers import is_mask, same_values, statistics_of
 
 __all__ = ["Added", "Change", "Part", "Replaced", "Replica", "change_to", "exact_arrays", "kept_dtype", "packed_size"]
 

@@ -9,8 +9,7 @@ from typing import ClassVar
 import numpy as np
 
 from flwr_robustcomp.filters.base import Filter
-from flwr_robustcomp.filters.scatter import centred, is_rounding
-from flwr_robustcomp.filters.vectors import Matrix, Vectors
+from flwr_robustcomp.filters.vectors import Matrix, Vectors, centred, is_rounding
 
 __all__ = ["CAF"]
 

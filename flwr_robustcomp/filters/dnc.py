@@ -10,8 +10,7 @@ import numpy as np
 
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.base import Filter, kept_rows
-from flwr_robustcomp.filters.scatter import centred, is_rounding
-from flwr_robustcomp.filters.vectors import Matrix, Vectors
+from flwr_robustcomp.filters.vectors import Matrix, Vectors, centred, is_rounding
 
 __all__ = ["DnC"]
 

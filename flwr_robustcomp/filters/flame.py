@@ -10,8 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from flwr_robustcomp.filters.base import Filter, kept_rows, shortening
-from flwr_robustcomp.filters.scatter import ROUNDINGS
-from flwr_robustcomp.filters.vectors import Matrix, Vectors
+from flwr_robustcomp.filters.vectors import ROUNDINGS, Matrix, Vectors
 
 __all__ = ["Flame", "majority_cluster"]
 

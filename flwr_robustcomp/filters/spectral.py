@@ -1,9 +1,10 @@
-"""Drop the vectors that make one direction stand out."""
+"""Spectral filters: drop the updates that make one direction stand out."""
 
 from __future__ import annotations
 
 import math
 import warnings
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
@@ -12,10 +13,9 @@ import numpy.typing as npt
 
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.base import Filter, kept_rows
-from flwr_robustcomp.filters.scatter import centred, is_rounding
-from flwr_robustcomp.filters.vectors import Matrix, Vectors
+from flwr_robustcomp.filters.vectors import Beside, Matrix, Vectors, centred, is_rounding
 
-__all__ = ["Spectral"]
+__all__ = ["Directions", "Spectral", "VectorSpread", "eigenvalue_ratio", "spread_of", "spread_seen"]
 
 _STEPS = 8
 """A budget is spent in about as many steps; one vector at a time was no better on the paper's regression, and slower."""
@@ -192,3 +192,158 @@ def _is_met(gram: Matrix, values: npt.NDArray[np.floating[Any]], trim: int, slac
         threshold = min(2 * slack, (1 + (slack - 1) / 4) * (1 + math.sqrt(len(gram) / d)) ** 4)
         return bool(values[-1] <= threshold * max(honest, 0.0))
     return bool(values[-1] <= slack * max(values[-trim - 2], 0.0))
+
+
+@dataclass(frozen=True)
+class Directions(Filter):
+    """The spectral filter on unit vectors: colluders agree in direction, and unlike honest nodes differ in length first.
+
+    Parameters
+    ----------
+    trim : int or float
+        t, the number of Byzantine vectors to expect: the most that is dropped, a few at a time.
+    slack, resume_slack : float
+        As for `Spectral`, for the scatter of the unit vectors.
+
+    Notes
+    -----
+    The Gram matrix of the unit vectors x_i / ||x_i|| is G_ij / (||x_i|| ||x_j||); a zero vector stays zero. Everything else is
+    `Spectral`, its stopping rule and its guarantee included, with R = 1. What that says is about directions alone: the mean of
+    the unit vectors that are kept is near that of the honest ones.
+
+    *Why beside* `Spectral`. Where nodes have unlike data, the honest updates of a round differ in length, and a direction in
+    which a long honest update lies stands out. The plain filter then drops that node, round after round, and what colluders of
+    honest length agree on hides behind it. Unit vectors show neither. What they do not show either is length: liars who differ
+    in length alone, as nodes with wrong labels do, are what the plain filter finds. So this filter belongs before it.
+
+    *Length.* It promises none. Put a filter before it that bounds lengths (`NormClipping`, `Length`), as in
+    ``"loose-clipping+directions+spectral"``.
+
+    *The budget* is one for both: what this filter drops is taken off the trim of a `Spectral` after it.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> from flwr_robustcomp.filters import Directions, Spectral, Vectors, chain
+    >>> honest = np.array([[9.0, 1.0, 0.0], [0.3, 0.0, 0.1], [1.0, -0.2, 0.1], [0.5, 0.1, -0.1], [2.0, 0.0, -0.3]])
+    >>> x = np.vstack([honest, [[-0.4, 0.0, 0.0]]])  # short, and against all others
+    >>> chain([Directions(trim=1)], Vectors.of_gram(x @ x.T)).round(1)
+    array([0.2, 0.2, 0.2, 0.2, 0.2, 0. ])
+    """
+
+    slack: float = 3.0
+    resume_slack: float = 1.5
+
+    name: ClassVar[str] = "directions"
+    spends: ClassVar[bool] = True
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        require(1 < self.slack < math.inf, "slack", self.slack, "above 1 and finite")
+        require(1 < self.resume_slack < math.inf, "resume_slack", self.resume_slack, "above 1 and finite")
+
+    def least(self, trim: int) -> int:
+        """Return what `Spectral` needs."""
+        return Spectral().least(trim)
+
+    def left(self, m: int, trim: int) -> int:
+        """Return m - t."""
+        return m - trim
+
+    def combine(self, vectors: Vectors, trim: int) -> Matrix:
+        """Let `Spectral` look at the unit vectors."""
+        units = Vectors.of_gram(vectors.cosines, Beside(weights=vectors.weights, dimension=vectors.dimension))
+        return Spectral(trim, self.slack, self.resume_slack).combine(units, trim)
+
+
+_QUANTILES = (0.05, 0.5, 0.95)
+
+
+@dataclass(frozen=True, slots=True)
+class VectorSpread:
+    """How unlike the vectors of a round are.
+
+    Attributes
+    ----------
+    ratio : float or None
+        lambda_1 / lambda_{t+2} of their scatter, what `Spectral` compares with its slack. None where there are too few vectors,
+        or too few that differ.
+    direction_ratio : float or None
+        The same of the unit vectors, what `Directions` compares with its slack.
+    cosines : tuple of float, or None
+        Quantiles of the cosines of all pairs, at 5, 50 and 95 %. None where there is no pair of vectors that are not zero.
+
+    Notes
+    -----
+    With at most t Byzantine vectors lambda_{t+2} is at most the largest eigenvalue of the honest scatter (`Spectral`), and
+    lambda_1 is anybody's. The ratio of an honest round is near the edge of the Marchenko-Pastur law over a quantile of it,
+    below 3; nodes with unlike data, or colluders, raise it. Cosines near zero say that the nodes of a round have little in
+    common.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> from flwr_robustcomp.filters import Vectors, spread_of
+    >>> x = np.array([[3.0, 0.0], [0.0, 1.0], [-1.0, 0.0], [0.0, -1.0]])
+    >>> spread = spread_of(Vectors.of_gram(x @ x.T), trim=0)
+    >>> round(spread.ratio, 2), round(spread.direction_ratio, 2), spread.cosines[1]
+    (4.5, 1.0, 0.0)
+    """
+
+    ratio: float | None = None
+    direction_ratio: float | None = None
+    cosines: tuple[float, float, float] | None = None
+
+    def __str__(self) -> str:
+        """Return it as a few words for a log line."""
+        ratios = " and ".join("?" if one is None else f"{one:.3g}" for one in (self.ratio, self.direction_ratio))
+        cosines = "?" if self.cosines is None else " / ".join(f"{one:.2f}" for one in self.cosines)
+        return f"spread {ratios} (of directions), cosines {cosines}"
+
+
+def spread_of(vectors: Vectors, trim: int) -> VectorSpread:
+    """Return the spread of vectors; their Gram matrix is computed for it, if it was not.
+
+    Parameters
+    ----------
+    vectors : Vectors
+        m of them.
+    trim : int
+        t, the number of Byzantine vectors to expect.
+    """
+    gram = vectors.gram
+    lengths = np.sqrt(np.maximum(np.diag(gram), 0.0))  # a sketch estimates both, and cosines are of one estimate
+    scale = np.where(lengths > 0, lengths, 1.0)
+    units = gram / scale[:, None] / scale
+    some = np.flatnonzero(lengths > 0)
+    pairs = np.clip(units[np.ix_(some, some)][np.triu_indices(some.size, 1)], -1.0, 1.0)
+    low, middle, high = np.quantile(pairs, _QUANTILES).tolist() if pairs.size else (0.0, 0.0, 0.0)
+    return VectorSpread(
+        eigenvalue_ratio(gram, trim), eigenvalue_ratio(units, trim), (low, middle, high) if pairs.size else None
+    )
+
+
+def eigenvalue_ratio(gram: Matrix, trim: int) -> float | None:
+    """Return lambda_1 / lambda_{t+2} of the scatter of m vectors, by their Gram matrix; None where lambda_{t+2} is zero."""
+    m = len(gram)
+    if m < trim + 3:  # the scatter has m - 1 eigenvalues
+        return None
+    values = np.linalg.eigvalsh(centred(gram))
+    honest = float(values[-trim - 2])
+    return None if is_rounding(honest, gram) else float(values[-1]) / honest
+
+
+def spread_seen(filters: Sequence[Filter], vectors: Vectors, trim: int) -> VectorSpread | None:
+    """Return the spread of the vectors of a round, as the first filter sees it that drops or merges any.
+
+    Filters before that one shorten or mix, and their outcome is what it sees. None where no filter has looked at inner
+    products: nothing is computed then.
+    """
+    if not vectors.has_gram:
+        return None
+    for one in filters:
+        m = len(vectors)
+        if one.left(m, trim) < m or m < one.least(trim) or one.looks_at:
+            break
+        vectors = vectors.combined(one.combine(vectors, trim))
+    return spread_of(vectors, trim)

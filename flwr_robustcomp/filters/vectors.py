@@ -1,4 +1,4 @@
-"""What a filter sees of m vectors: norms, inner products, and what else the server knows of them."""
+"""`Vectors`, a filter's view of m updates: norms, a lazy Gram matrix, and side information."""
 
 from __future__ import annotations
 
@@ -14,7 +14,18 @@ import numpy.typing as npt
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters.weights import Weights
 
-__all__ = ["Beside", "Matrix", "Root", "Vectors", "scaled_vectors", "signs_of"]
+__all__ = [
+    "ROUNDINGS",
+    "Beside",
+    "Matrix",
+    "Root",
+    "Vectors",
+    "centred",
+    "is_rounding",
+    "scaled_vectors",
+    "signs_of",
+    "specimen",
+]
 
 Matrix = npt.NDArray[np.float64]
 
@@ -271,3 +282,58 @@ def _known(known: Callable[[], _T] | None, what: str) -> Callable[[], _T]:
     if known is None:
         raise ConfigurationError(f"{what} must be known where a filter looks at them, got vectors without")
     return known
+
+
+ROUNDINGS = 16
+"""Units in the last place by which an inner product may be off: it depends on the processor's order of additions. Entries that
+are off by that much move an eigenvalue by at most as much times their number in a row."""
+
+
+def centred(gram: Matrix, shares: Matrix | None = None) -> Matrix:
+    """Return the Gram matrix of k vectors minus a mean of them, symmetric if the Gram matrix is.
+
+    Parameters
+    ----------
+    gram : numpy.ndarray, shape (k, k), float64
+        Inner products.
+    shares : numpy.ndarray, shape (k,), float64, optional
+        The coefficients w of the mean, adding up to 1; by default 1/k each.
+
+    Returns
+    -------
+    numpy.ndarray, shape (k, k), float64
+        (I - 1 w^T) G (I - w 1^T). With equal shares its non-zero eigenvalues are those of the scatter.
+    """
+    means = gram.mean(axis=0) if shares is None else gram @ shares  # <x_i, mean>, shape (k,)
+    square = means.mean() if shares is None else shares @ means
+    return np.asarray(gram - (means[None, :] + means[:, None]) + square)
+
+
+def is_rounding(value: float, gram: Matrix) -> bool:
+    """Whether an eigenvalue of the scatter is what rounding of the Gram matrix alone can make."""
+    return value <= ROUNDINGS * float(np.finfo(np.float64).eps) * len(gram) * float(np.abs(gram).max())
+
+
+_COSINE = 1e-6
+"""Cosines are below: far above rounding, and far below what makes a direction stand out."""
+
+
+def specimen(m: int) -> Vectors:
+    """Return m nearly orthogonal unit vectors that know all that a filter can ask for; the root is along their sum.
+
+    No two of them have the same cosine with a third, so that a filter which keeps a majority cluster drops all others.
+
+    Examples
+    --------
+    >>> from flwr_robustcomp.filters import FLTrust, chain
+    >>> from flwr_robustcomp.filters.vectors import specimen
+    >>> chain([FLTrust()], specimen(4))
+    array([0.25, 0.25, 0.25, 0.25])
+    """
+    places = np.arange(m) / max(m, 1) * _COSINE**0.5
+    gram = np.outer(places, places)
+    np.fill_diagonal(gram, 1.0)
+    root = Root(1.0, np.full(m, m**-0.5))
+    signs = np.tile([0.0, 1 - 1 / m, 1 / m], (m, 1))
+    beside = Beside(lambda: signs, lambda: gram, lambda: root, lambda mixing: -mixing.sum(axis=1))
+    return Vectors.of_gram(gram, beside)

@@ -1,8 +1,8 @@
-/* Levels of a few bits for rotated vectors; compressors/eden_cells.py defines the arithmetic. */
+/* Levels of a few bits for rotated vectors; compressors/eden.py defines the arithmetic. */
 #include "blocks.h"
 #include "sums.h"
 
-enum { UNIT = 512 /* of the levels, see compressors/eden_levels.py */ };
+enum { UNIT = 512 /* of the levels, see compressors/eden.py */ };
 
 SUM_OF(sum_of_squares, double, double, SQUARE_f64)
 SUM_OF(sum_of_products, double, double, ABS_f64)

@@ -1,7 +1,7 @@
 /* The kernels of eden.c for a type; a template, see each_real.h. */
 
 /* Each rotated block y, rounded to the nearest levels in units of its root mean square: the codes, packed into bytes that are
- * zero at first, and the scale of least error. Step by step as Cells.nearest in compressors/eden_cells.py, in loops without a
+ * zero at first, and the scale of least error. Step by step as Cells.nearest in compressors/eden.py, in loops without a
  * branch. */
 RC_EXPORT void RC(NAME(pack_eden))(uint8_t *packed, double *scales, const REAL *y, size_t count, const uint8_t *by_place,
                                    size_t places, const double *levels, size_t bits) {

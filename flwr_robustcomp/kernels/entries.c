@@ -1,4 +1,4 @@
-/* Sums of sparse vectors; the order of the additions is defined in compressors/sparse_sums.py. */
+/* Sums of sparse vectors; the order of the additions is defined in compressors/ops/sparse.py. */
 #include "common.h"
 
 enum { AHEAD = 32 }; /* entries whose place in the sum is asked for before its turn: positions jump over what a processor foresees */

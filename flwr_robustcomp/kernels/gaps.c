@@ -1,7 +1,7 @@
-/* Positions from their gaps and back; the form is defined in compressors/positions.py. */
+/* Positions from their gaps and back; the form is defined in compressors/coding/positions.py. */
 #include "common.h"
 
-/* What a byte stands for, see compressors/tunstall.py. */
+/* What a byte stands for, see compressors/coding/positions.py. */
 typedef struct {
   uint8_t ones[8], count, length;
 } word_t;

@@ -1,4 +1,4 @@
-/* Sums of a group's weights, by a byte whose bits say how each weight counts; compressors/sign_sums.py has the order.
+/* Sums of a group's weights, by a byte whose bits say how each weight counts; compressors/ops/signs.py has the order.
  *
  * sums[0] has the sums of the first three weights, by the three lowest bits of the byte; sums[1] those of the next three; sums[2]
  * those of the last two, twice. So each fits into a wide register, in which eight coordinates are looked up at once. */

@@ -1,4 +1,4 @@
-/* Norms of buckets, and rounding at random to levels of them; see compressors/buckets.py and compressors/rounding.py. */
+/* Norms of buckets, and rounding at random to levels of them; see compressors/ops/buckets.py and compressors/ops/buckets.py. */
 #include "common.h"
 
 enum { WIDEST = 1 << 12 }; /* coordinates whose squares are added up in one buffer */

@@ -1,4 +1,4 @@
-/* The Hadamard rotation of a round, and what is packed in its basis; compressors/rotation.py defines both, and the order of all
+/* The Hadamard rotation of a round, and what is packed in its basis; compressors/ops/hadamard.py defines both, and the order of all
  * additions. Vectors begin at a coordinate `first` that is a multiple of MAX_BLOCK. */
 #include "blocks.h"
 #include "sums.h"
@@ -8,7 +8,7 @@
 #endif
 
 enum {
-  FEW = 512, /* entries up to which all are added in double precision, see compressors/sums.py */
+  FEW = 512, /* entries up to which all are added in double precision, see compressors/ops/norms.py */
   LAST = MAX_BLOCK / 8 /* how far apart partners are in the first of a full block's last three levels */
 };
 

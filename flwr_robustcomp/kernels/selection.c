@@ -1,4 +1,4 @@
-/* The entries of a vector that are large; see compressors/selection.py. */
+/* The entries of a vector that are large; see compressors/_sparse.py. */
 #include "common.h"
 
 enum { RUN = 64 }; /* entries that are compared at a time, without a branch */

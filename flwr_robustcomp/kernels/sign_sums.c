@@ -1,4 +1,4 @@
-/* Weighted sums of packed signs; the order of the additions is defined in compressors/sign_sums.py. */
+/* Weighted sums of packed signs; the order of the additions is defined in compressors/ops/signs.py. */
 #include "group_sums.h"
 
 enum { BLOCK = 2048 }; /* coordinates at a time: their bytes and sums stay in the first-level cache */

@@ -1,7 +1,7 @@
 """What listens to a deployed run: its record, and metrics for the systems in which operators look already.
 
 Each is given to a strategy as ``on_round``, several of them as `Every`. `Recorder` writes what `robustcomp watch` shows and
-`robustcomp report` reads. A sink of one's own derives from `Board` or `Observer`. Builds on `simulations.records` and
+`robustcomp report` reads. A sink of one's own derives from `Board` or `Observer`. Builds on `records` and
 `strategies`; a package that a sink needs is imported when the sink is made.
 """
 

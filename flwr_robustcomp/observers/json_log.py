@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from flwr_robustcomp.flower import LOG
-from flwr_robustcomp.simulations.records.round_record import deployed_record
+from flwr_robustcomp.records.round_record import deployed_record
 from flwr_robustcomp.strategies.observer import Metrics, Observer
 from flwr_robustcomp.strategies.report import RoundReport
 

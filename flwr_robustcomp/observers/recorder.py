@@ -7,12 +7,11 @@ from typing import Literal
 
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.flower import LOG
-from flwr_robustcomp.simulations.records.cell_index import CELLS_FILE, read_cells
-from flwr_robustcomp.simulations.records.curves import ROUNDS_FILE, read_curves
-from flwr_robustcomp.simulations.records.record import Recorder as Lines
-from flwr_robustcomp.simulations.records.record import RoundRecord
-from flwr_robustcomp.simulations.records.record_lines import BY_ROUND
-from flwr_robustcomp.simulations.records.round_record import deployed_record
+from flwr_robustcomp.records.curves import CELLS_FILE, ROUNDS_FILE, read_cells, read_curves
+from flwr_robustcomp.records.record import Recorder as Lines
+from flwr_robustcomp.records.record import RoundRecord
+from flwr_robustcomp.records.round_record import deployed_record
+from flwr_robustcomp.records.schema import BY_ROUND
 from flwr_robustcomp.strategies.observer import Metrics, Observer
 from flwr_robustcomp.strategies.report import RoundReport
 

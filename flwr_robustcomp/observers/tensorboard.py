@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from flwr_robustcomp.observers.board import Board
-from flwr_robustcomp.simulations.records.tensorboard import summary_writer
+from flwr_robustcomp.records.tensorboard import summary_writer
 
 __all__ = ["TensorBoard"]
 

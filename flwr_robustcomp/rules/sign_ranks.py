@@ -25,11 +25,10 @@ import numpy as np
 import numpy.typing as npt
 
 from flwr_robustcomp import kernels
-from flwr_robustcomp.compressors.bits import bitmap_rows
-from flwr_robustcomp.compressors.columns import Signs
-from flwr_robustcomp.compressors.pieces import Pieces, alike, clear_beyond, words_of
-from flwr_robustcomp.compressors.sign_sums import GROUP, codes_of, subset_sums
-from flwr_robustcomp.compressors.sums import total
+from flwr_robustcomp.compressors.coding.bits import bitmap_rows
+from flwr_robustcomp.compressors.ops.columns import Signs
+from flwr_robustcomp.compressors.ops.norms import total
+from flwr_robustcomp.compressors.ops.signs import GROUP, Pieces, alike, clear_beyond, codes_of, subset_sums, words_of
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.rules.base import Mass
 

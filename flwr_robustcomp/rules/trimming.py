@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp.compressors import Compressor, Payload
-from flwr_robustcomp.compressors.columns import Columns
+from flwr_robustcomp.compressors.ops.columns import Columns
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.rules.base import Mass
 from flwr_robustcomp.rules.sign_ranks import add_uncut_signs

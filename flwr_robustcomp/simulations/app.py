@@ -18,11 +18,11 @@ from flwr_robustcomp.checkpoints import Checkpointed
 from flwr_robustcomp.clients import poison_of, wants_full_batch
 from flwr_robustcomp.clients.node import round_of
 from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.records.record import Recorder, RoundRecord
+from flwr_robustcomp.records.round_record import simulated_record
 from flwr_robustcomp.simulations.attacks.colluding_grid import ColludingGrid
 from flwr_robustcomp.simulations.engines.batch import BatchClientApp, train_batch
 from flwr_robustcomp.simulations.problems import StampedProblem, draws_minibatches, true_labels
-from flwr_robustcomp.simulations.records.record import Recorder, RoundRecord
-from flwr_robustcomp.simulations.records.round_record import simulated_record
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions, check_components, make_strategy, setup_of
 

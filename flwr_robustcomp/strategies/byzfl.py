@@ -22,12 +22,10 @@ from flwr_robustcomp.filters.base import check_trim, trim_of
 from flwr_robustcomp.filters.length import FACTOR
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.randomness import secret_seed, seeded_torch
-from flwr_robustcomp.strategies.compressed import CompressedStrategy
-from flwr_robustcomp.strategies.kept_state import check_vectors
-from flwr_robustcomp.strategies.length_screen import checked_length_screen, longest_left, stopped_by_length
-from flwr_robustcomp.strategies.options import SharedOptions
-from flwr_robustcomp.strategies.round import Outcome, Round, SkippedRound
-from flwr_robustcomp.strategies.server_step import check_step_size
+from flwr_robustcomp.strategies.base import CompressedStrategy, SharedOptions
+from flwr_robustcomp.strategies.core.filtering import checked_length_screen, longest_left, stopped_by_length
+from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
+from flwr_robustcomp.strategies.server_step import check_step_size, check_vectors
 
 __all__ = ["ByzFL", "classes_of"]
 

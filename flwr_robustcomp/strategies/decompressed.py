@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Literal
 
 import numpy as np
-from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
+from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result, Strategy
 
@@ -17,10 +17,18 @@ from flwr_robustcomp.downlink import Downlink
 from flwr_robustcomp.errors import in_words, require, where
 from flwr_robustcomp.flower import LOG, private_copy
 from flwr_robustcomp.packing import Granularity, Packing
-from flwr_robustcomp.strategies.aggregation import is_finite_model, median_delta, step_length
-from flwr_robustcomp.strategies.compressed import CompressedStrategy
-from flwr_robustcomp.strategies.downlink.sent import timeout_of
-from flwr_robustcomp.strategies.flower.builtin import carried_by, is_finite_state
+from flwr_robustcomp.strategies.base import CompressedStrategy
+from flwr_robustcomp.strategies.core.next_model import is_finite_model, median_delta, step_length
+from flwr_robustcomp.strategies.downlink.contents import timeout_of
+from flwr_robustcomp.strategies.flower.builtin import (
+    attributes,
+    carried_by,
+    check_inner,
+    core_of,
+    is_finite_state,
+    layers_of,
+    starts_itself,
+)
 from flwr_robustcomp.strategies.flower.dense_replies import (
     ask_readably,
     contents_as_sent,
@@ -31,16 +39,16 @@ from flwr_robustcomp.strategies.flower.dense_replies import (
     with_content,
 )
 from flwr_robustcomp.strategies.flower.handing_over import lenient, odd_ones, sums_up_itself, without_odd_ones
-from flwr_robustcomp.strategies.flower.inner import attributes, check_inner, core_of, layers_of, starts_itself
 from flwr_robustcomp.strategies.flower.private import PRIVATE, check_model, check_wrapped, is_clipped, leave_out
-from flwr_robustcomp.strategies.nodes.enough_nodes import Need
+from flwr_robustcomp.strategies.flower.stateful import check_state, stateful
+from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD
+from flwr_robustcomp.strategies.nodes.sampling import Need
 from flwr_robustcomp.strategies.packed_strategy import PackedStrategy
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 from flwr_robustcomp.strategies.replies.metrics import medians
 from flwr_robustcomp.strategies.replies.screening import Screened
 from flwr_robustcomp.strategies.report import RoundReport
-from flwr_robustcomp.strategies.resumable import ResumableWrapper
 from flwr_robustcomp.strategies.server_step import check_step_size
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 
@@ -52,7 +60,7 @@ _EVALUATE_FN = 4
 _OF_A_ROUND = ("configure_train", "aggregate_train", "configure_evaluate", "aggregate_evaluate", "summary")
 
 
-class Decompressed(ResumableWrapper, PackedStrategy):
+class Decompressed(PackedStrategy):
     """Put screening and decompression before any of Flower's strategies.
 
     The inner strategy sees ordinary dense replies, w_t - gamma Q(x) for each client, and only those that passed screening.
@@ -200,6 +208,20 @@ class Decompressed(ResumableWrapper, PackedStrategy):
         if len(args) > _EVALUATE_FN:
             return (*args[:_EVALUATE_FN], self.observed(args[_EVALUATE_FN]), *args[_EVALUATE_FN + 1 :]), options
         return args, {name: self.observed(value) if name == "evaluate_fn" else value for name, value in options.items()}
+
+    def state(self) -> RecordDict:
+        """Return what a checkpoint keeps: the records of the strategy inside, and the ledger."""
+        return RecordDict({**stateful(self.strategy).state(), LEDGER_RECORD: self.history.state(), **self.outgoing.state()})
+
+    def restore(self, state: RecordDict) -> None:
+        """Go on from what `state` returned; `ConfigurationError` where the ledger is missing or another."""
+        stateful(self.strategy).restore(state)
+        self.outgoing.restore(state)
+        self.history.restore(state.get(LEDGER_RECORD))
+
+    def check_state(self, state: RecordDict, model: ArrayRecord) -> None:
+        """Raise `ConfigurationError` unless the strategy inside can have this state in a run of this model."""
+        check_state(self.strategy, state, model)
 
     def summary(self) -> None:
         """Log the configuration, the inner strategy's included."""

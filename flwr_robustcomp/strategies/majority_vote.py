@@ -11,9 +11,8 @@ from flwr_robustcomp.compressors import Sign
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.packing import Packing
-from flwr_robustcomp.strategies.compressed import CompressedStrategy
-from flwr_robustcomp.strategies.options import RoundOptions
-from flwr_robustcomp.strategies.round import Outcome, Round
+from flwr_robustcomp.strategies.base import CompressedStrategy, RoundOptions
+from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.server_step import check_step_size
 
 __all__ = ["SignMajorityVote"]

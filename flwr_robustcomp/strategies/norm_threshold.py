@@ -17,15 +17,13 @@ from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.base import check_trim, trim_of
 from flwr_robustcomp.filters.norm import shortest
 from flwr_robustcomp.flower import LOG
-from flwr_robustcomp.layout import Layout
-from flwr_robustcomp.strategies.compressed import CompressedStrategy
-from flwr_robustcomp.strategies.filtering import verdicts
-from flwr_robustcomp.strategies.guarantee import guarantee_line
-from flwr_robustcomp.strategies.options import SharedOptions
-from flwr_robustcomp.strategies.replies.update import Update
-from flwr_robustcomp.strategies.round import Outcome, Round, SkippedRound
+from flwr_robustcomp.packing.layout import Layout
+from flwr_robustcomp.strategies.base import CompressedStrategy, SharedOptions
+from flwr_robustcomp.strategies.core.filtering import Weighting, verdicts
+from flwr_robustcomp.strategies.core.guarantee import guarantee_line
+from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
+from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.server_step import check_step_size
-from flwr_robustcomp.strategies.weighting import Weighting
 from flwr_robustcomp.theory import Adversary, Theorem
 
 __all__ = ["NormSource", "NormThreshold", "Weighting"]

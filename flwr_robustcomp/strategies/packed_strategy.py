@@ -1,4 +1,4 @@
-"""What all strategies over packed replies share: how they ask nodes, and how they receive what comes back."""
+"""`PackedStrategy`: sending a round's messages and collecting the replies."""
 
 from __future__ import annotations
 
@@ -14,30 +14,27 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg, Result, Strategy
 from torch import Tensor
 
-from flwr_robustcomp.callers import callers
 from flwr_robustcomp.downlink import Downlink
 from flwr_robustcomp.downlink.records import array_bytes
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.flower import LOG, check_internals
+from flwr_robustcomp.flower.callers import callers
 from flwr_robustcomp.flower.grids import grids_in, is_simulated
-from flwr_robustcomp.layout import Layout
 from flwr_robustcomp.packing import Packing
+from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
-from flwr_robustcomp.strategies.flower.builtin import check_nodes
-from flwr_robustcomp.strategies.flower.inner import core_of
-from flwr_robustcomp.strategies.nodes.enough_nodes import Need
+from flwr_robustcomp.strategies.flower.builtin import check_nodes, core_of
 from flwr_robustcomp.strategies.nodes.history import RunHistory
-from flwr_robustcomp.strategies.nodes.sampling import mark_rare_sampling
+from flwr_robustcomp.strategies.nodes.sampling import Need, mark_rare_sampling
 from flwr_robustcomp.strategies.policy import Policy
+from flwr_robustcomp.strategies.replies.common import Timing
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation, EvaluationReceiver
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.replies.screening import Screened
-from flwr_robustcomp.strategies.replies.timing import Timing
 from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
-from flwr_robustcomp.strategies.streaming.overdue import Overdue
+from flwr_robustcomp.strategies.streaming.grid import GridStream, Overdue, StreamingGrid
 from flwr_robustcomp.strategies.streaming.stream import bursts_of
-from flwr_robustcomp.strategies.streaming.streaming_grid import GridStream, StreamingGrid
 from flwr_robustcomp.theory import Adversary
 
 __all__ = ["EvaluateFn", "PackedStrategy", "is_user_code"]

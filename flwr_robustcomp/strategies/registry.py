@@ -11,20 +11,19 @@ from flwr.serverapp.strategy import FedAvg
 from flwr_robustcomp.component import Component, build, parameters_of, resolve
 from flwr_robustcomp.downlink import Downlink
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.packing import Packing
-from flwr_robustcomp.strategies.byz_ef21 import ByzEF21
+from flwr_robustcomp.packing import OWN_COMPRESSOR, Packing, reported_norm, with_own_compressor
+from flwr_robustcomp.strategies.base import CompressedStrategy
 from flwr_robustcomp.strategies.byzfl import ByzFL
-from flwr_robustcomp.strategies.compressed import CompressedStrategy
-from flwr_robustcomp.strategies.damped_newton import DampedNewton
 from flwr_robustcomp.strategies.decompressed import Decompressed
-from flwr_robustcomp.strategies.fed_nl import FedNL
 from flwr_robustcomp.strategies.flower.builtin import FLOWER_STRATEGIES, TREE_NAMES, TREES_REFUSED, check_named
 from flwr_robustcomp.strategies.majority_vote import SignMajorityVote
-from flwr_robustcomp.strategies.node_momentum import NodeMomentum
 from flwr_robustcomp.strategies.norm_threshold import NormThreshold
 from flwr_robustcomp.strategies.policy import Policy
+from flwr_robustcomp.strategies.research.byz_ef21 import ByzEF21
+from flwr_robustcomp.strategies.research.fed_nl import FedNL
+from flwr_robustcomp.strategies.research.node_momentum import NodeMomentum
 from flwr_robustcomp.strategies.robust_compressed import RobustCompressed
-from flwr_robustcomp.strategies.server_step import Adam, Momentum, Plain, ServerStep
+from flwr_robustcomp.strategies.server_step import Adam, DampedNewton, Momentum, Plain, ServerStep
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 
 __all__ = [
@@ -147,33 +146,3 @@ def _check_root(name: str, factory: Callable[..., FedAvg], options: Mapping[str,
     if "root" in options:
         allowed = f"left out with the strategy {name!r} (robust-compressed has filters that look at one)"
         require("root" in inspect.signature(factory).parameters, "root", options["root"], allowed)
-
-
-OWN_COMPRESSOR: dict[str, str] = {"majority-vote": "sign"}
-"""The one compressor that fits a strategy, where there is but one; both by name."""
-
-
-def with_own_compressor(fields: Any) -> Any:
-    """Add the compressor to a configuration that names none, if only one fits its strategy; for clients and server alike.
-
-    Parameters
-    ----------
-    fields : object
-        Those of `Settings` or of a scenario, not yet validated: whatever is no mapping with a strategy comes back as it is.
-
-    Examples
-    --------
-    >>> from flwr_robustcomp.strategies.registry import with_own_compressor
-    >>> with_own_compressor({"strategy": "majority-vote"})
-    {'strategy': 'majority-vote', 'compressor': 'sign'}
-    """
-    strategy = fields.get("strategy") if isinstance(fields, Mapping) else None
-    name = strategy.get("name") if isinstance(strategy, Mapping) else getattr(strategy, "name", strategy)
-    own = OWN_COMPRESSOR.get(name) if isinstance(name, str) else None
-    return fields if own is None or "compressor" in fields else {**fields, "compressor": own}
-
-
-def reported_norm(strategy: Component) -> float | None:
-    """Return the order of the norm that clients must report: Algorithm 1's, None for the others."""
-    params = strategy.params
-    return params.get("norm_order", 2) if params.get("norm") == "reported" else None

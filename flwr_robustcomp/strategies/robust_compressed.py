@@ -3,47 +3,58 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from logging import INFO
 from typing import ClassVar, Literal, Self, Unpack, get_args
 
 import numpy as np
 import torch
-from flwr.app import ArrayRecord, ConfigRecord, Message
+from flwr.app import ArrayRecord, ConfigRecord, Message, RecordDict
 from flwr.serverapp import Grid
 from torch import Tensor
 
+from flwr_robustcomp import wire
 from flwr_robustcomp.component import resolve
-from flwr_robustcomp.compressors.products import RUN
+from flwr_robustcomp.compressors.ops.products import RUN
 from flwr_robustcomp.errors import ConfigurationError, require, require_one_of
 from flwr_robustcomp.filters import Beside, Bounds, Filter, Matrix, Norm, Vectors, bounds_of, chain_rows, fitted, spread_seen
 from flwr_robustcomp.filters.base import check_trim, trim_of
 from flwr_robustcomp.filters.chains import own_budgets
-from flwr_robustcomp.filters.specimen import specimen
+from flwr_robustcomp.filters.vectors import specimen
 from flwr_robustcomp.flower import LOG
-from flwr_robustcomp.layout import Layout
+from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.randomness import secret_seed
 from flwr_robustcomp.roster import RosterSource, load_roster
 from flwr_robustcomp.rules import RULES, Mean, Rule
 from flwr_robustcomp.rules.base import surviving_shares
-from flwr_robustcomp.strategies.compressed import CompressedStrategy
-from flwr_robustcomp.strategies.filtering import FEWEST_DEFENDED, apply_filters, distances, named_filters, verdicts
-from flwr_robustcomp.strategies.guarantee import length_line
-from flwr_robustcomp.strategies.length_screen import checked_length_screen, longest_left
-from flwr_robustcomp.strategies.nodes.enough_nodes import Need
-from flwr_robustcomp.strategies.nodes.roster_watch import uncovered_warning
-from flwr_robustcomp.strategies.options import SharedOptions
-from flwr_robustcomp.strategies.packed_sum import PackedSum
-from flwr_robustcomp.strategies.remembering import Remembering, checked_memory
+from flwr_robustcomp.strategies.base import CompressedStrategy, SharedOptions
+from flwr_robustcomp.strategies.core.filtering import (
+    FEWEST_DEFENDED,
+    LONGEST,
+    WeightedUpdates,
+    Weighting,
+    apply_filters,
+    check_leaves,
+    check_served,
+    checked_length_screen,
+    distances,
+    federation_sizes,
+    longest_left,
+    named_filters,
+    verdicts,
+)
+from flwr_robustcomp.strategies.core.guarantee import length_line
+from flwr_robustcomp.strategies.core.memory import Memory, checked_memory, memory_in
+from flwr_robustcomp.strategies.core.next_model import PackedSum
+from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
+from flwr_robustcomp.strategies.core.sketch import Runs, choose_runs, misleading, shown
+from flwr_robustcomp.strategies.nodes.diagnostics import uncovered_warning
+from flwr_robustcomp.strategies.nodes.sampling import Need
 from flwr_robustcomp.strategies.replies.screening import Screened
-from flwr_robustcomp.strategies.round import Outcome, Round, SkippedRound
-from flwr_robustcomp.strategies.rule_checks import check_leaves, check_served
+from flwr_robustcomp.strategies.report import listed, node_label
 from flwr_robustcomp.strategies.server_step import Plain, ServerStep, StepState
-from flwr_robustcomp.strategies.sketch import Runs, choose_runs, misleading, shown
 from flwr_robustcomp.strategies.trusted_root import AskedRoot, RootFunction, TrustedRoot, checked_root
-from flwr_robustcomp.strategies.weighting import LONGEST, WeightedUpdates, Weighting, federation_sizes
-from flwr_robustcomp.strategies.words import listed, node_label
 from flwr_robustcomp.theory import Adversary
 
 __all__ = ["RECIPE", "RobustCompressed"]
@@ -69,7 +80,7 @@ _MANY = 1000
 """So many vectors tell whether a filter with a share for a trim drops any: one that shortens takes nothing off the others."""
 
 
-class RobustCompressed(Remembering, CompressedStrategy):
+class RobustCompressed(CompressedStrategy):
     """Filter packed updates by their norms and inner products, aggregate what is left, and step.
 
     Nothing becomes dense: the m x m Gram matrix and the one weighted sum both come from the packed form.
@@ -149,9 +160,11 @@ class RobustCompressed(Remembering, CompressedStrategy):
     """
 
     seed: int
+    memory: Memory | None = None
 
     state_record: ClassVar[str] = "robustcomp.step"
     seed_record: ClassVar[str] = "robustcomp.sketch"
+    memory_record: ClassVar[str] = "robustcomp.memory"
     sees_dense: ClassVar[bool] = False
     """Whether filters and rule see dense vectors, however sparse the updates are."""
 
@@ -265,10 +278,6 @@ class RobustCompressed(Remembering, CompressedStrategy):
         if [type(one) for one in self.filters] == [Norm] and isinstance(self.rule, Mean):
             return None
         return INFO, length_line(self.filters, self.rule, nodes, trim_of(self.trim, nodes), self.reach(nodes))
-
-    def check_carried(self, state: Mapping[str, Tensor], d: int | None = None, dtype: torch.dtype | None = None) -> None:
-        """Refuse what the step cannot have left: momentum, or the moments of Adam."""
-        self.step.check_state(dict(state), d, dtype)
 
     def summary(self) -> None:
         """Log the configuration."""
@@ -396,6 +405,37 @@ class RobustCompressed(Remembering, CompressedStrategy):
         misled = {node: norms[node] for node, out in zip(round_.nodes, hidden, strict=True) if out}
         must_stay = any(not self._trims or self.roster[node].trusted for node in misled)
         return (None, {}) if must_stay else (runs, misled)
+
+    def remember(self, round_: Round) -> Callable[[], Matrix] | None:
+        """Add the screened updates to the memory, if any; return the lazy Gram matrix of their nodes' histories."""
+        if self.memory is None:
+            return None
+        memory = self.memory = self.memory.after_round(round_, self.seed)
+        return lambda: memory.gram(round_.nodes)
+
+    # -- checkpoints -------------------------------------------------------------------------------------------------------
+
+    def state(self) -> RecordDict:
+        """Return the state for a checkpoint, the memory included."""
+        state = super().state()
+        if self.memory is not None:
+            state[self.memory_record] = wire.to_arrays(self.memory.state())
+        return state
+
+    def restore(self, state: RecordDict) -> None:
+        """Resume from `state`; a checkpoint without a memory gives an empty one."""
+        memory = memory_in(state, self.memory_record, self.seed_record, self.memory)
+        super().restore(state)
+        self.memory = memory
+
+    def check_state(self, state: RecordDict, model: ArrayRecord) -> None:
+        """Raise `ConfigurationError` unless this is the state of a run of this model."""
+        super().check_state(state, model)
+        memory_in(state, self.memory_record, self.seed_record, self.memory, self.packing.layout(wire.from_arrays(model)).dim)
+
+    def check_carried(self, state: Mapping[str, Tensor], d: int | None = None, dtype: torch.dtype | None = None) -> None:
+        """Refuse what the step cannot have left: momentum, or the moments of Adam."""
+        self.step.check_state(dict(state), d, dtype)
 
 
 def _by_node(round_: Round, values: Matrix | None) -> dict[int, float]:

@@ -1,19 +1,59 @@
-"""What the server does with the aggregated update: a plain step, momentum, or an adaptive step; pure functions."""
+"""Server optimisers: plain, momentum, Adam and damped Newton steps."""
 
 from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import ClassVar
 
 import torch
 from torch import Tensor
 
+from flwr_robustcomp.compressors import vector_norm
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.strategies.kept_state import check_vectors
 
-__all__ = ["LARGEST_STEP", "Adam", "Momentum", "Plain", "ServerStep", "StepState", "check_step_size"]
+__all__ = [
+    "LARGEST_STEP",
+    "Adam",
+    "DampedNewton",
+    "Momentum",
+    "Plain",
+    "ServerStep",
+    "StepState",
+    "check_step_size",
+    "check_vectors",
+]
+
+
+def check_vectors(what: str, vectors: Mapping[str, Tensor], d: int | None = None, dtype: torch.dtype | None = None) -> None:
+    """Refuse anything but finite vectors of one length.
+
+    Parameters
+    ----------
+    what : str
+        What they belong to, for the message.
+    vectors : mapping of str to Tensor
+        From a checkpoint.
+    d : int, optional
+        Their length, where the model is known.
+    dtype : torch.dtype, optional
+        Their dtype, where the model is known; else any that is floating.
+
+    Raises
+    ------
+    ConfigurationError
+        If one has another shape or dtype, NaN or infinity: a sum with it would fail in the middle of a round, be broadcast
+        to other lengths, or leave all later rounds without a step.
+    """
+    for name, vector in vectors.items():
+        length = next(iter(vectors.values())).numel() if d is None else d
+        require(tuple(vector.shape) == (length,), f"shape of {what} {name!r}", tuple(vector.shape), f"({length},)")
+        fits = vector.dtype.is_floating_point if dtype is None else vector.dtype == dtype
+        require(fits, f"dtype of {what} {name!r}", str(vector.dtype), str(dtype or "floating"))
+        require(bool(torch.isfinite(vector).all()), f"{what} {name!r}", "NaN or inf", "finite")
+
 
 StepState = dict[str, Tensor]
 """What a step carries to the next round: vectors of shape (d,), by name; empty at the start."""
@@ -200,3 +240,46 @@ class Adam(ServerStep):
         """Ask also for a second moment that has a root."""
         super().check_state(state, d, dtype)
         require(not state or bool((state["second"] >= 0).all()), "the step's 'second'", "a negative entry", "at least 0")
+
+
+@dataclass(frozen=True)
+class DampedNewton(ServerStep):
+    """w_{t+1} = w_t - gamma ln(1 + r) / r p with r = M ||p||_2: a full step near the minimum, a short one far from it.
+
+    Parameters
+    ----------
+    step_size : float
+        gamma, 1 for the guarantee.
+    smoothness : float
+        M, how fast the Hessian can change: the largest ||a||_2 among examples of logistic regression, near 0 for quadratics.
+
+    Notes
+    -----
+    *Guarantee.* Where |D^3 f(w)[u, u, v]| <= M <u, H(w) u> ||v||_2 and p is the Newton direction, the loss falls in every round
+    from any start (Sun and Tran-Dinh 2019, Theorem 2 with nu = 2). It follows from f(w - s p) <= f(w) + <g, p> (-s + (e^(s r) -
+    s r - 1) / r^2), which is least at this s. A plain Newton step can diverge.
+
+    *No liar can stall it.* Backtracking asks for losses, and who reports a false one can shrink every step. This step looks at
+    the aggregate alone, which a norm filter keeps as short as the longest honest direction. So the factor is at least the one
+    for that direction (docs/adr/0050).
+
+    Examples
+    --------
+    >>> import torch
+    >>> from flwr_robustcomp.strategies import DampedNewton
+    >>> DampedNewton(smoothness=1.0).apply(torch.tensor([3.0, 4.0]), {}, 1)[0].norm()
+    tensor(1.7918)
+    """
+
+    carries: ClassVar[tuple[str, ...] | None] = ()
+
+    smoothness: float = 1.0
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        require(0 < self.smoothness < math.inf, "smoothness", self.smoothness, "positive and finite")
+
+    def apply(self, update: Tensor, state: StepState, round_: int) -> tuple[Tensor, StepState]:
+        """Shorten, then scale."""
+        reach = self.smoothness * vector_norm(update, 2)
+        return update.mul_(self.step_size * (math.log1p(reach) / reach if reach > 0 else 1.0)), state

@@ -22,7 +22,7 @@ from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import CompressedStrategy, Outcome, Round
-from flwr_robustcomp.strategies.packed_sum import PackedSum
+from flwr_robustcomp.strategies.core.next_model import PackedSum
 from flwr_robustcomp.testing.promise import Promise, hold, hold_all, promise
 from flwr_robustcomp.testing.samples import gaussian, rng
 from flwr_robustcomp.wire import to_arrays

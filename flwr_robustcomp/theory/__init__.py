@@ -12,6 +12,7 @@ directions and cubic steps with a threshold; `server_momentum` and `delayed_mome
 
 from __future__ import annotations
 
+from flwr_robustcomp.privacy_budget import noise_for, privacy_spent
 from flwr_robustcomp.theory.both_ways import ByzEF21BC, FeedbackBothWays
 from flwr_robustcomp.theory.catalogue import CATALOGUE, label
 from flwr_robustcomp.theory.conditions import (
@@ -33,7 +34,6 @@ from flwr_robustcomp.theory.lag import lag_factor, memoryless_floor, replica_lag
 from flwr_robustcomp.theory.learnt_hessians import LearntHessians
 from flwr_robustcomp.theory.node_estimates import ByzDM21
 from flwr_robustcomp.theory.primal_feedback import PrimalErrorFeedback, sampling_noise
-from flwr_robustcomp.theory.privacy_budget import noise_for, privacy_spent
 from flwr_robustcomp.theory.projection import ProjectedDescent, progress
 from flwr_robustcomp.theory.server_momentum import RoSDHB
 from flwr_robustcomp.theory.spectral_filter import (

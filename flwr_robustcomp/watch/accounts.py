@@ -8,10 +8,9 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
-from flwr_robustcomp.simulations.records.record import RoundRecord, node_names
-from flwr_robustcomp.strategies.nodes.drop_watch import Drops, standing_out
-from flwr_robustcomp.strategies.report import NO_GARBAGE, STRANGERS
-from flwr_robustcomp.strategies.words import node_label
+from flwr_robustcomp.records.record import RoundRecord, node_names
+from flwr_robustcomp.strategies.nodes.diagnostics import Drops, standing_out
+from flwr_robustcomp.strategies.report import NO_GARBAGE, STRANGERS, node_label
 
 __all__ = ["WINDOW", "Account", "Verdict", "accounts_of"]
 

@@ -8,11 +8,9 @@ from collections import defaultdict
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
-from flwr_robustcomp.simulations.comparison.summary import format_metric
-from flwr_robustcomp.simulations.records.record import RoundRecord, node_names
-from flwr_robustcomp.simulations.records.traffic import volume
-from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions
-from flwr_robustcomp.strategies.words import node_label
+from flwr_robustcomp.records.record import RoundRecord, format_metric, node_names
+from flwr_robustcomp.records.traffic import volume
+from flwr_robustcomp.strategies.report import node_label
 from flwr_robustcomp.watch.accounts import WINDOW, Account, accounts_of
 from flwr_robustcomp.watch.watched import WatchedRun
 
@@ -83,7 +81,7 @@ def view_of(run: WatchedRun) -> View:
     partitions, liars = 0, frozenset[int]()
     if scenario is not None and scenario.nodes <= _MOST_NODES:
         partitions = 0 if scenario.sampled else scenario.nodes
-        liars = byzantine_partitions(scenario)
+        liars = scenario.byzantine_partitions
     accounts = accounts_of(records, partitions, liars)
     answers = [_suspicious(accounts), _honest(accounts, records, liars), _saved(records), _late(records), _duration(records)]
     return View(run, records, accounts, answers, _warnings(records))

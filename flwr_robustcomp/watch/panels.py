@@ -6,10 +6,10 @@ import itertools
 import math
 from collections.abc import Iterator, Sequence
 
-from flwr_robustcomp.simulations.records.record import RoundRecord
-from flwr_robustcomp.simulations.report.charts import Panel
-from flwr_robustcomp.simulations.report.fates import fates_of
-from flwr_robustcomp.simulations.report.series import Chart, Series, axis_of
+from flwr_robustcomp.charts.fates import fates_of
+from flwr_robustcomp.charts.series import Chart, Series, axis_of
+from flwr_robustcomp.charts.specs import Panel
+from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.watch.answers import View
 
 __all__ = ["panels_of"]

@@ -12,10 +12,10 @@ from threading import Lock
 from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
+from flwr_robustcomp.charts.library import library
+from flwr_robustcomp.charts.palette import style_sheet
+from flwr_robustcomp.charts.specs import CONFIG, specification
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.simulations.report.charts import CONFIG, specification
-from flwr_robustcomp.simulations.report.library import library
-from flwr_robustcomp.simulations.report.palette import style_sheet
 from flwr_robustcomp.watch.answers import View, view_of
 from flwr_robustcomp.watch.panels import panels_of
 from flwr_robustcomp.watch.watched import Watched

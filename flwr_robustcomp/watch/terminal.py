@@ -10,7 +10,7 @@ from rich.table import Table
 from rich.text import Text
 
 from flwr_robustcomp.errors import printable
-from flwr_robustcomp.simulations.records.record import RoundRecord
+from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.watch.accounts import Account
 from flwr_robustcomp.watch.answers import View
 

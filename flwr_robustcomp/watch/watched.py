@@ -6,14 +6,17 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import TYPE_CHECKING
 
+from flwr_robustcomp._internal.files import open_regular
+from flwr_robustcomp.component import described
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.files import open_regular
-from flwr_robustcomp.simulations.records.cell_index import CELLS_FILE, described, read_cells
-from flwr_robustcomp.simulations.records.curves import ROUNDS_FILE
-from flwr_robustcomp.simulations.records.record import LONGEST, RoundRecord, decoded
-from flwr_robustcomp.simulations.records.record_lines import CellLine, RoundLine
-from flwr_robustcomp.simulations.scenario import Scenario
+from flwr_robustcomp.records.curves import CELLS_FILE, ROUNDS_FILE, read_cells
+from flwr_robustcomp.records.record import LONGEST, RoundRecord, decoded
+from flwr_robustcomp.records.schema import CellLine, RoundLine
+
+if TYPE_CHECKING:
+    from flwr_robustcomp.simulations.scenario import Scenario
 
 __all__ = ["Watched", "WatchedRun"]
 
@@ -46,6 +49,8 @@ class WatchedRun:
         """What is simulated; None for a deployment, and where this version cannot read it."""
         if self.line is None or self.line.deployment is not None:
             return None
+        from flwr_robustcomp.simulations.scenario import Scenario  # noqa: PLC0415 - only a simulated run needs the simulator
+
         try:
             return Scenario.parse(self.line.scenario)
         except ConfigurationError:

@@ -18,8 +18,8 @@ import torch
 from flwr.app import Array, ArrayRecord
 from torch import Tensor
 
+from flwr_robustcomp._internal.one_slot import OneSlot
 from flwr_robustcomp.errors import ConfigurationError, WireError
-from flwr_robustcomp.one_slot import OneSlot
 from flwr_robustcomp.wire.packed import IDENTITY, stype_of
 
 __all__ = [

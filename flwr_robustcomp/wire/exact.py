@@ -19,7 +19,7 @@ from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 from torch import Tensor
 
 from flwr_robustcomp.errors import WireError
-from flwr_robustcomp.layout import Layout
+from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.wire.dense import to_array
 
 __all__ = ["RECORD", "array_name", "read", "write"]

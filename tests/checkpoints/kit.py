@@ -14,7 +14,7 @@ from flwr.serverapp.strategy import Result, Strategy
 from flwr_robustcomp import QSGD, CompressionMod, from_arrays, to_arrays
 from flwr_robustcomp.compressors import Compressor
 from flwr_robustcomp.simulations import InProcessGrid, LocalGrid
-from flwr_robustcomp.strategies.options import FedAvgOptions
+from flwr_robustcomp.strategies.base import FedAvgOptions
 
 NODES = 8
 START = {"w": torch.zeros(6), "b": torch.zeros(3)}

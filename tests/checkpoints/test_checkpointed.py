@@ -27,7 +27,7 @@ from flwr.serverapp.strategy import (
 
 from flwr_robustcomp import QSGD, Checkpointed, Decompressed, NormThreshold, RobustCompressed, Sign, to_arrays
 from flwr_robustcomp.checkpoints import CHECKPOINT_FILE, HISTORY_FILE, read_snapshot, write_snapshot
-from flwr_robustcomp.clients.error_feedback import RESIDUAL
+from flwr_robustcomp.clients.mods.compression import RESIDUAL
 from flwr_robustcomp.compressors import Compressor
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import InProcessGrid

@@ -13,12 +13,12 @@ from flwr.clientapp import ClientApp
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.clients import CompressionMod
-from flwr_robustcomp.clients.error_feedback import RESIDUAL
+from flwr_robustcomp.clients.mods.compression import RESIDUAL
 from flwr_robustcomp.clients.update import Reply
 from flwr_robustcomp.compressors import QSGD, Compressor, Identity, L1Sign, RandomK, Sign, TopK, vector_norm
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.packing import Granularity
-from flwr_robustcomp.spans import DELTA_METRIC
+from flwr_robustcomp.packing.spans import DELTA_METRIC
 from tests.apps import Model, app, flat, gaussian_model, minus, node, replied, request
 
 MODEL, STEP = gaussian_model(0), gaussian_model(1)

@@ -16,13 +16,13 @@ from flwr.common import Code, FitRes, Parameters, Status
 
 from flwr_robustcomp import from_arrays, to_arrays, wire
 from flwr_robustcomp.clients import ClientMomentum, CompressionMod, Scaling, SignFlip
-from flwr_robustcomp.clients.error_feedback import RESIDUAL
+from flwr_robustcomp.clients.mods.compression import RESIDUAL
 from flwr_robustcomp.clients.old_api import old_client
 from flwr_robustcomp.compressors import QSGD, Compressor, Drive, Identity, L1Sign, RandomK, TopK
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower import addressed, envelope
 from flwr_robustcomp.old_api import FIT_CONFIG, FIT_METRICS, FIT_MODEL, FIT_REPLY
-from flwr_robustcomp.spans import DELTA_METRIC
+from flwr_robustcomp.packing.spans import DELTA_METRIC
 from flwr_robustcomp.strategies import NormThreshold
 from tests.apps import Model, app, node, replied, request
 from tests.old_apps import MODEL, NDArrays, client_app, in_old_api

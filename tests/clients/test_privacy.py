@@ -15,9 +15,9 @@ from flwr.clientapp.typing import ClientAppCallable, Mod
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from flwr_robustcomp.clients.error_feedback import compress_with_feedback
+from flwr_robustcomp.clients.mods.compression import compress_with_feedback
+from flwr_robustcomp.clients.mods.flower_privacy import check_mod_order, within_clip
 from flwr_robustcomp.clients.node import clipping_norm
-from flwr_robustcomp.clients.privacy import check_mod_order, within_clip
 from flwr_robustcomp.compressors import (
     QSGD,
     Compressor,
@@ -27,8 +27,8 @@ from flwr_robustcomp.compressors import (
     TopK,
 )
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.layout import Layout, Slot
-from flwr_robustcomp.spans import Span, compress_spans, decompress_spans
+from flwr_robustcomp.packing.layout import Layout, Slot
+from flwr_robustcomp.packing.spans import Span, compress_spans, decompress_spans
 from tests.apps import app, gaussian_model, node, request
 from tests.support.parts.compressors import SAMPLES
 

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from flwr_robustcomp import CompressionMod, NormThreshold, from_arrays, to_arrays, wire
-from flwr_robustcomp.clients.error_feedback import RESIDUAL
+from flwr_robustcomp.clients.mods.compression import RESIDUAL
 from flwr_robustcomp.clients.node import round_of
 from flwr_robustcomp.compressors import QSGD, Compressor, L1Sign, TopK
 from flwr_robustcomp.randomness import generator

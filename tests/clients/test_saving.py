@@ -8,7 +8,8 @@ from flwr.app import Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 
 from flwr_robustcomp import to_arrays
-from flwr_robustcomp.clients import CompressionMod, saving
+from flwr_robustcomp.clients import CompressionMod
+from flwr_robustcomp.clients import exchange as saving
 from flwr_robustcomp.compressors import Drive
 from tests.apps import node
 from tests.clients.test_incoming import Server, message

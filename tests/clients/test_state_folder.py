@@ -25,7 +25,7 @@ from hypothesis import strategies as st
 from flwr_robustcomp import to_arrays
 from flwr_robustcomp.clients import PAGE, ClientMomentum, CompressionMod
 from flwr_robustcomp.clients.incoming import ARRAYS
-from flwr_robustcomp.clients.state_folder import SETTING, state_folder
+from flwr_robustcomp.clients.state.folder import SETTING, state_folder
 from flwr_robustcomp.compressors import Drive, RandomK, TopK
 from flwr_robustcomp.downlink import Downlink
 from flwr_robustcomp.downlink.records import RESEND

@@ -14,12 +14,12 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp import CompressionMod, from_arrays, to_arrays, wire
 from flwr_robustcomp.clients import ClientMomentum, SignFlip
-from flwr_robustcomp.clients.error_feedback import RESIDUAL
 from flwr_robustcomp.clients.exchange import TrainingMod
+from flwr_robustcomp.clients.mods.compression import RESIDUAL
 from flwr_robustcomp.clients.node import model_keys
 from flwr_robustcomp.compressors import Compressor, Drive, Identity, L1Sign, TopK
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.layout import Layout
+from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import NormThreshold
 from tests.apps import Model, app, gaussian_model, minus, node, replied, request

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flwr_robustcomp import kernels
-from flwr_robustcomp.compressors.bits import pack_uints, packed_size, unpack_uints
+from flwr_robustcomp.compressors.coding.bits import pack_uints, packed_size, unpack_uints
 
 
 @given(width=st.integers(1, 32), count=st.integers(0, 70), seed=st.integers(0, 2**32))

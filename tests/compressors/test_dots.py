@@ -9,7 +9,8 @@ import numpy as np
 import pytest
 import torch
 
-from flwr_robustcomp.compressors import QSGD, Compressor, Drive, L1Sign, NonZeros, Payload, RotatedQuantizer, dots
+from flwr_robustcomp.compressors import QSGD, Compressor, Drive, L1Sign, NonZeros, Payload, RotatedQuantizer
+from flwr_robustcomp.compressors.ops import products as dots
 from tests.compressors.samples import ALL, DTYPE_LIST, gaussian, rng
 
 every = pytest.mark.parametrize("compressor", ALL, ids=repr)
@@ -52,7 +53,7 @@ def test_blocks_change_nothing(compressor: Compressor, monkeypatch: pytest.Monke
     payloads, _ = _payloads(compressor, 5000)
     x = gaussian(5000, torch.float64, seed=3)
     whole = compressor.dot(payloads, x)
-    monkeypatch.setattr(dots, "_COLUMNS", 3)
+    monkeypatch.setattr(dots, "_DOT_COLUMNS", 3)
     assert np.allclose(compressor.dot(payloads, x), whole, rtol=1e-12, atol=1e-9)
 
 

@@ -12,7 +12,7 @@ import torch
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Drive, L1Sign, vector_norm
-from flwr_robustcomp.compressors.rotation import block_sizes, rotate
+from flwr_robustcomp.compressors.ops.hadamard import block_sizes, rotate
 from flwr_robustcomp.errors import ConfigurationError, WireError
 from tests.compressors.samples import gaussian
 

@@ -14,11 +14,10 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Drive, Eden, Payload
-from flwr_robustcomp.compressors.bits import look_up, pack_codes, pack_uints
-from flwr_robustcomp.compressors.eden_cells import Cells, cells_of
-from flwr_robustcomp.compressors.eden_levels import POSITIVE_LEVELS, UNIT
-from flwr_robustcomp.compressors.rotation import MAX_BLOCK, hadamard, unrotate
-from flwr_robustcomp.compressors.values import values_to_bytes
+from flwr_robustcomp.compressors.coding.bits import look_up, pack_codes, pack_uints
+from flwr_robustcomp.compressors.coding.values import values_to_bytes
+from flwr_robustcomp.compressors.eden import POSITIVE_LEVELS, UNIT, Cells, cells_of
+from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, hadamard, unrotate
 from flwr_robustcomp.errors import ConfigurationError, WireError
 from tests.compressors.samples import DTYPE_LIST, gaussian, rng
 

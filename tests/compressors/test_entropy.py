@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flwr_robustcomp.compressors import QSGD, Compressor, SparseTernary, TernGrad
-from flwr_robustcomp.compressors.entropy import decode_ranks, decode_symbols, encode_ranks, encode_symbols, histogram
+from flwr_robustcomp.compressors.coding.entropy import decode_ranks, decode_symbols, encode_ranks, encode_symbols, histogram
 from flwr_robustcomp.errors import WireError
 from tests.compressors.samples import gaussian, rng
 

@@ -10,10 +10,10 @@ import torch
 
 from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors import Compressor, Drive, Eden, LowRank, NonZeros, Payload, RotatedQuantizer, TopK
-from flwr_robustcomp.compressors.eden_levels import UNIT
-from flwr_robustcomp.compressors.rotation import block_sizes
-from flwr_robustcomp.compressors.scaled_blocks import ScaledBlocks
-from flwr_robustcomp.compressors.values import values_to_bytes
+from flwr_robustcomp.compressors._rotated import ScaledBlocks
+from flwr_robustcomp.compressors.coding.values import values_to_bytes
+from flwr_robustcomp.compressors.eden import UNIT
+from flwr_robustcomp.compressors.ops.hadamard import block_sizes
 from flwr_robustcomp.randomness import random_signs
 from tests.compressors.samples import ALL, DTYPE_LIST, gaussian, rng
 from tests.machines.doubles import with_other_rotation

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import QSGD, Compressor, Eden, Identity, L1Sign, LowRank, RandomK, Sign, TopK, working_dtype
-from flwr_robustcomp.compressors.bits import pack_uints, unpack_uints
-from flwr_robustcomp.compressors.values import values_from_bytes, values_to_bytes
+from flwr_robustcomp.compressors.coding.bits import pack_uints, unpack_uints
+from flwr_robustcomp.compressors.coding.values import values_from_bytes, values_to_bytes
 from flwr_robustcomp.errors import WireError
 from tests.compressors.samples import ALL, DTYPE_LIST, SUMMED_UNROUNDED, gaussian, rng
 

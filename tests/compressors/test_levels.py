@@ -13,9 +13,8 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from flwr_robustcomp import kernels
-from flwr_robustcomp.compressors.fixed_levels import Bitmaps, FixedLevels, Integers
-from flwr_robustcomp.compressors.levels import LevelForm, unpacked
-from flwr_robustcomp.compressors.magnitudes import magnitudes_of
+from flwr_robustcomp.compressors.coding.levels import Bitmaps, FixedLevels, Integers, LevelForm, unpacked
+from flwr_robustcomp.compressors.ops.buckets import magnitudes_of
 from flwr_robustcomp.errors import WireError
 
 Levels = npt.NDArray[np.int16]

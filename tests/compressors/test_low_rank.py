@@ -17,11 +17,10 @@ from hypothesis import strategies as st
 from flwr_robustcomp import wire
 from flwr_robustcomp.clients import CompressionMod
 from flwr_robustcomp.compressors import QSGD, ByShape, LowRank, vector_norm, working_dtype
-from flwr_robustcomp.compressors.factorization import atomic_probabilities, subspace_iteration
-from flwr_robustcomp.compressors.low_rank import Method
+from flwr_robustcomp.compressors.low_rank import Method, atomic_probabilities, subspace_iteration
 from flwr_robustcomp.errors import ConfigurationError, WireError
-from flwr_robustcomp.layout import Layout
 from flwr_robustcomp.packing import Packing
+from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies import NormThreshold
 from tests.compressors.samples import DTYPE_LIST, gaussian, rng
 from tests.strategies.rounds import MODEL, SAMPLING, answers, moved, updates

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import QSGD, Compressor, Identity, L1Sign, RandomK, Sign, TopK
-from flwr_robustcomp.compressors.bits import pack_uints
+from flwr_robustcomp.compressors.coding.bits import pack_uints
 from flwr_robustcomp.errors import ConfigurationError, WireError
 from tests.compressors.samples import gaussian, rng, vectors
 

@@ -11,9 +11,13 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Compressor, SparseTernary, TopK
-from flwr_robustcomp.compressors.older_positions import read_older_positions, write_older_positions
-from flwr_robustcomp.compressors.older_signs import read_older_signs, write_older_signs
-from flwr_robustcomp.compressors.positions import Coding, largest_size
+from flwr_robustcomp.compressors.coding.legacy import (
+    read_older_positions,
+    read_older_signs,
+    write_older_positions,
+    write_older_signs,
+)
+from flwr_robustcomp.compressors.coding.positions import Coding, largest_size
 from flwr_robustcomp.errors import WireError
 
 

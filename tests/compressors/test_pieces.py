@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from flwr_robustcomp.compressors.bits import bitmap_rows, pack_bits
-from flwr_robustcomp.compressors.pieces import PIECE, Pieces, alike, words_of
+from flwr_robustcomp.compressors.coding.bits import bitmap_rows, pack_bits
+from flwr_robustcomp.compressors.ops.signs import PIECE, Pieces, alike, words_of
 
 SIZES = [[795_010], [4096] * 194 + [256, 128, 2], [64] * 5000, [8] * 40 + [3], [1], [5, 3], [4, 2, 1]]
 

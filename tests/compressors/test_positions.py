@@ -13,8 +13,16 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors import TopK
-from flwr_robustcomp.compressors.positions import Coding, Positions, fixed_size, largest_size, read_positions, write_positions
-from flwr_robustcomp.compressors.tunstall import read_ones, words_of
+from flwr_robustcomp.compressors.coding.positions import (
+    Coding,
+    Positions,
+    fixed_size,
+    largest_size,
+    read_ones,
+    read_positions,
+    words_of,
+    write_positions,
+)
 from flwr_robustcomp.errors import WireError
 
 DENSITIES = [

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from flwr_robustcomp.compressors import QSGD, RotatedQuantizer
-from flwr_robustcomp.compressors.bits import pack_uints
+from flwr_robustcomp.compressors.coding.bits import pack_uints
 from flwr_robustcomp.errors import ConfigurationError, WireError
 from tests.compressors.samples import gaussian, rng
 

@@ -10,11 +10,10 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors import Compressor, Drive, Eden
-from flwr_robustcomp.compressors.bits import pack_uints, unpack_uints
-from flwr_robustcomp.compressors.eden_cells import cells_of
-from flwr_robustcomp.compressors.rotated_signs import pack_rotated, set_codes, unpack_rotated
-from flwr_robustcomp.compressors.rotation import block_sizes, rotate, unrotate
-from flwr_robustcomp.compressors.sums import magnitudes
+from flwr_robustcomp.compressors.coding.bits import pack_uints, unpack_uints
+from flwr_robustcomp.compressors.eden import cells_of
+from flwr_robustcomp.compressors.ops.hadamard import block_sizes, pack_rotated, rotate, set_codes, unpack_rotated, unrotate
+from flwr_robustcomp.compressors.ops.norms import magnitudes
 from tests.allocations import allocated
 from tests.compressors.samples import DTYPE_LIST, gaussian, rng
 

@@ -7,8 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flwr_robustcomp import kernels
-from flwr_robustcomp.compressors.buckets import bucket_norms, bucket_peaks
-from flwr_robustcomp.compressors.rounding import levels_at_random, signs_at_random
+from flwr_robustcomp.compressors.ops.buckets import bucket_norms, bucket_peaks, levels_at_random, signs_at_random
 
 
 @given(

@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flwr_robustcomp import kernels
-from flwr_robustcomp.compressors import selection
-from flwr_robustcomp.compressors.selection import largest_entries
+from flwr_robustcomp.compressors import _sparse as selection
+from flwr_robustcomp.compressors._sparse import largest_entries
 
 
 def sorted_out(x: npt.NDArray[np.floating], k: int) -> list[int]:

@@ -10,10 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flwr_robustcomp import kernels
-from flwr_robustcomp.compressors.bits import pack_bits
-from flwr_robustcomp.compressors.pieces import PIECE
-from flwr_robustcomp.compressors.sign_dots import sign_dots
-from flwr_robustcomp.compressors.sums import total
+from flwr_robustcomp.compressors.coding.bits import pack_bits
+from flwr_robustcomp.compressors.ops.norms import total
+from flwr_robustcomp.compressors.ops.signs import PIECE, sign_dots
 
 
 def _looped(signed: npt.NDArray[np.float64]) -> float:

@@ -12,10 +12,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flwr_robustcomp import kernels
-from flwr_robustcomp.compressors.bits import pack_bits
-from flwr_robustcomp.compressors.columns import Signs
-from flwr_robustcomp.compressors.pieces import Pieces
-from flwr_robustcomp.compressors.sign_pairs import sign_products
+from flwr_robustcomp.compressors.coding.bits import pack_bits
+from flwr_robustcomp.compressors.ops.columns import Signs
+from flwr_robustcomp.compressors.ops.signs import Pieces, sign_products
 
 Values = npt.NDArray[np.int64]
 

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flwr_robustcomp import kernels
-from flwr_robustcomp.compressors.sparse_sums import accumulate_entries
+from flwr_robustcomp.compressors.ops.sparse import accumulate_entries
 
 
 @given(st.data())

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from flwr_robustcomp.compressors import support
-from flwr_robustcomp.compressors.support import Shape, largest_support, read_support, write_support
+from flwr_robustcomp.compressors.coding import support
+from flwr_robustcomp.compressors.coding.support import Shape, largest_support, read_support, write_support
 from flwr_robustcomp.errors import WireError
 
 shapes = st.lists(st.lists(st.integers(1, 6), min_size=0, max_size=3).map(tuple), min_size=1, max_size=4).map(tuple)

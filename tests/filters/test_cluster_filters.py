@@ -22,7 +22,7 @@ from flwr_robustcomp.filters import (
     reach_of,
 )
 from flwr_robustcomp.filters.flame import majority_cluster
-from flwr_robustcomp.filters.mean_shift import bandwidth_of, mean_shift
+from flwr_robustcomp.filters.sign_guard import bandwidth_of, mean_shift
 from tests.filters.test_filter_contract import of, vectors
 
 crowds = given(

@@ -22,7 +22,7 @@ from flwr_robustcomp.filters import (
     spread_of,
     spread_seen,
 )
-from flwr_robustcomp.filters.spread import eigenvalue_ratio
+from flwr_robustcomp.filters.spectral import eigenvalue_ratio
 
 sizes = st.tuples(st.integers(4, 12), st.integers(1, 30), st.integers(0, 4), st.integers(0, 10**6))
 

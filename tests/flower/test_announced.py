@@ -19,8 +19,7 @@ from flwr_robustcomp.flower import announced as downloading
 from flwr_robustcomp.flower.announced import Most, announced
 from flwr_robustcomp.flower.grids import PassingGrid
 from flwr_robustcomp.simulations import InProcessGrid
-from flwr_robustcomp.strategies.streaming.downloads import Downloads
-from flwr_robustcomp.strategies.streaming.overdue import Overdue
+from flwr_robustcomp.strategies.streaming.grid import Downloads, Overdue
 from tests.apps import app
 from tests.flower.superlink import Superlink
 
@@ -177,7 +176,7 @@ def test_a_node_whose_download_takes_long_holds_up_one_round(link: Superlink, mo
     downloads = Downloads(link.grid())
     link.open.clear()
     for round_, longest in enumerate((PAUSE, 30.0)):
-        monkeypatch.setattr("flwr_robustcomp.strategies.streaming.downloads._LONG", longest)
+        monkeypatch.setattr("flwr_robustcomp.strategies.streaming.grid._LONG", longest)
         requests = _ask(1, f"round {round_}")
         link.announce(_reply(requests[f"round {round_}-1"]))
         late = threading.Timer(25.0, link.open.set)  # who waits has a reply

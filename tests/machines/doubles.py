@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp import kernels
-from flwr_robustcomp.compressors import rotation
+from flwr_robustcomp.compressors.ops import hadamard as rotation
 
 __all__ = ["other_last_bits", "with_other_eigenvectors", "with_other_factors", "with_other_products", "with_other_rotation"]
 

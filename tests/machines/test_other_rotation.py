@@ -10,8 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.compressors import Compressor, Drive, Payload, RotatedQuantizer, rotation
-from flwr_robustcomp.compressors.rotation import hadamard
+from flwr_robustcomp.compressors import Compressor, Drive, Payload, RotatedQuantizer
+from flwr_robustcomp.compressors.ops import hadamard as rotation
+from flwr_robustcomp.compressors.ops.hadamard import hadamard
 from tests.compressors.samples import gaussian, rng
 from tests.compressors.test_golden import GOLDEN, X
 from tests.machines.doubles import with_other_rotation

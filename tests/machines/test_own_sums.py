@@ -15,10 +15,9 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors import vector_norm
-from flwr_robustcomp.compressors.norms import array_norm
-from flwr_robustcomp.compressors.products import RUN, energies_of_runs
-from flwr_robustcomp.compressors.sums import magnitudes, squares, total, wide_magnitudes, wide_squares
-from flwr_robustcomp.compressors.values import is_finite
+from flwr_robustcomp.compressors.coding.values import is_finite
+from flwr_robustcomp.compressors.ops.norms import array_norm, magnitudes, squares, total, wide_magnitudes, wide_squares
+from flwr_robustcomp.compressors.ops.products import RUN, energies_of_runs
 from tests.compressors.samples import rng
 
 

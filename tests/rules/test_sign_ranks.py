@@ -16,8 +16,8 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp import from_arrays, kernels, to_arrays
 from flwr_robustcomp.compressors import L1Sign
-from flwr_robustcomp.compressors.bits import pack_bits, unpack_bits
-from flwr_robustcomp.compressors.columns import Signs
+from flwr_robustcomp.compressors.coding.bits import pack_bits, unpack_bits
+from flwr_robustcomp.compressors.ops.columns import Signs
 from flwr_robustcomp.flower import addressed, envelope
 from flwr_robustcomp.rules import Mass, TrimmedMean
 from flwr_robustcomp.rules.sign_ranks import add_uncut_signs

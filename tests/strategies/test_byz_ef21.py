@@ -15,16 +15,16 @@ from torch import Tensor
 
 from flwr_robustcomp import CompressionMod, ConfigurationError, Downlink, Drive, L1Sign, RandomK, Sign, TopK, to_arrays
 from flwr_robustcomp.clients import ClientMomentum
-from flwr_robustcomp.clients.kept_estimate import KeptEstimate
+from flwr_robustcomp.clients.state.estimate import KeptEstimate
 from flwr_robustcomp.compressors import Compressor, RotatedQuantizer
 from flwr_robustcomp.estimates import ESTIMATE, Estimate, halved
+from flwr_robustcomp.packing.spans import parts_of
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.runs.run import run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import check_components
-from flwr_robustcomp.spans import parts_of
 from flwr_robustcomp.strategies import Arrivals, ByzEF21
-from flwr_robustcomp.strategies.streaming.overdue import LateReply
+from flwr_robustcomp.strategies.streaming.grid import LateReply
 from tests.apps import Model, app, gaussian_model
 from tests.strategies.rounds import MODEL, SAMPLING, answer, answers, ask, moved, updates
 
@@ -169,7 +169,7 @@ def test_in_half_precision_errors_do_not_add_up() -> None:
 
 
 def test_a_client_that_knows_no_half_precision_sends_whole_updates(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("flwr_robustcomp.clients.kept_estimate.halved", lambda vector: vector)
+    monkeypatch.setattr("flwr_robustcomp.clients.state.estimate.halved", lambda vector: vector)
     party = Party(L1Sign(), drawn=False, precision="half")
     sent = halved(L1Sign().decompress(L1Sign().compress(party.strategy.packing.layout(MODEL).flatten(party.x))))
     for round_ in range(3):

@@ -9,10 +9,10 @@ import pytest
 import torch
 
 from flwr_robustcomp.compressors import QSGD, Compressor, Drive, Identity, L1Sign, Sign, TopK
-from flwr_robustcomp.layout import Layout
 from flwr_robustcomp.packing import Packing
+from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies import NormThreshold
-from flwr_robustcomp.strategies.guarantee import delta_of_spans
+from flwr_robustcomp.strategies.core.guarantee import delta_of_spans
 from tests.strategies.rounds import MODEL, SAMPLING, ask
 
 

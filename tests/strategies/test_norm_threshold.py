@@ -14,8 +14,8 @@ from flwr_robustcomp import from_arrays
 from flwr_robustcomp.clients import CompressionMod
 from flwr_robustcomp.compressors import Compressor, CrossPolytope, Identity, L1Sign, Sign, TopK, vector_norm
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.layout import Layout
 from flwr_robustcomp.packing import Granularity
+from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies import NormThreshold, RoundReport
 from flwr_robustcomp.strategies.norm_threshold import Weighting
 from tests.apps import Model, app, flat, gaussian_model, node

@@ -12,7 +12,8 @@ from flwr.app import Error, Message
 from flwr_robustcomp.compressors import ByShape, Compressor, Drive, Identity, L1Sign, SparseTernary, TernGrad, TopK
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import FILTERS, Filter, NormClipping, Spectral, Vectors, chain, chain_rows
-from flwr_robustcomp.strategies import Policy, RobustCompressed, rule_checks
+from flwr_robustcomp.strategies import Policy, RobustCompressed
+from flwr_robustcomp.strategies.core import filtering as rule_checks
 from flwr_robustcomp.strategies.server_step import Momentum
 from tests.apps import gaussian_model
 from tests.compressors.samples import ALL, gaussian

@@ -17,7 +17,7 @@ from flwr_robustcomp.compressors import NORM_ORDERS, Compressor, CrossPolytope, 
 from flwr_robustcomp.errors import ConfigurationError, WireError
 from flwr_robustcomp.filters.base import check_trim, trim_of
 from flwr_robustcomp.filters.norm import shortest
-from flwr_robustcomp.strategies.sort_norm import combine_norms, sort_norm
+from flwr_robustcomp.strategies.replies.sort_norm import combine_norms, sort_norm
 from tests.compressors.samples import ALL, gaussian, rng
 from tests.support.forged_payloads import Upward, forge
 

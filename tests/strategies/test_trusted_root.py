@@ -17,8 +17,8 @@ from flwr_robustcomp import ConfigurationError, Drive, RobustCompressed, Setting
 from flwr_robustcomp.component import Component
 from flwr_robustcomp.compressors import Identity, L1Sign, TopK
 from flwr_robustcomp.filters import Filter, Zeno
-from flwr_robustcomp.layout import Layout
 from flwr_robustcomp.packing import Packing
+from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies.registry import build_strategy
 from tests.strategies.rounds import MODEL, SAMPLING, answer, answers, ask, moved, root_of, updates
 

@@ -13,7 +13,7 @@ from torch import Tensor
 from flwr_robustcomp import Identity, NormThreshold, RobustCompressed, RoundReport
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import Spectral, Vectors, spread_of
-from flwr_robustcomp.layout import Layout
+from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.simulations import run_scenario
 from tests.simulations.kit import small
 from tests.strategies.rounds import MODEL, SAMPLING, answers, updates

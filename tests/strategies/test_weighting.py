@@ -6,7 +6,7 @@ import torch
 
 from flwr_robustcomp import ConfigurationError, Identity, RobustCompressed
 from flwr_robustcomp.filters.base import trim_of
-from flwr_robustcomp.layout import Layout
+from flwr_robustcomp.packing.layout import Layout
 from tests.strategies.rounds import MODEL, answer, ask, moved
 
 D = Layout.of(MODEL).dim

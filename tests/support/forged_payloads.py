@@ -21,8 +21,8 @@ from flwr_robustcomp.compressors import (
     TernGrad,
     TopK,
 )
-from flwr_robustcomp.compressors.buckets import in_bucket
-from flwr_robustcomp.compressors.rotation import largest_block, unrotate
+from flwr_robustcomp.compressors.ops.buckets import in_bucket
+from flwr_robustcomp.compressors.ops.hadamard import largest_block, unrotate
 
 __all__ = ["Upward", "forge", "longest"]
 

@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.privacy_budget import leaked
 from flwr_robustcomp.theory import noise_for, privacy_spent
-from flwr_robustcomp.theory.privacy_budget import leaked
 
 EPSILONS = st.floats(0.01, 50)
 DELTAS = st.sampled_from([1e-3, 1e-5, 1e-8])

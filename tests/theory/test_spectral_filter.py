@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from flwr_robustcomp.compressors import Drive, L1Sign, RotatedQuantizer, TopK
-from flwr_robustcomp.compressors.rotation import rotate
+from flwr_robustcomp.compressors.ops.hadamard import rotate
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import Spectral, Vectors, chain
 from flwr_robustcomp.theory import (

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.observers import Recorder
-from flwr_robustcomp.simulations.records.curves import read_curves
+from flwr_robustcomp.records.curves import read_curves
 from flwr_robustcomp.strategies import RoundReport
 from flwr_robustcomp.watch.watched import Watched
 

@@ -19,7 +19,7 @@ from flwr_robustcomp.downlink.records import HEADER, RESEND
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.estimates import Estimate
 from flwr_robustcomp.flower import LOG, Run, wanted_ids
-from flwr_robustcomp.layout import DEFAULT_UNCOMPRESSED, shared_layout
+from flwr_robustcomp.packing.layout import DEFAULT_UNCOMPRESSED, shared_layout
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.simulations.attacks.accomplice import MARK

@@ -9,10 +9,10 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
+from flwr_robustcomp.records.curves import Curves, Observe
+from flwr_robustcomp.records.record import writing
 from flwr_robustcomp.simulations.comparison.plots import Line, Panel, draw
 from flwr_robustcomp.simulations.comparison.summary import Row, curves_of, headline, summarize
-from flwr_robustcomp.simulations.records.curves import Curves, Observe
-from flwr_robustcomp.simulations.records.record import writing
 from flwr_robustcomp.simulations.runs.sweep import Finished, run_cells
 from flwr_robustcomp.simulations.scenario.location import located
 from flwr_robustcomp.simulations.scenario.setup import check_all, make_problem

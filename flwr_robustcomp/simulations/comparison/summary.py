@@ -7,9 +7,9 @@ import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from flwr_robustcomp.simulations.records.curves import Curves
-from flwr_robustcomp.simulations.records.record import RoundRecord
-from flwr_robustcomp.simulations.records.traffic import volume
+from flwr_robustcomp.records.curves import Curves
+from flwr_robustcomp.records.record import RoundRecord, format_metric
+from flwr_robustcomp.records.traffic import volume
 from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions, make_problem
 from flwr_robustcomp.simulations.scenario.suite import Group, SuiteCell
 
@@ -104,13 +104,6 @@ def headline(title: str, nodes: int, rows: Sequence[Row]) -> str:
     if others:
         text += "; " + ", ".join(f"{_name(row, several)} {_final(row)}" for row in others)
     return text + "."
-
-
-def format_metric(metric: str, value: float) -> str:
-    """Return a value as tables show it: accuracies in percent, errors in scientific notation."""
-    if not math.isfinite(value):
-        return "diverged"
-    return f"{value:.1%}" if metric == "accuracy" else f"{value:.2e}"
 
 
 def _setting(row: Row) -> tuple[int, str]:

@@ -21,19 +21,19 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.clients import ClientMomentum, CompressionMod, LabelAttack, LocalPrivacy, Poison, UpdateAttack
-from flwr_robustcomp.clients.client_momentum import MOMENTUM
-from flwr_robustcomp.clients.error_feedback import RESIDUAL
 from flwr_robustcomp.clients.incoming import ARRAYS, Received, Unreadable, receive
+from flwr_robustcomp.clients.mods.compression import RESIDUAL
+from flwr_robustcomp.clients.mods.momentum import MOMENTUM
 from flwr_robustcomp.clients.node import is_training, round_of
 from flwr_robustcomp.downlink.records import HEADER, HELD
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.estimates import ESTIMATE
 from flwr_robustcomp.flower.quick_reply import quick_reply
-from flwr_robustcomp.layout import Layout
+from flwr_robustcomp.packing.layout import Layout
+from flwr_robustcomp.packing.spans import DELTA_METRIC
 from flwr_robustcomp.simulations.attacks.accomplice import Accomplice, mark
 from flwr_robustcomp.simulations.problems import BatchedProblem, Relabel, draws_minibatches, true_labels
 from flwr_robustcomp.simulations.scenario.setup import Setup, setup_of
-from flwr_robustcomp.spans import DELTA_METRIC
 
 __all__ = ["Batch", "BatchClientApp", "train_batch"]
 

@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Any
 
 from flwr_robustcomp.errors import require
+from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.simulations.comparison.plots import Line, Panel, draw
 from flwr_robustcomp.simulations.paper.figures import NODES, PAIRS, RECOMMENDED, THRESHOLD, recommended_strategy
 from flwr_robustcomp.simulations.paper.step_size import largest_descending_step
-from flwr_robustcomp.simulations.records.record import RoundRecord
 from flwr_robustcomp.simulations.runs.sweep import Finished, run_cells
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from flwr_robustcomp.errors import require
+from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.simulations.comparison.plots import Panel, draw
 from flwr_robustcomp.simulations.paper.step_size import best_step, inverse_smoothness
-from flwr_robustcomp.simulations.records.record import RoundRecord
 from flwr_robustcomp.simulations.runs.sweep import Finished, run_cells
 from flwr_robustcomp.simulations.scenario import Scenario
 

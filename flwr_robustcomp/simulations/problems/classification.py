@@ -11,10 +11,10 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from flwr_robustcomp.clients.backdoor import with_trigger
+from flwr_robustcomp.clients.attacks.labels import with_trigger
 from flwr_robustcomp.clients.update import Reply
 from flwr_robustcomp.errors import ConfigurationError, require, require_one_of
-from flwr_robustcomp.layout import Layout
+from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.randomness import generator, seeded_torch
 from flwr_robustcomp.simulations.problems.base import Relabel, stamped
 from flwr_robustcomp.simulations.problems.images import Split

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from flwr_robustcomp.clients.backdoor import with_trigger
+from flwr_robustcomp.clients.attacks.labels import with_trigger
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations.problems.base import FullBatch, Relabel, stamped

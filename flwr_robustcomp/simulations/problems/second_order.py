@@ -10,12 +10,12 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp.clients import cubic_direction, newton_direction
-from flwr_robustcomp.clients.cubic import check_smoothness
-from flwr_robustcomp.clients.newton import check_newton
+from flwr_robustcomp.clients.second_order.cubic import check_smoothness
+from flwr_robustcomp.clients.second_order.newton import check_newton
 from flwr_robustcomp.clients.update import Reply
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.simulations.problems.base import Relabel
-from flwr_robustcomp.strategies.fed_nl import HESSIAN
+from flwr_robustcomp.strategies.research.fed_nl import HESSIAN
 
 __all__ = ["Order", "SecondOrder"]
 

@@ -12,8 +12,8 @@ from torch.func import functional_call
 from torch.nn import functional
 
 from flwr_robustcomp.clients import cubic_weights, newton_weights
-from flwr_robustcomp.clients.cubic import check_smoothness
-from flwr_robustcomp.clients.newton import check_newton
+from flwr_robustcomp.clients.second_order.cubic import check_smoothness
+from flwr_robustcomp.clients.second_order.newton import check_newton
 from flwr_robustcomp.errors import require
 
 __all__ = ["SecondOrderStep"]

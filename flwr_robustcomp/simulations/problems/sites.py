@@ -12,10 +12,10 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from flwr_robustcomp._internal.tables import Table, is_missing, read_table
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations.problems.images import Images, Split
-from flwr_robustcomp.tables import Table, is_missing, read_table
 
 __all__ = ["Sites", "load_sites"]
 

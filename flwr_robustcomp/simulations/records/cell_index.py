@@ -3,24 +3,21 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
 from torch import Tensor
 
-from flwr_robustcomp.component import Component
+from flwr_robustcomp.component import described
 from flwr_robustcomp.errors import ConfigurationError, printable
-from flwr_robustcomp.simulations.records.record import RoundRecord, SkippedLine, read_records
-from flwr_robustcomp.simulations.records.record_lines import CellLine
+from flwr_robustcomp.records.curves import CELLS_FILE, read_cells
+from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import make_packing, make_problem
-from flwr_robustcomp.strategies.guarantee import delta_of_spans
+from flwr_robustcomp.strategies.core.guarantee import delta_of_spans
 
 __all__ = ["CELLS_FILE", "cell_lines", "check_folder", "described", "in_words", "read_cells"]
-
-CELLS_FILE = "cells.jsonl"
-"""One line for each cell: ``{"cell": key, "scenario": {...}, "problem": {...}, "guaranteed_delta": ..., "projects": ...}``."""
 
 
 def cell_lines(scenarios: Iterable[Scenario]) -> Iterator[RoundRecord]:
@@ -49,11 +46,6 @@ def cell_lines(scenarios: Iterable[Scenario]) -> Iterator[RoundRecord]:
         }
 
 
-def read_cells(out: Path, skip: Callable[[SkippedLine], None] = lambda line: None) -> list[CellLine]:
-    """Return the lines of a folder's index."""
-    return [CellLine.model_validate(record) for record in read_records(out / CELLS_FILE, CellLine.check, skip)]
-
-
 def check_folder(out: Path, scenario: Scenario) -> None:
     """Raise `ConfigurationError` if a folder holds a run of another scenario: a report would take the two for a comparison."""
     others = {line.cell: line.scenario for line in read_cells(out) if line.cell != scenario.key}
@@ -64,11 +56,6 @@ def check_folder(out: Path, scenario: Scenario) -> None:
             f"out must hold no other scenario than the one to run, got {str(out)!r} with {in_words(first)}{more}; "
             "give another --out, or delete the folder"
         )
-
-
-def described(component: Component) -> str:
-    """Return a component's name and its parameters."""
-    return " ".join([component.name, *(f"{key}={value}" for key, value in component.params.items())])
 
 
 def in_words(fields: dict[str, Any]) -> str:

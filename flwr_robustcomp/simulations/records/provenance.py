@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from flwr_robustcomp.simulations.records.record import Recorder
+from flwr_robustcomp.records.record import Recorder
 from flwr_robustcomp.simulations.scenario.suite import Suite
 
 __all__ = ["RUNS_FILE", "VERSIONS_OF", "note_start"]

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from flwr_robustcomp._internal.files import foreign_link, replace_file
 from flwr_robustcomp.errors import ConfigurationError, printable
-from flwr_robustcomp.files import foreign_link, replace_file
 from flwr_robustcomp.simulations.report.differences import pairs
 from flwr_robustcomp.simulations.report.export import Format, check_format, export_figures, export_tables
 from flwr_robustcomp.simulations.report.page import chapters, left_out, render_page, render_pairs

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
-from flwr_robustcomp.simulations.report.charts import Panel
-from flwr_robustcomp.simulations.report.series import Points
+from flwr_robustcomp.charts.series import Points
+from flwr_robustcomp.charts.specs import Panel
 from flwr_robustcomp.simulations.report.tables import Table
 
 __all__ = ["Block", "thinned"]

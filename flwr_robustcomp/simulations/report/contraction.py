@@ -6,10 +6,10 @@ import math
 import statistics
 from collections.abc import Sequence
 
+from flwr_robustcomp.charts.series import Axis, Chart, Series
 from flwr_robustcomp.simulations.report.block import Block, thinned
 from flwr_robustcomp.simulations.report.filtering import filtered
 from flwr_robustcomp.simulations.report.section import Run, Section
-from flwr_robustcomp.simulations.report.series import Axis, Chart, Series
 from flwr_robustcomp.simulations.report.tables import MISSING, Table
 from flwr_robustcomp.theory import needed_delta
 from flwr_robustcomp.theory.coverage import delta_to_measure

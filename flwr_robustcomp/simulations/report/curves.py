@@ -6,11 +6,11 @@ import statistics
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from flwr_robustcomp.simulations.records.traffic import volume
+from flwr_robustcomp.charts.series import Axis, Chart, Point, Points, Series, axis_of
+from flwr_robustcomp.records.traffic import volume
 from flwr_robustcomp.simulations.report.block import Block, thinned
 from flwr_robustcomp.simulations.report.estimate import Estimate
 from flwr_robustcomp.simulations.report.section import Run, Section, Setting
-from flwr_robustcomp.simulations.report.series import Axis, Chart, Point, Points, Series, axis_of
 from flwr_robustcomp.simulations.report.tables import MISSING, Table
 
 __all__ = ["against_bytes", "against_rounds", "lone_compressors"]

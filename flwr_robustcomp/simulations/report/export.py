@@ -7,12 +7,12 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Literal, get_args
 
+from flwr_robustcomp._internal.files import replace_file
+from flwr_robustcomp.charts import specs as charts
+from flwr_robustcomp.charts.palette import printed
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.files import replace_file
-from flwr_robustcomp.simulations.report import charts
 from flwr_robustcomp.simulations.report.heat_chart import heat_chart
 from flwr_robustcomp.simulations.report.page import Chapter
-from flwr_robustcomp.simulations.report.palette import printed
 from flwr_robustcomp.simulations.report.tables import Table
 
 __all__ = ["Format", "check_format", "export_figures", "export_tables", "file_name"]

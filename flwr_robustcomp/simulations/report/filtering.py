@@ -7,12 +7,12 @@ import statistics
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 
-from flwr_robustcomp.simulations.records.record import RoundRecord
+from flwr_robustcomp.charts.fates import Fates, fates_of, node_labels
+from flwr_robustcomp.charts.series import Axis, Chart, Series, axis_of
+from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.simulations.report.block import Block, thinned
 from flwr_robustcomp.simulations.report.curves import lone_compressors
-from flwr_robustcomp.simulations.report.fates import Fates, fates_of, node_labels
 from flwr_robustcomp.simulations.report.section import Run, Section, Setting
-from flwr_robustcomp.simulations.report.series import Axis, Chart, Series, axis_of
 from flwr_robustcomp.simulations.report.tables import MISSING, Table
 from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from flwr_robustcomp.simulations.report.canvas import Spec, escaped, frame
+from flwr_robustcomp.charts.canvas import Spec, escaped, frame
 from flwr_robustcomp.simulations.report.heatmap import HeatMap
 
 __all__ = ["heat_chart"]

@@ -9,8 +9,10 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from flwr_robustcomp.charts import specs as charts
+from flwr_robustcomp.charts.library import library
+from flwr_robustcomp.charts.palette import look, style_sheet
 from flwr_robustcomp.errors import ConfigurationError, printable
-from flwr_robustcomp.simulations.report import charts
 from flwr_robustcomp.simulations.report.block import Block
 from flwr_robustcomp.simulations.report.cards import Card, cards
 from flwr_robustcomp.simulations.report.contraction import contraction
@@ -20,8 +22,6 @@ from flwr_robustcomp.simulations.report.differences import Pair
 from flwr_robustcomp.simulations.report.expense import expense
 from flwr_robustcomp.simulations.report.filtering import detection, nodes, norms
 from flwr_robustcomp.simulations.report.heatmap import HeatMap, heat_map
-from flwr_robustcomp.simulations.report.library import library
-from flwr_robustcomp.simulations.report.palette import look, style_sheet
 from flwr_robustcomp.simulations.report.section import Section, Study
 from flwr_robustcomp.simulations.report.tables import Table
 from flwr_robustcomp.simulations.report.topics import TOPICS

@@ -15,14 +15,14 @@ from pydantic import ValidationError
 
 from flwr_robustcomp.component import one_line
 from flwr_robustcomp.errors import ConfigurationError, printable
+from flwr_robustcomp.records.curves import ROUNDS_FILE, Curves, read_curves
+from flwr_robustcomp.records.record import LONGEST, SkippedLine, decoded, read_records
+from flwr_robustcomp.records.schema import CellLine, CostLine, ProblemFacts, StartLine
 from flwr_robustcomp.simulations.problems import PROBLEMS
 from flwr_robustcomp.simulations.records.cell_index import described, read_cells
 from flwr_robustcomp.simulations.records.cost import COSTS_FILE
-from flwr_robustcomp.simulations.records.curves import ROUNDS_FILE, Curves, read_curves
 from flwr_robustcomp.simulations.records.deployments import as_scenarios, known_settings
 from flwr_robustcomp.simulations.records.provenance import RUNS_FILE
-from flwr_robustcomp.simulations.records.record import LONGEST, SkippedLine, decoded, read_records
-from flwr_robustcomp.simulations.records.record_lines import CellLine, CostLine, ProblemFacts, StartLine
 from flwr_robustcomp.simulations.report.section import Run, Section, Setting, Study
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, Group, Suite, SuiteCell

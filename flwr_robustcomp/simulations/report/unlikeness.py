@@ -6,10 +6,10 @@ import math
 import statistics
 from collections.abc import Callable, Iterable, Sequence
 
-from flwr_robustcomp.simulations.records.record import RoundRecord
+from flwr_robustcomp.charts.series import Axis, Chart, Series, axis_of
+from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.simulations.report.block import Block, thinned
 from flwr_robustcomp.simulations.report.section import Run, Section
-from flwr_robustcomp.simulations.report.series import Axis, Chart, Series, axis_of
 from flwr_robustcomp.simulations.report.tables import MISSING, Table
 
 __all__ = ["unlikeness"]

@@ -10,11 +10,11 @@ from typing import Literal, get_args
 
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.flower import server_context
+from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.simulations.app import CLIENT_APP, serve
 from flwr_robustcomp.simulations.engines.grid import LocalGrid
 from flwr_robustcomp.simulations.engines.in_process_grid import InProcessGrid
 from flwr_robustcomp.simulations.engines.ray_grid import RayGrid
-from flwr_robustcomp.simulations.records.record import RoundRecord
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import check_components
 

@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import Any
 
 from flwr_robustcomp.errors import require
+from flwr_robustcomp.records.curves import ROUNDS_FILE, Curves, Observe, read_curves
+from flwr_robustcomp.records.record import Recorder, RecordError, RoundRecord, SkippedLine
 from flwr_robustcomp.simulations.engines.ray_session import gpu_share, ray_session
 from flwr_robustcomp.simulations.records.cell_index import CELLS_FILE, cell_lines
 from flwr_robustcomp.simulations.records.cost import COSTS_FILE, Meter
-from flwr_robustcomp.simulations.records.curves import ROUNDS_FILE, Curves, Observe, read_curves
-from flwr_robustcomp.simulations.records.record import Recorder, RecordError, RoundRecord, SkippedLine
 from flwr_robustcomp.simulations.runs.run import quiet_flower, run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import check_all

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from flwr_robustcomp.filters.base import trim_of
-from flwr_robustcomp.layout import Layout
+from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.simulations.scenario.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import make_problem, make_strategy
 

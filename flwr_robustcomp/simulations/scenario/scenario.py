@@ -15,6 +15,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_valida
 from flwr_robustcomp.component import Component, flatten, one_line, unflatten
 from flwr_robustcomp.errors import ConfigurationError, UnknownKeyError, did_you_mean, require
 from flwr_robustcomp.packing import Granularity
+from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations.scenario.changes import changed
 from flwr_robustcomp.simulations.scenario.location import located
 from flwr_robustcomp.strategies.registry import with_own_compressor
@@ -143,6 +144,14 @@ class Scenario(BaseModel):
         valid = isinstance(value, list | tuple) and all(type(entry) is int and 0 <= entry < self.nodes for entry in value)
         require(valid and len(set(value)) == len(value), field, value, f"a list of distinct ids in [0, {self.nodes - 1}]")
         return list(value)
+
+    @property
+    def byzantine_partitions(self) -> frozenset[int]:
+        """The first of ``attack.partitions``, or partitions chosen by the seed."""
+        if "partitions" in self.attack.params:
+            return frozenset(self.attack.params["partitions"][: self.byzantine])
+        order = generator(self.seed, "byzantine").permutation(self.nodes)
+        return frozenset(order[: self.byzantine].tolist())
 
     @property
     def asked(self) -> int:

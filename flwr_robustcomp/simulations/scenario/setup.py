@@ -14,13 +14,13 @@ import torch
 from flwr.clientapp.typing import Mod
 from torch import Tensor
 
+from flwr_robustcomp._internal.one_slot import OneSlot
 from flwr_robustcomp.clients import Attack, BackdoorTrigger, CompressionMod, LabelAttack, Schedule, UpdateAttack
 from flwr_robustcomp.clients.update import Reply
 from flwr_robustcomp.component import Component, build, resolve
 from flwr_robustcomp.downlink import DOWNLINKS
 from flwr_robustcomp.errors import ConfigurationError, UnknownKeyError, require
 from flwr_robustcomp.filters.base import trim_of
-from flwr_robustcomp.one_slot import OneSlot
 from flwr_robustcomp.packing import Packing, build_compressor
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations.attacks import ATTACKS, Collusion
@@ -174,10 +174,7 @@ def _with_trim(scenario: Scenario) -> Component:
 
 def byzantine_partitions(scenario: Scenario) -> frozenset[int]:
     """Return the partition ids of the Byzantine nodes: the first of ``attack.partitions``, or chosen by the seed."""
-    if "partitions" in scenario.attack.params:
-        return frozenset(scenario.attack.params["partitions"][: scenario.byzantine])
-    order = generator(scenario.seed, "byzantine").permutation(scenario.nodes)
-    return frozenset(order[: scenario.byzantine].tolist())
+    return scenario.byzantine_partitions
 
 
 def client_mods(scenario: Scenario) -> list[Mod]:

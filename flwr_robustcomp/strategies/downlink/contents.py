@@ -1,18 +1,145 @@
-"""What goes into the messages of a round: the model in each of its forms, made once for all nodes that get the same."""
+"""The model in each downlink form, encoded once for all nodes that get it."""
 
 from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
 
 from flwr.app import ArrayRecord, Message, RecordDict
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.downlink import Downlink, Form
-from flwr_robustcomp.downlink.records import HEADER, Header, Held, array_bytes, narrow_dtypes, snapshot_record
+from flwr_robustcomp.downlink.records import (
+    HEADER,
+    Header,
+    Held,
+    array_bytes,
+    arrays_digest,
+    change_record,
+    narrow_dtypes,
+    part_of,
+    shares_data,
+    snapshot_record,
+)
+from flwr_robustcomp.downlink.replica import Replica, change_to, exact_arrays, packed_size
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.strategies.downlink.ring import Ring
-from flwr_robustcomp.strategies.downlink.sent import with_model
-from flwr_robustcomp.strategies.downlink.shot import Shot
 
-__all__ = ["Contents"]
+__all__ = ["Contents", "Sent", "Shot", "carries", "timeout_of", "with_model"]
+
+
+@dataclass
+class Sent:
+    """What a node was sent in a round.
+
+    Attributes
+    ----------
+    message : Message
+        The last one that it got.
+    plain : RecordDict
+        The content that the strategy had for it.
+    base : Held or None
+        The version that the changes in the message build on; None where there are none.
+    again : int
+        How many times it was sent the model again.
+    """
+
+    message: Message
+    plain: RecordDict
+    base: Held | None
+    again: int = 0
+
+    @property
+    def node(self) -> int:
+        """The node's id."""
+        return self.message.metadata.dst_node_id
+
+    @property
+    def kind(self) -> str:
+        """What the message asks for: ``train``, ``evaluate``, ..."""
+        return self.message.metadata.message_type.partition(".")[0]
+
+    @property
+    def packed(self) -> bool:
+        """Whether the last message has a model that must be unpacked."""
+        return HEADER in self.message.content
+
+
+def carries(content: RecordDict, key: str, arrays: ArrayRecord) -> bool:
+    """Whether a message carries this very model under the key."""
+    found = content.get(key)
+    return isinstance(found, ArrayRecord) and HEADER not in content and shares_data(found, arrays)
+
+
+def with_model(content: RecordDict, header: Header, arrays: ArrayRecord) -> RecordDict:
+    """Return a message's content with other Arrays in the place of the model, and what they are."""
+    other = RecordDict({name: arrays if name == header.key else record for name, record in content.items()})
+    other[HEADER] = header.record()
+    return other
+
+
+def timeout_of(args: Sequence[Any], options: Mapping[str, Any]) -> float | None:
+    """Return the timeout among the arguments of Flower's ``start`` that follow the model: the second, after the rounds."""
+    found = options.get("timeout", args[1] if len(args) > 1 else 3600.0)
+    return float(found) if isinstance(found, int | float) else None
+
+
+class Shot:
+    """One model in the form without memory.
+
+    Parameters
+    ----------
+    downlink : Downlink, optional
+        Whose ``model`` is what it goes through; without one the form is not used.
+
+    Attributes
+    ----------
+    dense : int
+        Bytes of Array data of the dense model.
+    size : int or None
+        Bytes of Array data of this form; None where it is not used.
+    """
+
+    def __init__(self, downlink: Downlink | None) -> None:
+        self.compressor = None if downlink is None else downlink.model
+        self.uncompressed = () if downlink is None else downlink.uncompressed
+        self.dense = 0
+        self.size: int | None = None
+        self._arrays = ArrayRecord()
+        self._record: ArrayRecord | None = None
+        self._unpacked: ArrayRecord | None = None
+
+    def aim(self, arrays: ArrayRecord) -> None:
+        """Take another model."""
+        self._arrays, self._record, self._unpacked = arrays, None, None
+        self.dense = array_bytes(arrays)
+        self.size = None
+        if self.compressor is not None:
+            model = wire.shared_tensors(arrays)
+            packed = {name: packed_size(model[name], name, self.compressor, self.uncompressed) for name in arrays}
+            packed |= dict.fromkeys(exact_arrays(model, self.uncompressed))
+            self.size = sum(array_bytes(ArrayRecord({name: arrays[name]})) if n is None else n for name, n in packed.items())
+
+    @property
+    def record(self) -> ArrayRecord:
+        """The packed model."""
+        if self._record is None:
+            # Another model gets another rotation, and one model the same, also after a resume.
+            number = int(arrays_digest(self._arrays), 16) % 2**32
+            compressor = None if self.compressor is None else self.compressor.for_round(number)
+            model = wire.shared_tensors(self._arrays)
+            self._record = change_record(change_to(model, Replica.empty(), compressor, self.uncompressed))
+        return self._record
+
+    @property
+    def unpacked(self) -> ArrayRecord:
+        """The dense model that a node gets from `record`."""
+        if self._unpacked is None:
+            empty = Replica.empty()
+            change = {name: part_of(array, name, empty) for name, array in self.record.items()}
+            self._unpacked = wire.to_arrays(empty.after(change).model())
+        return self._unpacked
 
 
 _MOST_FOR_A_REPLICA = 1.5

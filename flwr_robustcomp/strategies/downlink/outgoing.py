@@ -3,26 +3,85 @@
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
 
-from flwr.app import ArrayRecord, Message, RecordDict
+from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp import Grid
 
 from flwr_robustcomp.downlink import Downlink, Form, cheapest
-from flwr_robustcomp.downlink.records import HELD, NOTHING, RESEND, Held, Resend
+from flwr_robustcomp.downlink.records import HELD, NOTHING, RESEND, Held, Resend, array_bytes
 from flwr_robustcomp.errors import printable, require
 from flwr_robustcomp.flower import LOG, Metadata, addressed, answering, sent_again
-from flwr_robustcomp.strategies.downlink.contents import Contents
-from flwr_robustcomp.strategies.downlink.debts import Debts
-from flwr_robustcomp.strategies.downlink.nodes import Nodes
-from flwr_robustcomp.strategies.downlink.sent import Sent, carries
-from flwr_robustcomp.strategies.downlink.traffic import Traffic
+from flwr_robustcomp.strategies.downlink.contents import Contents, Sent, carries
+from flwr_robustcomp.strategies.downlink.nodes import Debts, Nodes
 from flwr_robustcomp.strategies.nodes.history import RunHistory
 from flwr_robustcomp.strategies.replies.common import sender
-from flwr_robustcomp.strategies.report import UNAVAILABLE
+from flwr_robustcomp.strategies.report import UNAVAILABLE, RoundReport
 from flwr_robustcomp.strategies.streaming.stream import Given, Stream, Through
 
-__all__ = ["Outgoing"]
+__all__ = ["Outgoing", "Traffic"]
+
+_MOST_NODES = 8
+"""Nodes that a line of the log names."""
+
+
+@dataclass
+class Traffic:
+    """The account of the messages of one kind in one round.
+
+    Attributes
+    ----------
+    sent : int
+        Bytes of Array data in the messages, those that were sent again included.
+    dense : int
+        What the same messages would have had with the dense model.
+    forms : Counter of Form
+        How many nodes were sent which form first.
+    again : dict of int to str
+        The nodes that were sent the model again, and why.
+    missed : dict of int to (int, Form)
+        The nodes that missed more than the last change, how many changes they missed, and the form in which they got the model.
+    """
+
+    sent: int = 0
+    dense: int = 0
+    forms: Counter[Form] = field(default_factory=Counter)
+    again: dict[int, str] = field(default_factory=dict)
+    missed: dict[int, tuple[int, Form]] = field(default_factory=dict)
+
+    def count(self, sent: Sequence[RecordDict], dense: Sequence[RecordDict]) -> None:
+        """Count contents that are sent, and those that would have been with the dense model."""
+        sizes = {id(content): array_bytes(content) for content in {id(one): one for one in (*sent, *dense)}.values()}
+        self.sent += sum(sizes[id(content)] for content in sent)
+        self.dense += sum(sizes[id(content)] for content in dense)
+
+    def account(self, report: RoundReport, **fields: Any) -> RoundReport:
+        """Return the report of a training round with what it sent, and other fields."""
+        forms = {str(form): count for form, count in sorted(self.forms.items())}
+        return replace(report, bytes_sent=self.sent, bytes_dense=self.dense, forms=forms, resent=dict(self.again), **fields)
+
+    def evaluation_metrics(self) -> MetricRecord:
+        """Return what a round of evaluation sent, as metrics."""
+        return MetricRecord({"robustcomp.evaluation-bytes-sent": self.sent})
+
+    def say_again(self, node: int, kind: str, why: str, *, at_once: bool) -> None:
+        """Count and write a line for a node that could not read a model."""
+        if at_once:
+            self.again[node] = why
+        when = "" if at_once else "when it is next asked "
+        LOG.warning("\t> node %d gets the model again %s(%s): %s", node, when, kind, why)
+
+    def say_missed(self) -> None:
+        """Write one line on the nodes that missed changes, those that missed the most first; nothing where there are none."""
+        if not self.missed:
+            return
+        ranked = sorted(self.missed.items(), key=lambda item: (-item[1][0], item[0]))
+        named = ", ".join(f"node {node} missed {missed} ({form})" for node, (missed, form) in ranked[:_MOST_NODES])
+        rest = f", and {len(ranked) - _MOST_NODES} more nodes" if len(ranked) > _MOST_NODES else ""
+        LOG.info("\t> changes of the model to catch up with: %s%s", named, rest)
 
 
 _PERHAPS_BLIND = (

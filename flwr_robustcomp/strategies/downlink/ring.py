@@ -12,6 +12,7 @@ from pydantic import Field, model_validator
 from torch import Tensor
 
 from flwr_robustcomp import wire
+from flwr_robustcomp._internal.one_slot import OneSlot
 from flwr_robustcomp.downlink import Downlink
 from flwr_robustcomp.downlink.records import (
     NOTHING,
@@ -28,7 +29,6 @@ from flwr_robustcomp.downlink.records import (
 from flwr_robustcomp.downlink.replica import Change, Replica, change_to
 from flwr_robustcomp.downlink.typed_record import TypedRecord
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
-from flwr_robustcomp.one_slot import OneSlot
 
 __all__ = ["Ring", "distance"]
 

@@ -14,16 +14,15 @@ from flwr.serverapp import Grid
 from torch import Tensor
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.buffers import same_values
+from flwr_robustcomp._internal.one_slot import OneSlot
 from flwr_robustcomp.estimates import ESTIMATE
 from flwr_robustcomp.flower import LOG, private_copy
-from flwr_robustcomp.one_slot import OneSlot
-from flwr_robustcomp.spans import DELTA_METRIC, decompress_spans
+from flwr_robustcomp.packing.buffers import same_values
+from flwr_robustcomp.packing.spans import DELTA_METRIC, decompress_spans
 from flwr_robustcomp.strategies.flower.private import never_zero
-from flwr_robustcomp.strategies.replies.common import RESERVED
+from flwr_robustcomp.strategies.replies.common import RESERVED, Update
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.replies.screening import RoundRequest
-from flwr_robustcomp.strategies.replies.update import Update
 
 __all__ = [
     "ask_readably",

@@ -16,8 +16,8 @@ from flwr.serverapp.strategy import (
 
 from flwr_robustcomp.errors import in_words, printable
 from flwr_robustcomp.flower import LOG, private_copy
+from flwr_robustcomp.strategies.flower.builtin import attributes, core_of, layers_of
 from flwr_robustcomp.strategies.flower.dense_replies import with_content
-from flwr_robustcomp.strategies.flower.inner import attributes, core_of, layers_of
 from flwr_robustcomp.strategies.replies.common import common_to_most, shown
 from flwr_robustcomp.strategies.replies.metrics import all_finite, filled_contents, finite_metrics, median_metrics
 from flwr_robustcomp.strategies.replies.screening import Screened

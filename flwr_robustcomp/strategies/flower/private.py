@@ -20,11 +20,11 @@ from flwr.serverapp.strategy import (
 )
 from torch import Tensor
 
-from flwr_robustcomp.callers import callers
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.strategies.flower.inner import layers_of
+from flwr_robustcomp.flower.callers import callers
+from flwr_robustcomp.strategies.flower.builtin import layers_of
+from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.replies.screening import Screened
-from flwr_robustcomp.strategies.replies.update import Update
 from flwr_robustcomp.strategies.report import Reason, Rejection
 
 __all__ = [

@@ -16,13 +16,9 @@ from flwr_robustcomp.errors import ConfigurationError, QuorumError, require
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.randomness import seeded_python
 from flwr_robustcomp.roster import Roster
-from flwr_robustcomp.strategies.nodes.drop_watch import DropWatch
-from flwr_robustcomp.strategies.nodes.enough_nodes import Need, ask_enough
-from flwr_robustcomp.strategies.nodes.failing_alike import common_fault
+from flwr_robustcomp.strategies.nodes.diagnostics import DropWatch, RosterWatch, StepWatch, common_fault
 from flwr_robustcomp.strategies.nodes.ledger import Ledger
-from flwr_robustcomp.strategies.nodes.roster_watch import RosterWatch
-from flwr_robustcomp.strategies.nodes.sampling import SamplingView
-from flwr_robustcomp.strategies.nodes.step_watch import StepWatch
+from flwr_robustcomp.strategies.nodes.sampling import Need, SamplingView, ask_enough
 from flwr_robustcomp.strategies.observer import MetricNames, Observer, Source, harmless
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.screening import Screened

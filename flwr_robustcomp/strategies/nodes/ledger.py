@@ -13,8 +13,7 @@ from flwr.app import ConfigRecord, MetricRecord
 from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.strategies.policy import Policy
-from flwr_robustcomp.strategies.report import NO_GARBAGE, STRANGERS, Reason, Rejection
-from flwr_robustcomp.strategies.words import node_label
+from flwr_robustcomp.strategies.report import NO_GARBAGE, STRANGERS, Reason, Rejection, node_label
 
 __all__ = ["Ledger", "Standing"]
 

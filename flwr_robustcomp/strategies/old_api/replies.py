@@ -1,18 +1,27 @@
-"""What Flower's old API hands to a strategy, as the Messages that screening reads: ``FitRes``, ``EvaluateRes`` and failures."""
+"""Adapters for the old API's results and client manager."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, MetricRecord, RecordDict
 from torch import Tensor
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.callers import callers
 from flwr_robustcomp.compressors import dtype_name
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.flower import ClientProxy, EvaluateRes, FitRes, Parameters, Scalar, ndarrays_to_parameters
+from flwr_robustcomp.flower import (
+    ClientManager,
+    ClientProxy,
+    Criterion,
+    EvaluateRes,
+    FitRes,
+    Parameters,
+    Scalar,
+    ndarrays_to_parameters,
+)
+from flwr_robustcomp.flower.callers import callers
 from flwr_robustcomp.old_api import (
     EXACT_METRIC,
     NORM_METRIC,
@@ -27,6 +36,7 @@ from flwr_robustcomp.strategies.replies.screening import RoundRequest
 
 __all__ = [
     "OTHER_METRICS",
+    "AvailableClients",
     "Failure",
     "evaluations",
     "model_of",
@@ -212,3 +222,75 @@ def _code(failure: BaseException) -> int:
     held = failure.args[0] if failure.args else None
     raised = any(mark in str(failure) for mark in ("(reason: <class '", "(reason: the ClientApp raised "))  # or our Grids'
     return held.code if isinstance(held, Error) else _RAISED if raised else _LOST
+
+
+_A_DAY = 86400  # seconds; what Flower's manager waits for by default
+
+Available = Callable[[Iterable[int], int], Iterable[int]]
+"""Node ids, and how many are needed, to those that may be sampled."""
+
+
+class AvailableClients(ClientManager):
+    """Any ClientManager with fewer clients; all else is the manager's own.
+
+    Parameters
+    ----------
+    manager : ClientManager
+        The manager.
+    available : callable
+        Node ids of its clients, and how many of them are needed, to those that may be sampled.
+    """
+
+    def __init__(self, manager: ClientManager, available: Available) -> None:
+        self._manager = manager
+        self._available = available
+
+    def __getattr__(self, name: str) -> Any:
+        """Return an attribute of the manager's own."""
+        return getattr(self._manager, name)
+
+    def get_node_ids(self) -> list[int]:
+        """Return the ids of all nodes, as a Grid does: it is what the strategies of the new API sample from."""
+        return [node_of(proxy) for proxy in list(self._manager.all().values())]
+
+    def num_available(self) -> int:
+        """Return how many clients may be sampled."""
+        return len(self.all())
+
+    def register(self, client: ClientProxy) -> bool:
+        """Register a client."""
+        return self._manager.register(client)
+
+    def unregister(self, client: ClientProxy) -> None:
+        """Unregister a client."""
+        self._manager.unregister(client)
+
+    def all(self) -> dict[str, ClientProxy]:
+        """Return the clients that may be sampled."""
+        clients = dict(self._manager.all())
+        allowed = set(self._available([node_of(proxy) for proxy in clients.values()], 0))
+        return {cid: proxy for cid, proxy in clients.items() if node_of(proxy) in allowed}
+
+    def wait_for(self, num_clients: int, timeout: int = _A_DAY) -> bool:
+        """Wait until so many clients are connected, those that are left out included."""
+        return self._manager.wait_for(num_clients, timeout)
+
+    def sample(
+        self, num_clients: int, min_num_clients: int | None = None, criterion: Criterion | None = None
+    ) -> list[ClientProxy]:
+        """Sample as the manager does. Where too few are in good standing, clients that are left out come back."""
+        self._manager.wait_for(num_clients if min_num_clients is None else min_num_clients, _A_DAY)
+        eligible = [node_of(one) for one in list(self._manager.all().values()) if criterion is None or criterion.select(one)]
+        among = _Among(frozenset(self._available(eligible, num_clients)))
+        return self._manager.sample(num_clients, min_num_clients, among)
+
+
+class _Among(Criterion):
+    """Selects the clients of the nodes that may be sampled."""
+
+    def __init__(self, nodes: frozenset[int]) -> None:
+        self._nodes = nodes
+
+    def select(self, client: ClientProxy) -> bool:
+        """Whether a client may be sampled."""
+        return node_of(client) in self._nodes

@@ -24,8 +24,8 @@ from flwr_robustcomp.flower import (
     Scalar,
     parameters_to_ndarrays,
 )
-from flwr_robustcomp.strategies.old_api.available_clients import AvailableClients
 from flwr_robustcomp.strategies.old_api.replies import (
+    AvailableClients,
     evaluations,
     model_of,
     node_of,

@@ -9,17 +9,20 @@ from flwr.app import Message, MetricRecord
 
 from flwr_robustcomp.flower import LOG, Metadata
 from flwr_robustcomp.strategies.replies.common import (
+    EVALUATION,
+    Limits,
     Metrics,
     Rejected,
     check_asked,
+    check_size,
     counted_drops,
+    evaluation_limits,
     read_metrics,
+    size_of,
 )
 from flwr_robustcomp.strategies.replies.inbox import Inbox
-from flwr_robustcomp.strategies.replies.reply_size import EVALUATION, Limits, check_size, evaluation_limits, size_of
-from flwr_robustcomp.strategies.report import Reason, Rejection
+from flwr_robustcomp.strategies.report import Reason, Rejection, drops_in_words, late_in_words
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
-from flwr_robustcomp.strategies.words import drops_in_words, late_in_words
 
 __all__ = ["Evaluation", "EvaluationReceiver"]
 

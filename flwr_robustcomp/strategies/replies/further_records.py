@@ -10,7 +10,7 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.errors import WireError
-from flwr_robustcomp.strategies.replies.update import Update
+from flwr_robustcomp.strategies.replies.common import Update
 
 __all__ = ["further_arrays"]
 
@@ -38,7 +38,7 @@ def further_arrays(update: Update, key: str, like: Mapping[str, Tensor]) -> dict
     >>> import torch
     >>> from flwr.app import ArrayRecord, Message, RecordDict
     >>> from flwr_robustcomp import to_arrays
-    >>> from flwr_robustcomp.strategies.replies.update import Update
+    >>> from flwr_robustcomp.strategies.replies.common import Update
     >>> class Reply:
     ...     content = RecordDict({"control": to_arrays({"w": torch.tensor([1.0, 2.0])})})
     >>> update = Update(Reply, 7, (), {}, None, {})

@@ -6,22 +6,48 @@ import time
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
-from flwr.app import ArrayRecord, Message
+from flwr.app import ArrayRecord, ConfigRecord, Message, RecordDict
 from torch import Tensor
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.buffers import statistics_of
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.flower import LOG, Metadata
+from flwr_robustcomp.flower import LOG, Metadata, addressed
 from flwr_robustcomp.flower.announced import Most
-from flwr_robustcomp.layout import Layout
 from flwr_robustcomp.packing import Packing
-from flwr_robustcomp.strategies.replies.reply_size import MODELS
-from flwr_robustcomp.strategies.replies.requests import model_in, same_model, with_round
+from flwr_robustcomp.packing.buffers import statistics_of
+from flwr_robustcomp.packing.layout import Layout
+from flwr_robustcomp.strategies.replies.common import MODELS
 from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened, screen
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 
-__all__ = ["UpdateReceiver"]
+__all__ = ["UpdateReceiver", "model_in", "same_model", "with_round"]
+
+
+def model_in(message: Message, key: str) -> ArrayRecord | None:
+    """Return the model that a node will train from: the ArrayRecord under ``key``, or the only one."""
+    if isinstance(model := message.content.get(key), ArrayRecord):
+        return model
+    records = list(message.content.array_records.values())
+    return records[0] if len(records) == 1 else None
+
+
+def same_model(first: ArrayRecord, second: ArrayRecord) -> bool:
+    """Whether two records hold equal bytes under the same names; shared bytes are not read."""
+    return first is second or (
+        list(first) == list(second) and all(wire.same_bytes(first[name], second[name]) for name in first)
+    )
+
+
+def with_round(message: Message, server_round: int, *, override: bool) -> Message:
+    """Return a message that tells the round, which compressors draw from; with ``override`` also where it names another."""
+    configs = (record for record in message.content.values() if isinstance(record, ConfigRecord))
+    named = next((number for config in configs if isinstance(number := config.get("server-round"), int)), None)
+    if named == server_round or (named is not None and not override):
+        return message
+    added = {wire.ROUND_RECORD: ConfigRecord({"server-round": server_round})}
+    # A client reads the first record that names a round.
+    records = {**message.content, **added} if named is None else {**added, **message.content}
+    return addressed(RecordDict(records), message.metadata)
 
 
 class UpdateReceiver:

@@ -17,28 +17,32 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Message, RecordDict
 from torch import Tensor
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.buffers import keeps_non_finite, possible_statistics
 from flwr_robustcomp.compressors import Payload
-from flwr_robustcomp.compressors.values import is_finite
+from flwr_robustcomp.compressors.coding.values import is_finite
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.flower import Metadata
-from flwr_robustcomp.layout import Layout
-from flwr_robustcomp.spans import DELTA_METRIC, Span
+from flwr_robustcomp.packing.buffers import keeps_non_finite, possible_statistics
+from flwr_robustcomp.packing.layout import Layout
+from flwr_robustcomp.packing.spans import DELTA_METRIC, Span
 from flwr_robustcomp.strategies.replies.common import (
+    MODELS,
+    Limits,
     Rejected,
+    Size,
+    Timing,
+    Update,
     are_finite,
     check_asked,
+    check_size,
     counted_drops,
     read_metrics,
     shown,
+    size_of,
+    training_limits,
 )
-from flwr_robustcomp.strategies.replies.inbox import Inbox
-from flwr_robustcomp.strategies.replies.overflow import Overflow
-from flwr_robustcomp.strategies.replies.reply_size import MODELS, Limits, Size, check_size, size_of, training_limits
-from flwr_robustcomp.strategies.replies.timing import Timing
-from flwr_robustcomp.strategies.replies.update import Update
+from flwr_robustcomp.strategies.replies.inbox import Inbox, Overflow
+from flwr_robustcomp.strategies.replies.sort_norm import combine_norms, sort_norm
 from flwr_robustcomp.strategies.report import Reason, Rejection
-from flwr_robustcomp.strategies.sort_norm import combine_norms, sort_norm
 
 __all__ = ["RoundRequest", "Screened", "screen"]
 

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from PIL import Image
 
+from flwr_robustcomp.records.curves import ROUNDS_FILE, read_curves
 from flwr_robustcomp.simulations.comparison.compare import compare
-from flwr_robustcomp.simulations.records.curves import ROUNDS_FILE, read_curves
 from flwr_robustcomp.simulations.scenario.suite import Suite
 from tests.simulations.kit import DIGITS, SMALL
 

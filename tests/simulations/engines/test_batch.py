@@ -11,8 +11,8 @@ from flwr.app import ArrayRecord, Context, Message
 from flwr.clientapp import ClientApp
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.clients.error_feedback import RESIDUAL
 from flwr_robustcomp.clients.incoming import ARRAYS
+from flwr_robustcomp.clients.mods.compression import RESIDUAL
 from flwr_robustcomp.compressors import COMPRESSORS
 from flwr_robustcomp.downlink.records import HELD, RESEND
 from flwr_robustcomp.flower.quick_reply import quick_reply

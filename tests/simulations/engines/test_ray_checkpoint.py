@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.simulations import run_scenario
-from flwr_robustcomp.simulations.records.record import RoundRecord
 from tests.simulations.kit import small
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("ray")]

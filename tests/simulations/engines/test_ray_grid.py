@@ -13,9 +13,9 @@ from flwr.serverapp import Grid
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower import server_context
+from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.simulations import InProcessGrid, LocalGrid, RayGrid, Scenario
 from flwr_robustcomp.simulations.app import CLIENT_APP, serve
-from flwr_robustcomp.simulations.records.record import RoundRecord
 from tests.simulations import user_app
 from tests.simulations.kit import alive, digits, gone, small, snapshot, training_messages, until
 

@@ -11,12 +11,11 @@ import pytest
 import torch
 
 from flwr_robustcomp.clients import BackdoorTrigger
-from flwr_robustcomp.clients.backdoor import with_trigger
-from flwr_robustcomp.clients.label_attack import Poison
+from flwr_robustcomp.clients.attacks.labels import Poison, with_trigger
+from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.simulations import Scenario, run_scenario
 from flwr_robustcomp.simulations.attacks import COLLUSIONS
 from flwr_robustcomp.simulations.problems import Classification
-from flwr_robustcomp.simulations.records.record import RoundRecord
 from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions, make_problem
 from tests.checkpoints.kit import Stopped
 

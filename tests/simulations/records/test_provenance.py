@@ -3,9 +3,9 @@ from __future__ import annotations
 import importlib.metadata
 from pathlib import Path
 
+from flwr_robustcomp.records.record import read_records
+from flwr_robustcomp.records.schema import StartLine
 from flwr_robustcomp.simulations.records.provenance import RUNS_FILE, note_start
-from flwr_robustcomp.simulations.records.record import read_records
-from flwr_robustcomp.simulations.records.record_lines import StartLine
 from flwr_robustcomp.simulations.scenario.suite import Suite
 from tests.simulations.kit import SMALL
 

@@ -12,7 +12,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.simulations.records.record import Recorder, RecordError, SkippedLine, read_records
+from flwr_robustcomp.records.record import Recorder, RecordError, SkippedLine, read_records
 
 
 def test_records_come_back_in_order(tmp_path: Path) -> None:
@@ -119,7 +119,7 @@ def test_a_line_that_is_no_record_is_named_and_the_others_are_read(tmp_path: Pat
 
 
 def test_a_line_without_end_is_not_kept_in_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("flwr_robustcomp.simulations.records.record.LONGEST", 20)
+    monkeypatch.setattr("flwr_robustcomp.records.record.LONGEST", 20)
     path = tmp_path / "r.jsonl"
     path.write_bytes(b'{"round": 0}\n{"a": "' + b"x" * 500 + b'"}\n{"round": 2}\n{"b": "' + b"y" * 99)
     skipped: list[SkippedLine] = []
@@ -165,7 +165,7 @@ def disk(monkeypatch: pytest.MonkeyPatch) -> type[FullDisk]:
         assert append
         return FullDisk(path, "a")
 
-    monkeypatch.setattr("flwr_robustcomp.simulations.records.record.open_own", opened)
+    monkeypatch.setattr("flwr_robustcomp.records.record.open_own", opened)
     return FullDisk
 
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from flwr_robustcomp.simulations.records.record_lines import CellLine, CostLine, RoundLine, StartLine
+from flwr_robustcomp.records.schema import CellLine, CostLine, RoundLine, StartLine
 
 ROUND: dict[str, Any] = {
     "cell": "a",

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.records.tensorboard import tensorboard
 from flwr_robustcomp.simulations import run_scenario
-from flwr_robustcomp.simulations.records.tensorboard import tensorboard
 from flwr_robustcomp.simulations.runs.sweep import run_cells
 from tests.simulations.kit import small
 

@@ -9,11 +9,11 @@ from xml.etree import ElementTree
 
 import pytest
 
-from flwr_robustcomp.simulations.report import charts
-from flwr_robustcomp.simulations.report.canvas import HEIGHT
-from flwr_robustcomp.simulations.report.fates import fates_of
-from flwr_robustcomp.simulations.report.palette import LIGHT, printed
-from flwr_robustcomp.simulations.report.series import Axis, Chart, Point, Points, Series
+from flwr_robustcomp.charts import specs as charts
+from flwr_robustcomp.charts.canvas import HEIGHT
+from flwr_robustcomp.charts.fates import fates_of
+from flwr_robustcomp.charts.palette import LIGHT, printed
+from flwr_robustcomp.charts.series import Axis, Chart, Point, Points, Series
 
 ROUNDS = Axis("round", 0.0, 4.0)
 SVG = "{http://www.w3.org/2000/svg}"

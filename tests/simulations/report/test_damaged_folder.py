@@ -13,9 +13,9 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.records.curves import ROUNDS_FILE
 from flwr_robustcomp.simulations.records.cell_index import CELLS_FILE
 from flwr_robustcomp.simulations.records.cost import COSTS_FILE
-from flwr_robustcomp.simulations.records.curves import ROUNDS_FILE
 from flwr_robustcomp.simulations.records.provenance import RUNS_FILE
 from flwr_robustcomp.simulations.report import page as page_module
 from flwr_robustcomp.simulations.report import report

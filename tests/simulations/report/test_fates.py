@@ -5,7 +5,7 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from flwr_robustcomp.simulations.report.fates import fates_of
+from flwr_robustcomp.charts.fates import fates_of
 
 NODES = st.sets(st.integers(0, 9))
 

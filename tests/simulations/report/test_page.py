@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from flwr_robustcomp.simulations.report.library import library
+from flwr_robustcomp.charts.library import library
+from flwr_robustcomp.charts.palette import DARK, LIGHT
+from flwr_robustcomp.charts.series import Chart
 from flwr_robustcomp.simulations.report.page import chapters
-from flwr_robustcomp.simulations.report.palette import DARK, LIGHT
-from flwr_robustcomp.simulations.report.series import Chart
 from flwr_robustcomp.simulations.report.study import read_study
 
 SCHEMA = "https://vega.github.io/schema/vega-lite/v6.json"  # a name, which nobody opens

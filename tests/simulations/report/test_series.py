@@ -5,8 +5,8 @@ import math
 from hypothesis import given
 from hypothesis import strategies as st
 
+from flwr_robustcomp.charts.series import Axis, Chart, Point, Points, Series, axis_of
 from flwr_robustcomp.simulations.report.block import thinned
-from flwr_robustcomp.simulations.report.series import Axis, Chart, Point, Points, Series, axis_of
 
 AXIS = Axis("round", 0.0, 4.0)
 

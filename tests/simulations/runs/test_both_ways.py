@@ -11,8 +11,8 @@ import pytest
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.randomness import seeded_python
+from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.simulations import Scenario, run_scenario
-from flwr_robustcomp.simulations.records.record import RoundRecord
 from flwr_robustcomp.simulations.scenario.setup import check_components, make_strategy
 from tests.checkpoints.kit import Stopped
 from tests.simulations.kit import digits, small

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from benchmarks.harness.stock_flower import Backend, CompletedRun, LocalFlower, flwr_run
+from flwr_robustcomp.records.record import read_records
 from flwr_robustcomp.simulations import run_scenario
-from flwr_robustcomp.simulations.records.record import read_records
 from tests.simulations.kit import ROOT, digits, nothing_left_running
 
 pytestmark = pytest.mark.processes

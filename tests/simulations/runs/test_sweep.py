@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.records.curves import ROUNDS_FILE, read_curves
+from flwr_robustcomp.records.record import Recorder, RecordError, RoundRecord, read_records
 from flwr_robustcomp.simulations import run_scenario
 from flwr_robustcomp.simulations.records.cell_index import CELLS_FILE
 from flwr_robustcomp.simulations.records.cost import COSTS_FILE
-from flwr_robustcomp.simulations.records.curves import ROUNDS_FILE, read_curves
-from flwr_robustcomp.simulations.records.record import Recorder, RecordError, RoundRecord, read_records
 from flwr_robustcomp.simulations.runs import sweep
 from flwr_robustcomp.simulations.runs.sweep import SweepError, run_cells
 from flwr_robustcomp.simulations.scenario import Scenario

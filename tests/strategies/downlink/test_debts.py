@@ -11,7 +11,7 @@ from flwr_robustcomp import to_arrays
 from flwr_robustcomp.compressors import Compressor, Drive, Eden
 from flwr_robustcomp.downlink import Downlink, Form
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.strategies.downlink.debts import Debts
+from flwr_robustcomp.strategies.downlink.nodes import Debts
 from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
 from flwr_robustcomp.strategies.nodes.history import RunHistory
 from tests.strategies.downlink.party import Party, random_model

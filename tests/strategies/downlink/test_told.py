@@ -11,8 +11,7 @@ from flwr_robustcomp import to_arrays
 from flwr_robustcomp.compressors import Drive, Eden
 from flwr_robustcomp.downlink import Downlink, Form
 from flwr_robustcomp.downlink.records import HELD, Held
-from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
-from flwr_robustcomp.strategies.downlink.traffic import Traffic
+from flwr_robustcomp.strategies.downlink.outgoing import Outgoing, Traffic
 from flwr_robustcomp.strategies.nodes.history import RunHistory
 from tests.strategies.downlink.party import Party, random_model
 

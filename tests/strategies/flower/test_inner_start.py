@@ -17,7 +17,7 @@ from flwr_robustcomp import Checkpointed, CompressionMod, Decompressed, NormThre
 from flwr_robustcomp.compressors import Identity, L1Sign
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import InProcessGrid
-from flwr_robustcomp.strategies.flower.inner import attributes
+from flwr_robustcomp.strategies.flower.builtin import attributes
 from flwr_robustcomp.strategies.flower.stateful import stateful
 from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD
 from tests.apps import app, gaussian_model

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.strategies.nodes.drop_watch import DropWatch, _at_least
+from flwr_robustcomp.strategies.nodes.diagnostics import DropWatch, _at_least
 
 NODES = frozenset(range(20))
 seeds = pytest.mark.parametrize("seed", range(5))

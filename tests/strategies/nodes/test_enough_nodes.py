@@ -25,7 +25,7 @@ from flwr_robustcomp.strategies import (
     RobustCompressed,
     SignMajorityVote,
 )
-from flwr_robustcomp.strategies.nodes import enough_nodes
+from flwr_robustcomp.strategies.nodes import sampling as enough_nodes
 from flwr_robustcomp.strategies.nodes.sampling import SamplingView
 from tests.apps import app
 from tests.optional import needs_byzfl

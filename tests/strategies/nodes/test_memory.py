@@ -12,8 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.strategies.nodes import memory
-from flwr_robustcomp.strategies.nodes.memory import Memory
+from flwr_robustcomp.strategies.core import memory
+from flwr_robustcomp.strategies.core.memory import Memory
 
 Sketches = dict[int, npt.NDArray[np.float64]]
 

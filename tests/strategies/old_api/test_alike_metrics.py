@@ -9,7 +9,7 @@ from flwr.server.strategy import FedAvg
 from hypothesis import given
 from hypothesis import strategies as st
 
-from flwr_robustcomp.strategies.old_api.alike_metrics import alike
+from flwr_robustcomp.strategies.old_api.decompressed_fit import alike
 from tests.strategies.old_api.old_rounds import Mine, asked, average, evaluated, moved, options, packed, told, wrapped
 
 

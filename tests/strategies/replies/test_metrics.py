@@ -15,11 +15,11 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import L1Sign, Sign, vector_norm
-from flwr_robustcomp.spans import DELTA_METRIC
+from flwr_robustcomp.packing.spans import DELTA_METRIC
 from flwr_robustcomp.strategies import Decompressed, NormThreshold, Reason, SignMajorityVote
 from flwr_robustcomp.strategies.replies.common import Rejected, counted_drops, read_metrics
 from flwr_robustcomp.strategies.replies.metrics import filled_contents, medians
-from flwr_robustcomp.strategies.words import drops_in_words
+from flwr_robustcomp.strategies.report import drops_in_words
 from tests.strategies.rounds import SAMPLING, answer, ask, updates
 
 HUGE = 10**400

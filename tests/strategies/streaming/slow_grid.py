@@ -12,7 +12,8 @@ from flwr.app import Message
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import packed_strategy
 from flwr_robustcomp.strategies.replies import receiver
-from flwr_robustcomp.strategies.streaming import overdue, streaming_grid
+from flwr_robustcomp.strategies.streaming import grid as overdue
+from flwr_robustcomp.strategies.streaming import grid as streaming_grid
 
 __all__ = ["Clock", "Delay", "SlowGrid"]
 

@@ -1,0 +1,5 @@
+"""Small utilities that know nothing of federated learning."""
+
+from __future__ import annotations
+
+__all__ = []

@@ -1,0 +1,223 @@
+"""CSV files as spreadsheets save them: any usual encoding, delimiter and decimal mark, with titles and empty rows."""
+
+from __future__ import annotations
+
+import codecs
+import csv
+import functools
+import io
+import math
+import re
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from flwr_robustcomp._internal.files import open_regular
+from flwr_robustcomp.errors import ConfigurationError, did_you_mean, printable
+
+__all__ = ["Table", "column_key", "is_missing", "read_table", "read_text"]
+
+_DELIMITERS = "\t;|,"
+"""In order of preference: rows with decimal commas split evenly at commas too."""
+
+_SAMPLED_LINES = 200
+_MISSING = frozenset({"", "?", "-", "na", "n/a", "#n/a", "nan", "null", "none"})
+_GROUPING = " '\u2019\u00a0\u202f"
+_NUMBER = {
+    mark: re.compile(rf"[+-]?(?=[{mark}]?\d)(\d*|[1-9]\d{{0,2}}([{other}{_GROUPING}]\d{{3}})+)([{mark}]\d*)?([eE][+-]?\d+)?")
+    for mark, other in ((".", ","), (",", "."))
+}
+
+
+@dataclass(frozen=True)
+class Table:
+    """The cells of a CSV file, as text without surrounding space.
+
+    Attributes
+    ----------
+    path : Path
+        For error messages.
+    columns : sequence of str
+        The header; "1", "2", ... for a file without one. Methods take a column's name, or its position from 0.
+    rows : sequence of sequence of str
+        Each as long as ``columns``.
+    lines : sequence of int
+        Each row's line in the file, from 1.
+    delimiter : str
+        What separated the cells.
+    """
+
+    path: Path
+    columns: Sequence[str]
+    rows: Sequence[Sequence[str]]
+    lines: Sequence[int]
+    delimiter: str
+
+    def error(self, row: int, problem: str) -> ConfigurationError:
+        """Return an error that names the file and the line of a row."""
+        return ConfigurationError(f"{self.path}, line {self.lines[row]}: {printable(problem, 400)}")
+
+    def index(self, column: str | int) -> int:
+        """Return the position of a column; case, spaces, dashes and underscores in its name do not matter."""
+        if isinstance(column, int):
+            return column
+        matches = [i for i, name in enumerate(self.columns) if column_key(name) == column_key(column)]
+        if len(matches) != 1:
+            hint = "" if matches else did_you_mean(column, self.columns)
+            raise ConfigurationError(
+                f"{self.path} must have one column {column!r}, got {printable(', '.join(self.columns))}{hint}"
+            )
+        return matches[0]
+
+    def texts(self, column: str | int) -> list[str]:
+        """Return the cells of a column."""
+        index = self.index(column)
+        return [row[index] for row in self.rows]
+
+    def numbers(self, column: str | int, *, whole: bool = False) -> list[float | None]:
+        """Return a column as finite numbers, with None for missing values.
+
+        The decimal mark is the one that the column proves, or else the file; in a comma-separated file without proof it is
+        the point. ``whole`` allows whole numbers only, which makes "1.250" and "1,250" both 1250.
+
+        Raises
+        ------
+        ConfigurationError
+            For a cell that is no number, or that could be either of two.
+        """
+        name, cells = self.columns[self.index(column)], self.texts(column)
+        marks = _proven_mark(cells, whole=whole) or self._decimal_marks
+        numbers: list[float | None] = []
+        for row, cell in enumerate(cells):
+            readings = sorted({value for mark in marks if (value := _number(cell, mark, whole=whole)) is not None})
+            if len(readings) > 1:
+                either = " or ".join(f"{value:g}" for value in readings)
+                raise self.error(row, f"{cell!r} in column {name} can be {either}: save it without thousands separators")
+            if not readings and not is_missing(cell):
+                raise self.error(row, f"column {name} must hold {'whole ' if whole else ''}numbers, got {cell!r}")
+            numbers.append(readings[0] if readings else None)
+        return numbers
+
+    @functools.cached_property
+    def _decimal_marks(self) -> str:
+        return _proven_mark(cell for row in self.rows for cell in row) or ("." if self.delimiter == "," else ".,")
+
+
+def read_table(path: str | Path, *, header: bool | None = True, expect: Collection[str] = ()) -> Table:
+    """Read a CSV file, without its titles, empty rows and empty columns.
+
+    Parameters
+    ----------
+    path : str or Path
+        The file.
+    header : bool or None
+        Whether a row names the columns. None: it does if the table's first row has no number.
+    expect : collection of str
+        Column names. The first row with one of them is the header, and all above it is a title. Otherwise titles are the
+        leading rows without a number that are at most half filled.
+
+    Raises
+    ------
+    ConfigurationError
+        If the file cannot be read, has no data, or has a row that does not fit the header.
+    """
+    path = Path(path)
+    text = read_text(path)
+    if declared := re.match(r'"?sep=(.)"?(?=[\r\n])', text):  # Excel's own hint
+        text = text[declared.end() :]
+    delimiter = declared[1] if declared else _delimiter(text)
+    rows = _split(path, text, delimiter)
+    rows = rows[_first_row([cells for _, cells in rows], expect) :]
+    if header is None:
+        header = bool(rows) and not _has_number(rows[0][1])
+    if len(rows) <= header:
+        raise ConfigurationError(f"{path} must have rows of data, got none")
+    top = rows[0][1]
+    width = max(i for i, cell in enumerate(top, 1) if cell) if header else len(top)
+    for line, cells in rows:
+        if any(cells[width:]):
+            raise ConfigurationError(f"{path}, line {line}: a row must have at most {width} cells, got {len(cells)}")
+        cells.extend([""] * (width - len(cells)))
+    # Without a header a column is known by its position, so an empty one stays.
+    used = [i for i in range(width) if not header or any(cells[i] for _, cells in rows)]
+    body = [(line, cells) for line, cells in rows if not header or cells != top]  # joined files repeat the header
+    columns = [top[i] if header else str(i + 1) for i in used]
+    return Table(path, columns, [[cells[i] for i in used] for _, cells in body], [line for line, _ in body], delimiter)
+
+
+def read_text(path: Path) -> str:
+    """Return a text file in UTF-8, UTF-16 or Windows-1252, without its byte order mark; `ConfigurationError` otherwise."""
+    try:
+        with open_regular(path) as file:
+            data = file.read()
+    except OSError as error:
+        raise ConfigurationError(f"{path.absolute()} cannot be read: {error.strerror}") from error
+    wide = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    for encoding in ("utf-16",) if wide else ("utf-8-sig", "cp1252"):
+        try:
+            text = data.decode(encoding)
+        except UnicodeDecodeError:
+            continue
+        if "\0" not in text:
+            return text
+    raise ConfigurationError(f"{path} must be text, got a workbook or other binary data: save it as CSV (UTF-8)")
+
+
+def column_key(name: str) -> str:
+    """Return a column's name in the form in which names are compared."""
+    return re.sub(r"[\s_-]", "", name).casefold()
+
+
+def is_missing(cell: str) -> bool:
+    """Return whether a cell is empty or a usual mark for a missing value."""
+    return cell.casefold() in _MISSING
+
+
+def _delimiter(text: str) -> str:
+    """Return the delimiter that splits the most lines."""
+    lines = [re.sub(r'"[^"]*"', "", line) for line in re.split(r"[\r\n]+", text, maxsplit=_SAMPLED_LINES)[:_SAMPLED_LINES]]
+    split = {delimiter: sum(delimiter in line for line in lines) for delimiter in _DELIMITERS}
+    most = max(split.values())
+    # A comma in a title must not outvote the semicolons between decimal commas.
+    return next((delimiter for delimiter, count in split.items() if count > 0.7 * most), ",")
+
+
+def _split(path: Path, text: str, delimiter: str) -> list[tuple[int, list[str]]]:
+    """Return the line and the cells of each row that is not empty."""
+    reader = csv.reader(io.StringIO(text, newline=""), delimiter=delimiter, skipinitialspace=True, strict=True)
+    try:
+        rows = [(reader.line_num, [cell.strip() for cell in cells]) for cells in reader]
+    except csv.Error as error:
+        raise ConfigurationError(f"{path}, line {reader.line_num}: {error}; check the quotation marks") from error
+    return [(line, cells) for line, cells in rows if any(cells)]
+
+
+def _first_row(rows: Sequence[Sequence[str]], expect: Collection[str]) -> int:
+    """Return the index of the first row below the titles."""
+    sample, wanted = rows[:_SAMPLED_LINES], {column_key(name) for name in expect}
+    for index, cells in enumerate(sample):
+        if wanted.intersection(map(column_key, cells)):
+            return index
+    filled = [sum(map(bool, cells)) for cells in sample]
+    return next((i for i, cells in enumerate(sample) if 2 * filled[i] > max(filled) or _has_number(cells)), 0)
+
+
+def _has_number(cells: Iterable[str]) -> bool:
+    return any(_number(cell, mark) is not None for cell in cells for mark in _NUMBER)
+
+
+def _number(cell: str, mark: str, *, whole: bool = False) -> float | None:
+    """Return the finite number that a cell is with this decimal mark, or None."""
+    cell = cell.replace("\u2212", "-")
+    if not _NUMBER[mark].fullmatch(cell):
+        return None
+    value = float(re.sub(rf"[^\deE+\-{mark}]", "", cell).replace(mark, "."))
+    return value if math.isfinite(value) and (value.is_integer() or not whole) else None
+
+
+def _proven_mark(cells: Iterable[str], *, whole: bool = False) -> str:
+    """Return the decimal mark with which more of the cells are numbers; empty for a tie."""
+    marked = {cell for cell in cells if "." in cell or "," in cell}
+    votes = Counter(mark for cell in marked for mark in _NUMBER if _number(cell, mark, whole=whole) is not None)
+    return "" if votes["."] == votes[","] else votes.most_common(1)[0][0]

@@ -1,0 +1,268 @@
+"""Charts as Vega-Lite specifications: lines over rounds or bytes, accuracy against traffic, and who was kept in each round.
+
+Each function takes plain data and returns JSON. On a page `vegaEmbed` draws it (see `library`); `drawing` needs no browser.
+Colours are roles of `palette`, so the page must include its `style_sheet`. A chart is as wide as the element that holds it.
+
+Examples
+--------
+>>> from flwr_robustcomp.charts.specs import drawing, lines
+>>> from flwr_robustcomp.charts.series import Axis, Chart, Series
+>>> curve = Series("ours", 0, x=[0, 1, 2], mid=[0.1, 0.6, 0.9])
+>>> chart = Chart("a", "no attack", [curve], Axis("round", 0, 2), Axis("accuracy", 0, 1, percent=True))
+>>> drawing(lines(chart))[:4]
+'<svg'
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+
+from flwr_robustcomp.charts.canvas import (
+    CONFIG,
+    HEIGHT,
+    HIDDEN,
+    ZOOM,
+    Spec,
+    axis,
+    drawing,
+    escaped,
+    frame,
+    number,
+    scale,
+)
+from flwr_robustcomp.charts.fates import Fates
+from flwr_robustcomp.charts.labels import LONGEST, Place, apart, beside
+from flwr_robustcomp.charts.palette import look
+from flwr_robustcomp.charts.series import Chart, Points, Series
+
+__all__ = ["CONFIG", "HIDDEN", "Panel", "Spec", "drawing", "lines", "scatter", "specification", "strip"]
+
+Panel = Chart | Points | Fates
+"""Anything that can be drawn: it has a name, a title, a legend, a description and notes."""
+
+_WIDTH = 440
+"""Pixels of the axis of a panel that stands beside another one."""
+
+_NAMES_WIDTH = 190
+"""Pixels that names at the lines' ends take at most."""
+
+
+def specification(panel: Panel) -> Spec:
+    """Return the specification of any panel, whatever characters its names hold."""
+    match panel:
+        case Chart():
+            spec = lines(panel)
+        case Points():
+            spec = scatter(panel)
+        case Fates():
+            spec = strip(panel)
+    return dict(escaped(spec))
+
+
+def lines(chart: Chart) -> Spec:
+    """Return lines with their bands, a name at the end of each, and the values of all where the pointer is.
+
+    Parameters
+    ----------
+    chart : Chart
+        Its series keep their colours and dashes (``look``) from chart to chart.
+
+    Notes
+    -----
+    Ctrl and the wheel zoom, dragging moves, a double click goes back. Where there is no room, leave out the layer ``names``.
+    """
+    labels = [series.label for series in chart.series]
+    looks = [look(series.look) for series in chart.series]
+    across = chart.x.label.replace(",", "")  # a field of the table that the pointer shows
+    value = {"field": "y", "type": "quantitative", "scale": scale(chart.y), "axis": axis(chart.y)}
+    shown = "format(datum.y, '.1%')" if chart.y.percent else "format(datum.y, '.3~g')"
+    return {
+        **frame(chart.description),
+        "data": {"values": [_columns(series, across) for series in chart.series]},
+        "transform": [{"flatten": [across, "y", "low", "high"]}, {"filter": f"indexof({HIDDEN}, datum.label) < 0"}],
+        "encoding": {
+            "x": {"field": across, "type": "quantitative", "scale": scale(chart.x), "axis": axis(chart.x)},
+            "color": {"field": "label", "scale": {"domain": labels, "range": [colour for colour, _ in looks]}, "legend": None},
+        },
+        "layer": [
+            {
+                "mark": {"type": "area", "opacity": 0.16, "clip": True},
+                "encoding": {"y": {**value, "field": "low"}, "y2": {"field": "high"}},
+            },
+            {
+                "mark": {"type": "line", "strokeWidth": 2, "clip": True},
+                "encoding": {
+                    "y": value,
+                    "strokeDash": {
+                        "field": "label",
+                        "scale": {"domain": labels, "range": [dashes for _, dashes in looks]},
+                        "legend": None,
+                    },
+                },
+                "params": [ZOOM],
+            },
+            {
+                "name": "values",
+                "transform": [
+                    {"filter": "isValid(datum.y)"},
+                    {"calculate": shown, "as": "shown"},
+                    {"pivot": "label", "value": "shown", "groupby": [across], "op": "max"},
+                ],
+                "mark": {"type": "rule", "color": "var(--soft)", "tooltip": {"content": "data"}},
+                "encoding": {"color": {"value": "var(--soft)"}, "opacity": _POINTED},
+                "params": [_pointer(across)],
+            },
+            _names(chart),
+        ],
+    }
+
+
+def scatter(points: Points) -> Spec:
+    """Return a metric against traffic: a mark for each defence and compressor, and a line through those that none dominates."""
+    rows = [
+        {"label": one.label, "group": one.group, "x": number(one.x), "y": number(one.y), "shown": one.text, "best": best}
+        for one, best in zip(points.points, points.frontier, strict=True)
+    ]
+    labels = list(dict.fromkeys(one.label for one in points.points))
+    looks = [look(next(one.look for one in points.points if one.label == label))[0] for label in labels]
+    groups = list(dict.fromkeys(one.group for one in points.points))
+    details = [{"field": "label", "title": "defence"}, {"field": "group", "title": "compressor"}]
+    return {
+        **frame(points.description),
+        "data": {"values": rows},
+        "transform": [{"filter": f"indexof({HIDDEN}, datum.label) < 0"}],
+        "encoding": {
+            "x": {"field": "x", "type": "quantitative", "scale": scale(points.x), "axis": axis(points.x)},
+            "y": {"field": "y", "type": "quantitative", "scale": scale(points.y), "axis": axis(points.y)},
+        },
+        "layer": [
+            {
+                "transform": [{"filter": "datum.best"}],
+                "mark": {"type": "line", "color": "var(--soft)", "strokeDash": [3, 3], "clip": True},
+                "params": [{**ZOOM, "select": {**ZOOM["select"], "encodings": ["x", "y"]}}],
+            },
+            {
+                "mark": {"type": "point", "filled": True, "size": 110, "opacity": 0.9, "clip": True},
+                "encoding": {
+                    "color": {"field": "label", "scale": {"domain": labels, "range": looks}, "legend": None},
+                    "shape": {
+                        "field": "group",
+                        "scale": {"domain": groups},
+                        "legend": {"title": None, "orient": "top", "symbolFillColor": "var(--soft)"}
+                        if len(groups) > 1
+                        else None,
+                    },
+                    "tooltip": [
+                        *details,
+                        {"field": "shown", "title": points.y.label},
+                        {"field": "x", "title": "MB", "format": ",.3~r"},
+                    ],
+                },
+            },
+            _named_marks(points),
+        ],
+    }
+
+
+def strip(fates: Fates) -> Spec:
+    """Return a row for each node and a column for each round: who was trimmed, rejected or late; the ground is who was kept.
+
+    Parameters
+    ----------
+    fates : Fates
+        Of one run; see `fates_of`.
+    """
+    rounds = {"type": "quantitative", "scale": {"domain": [0.5, fates.rounds + 0.5], "nice": False}}
+    rows = {"field": "node", "type": "nominal", "scale": {"domain": fates.names, "paddingInner": 0.12}}
+    kinds = {"trimmed": "var(--s1)", "rejected": "var(--s3)", "late": "var(--s4)"}
+    kept = [{"node": name, "from": 0.5, "to": fates.rounds + 0.5} for name in fates.names]
+    across = {
+        "x2": {"field": "to"},
+        "y": {**rows, "axis": {"title": None, "labelOverlap": True, "grid": False, "domain": False}},
+    }
+    return {
+        **frame(fates.description),
+        "height": 13 * max(1, len(fates.names)),
+        "encoding": {"x": {"field": "from", **rounds, "axis": {"title": "round", "grid": False, "tickMinStep": 1}}, **across},
+        "layer": [
+            {"data": {"values": kept}, "mark": {"type": "bar", "color": "var(--grid)", "aria": False}},
+            {
+                "data": {
+                    "values": [{"node": s.node, "from": s.first - 0.5, "to": s.last + 0.5, "fate": s.fate} for s in fates.spans]
+                },
+                "transform": [
+                    {
+                        "calculate": "(datum.from + 0.5) + (datum.to - datum.from > 1 ? ' to ' + (datum.to - 0.5) : '')",
+                        "as": "rounds",
+                    }
+                ],
+                "mark": {"type": "bar", "aria": False},
+                "encoding": {
+                    "color": {
+                        "field": "fate",
+                        "scale": {"domain": list(kinds), "range": list(kinds.values())},
+                        "legend": {"title": None, "orient": "top"},
+                    },
+                    "tooltip": [{"field": name} for name in ("node", "fate", "rounds")],
+                },
+            },
+        ],
+    }
+
+
+_POINTED: Spec = {"condition": {"param": "pointer", "empty": False, "value": 0.7}, "value": 0}
+
+
+def _pointer(field: str) -> Spec:
+    select = {"type": "point", "fields": [field], "nearest": True, "on": "pointerover", "clear": "pointerout"}
+    return {"name": "pointer", "select": select}
+
+
+def _columns(series: Series, across: str) -> Spec:
+    """Return a line as one row of lists, which Vega-Lite unfolds: a third of the size of a row for each point."""
+    low, high = series.low or series.mid, series.high or series.mid
+    return {"label": series.label, **{name: [*map(number, of)] for name, of in ((across, series.x), ("y", series.mid))}} | {
+        name: [*map(number, of)] for name, of in (("low", low), ("high", high))
+    }
+
+
+def _named_marks(points: Points) -> Spec:
+    """Return a layer with the names of the best marks, as far as there is room; the pointer tells the others."""
+    marks = [(_WIDTH * points.x.place(one.x), HEIGHT * (1 - points.y.place(one.y))) for one in points.points]
+    named = [f"{one.label}, {one.group}" if best else None for one, best in zip(points.points, points.frontier, strict=True)]
+    rows = [
+        {"label": one.label, "name": name, "x": number(one.x), "y": number(one.y), **place._asdict()}
+        for one, name, place in zip(points.points, named, beside(marks, named, _WIDTH), strict=True)
+        if place is not None
+    ]
+    places = {key: {"expr": f"datum.{key}"} for key in Place._fields}
+    return {
+        "name": "names",
+        "data": {"values": rows},
+        "transform": [{"filter": f"indexof({HIDDEN}, datum.label) < 0"}],
+        "mark": {"type": "text", "limit": 7 * LONGEST, "aria": False, "clip": False, **places},
+        "encoding": {"text": {"field": "name"}},
+    }
+
+
+def _names(chart: Chart) -> Spec:
+    """Return a layer with each line's name where the line ends, moved apart where lines end close together."""
+    ends = [(last, series.label) for series in chart.series if (last := _last(series.mid)) is not None]
+    places = apart([HEIGHT * (1 - chart.y.place(last)) for last, _ in ends], HEIGHT)
+    rows = [{"label": label, "at": round(place, 1)} for place, (_, label) in zip(places, ends, strict=True)]
+    return {
+        "name": "names",
+        "data": {"values": rows},
+        "transform": [{"filter": f"indexof({HIDDEN}, datum.label) < 0"}],
+        "mark": {"type": "text", "align": "left", "dx": 6, "limit": _NAMES_WIDTH, "aria": False, "clip": False},
+        "encoding": {
+            "text": {"field": "label"},
+            "x": {"value": "width"},
+            "y": {"field": "at", "type": "quantitative", "scale": None, "axis": None},
+        },
+    }
+
+
+def _last(values: Iterable[float]) -> float | None:
+    return next((value for value in reversed([*values]) if math.isfinite(value)), None)

@@ -1,0 +1,104 @@
+"""Base class and schedule of the Byzantine mods."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass
+from typing import ClassVar, Literal
+
+from flwr.app import Context, Message
+
+from flwr_robustcomp.clients.node import is_training, partition_of, round_of, seed_of
+from flwr_robustcomp.errors import require
+from flwr_robustcomp.randomness import generator
+
+__all__ = ["ALWAYS", "Attack", "Kind", "Schedule"]
+
+
+@dataclass(frozen=True)
+class Schedule:
+    """The rounds of an attack; outside of them its nodes are honest.
+
+    Parameters
+    ----------
+    start : int
+        The first round, at least 1.
+    stop : int, optional
+        The last round, at least ``start``; by default the run's last.
+    fraction : float
+        The chance of each round in between, in (0, 1]. One draw for a round, the same for all nodes: the Byzantine nodes
+        switch on together.
+
+    Examples
+    --------
+    >>> from flwr_robustcomp.clients import Schedule
+    >>> [round_ for round_ in range(1, 10) if Schedule(start=3, stop=5).is_on(round_, seed=0)]
+    [3, 4, 5]
+    """
+
+    start: int = 1
+    stop: int | None = None
+    fraction: float = 1.0
+
+    def __post_init__(self) -> None:
+        require(self.start >= 1, "start", self.start, "at least 1")
+        require(self.stop is None or self.stop >= self.start, "stop", self.stop, f"at least start = {self.start}")
+        require(0 < self.fraction <= 1, "fraction", self.fraction, "in (0, 1]")
+
+    def is_on(self, round_: int, seed: int) -> bool:
+        """Whether the attack is on in a round of the run with this seed.
+
+        A server that does not count its rounds is in round 0: only a schedule without a beginning and an end is on there.
+        """
+        if self == ALWAYS:
+            return True
+        if round_ < self.start or (self.stop is not None and round_ > self.stop):
+            return False
+        return self.fraction == 1 or float(generator(seed, "attack schedule", round_=round_).random()) < self.fraction
+
+
+ALWAYS = Schedule()
+"""On in every round."""
+
+
+Kind = Literal["label", "update", "colluding"]
+"""What an attack changes: the data that a node trains on, its own update, or all Byzantine updates at once."""
+
+
+class Attack:
+    """Base of the Byzantine mods.
+
+    Parameters
+    ----------
+    partitions : collection of int, optional
+        The partition ids of the Byzantine nodes; None makes every node that runs this app Byzantine.
+    schedule : Schedule
+        The rounds in which they lie; by default all.
+    seed : int, optional
+        Of the attack's random numbers; by default the run config's ``seed``, else 0.
+
+    Examples
+    --------
+    >>> from flwr_robustcomp.clients import Schedule, SignFlip
+    >>> attack = SignFlip(partitions=[3], schedule=Schedule(start=5))
+    >>> [attack.lies(partition, round_, seed=0) for partition, round_ in [(3, 5), (3, 4), (2, 5)]]
+    [True, False, False]
+    """
+
+    name: ClassVar[str]
+    kind: ClassVar[Kind]
+
+    def __init__(
+        self, *, partitions: Collection[int] | None = None, schedule: Schedule = ALWAYS, seed: int | None = None
+    ) -> None:
+        self.partitions = partitions
+        self.schedule = schedule
+        self.seed = seed
+
+    def lies(self, partition: int, round_: int, seed: int) -> bool:
+        """Whether a node lies in a round."""
+        return (self.partitions is None or partition in self.partitions) and self.schedule.is_on(round_, seed)
+
+    def lies_to(self, message: Message, context: Context) -> bool:
+        """Whether this node lies in its reply to this message; never where no training is asked for."""
+        return is_training(message) and self.lies(partition_of(context), round_of(message), seed_of(context, self.seed))

@@ -1,0 +1,258 @@
+"""Data poisoning: wrong labels and a backdoor trigger.
+
+A mod cannot reach into a training function's data. It tells the function, in the message, what to do to its data; the
+function passes its labels through `training_labels`, which changes nothing on honest nodes.
+"""
+
+from __future__ import annotations
+
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, ClassVar
+
+import numpy as np
+import torch
+from flwr.app import ConfigRecord, Context, Message
+from flwr.clientapp.typing import ClientAppCallable
+from torch import Tensor
+
+from flwr_robustcomp.clients.attacks.base import Attack, Kind
+from flwr_robustcomp.clients.node import LABEL_RECORD, partition_of, seed_of
+from flwr_robustcomp.errors import require
+from flwr_robustcomp.randomness import generator
+
+__all__ = [
+    "LABEL_RECORD",
+    "BackdoorTrigger",
+    "FlippedLabels",
+    "LabelAttack",
+    "Poison",
+    "RandomLabels",
+    "ShiftedLabels",
+    "with_trigger",
+]
+
+
+class LabelAttack(Attack, ABC):
+    """A mod that makes Byzantine nodes train on labels of `relabel`'s making; its options are those of `Attack`.
+
+    Examples
+    --------
+    >>> import torch
+    >>> from flwr_robustcomp.clients import LabelAttack
+    >>> class Successor(LabelAttack):
+    ...     name = "successor-class"
+    ...     def relabel(self, labels, num_classes, rng):
+    ...         return (labels + 1) % num_classes
+    >>> Successor(partitions=[3]).relabel(torch.tensor([0, 9]), 10, None)
+    tensor([1, 0])
+    """
+
+    kind: ClassVar[Kind] = "label"
+
+    def __call__(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
+        """Mark the message on Byzantine nodes."""
+        if self.lies_to(message, context):
+            seed, partition = seed_of(context, self.seed), partition_of(context)
+            message.content[LABEL_RECORD] = ConfigRecord(
+                {"attack": self.name, "seed": seed, "partition": partition, **self.params}
+            )
+        return call_next(message, context)
+
+    @property
+    def params(self) -> Mapping[str, Any]:
+        """The constructor's own parameters, which travel with the message."""
+        return {}
+
+    @abstractmethod
+    def relabel(self, labels: Tensor, num_classes: int, rng: np.random.Generator) -> Tensor:
+        """Return the wrong labels, shape and dtype of ``labels``."""
+
+    def stamp(self, images: Tensor) -> Tensor:
+        """Return the inputs to train on, first dimension that of the labels; most attacks leave them as they are."""
+        return images
+
+
+class ShiftedLabels(LabelAttack):
+    """Replace y by C - 1 - y, which is 9 - y for ten classes (the paper, section 7).
+
+    Examples
+    --------
+    >>> import torch
+    >>> from flwr_robustcomp.clients import ShiftedLabels
+    >>> ShiftedLabels(partitions=[3]).relabel(torch.tensor([0, 7]), 10, None)
+    tensor([9, 2])
+    """
+
+    name: ClassVar[str] = "shifted-labels"
+
+    def relabel(self, labels: Tensor, num_classes: int, rng: np.random.Generator) -> Tensor:
+        """Return C - 1 - y."""
+        return num_classes - 1 - labels
+
+
+class RandomLabels(LabelAttack):
+    """Replace every label by a random class, the same in every round (the paper, section 7).
+
+    Examples
+    --------
+    >>> import torch
+    >>> from flwr_robustcomp.clients import Poison, RandomLabels
+    >>> Poison(RandomLabels(), seed=0, partition=3)(torch.zeros(5, dtype=torch.int64), num_classes=10)
+    tensor([5, 6, 6, 7, 4])
+    """
+
+    name: ClassVar[str] = "random-labels"
+
+    def relabel(self, labels: Tensor, num_classes: int, rng: np.random.Generator) -> Tensor:
+        """Return labels drawn uniformly."""
+        return torch.from_numpy(rng.integers(0, num_classes, tuple(labels.shape))).to(labels.dtype)
+
+
+class FlippedLabels(LabelAttack):
+    """Call one class another, and leave the rest alone (Tolpegin et al. 2020).
+
+    Parameters
+    ----------
+    source, target : int
+        Every ``source`` is called ``target``; different classes.
+    **options
+        Those of `Attack`.
+
+    Examples
+    --------
+    >>> import torch
+    >>> from flwr_robustcomp.clients import FlippedLabels
+    >>> FlippedLabels(source=7, target=1).relabel(torch.tensor([0, 7]), 10, None)
+    tensor([0, 1])
+    """
+
+    name: ClassVar[str] = "flipped-labels"
+
+    def __init__(self, source: int = 7, target: int = 1, **options: Any) -> None:
+        require(source >= 0, "source", source, "a class, at least 0")
+        require(target >= 0 and target != source, "target", target, f"a class other than source = {source}")
+        super().__init__(**options)
+        self.source = source
+        self.target = target
+
+    @property
+    def params(self) -> Mapping[str, Any]:
+        """Source and target."""
+        return {"source": self.source, "target": self.target}
+
+    def relabel(self, labels: Tensor, num_classes: int, rng: np.random.Generator) -> Tensor:
+        """Return the labels with ``source`` called ``target``."""
+        for name, value in self.params.items():
+            require(value < num_classes, name, value, f"one of the {num_classes} classes")
+        return torch.where(labels == self.source, self.target, labels)
+
+
+@dataclass(frozen=True)
+class Poison:
+    """What one Byzantine node's training function does to its data; called like a `Relabel`.
+
+    Attributes
+    ----------
+    attack : LabelAttack
+        Whose making it is.
+    seed, partition : int
+        Of its random numbers, the same in every round.
+
+    Examples
+    --------
+    >>> import torch
+    >>> from flwr_robustcomp.clients import Poison, ShiftedLabels
+    >>> Poison(ShiftedLabels(), seed=0, partition=3)(torch.tensor([0, 7]), num_classes=10)
+    tensor([9, 2])
+    """
+
+    attack: LabelAttack
+    seed: int
+    partition: int
+
+    def __call__(self, labels: Tensor, num_classes: int) -> Tensor:
+        """Return the labels to train on."""
+        require(num_classes >= 2, "num_classes", num_classes, "at least 2")
+        rng = generator(self.seed, self.attack.name, partition=self.partition)
+        return self.attack.relabel(labels, num_classes, rng)
+
+    def stamp(self, images: Tensor) -> Tensor:
+        """Return the inputs to train on."""
+        return self.attack.stamp(images)
+
+
+class BackdoorTrigger(LabelAttack):
+    """Stamp a bright square into the corner of a share of the images and call them ``target`` (Gu et al. 2017).
+
+    Parameters
+    ----------
+    target : int
+        The class of whatever carries the mark.
+    size : int
+        Side of the square in pixels, in the last rows and columns.
+    share : float
+        Share of a Byzantine node's images that carry it, in (0, 1]; the others keep it useful on clean images.
+    **options
+        Those of `Attack`.
+
+    Notes
+    -----
+    Scenarios record ``backdoor``, the share of the test images of other classes that are called ``target`` once they carry
+    the mark. A training function calls `training_images` beside `training_labels`.
+
+    Examples
+    --------
+    >>> import torch
+    >>> from flwr_robustcomp.clients import BackdoorTrigger
+    >>> BackdoorTrigger(target=5, share=0.5).relabel(torch.tensor([0, 1, 2, 3]), 10, None)
+    tensor([5, 5, 2, 3])
+    """
+
+    name: ClassVar[str] = "backdoor"
+
+    def __init__(self, target: int = 0, size: int = 2, share: float = 0.5, **options: Any) -> None:
+        require(target >= 0, "target", target, "a class, at least 0")
+        require(size >= 1, "size", size, "at least 1")
+        require(0 < share <= 1, "share", share, "in (0, 1]")
+        super().__init__(**options)
+        self.target = target
+        self.size = size
+        self.share = share
+
+    @property
+    def params(self) -> Mapping[str, Any]:
+        """Target, size and share."""
+        return {"target": self.target, "size": self.size, "share": self.share}
+
+    def relabel(self, labels: Tensor, num_classes: int, rng: np.random.Generator) -> Tensor:
+        """Return the labels with those of the marked images, the first of the node, called ``target``."""
+        require(self.target < num_classes, "target", self.target, f"one of the {num_classes} classes")
+        marked = torch.arange(len(labels)) < self._marked(len(labels))
+        return torch.where(marked.to(labels.device), self.target, labels)
+
+    def stamp(self, images: Tensor) -> Tensor:
+        """Return the images, the first of them marked."""
+        marked = self._marked(len(images))
+        return torch.cat([with_trigger(images[:marked], self.size), images[marked:]])
+
+    def _marked(self, images: int) -> int:
+        return math.ceil(self.share * images)
+
+
+def with_trigger(images: Tensor, size: int) -> Tensor:
+    """Return images with a square of ones in the corner.
+
+    Parameters
+    ----------
+    images : Tensor, shape (n, ..., rows, columns), or (n, s * s) for square images laid flat
+        Pixels in [0, 1].
+    size : int
+        Side of the square.
+    """
+    side = math.isqrt(images[0].numel()) if images.dim() == 2 and len(images) else 0
+    square = images.reshape(-1, side, side).clone() if side and side * side == images.shape[1] else images.clone()
+    square[..., -size:, -size:] = 1
+    return square.reshape(images.shape)

@@ -1,0 +1,5 @@
+"""Client mods: compression with error feedback, momentum, PAGE and differential privacy."""
+
+from __future__ import annotations
+
+__all__ = []

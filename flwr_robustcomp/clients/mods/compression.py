@@ -1,0 +1,367 @@
+"""The compression mod and its error feedback (Algorithm 3; Karimireddy et al. 2019)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+from flwr.app import ArrayRecord, ConfigRecord, Context, Message
+from flwr.clientapp.typing import ClientAppCallable
+from torch import Tensor
+
+from flwr_robustcomp import wire
+from flwr_robustcomp.clients.exchange import Exchange, TrainingMod
+from flwr_robustcomp.clients.mods.flower_privacy import check_mod_order, within_clip
+from flwr_robustcomp.clients.node import clipping_norm, is_training, partition_of, report_delta, round_of, seed_of
+from flwr_robustcomp.clients.state.estimate import KeptEstimate
+from flwr_robustcomp.clients.state.node_vector import NodeVector
+from flwr_robustcomp.clients.update import (
+    Reply,
+    check_finite_update,
+    check_names,
+    missing_entries,
+    read_aside,
+    read_update,
+    tied_arrays,
+)
+from flwr_robustcomp.compressors import NORM_ORDERS, Choice, Compressor, Identity, Payload, vector_norm
+from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.estimates import ESTIMATE
+from flwr_robustcomp.old_api import SECAGG_CONFIG, SECAGG_REFUSED
+from flwr_robustcomp.packing import RARELY_SAMPLED, Granularity, Packing
+from flwr_robustcomp.packing.spans import Span, compress_rows, measured_deltas, parts_of
+from flwr_robustcomp.randomness import generator
+from flwr_robustcomp.wire.dense import VectorBuffer
+
+__all__ = ["RESIDUAL", "CompressionMod", "Packed", "compress_with_feedback", "feedback_helps"]
+
+RESIDUAL = NodeVector("robustcomp.residual", "e", "Residual")
+"""e, which a node keeps between rounds."""
+
+
+def feedback_helps(compressors: Iterable[Compressor]) -> bool:
+    """Return whether error feedback is known to help: every lossy compressor is a contraction, and none is unbiased.
+
+    An unbiased compressor loses nothing on average, and one without a delta can let the residual grow without bound
+    (Karimireddy et al. 2019, section 3).
+
+    Examples
+    --------
+    >>> from flwr_robustcomp.compressors import Drive, Identity, TernGrad
+    >>> feedback_helps([Drive()]), feedback_helps([TernGrad()]), feedback_helps([Identity()])
+    (True, False, False)
+    """
+    lossy = [q for q in compressors if not isinstance(q, Identity)]
+    return bool(lossy) and all(q.contracts and not q.unbiased for q in lossy)
+
+
+def compress_with_feedback(
+    rows: Tensor,
+    residuals: Sequence[Tensor | None],
+    spans: Sequence[Span],
+    rngs: Sequence[np.random.Generator | None],
+    *,
+    in_place: bool = False,
+) -> tuple[list[tuple[Payload, ...]], Tensor]:
+    """Take one step of error feedback for k nodes.
+
+    Parameters
+    ----------
+    rows : Tensor, shape (k, d)
+        The updates x. They become p = x + e in place.
+    residuals : sequence of Tensor, shape (d,), or None; k of them
+        e, what earlier rounds dropped; None stands for zero.
+    spans : sequence of Span
+        The vectors that are compressed.
+    rngs : sequence of numpy.random.Generator or None; k of them
+        For randomized compressors.
+    in_place : bool
+        Whether the rows go on to become e', where nobody needs p.
+
+    Returns
+    -------
+    payloads : list of tuple of Payload
+        Q(p) of each node, one payload for each span.
+    residuals : Tensor, shape (k, d)
+        e' = p - Q(p), so that sent + e' = x + e to the rounding of one addition.
+    """
+    for row, residual in zip(rows, residuals, strict=True):
+        if residual is not None:
+            row.add_(residual)
+    payloads = compress_rows(rows, spans, rngs)
+    dropped = rows if in_place else rows.clone()
+    for i, span in enumerate(spans):
+        span.compressor.subtract(dropped[:, span.start : span.stop], [packed[i] for packed in payloads])
+    return payloads, dropped
+
+
+class CompressionMod(TrainingMod):
+    """Compress the update in a training reply; works with anybody's ``@app.train()`` unchanged.
+
+    Parameters
+    ----------
+    compressor, granularity, uncompressed
+        Those of `Packing`, equal to the server's; or a `Packing` as ``compressor``.
+    error_feedback : bool, optional
+        Keep what compression drops in `Context.state` and add it to the next update (Algorithm 3). By default where it is known
+        to help (`feedback_helps`); False for the paper's Algorithms 1 and 2. A server that keeps an
+        estimate of each node says so in its messages: the estimate then takes the residual's place (`KeptEstimate`).
+        Left at None, it also lets a server that samples few nodes choose the unbiased scale of `Drive` (`for_message`).
+    reply : {"weights", "update"}
+        Whether the training function replies with new weights w_local, of which x = w_t - w_local is formed, or with x itself.
+    report_norm : {1, 2, inf}, optional
+        Also send ||p||_q of the vector before compression, which Algorithm 1 sorts by.
+    seed : int, optional
+        Seed of randomized compressors; by default the run config's ``seed``, else 0.
+    report_delta : bool
+        Also send the metric ``robustcomp.delta`` = 1 - ||Q(p) - p||^2 / ||p||^2, what this round's compression achieved, in the
+        reply's MetricRecord or, where it has none, in one of its own. Strategies report the median. Costs one decompression
+        where there is no error feedback, which has it anyway.
+    key : str, optional
+        The key of the model's ArrayRecord in the server's message and in the reply. By default it is the only one, or the one
+        under the same key in both, or ``"arrays"`` (`model_keys`). Further records travel as they are.
+    partial : bool
+        Whether a reply may hold some of the model's arrays only, as where a client keeps its own last layers. The others count
+        as unchanged. With error feedback their residual waits until they are sent again.
+
+    Raises
+    ------
+    ConfigurationError
+        At construction for a bad parameter; in a round if the reply does not hold the model's arrays, which Flower reports to
+        the server as an error of this node.
+
+    Notes
+    -----
+    The reply keeps its other records; the model's ArrayRecord holds packed Arrays (`wire`). The sign is that of the paper: the
+    server subtracts what it receives. x is formed in working precision (float32 for the half types) and cast to the model's
+    dtype before compression; with error feedback the residual keeps what that cast dropped too.
+
+    Position in the list of mods is the threat model: a mod listed before this one touches the packed reply.
+
+    Examples
+    --------
+    >>> from flwr.clientapp import ClientApp
+    >>> from flwr_robustcomp import CompressionMod, Drive
+    >>> app = ClientApp(mods=[CompressionMod(Drive())])
+    """
+
+    hidden = (ESTIMATE, wire.ROUND_RECORD)
+
+    def __init__(
+        self,
+        compressor: Compressor | Choice | Packing,
+        *,
+        error_feedback: bool | None = None,
+        granularity: Granularity | None = None,
+        reply: Reply = "weights",
+        report_norm: float | None = None,
+        uncompressed: Sequence[str] | None = None,
+        seed: int | None = None,
+        report_delta: bool = False,
+        key: str | None = None,
+        partial: bool = False,
+    ) -> None:
+        self.packing = Packing.of(compressor, granularity, uncompressed)
+        super().__init__(reply, self.packing.uncompressed, key)
+        require(report_norm is None or report_norm in NORM_ORDERS, "report_norm", report_norm, "one of 1, 2, inf, None")
+        known = error_feedback is None or isinstance(error_feedback, bool)
+        require(known, "error_feedback", error_feedback, "True, False or None")  # "no" would count as True
+        self.error_feedback = feedback_helps(self.packing.compressors) if error_feedback is None else error_feedback
+        self._server_may_choose = error_feedback is None
+        self.report_norm = report_norm
+        self.seed = seed
+        self.report_delta = report_delta
+        moving = [q for q in self.packing.compressors if not (q.keeps_zeros or q.wants_non_zeros or q.wants_matrices)]
+        named = ", ".join(map(repr, moving))
+        require(not (partial and moving), "partial", partial, f"False with {named}, which moves what a reply leaves out")
+        self.partial = partial
+        self._checked_run: int | None = None
+
+    def __repr__(self) -> str:
+        return f"CompressionMod({self.packing}, error_feedback={self.error_feedback}, reply={self.reply!r})"
+
+    def __call__(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
+        """Let the node train and compress its reply; refuse secure aggregation."""
+        if SECAGG_CONFIG in message.content:
+            raise ConfigurationError(SECAGG_REFUSED)
+        return super().__call__(message, context, call_next)
+
+    def concerns(self, message: Message, context: Context) -> bool:
+        """Whether a message asks for training; the first one of a run shows whether the mods are in order."""
+        if not is_training(message):
+            return False
+        if self._checked_run != context.run_id:
+            check_mod_order()
+            self._checked_run = context.run_id
+        return True
+
+    def for_message(self, message: Message) -> tuple[Packing, bool]:
+        """Return how to pack the reply to a message, and whether with error feedback.
+
+        `Drive` sends 2/pi of an update at once, and a node that is seldom sampled never sends the rest. So it takes the
+        unbiased scale instead and keeps no residual, unless the user has set ``error_feedback``.
+        """
+        rare = any(config.get(RARELY_SAMPLED) is True for config in message.content.config_records.values())
+        needs_contraction = ESTIMATE in message.content or clipping_norm(message) is not None
+        if rare and self._server_may_choose and not needs_contraction and self.packing.unbiased is not None:
+            return self.packing.unbiased, False
+        return self.packing, self.error_feedback
+
+    def ask(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
+        """Return what the node replies; its config has the keys that it has under `FedAvg`, and none of ours."""
+        marked = {name: config for name, config in message.content.config_records.items() if RARELY_SAMPLED in config}
+        for name, config in marked.items():
+            message.content[name] = ConfigRecord({key: value for key, value in config.items() if key != RARELY_SAMPLED})
+        try:
+            return super().ask(message, context, call_next)
+        finally:
+            message.content.update(marked)
+
+    def rewrite(self, exchange: Exchange, context: Context) -> None:
+        """Form x, add the residual, compress, keep what was dropped; replace the model's arrays by packed ones.
+
+        The arrays go part by part (`parts_of`), and what was read of the reply is let go: beyond the reply and the residual, a
+        part is in memory, and not the model.
+        """
+        layout, model, server_round = exchange.layout, exchange.model, round_of(exchange.message)
+        bound = clipping_norm(exchange.message)
+        needs_all = self.report_norm is not None or self.report_delta or bound is not None
+        packing, feedback = self.for_message(exchange.message)
+        parts = parts_of(packing.spans(layout, server_round), layout.compressed, whole=needs_all)
+        rng = None
+        if self.packing.randomized:
+            rng = self.generator(seed_of(context, self.seed), server_round, partition_of(context))
+        check_names(layout, exchange.arrays, partial=self.partial)
+        exact, replied = self.exact_arrays(exchange), exchange.take()
+        names, aside = set(replied), read_aside(layout, model, replied)
+        for name in exact:
+            del replied[name]  # so its update is zero
+        # Copying one array over another could lengthen a clipped update.
+        tied = tied_arrays(layout, model, replied) if self.reply == "weights" and bound is None else {}
+        before: Sequence[Tensor] | None = None
+        estimate = None
+        # A clipped update is sent as it is: its bound says nothing of a difference.
+        if bound is None and ESTIMATE in exchange.message.content:
+            estimate = KeptEstimate.agreed(exchange.message, context.state, self.packing, layout, parts)
+        feedback = feedback and estimate is None
+        if feedback:
+            before = RESIDUAL.load_parts(context.state, [p.stop - p.start for p in parts], layout.working_dtype)
+
+        arrays, dropped = ArrayRecord(), []
+        for i, part in enumerate(parts):
+            buffer = VectorBuffer(part.stop - part.start, layout.working_dtype)  # x, then x + e, then the new residual
+            x = buffer.view()
+            for slot in reversed(part.slots):  # malloc gives memory back from the end of its heap
+                read_update(layout, [slot], model, replied, self.reply, out=x[slot.start - part.start : slot.stop - part.start])
+                replied.pop(slot.name, None)
+            residual, held = None if before is None else before[i], None
+            if residual is not None and self.partial:
+                held = residual * missing_entries(part.slots, names)  # what these arrays lack waits until they are sent again
+                residual = residual - held
+            if bound is not None:
+                x, residual = within_clip(bound, model, x, aside | exact, residual, spans=part.spans, rng=rng), None
+            if estimate is not None:
+                x = estimate.difference(x, i)
+            try:
+                packed = self.pack(x[None], [residual] if feedback else None, part.spans, [rng], consume=True)
+            except ConfigurationError:
+                check_finite_update(part.slots, x)  # names the array, which a compressor cannot
+                raise
+            for span, payload in zip(part.spans, packed.payloads[0], strict=True):
+                arrays[span.name or wire.MODEL_ARRAY] = wire.pack(payload, span.compressor)
+            if packed.residuals is not None:
+                _store(buffer.view(), packed.residuals[0], held)
+            norms, deltas = packed.norms, packed.deltas
+            del x, packed, residual, held  # the next part comes in their place, not beside them
+            if feedback:
+                dropped.append(buffer.finish())
+            del buffer
+        sent = dict(arrays)
+        for name, tensor in aside.items():
+            arrays[name] = wire.to_array(tensor)
+        exchange.write(arrays)
+        content = exchange.answer.content
+        wire.exact.write(content, arrays, layout, exact, tied)
+        if self.report_norm is not None:
+            content[wire.NORM_RECORD] = ConfigRecord({wire.norm_key(self.report_norm): norms[0]})
+        if self.report_delta:
+            report_delta(content, deltas[0])
+        # Last: had anything above raised, nothing would have been sent, and what a node keeps must stay (docs/adr/0004).
+        if estimate is not None:
+            estimate.keep(sent, server_round, content, context.state)
+        if feedback:
+            context.state[RESIDUAL.record] = RESIDUAL.record_of(dropped)
+
+    @staticmethod
+    def generator(seed: int, round_: int, partition: int) -> np.random.Generator:
+        """Return what a node draws from in a round."""
+        return generator(seed, "compress", round_=round_, partition=partition)
+
+    def pack(
+        self,
+        rows: Tensor,
+        residuals: Sequence[Tensor | None] | None,
+        spans: Sequence[Span],
+        rngs: Sequence[np.random.Generator | None],
+        *,
+        consume: bool = False,
+    ) -> Packed:
+        """Compress the updates of k nodes; what this mod does, without any message.
+
+        Parameters
+        ----------
+        rows : Tensor, shape (k, d), working precision
+            The updates; with error feedback the residuals are added in place.
+        residuals : sequence of Tensor, shape (d,), or None; k of them
+            What earlier rounds dropped. None in the place of all for no error feedback.
+        spans : sequence of Span
+            The vectors that are compressed.
+        rngs : sequence of numpy.random.Generator or None; k of them
+            For randomized compressors.
+        consume : bool
+            Whether the new residuals may take the memory of the rows.
+        """
+        dropped = None
+        if residuals is not None:
+            in_place = consume and self.report_norm is None and not self.report_delta
+            payloads, dropped = compress_with_feedback(rows, residuals, spans, rngs, in_place=in_place)
+        else:
+            payloads = compress_rows(rows, spans, rngs)
+        order = self.report_norm
+        return Packed(
+            payloads,
+            dropped,
+            norms=[] if order is None else [vector_norm(row, order) for row in rows],
+            deltas=measured_deltas(rows, payloads, spans, dropped) if self.report_delta else [],
+        )
+
+
+def _store(out: Tensor, residual: Tensor, held: Tensor | None) -> None:
+    """Write the new residual, unless it was computed in that place, and add what was held back of the old one."""
+    if residual.data_ptr() != out.data_ptr():
+        out.copy_(residual)
+    if held is not None:
+        out.add_(held)
+
+
+@dataclass(frozen=True)
+class Packed:
+    """What `CompressionMod.pack` makes of the updates of k nodes.
+
+    Attributes
+    ----------
+    payloads : list of tuple of Payload
+        Of each node, one for each span.
+    residuals : Tensor, shape (k, d), or None
+        What compression dropped; None without error feedback.
+    norms : list of float
+        To report; empty where no norm is reported.
+    deltas : list of float
+        To report; empty where no delta is reported.
+    """
+
+    payloads: list[tuple[Payload, ...]]
+    residuals: Tensor | None
+    norms: list[float]
+    deltas: list[float]

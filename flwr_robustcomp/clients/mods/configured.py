@@ -1,0 +1,126 @@
+"""`configured_mod`: the compression mod, set up from the run config."""
+
+from __future__ import annotations
+
+import copy
+import difflib
+import functools
+import json
+import re
+from collections.abc import Mapping
+from typing import Any, Self
+
+from flwr.app import Context, Message
+from flwr.clientapp.typing import ClientAppCallable
+from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator, model_validator
+
+from flwr_robustcomp.clients.mods.compression import CompressionMod
+from flwr_robustcomp.clients.update import Reply
+from flwr_robustcomp.component import Component, one_line, unflatten
+from flwr_robustcomp.compressors import Choice, Compressor
+from flwr_robustcomp.errors import ConfigurationError, UnknownKeyError, did_you_mean
+from flwr_robustcomp.packing import Granularity, Packing, build_compressor, reported_norm, with_own_compressor
+from flwr_robustcomp.packing.layout import DEFAULT_UNCOMPRESSED
+
+__all__ = ["TABLE", "ClientSettings", "configured_mod"]
+
+TABLE = "robustcomp"
+"""The table of the run config."""
+
+_SPELT = "robust[-_]?comp"
+"""How it is written by mistake."""
+
+
+class ClientSettings(BaseModel):
+    """The run config's table as a client needs it. `Settings` describes the fields, and also checks the server's part."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True, strict=True)
+
+    compressor: Component = Component(name="drive")
+    strategy: Component = Component(name="robust-compressed")
+    error_feedback: bool | None = None
+    granularity: Granularity = "model"
+    reply: Reply = "weights"
+    key: str | None = None
+    partial: bool = False
+    uncompressed: str = ",".join(DEFAULT_UNCOMPRESSED)
+    downlink: Component = Component(name="dense")
+    step: Component | None = None
+    policy: dict[str, Any] = Field(default_factory=dict)
+    arrivals: dict[str, Any] = Field(default_factory=dict)
+
+    @model_validator(mode="before")
+    @classmethod
+    def _compressor_of_the_strategy(cls, fields: Any) -> Any:
+        return with_own_compressor(fields)
+
+    @field_validator("strategy", mode="before")
+    @classmethod
+    def _changed_default(cls, value: Any) -> Any:
+        return {"name": "robust-compressed", **value} if isinstance(value, Mapping) else value
+
+    @classmethod
+    def from_run_config(cls, config: Mapping[str, str | int | float | bool]) -> Self:
+        """Read the table from Flower's run config, whose nested keys are joined by dots; other tables are ignored.
+
+        Raises
+        ------
+        ConfigurationError
+            In one line: every bad key, its value and what is allowed.
+        """
+        heads = {key.split(".")[0] for key in config}
+        if joined := sorted(head for head in heads if re.match(rf"{_SPELT}($|[-_])", head, re.IGNORECASE) and head != TABLE):
+            raise ConfigurationError(f"settings must be in the table {TABLE}, as {TABLE}.compressor is, got {joined[0]!r}")
+        if TABLE not in heads and (near := difflib.get_close_matches(TABLE, heads, n=1, cutoff=0.76)):
+            raise ConfigurationError(f"{TABLE} must be the name of the table, got {near[0]!r}")
+        own = {key: copy.deepcopy(value) for key, value in config.items() if key.split(".")[0] == TABLE}
+        data = unflatten(own).get(TABLE, {})
+        if not isinstance(data, dict):
+            raise ConfigurationError(f"{TABLE} must be a table of the run config, got {data!r}")
+        if unknown := data.keys() - cls.model_fields:
+            known = ", ".join(f"{TABLE}.{name}" for name in sorted(cls.model_fields))
+            hint = did_you_mean(min(unknown), cls.model_fields)
+            if min(unknown) in ("roster", "weighting"):
+                hint = f", did you mean {TABLE}.strategy.{min(unknown)}?"
+            hint += "; it belongs in a SuperNode's --node-config" if min(unknown) == "state_folder" else ""
+            raise UnknownKeyError(f"{TABLE}.{min(unknown)} is no setting, allowed: {known}{hint}")
+        try:
+            return cls.model_validate(data)
+        except ValidationError as error:
+            raise ConfigurationError(one_line(error, prefix=f"{TABLE}.")) from None  # pydantic says the same in more lines
+
+    def make_packing(self) -> Packing:
+        """Build what both sides share: how the model's arrays travel."""
+        patterns = tuple(pattern.strip() for pattern in self.uncompressed.split(",") if pattern.strip())
+        return Packing(build_compressor(f"{TABLE}.compressor", self.compressor), self.granularity, patterns)
+
+    def make_compressor(self) -> Compressor | Choice:
+        """Build Q."""
+        return self.make_packing().compressor
+
+    def make_mod(self) -> CompressionMod:
+        """Build the client's mod."""
+        feedback = self.error_feedback
+        if feedback is None and self.compressor.params.get("unbiased_scale") is False:
+            feedback = True  # as by default, but the user has chosen the scale, so the server does not
+        return CompressionMod(
+            self.make_packing(),
+            error_feedback=feedback,
+            reply=self.reply,
+            report_norm=reported_norm(self.strategy),
+            key=self.key,
+            partial=self.partial,
+        )
+
+
+def configured_mod(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
+    """Compress as the run config's table says: a `CompressionMod` for `ClientApp(mods=[...])`, which is made before any config.
+
+    A table that cannot work raises `ConfigurationError`, which Flower reports to the server as an error of this node.
+    """
+    return _mod(json.dumps(dict(context.run_config), sort_keys=True, default=str))(message, context, call_next)
+
+
+@functools.lru_cache(maxsize=4)
+def _mod(config: str) -> CompressionMod:
+    return ClientSettings.from_run_config(json.loads(config)).make_mod()

@@ -1,0 +1,222 @@
+"""Noise on the node: what it sends in all of its rounds is differentially private, whoever reads it."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import cast
+
+import numpy as np
+import torch
+from flwr.app import ConfigRecord, Context, Message, RecordDict
+from flwr.clientapp.typing import ClientAppCallable
+from torch import Tensor
+
+from flwr_robustcomp import wire
+from flwr_robustcomp.clients.exchange import Exchange, TrainingMod
+from flwr_robustcomp.clients.node import array_records, is_training, partition_of, round_of
+from flwr_robustcomp.clients.state.folder import OPEN_FOLDER, SETTING
+from flwr_robustcomp.clients.state.privacy_ledger import ledger_path, spend
+from flwr_robustcomp.clients.update import Reply, dense_update, packed_names, with_update
+from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.flower import LOG
+from flwr_robustcomp.packing.buffers import statistics_of
+from flwr_robustcomp.randomness import generator, secret_gaussians
+from flwr_robustcomp.theory import noise_for
+
+__all__ = ["LocalPrivacy"]
+
+_BLOCK = 1 << 20
+"""Coordinates that get their noise at a time."""
+
+
+class LocalPrivacy(TrainingMod):
+    """A mod that clips the update, adds Gaussian noise, and refuses to reply once the node's budget is spent.
+
+    Parameters
+    ----------
+    epsilon : float
+        What all replies of this node together may cost, positive; infinite for clipping without noise, which is not private.
+    replies : int
+        How many there may be, at least 1. The server asks, but the node counts: over all runs and restarts if it has a state
+        folder, and otherwise in ``Context.state``, which lasts for one run.
+    clipping_norm : float
+        C: longer updates are shortened to it. Positive.
+    delta : float
+        In (0, 1).
+    reply : {"weights", "update"}
+        What the training function replies with.
+    seed : int, optional
+        For simulations that are to be repeated. By default the noise comes from the operating system: who can foresee it can
+        take it off again.
+    key : str, optional
+        As for `CompressionMod`.
+
+    Raises
+    ------
+    ConfigurationError
+        At construction for a bad parameter. In a round if the budget is spent, if the model has arrays that can hold no noise,
+        or if this mod stands before the compression in the list.
+
+    Notes
+    -----
+    *Guarantee.* The arrays of all replies together are (epsilon, delta)-differentially private for the node: take any two data
+    sets that it might have, and no reader can tell them apart better than that. The server, other nodes and whoever listens are
+    such readers. Source: the Gaussian mechanism (Dwork and Roth 2014, appendix A), with noise of the size that is needed and
+    not more (`theory.noise_for`).
+
+    *Further ArrayRecords* of a training reply, such as control variates, are clipped together with the update and get the same
+    noise. Other replies may only hold arrays that the server sent.
+
+    *Listed last, innermost.* What other mods make of the noisy update, one bit for each coordinate for example, is computed
+    from what is private already, and costs nothing (Dwork and Roth 2014, proposition 2.1). That holds for a momentum and for
+    a residual, too.
+
+    *Not covered:* metrics, ConfigRecords, whether there is a reply, and the initial model that the old API's
+    ``get_parameters`` returns. The proof is about real numbers. Those of a computer are rounded,
+    which has given away what noise should hide (Mironov 2012); packed signs leave no such digits but in their scales.
+
+    An update that is not finite counts as zero: an error would tell of it.
+
+    Examples
+    --------
+    >>> from flwr.clientapp import ClientApp
+    >>> from flwr_robustcomp import CompressionMod, Drive
+    >>> from flwr_robustcomp.clients import LocalPrivacy
+    >>> private = LocalPrivacy(epsilon=8.0, replies=20, clipping_norm=0.5)
+    >>> app = ClientApp(mods=[CompressionMod(Drive()), private])
+    >>> round(private.deviation, 2)
+    2.68
+    """
+
+    record = "robustcomp.privacy"
+    """What a node keeps: how many replies it has given."""
+
+    def __init__(
+        self,
+        *,
+        epsilon: float,
+        replies: int,
+        clipping_norm: float,
+        delta: float = 1e-5,
+        reply: Reply = "weights",
+        seed: int | None = None,
+        key: str | None = None,
+    ) -> None:
+        super().__init__(reply, (), key)  # no array travels without noise
+        require(0 < clipping_norm < math.inf, "clipping_norm", clipping_norm, "positive and finite")
+        self.clipping_norm = clipping_norm
+        self.replies = replies
+        self.seed = seed
+        self.deviation = clipping_norm * noise_for(epsilon, replies, delta)
+        """Standard deviation of the noise in each coordinate."""
+
+    def __call__(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
+        """Make a training reply private; refuse any other reply that has arrays of the node's own."""
+        if is_training(message) or message.metadata.message_type == "get_parameters":
+            return super().__call__(message, context, call_next)
+
+        def checked(request: Message, context: Context) -> Message:
+            received = [array for record in array_records(request.content).values() for array in record.values()]
+            answer = call_next(request, context)
+            for name, record in array_records(answer.content).items() if answer.has_content() else ():
+                if not all(any(wire.same_bytes(array, sent) for sent in received) for array in record.values()):
+                    kind = request.metadata.message_type
+                    raise ConfigurationError(f"LocalPrivacy adds noise in training only: remove {name!r} from the {kind} reply")
+            return answer
+
+        return super().__call__(message, context, checked)
+
+    def rewrite(self, exchange: Exchange, context: Context) -> None:
+        """Count, clip, add noise."""
+        layout = exchange.layout
+        if packed_names(exchange.arrays, layout):
+            raise ConfigurationError(
+                "mods must list LocalPrivacy after the compression, which packs what is private already: "
+                "ClientApp(mods=[CompressionMod(...), LocalPrivacy(...)]), got it before"
+            )
+        if layout.uncompressed:
+            named = ", ".join(f"array {slot.name!r}" for slot in layout.uncompressed[:8])
+            raise ConfigurationError(f"the model must hold floating arrays alone for LocalPrivacy, got {named}: use GroupNorm")
+        further = _further_arrays(exchange)
+        self._spend(context)  # first: an attempt that fails later may have revealed something
+        x, aside = dense_update(layout, exchange.model, exchange.arrays, self.reply)
+        parts = [x, *(tensor.reshape(-1) for record in further.values() for tensor in record.values())]
+        joint = torch.cat(parts) if further else x
+        self.release(joint[None], [self.generator(self.seed, round_of(exchange.message), partition_of(context))])
+        noisy = iter(torch.split(joint, [len(part) for part in parts]))
+        x = next(noisy).to(x.dtype)
+        if self.deviation and self.reply == "weights":
+            _keep_variances_positive(x, exchange)
+        exchange.write(with_update(layout, exchange.model, x, aside, self.reply))
+        for key, record in further.items():
+            tensors = {name: next(noisy).reshape(tensor.shape).to(tensor.dtype) for name, tensor in record.items()}
+            exchange.answer.content[key] = wire.to_arrays(tensors)
+
+    def _spend(self, context: Context) -> None:
+        """Count a reply in the node's state, and in its state folder."""
+        counted = self.counted(context.state)
+        earlier = cast(int, counted["replies"]) - 1
+        if self.deviation and (folder := OPEN_FOLDER.get()) is not None:
+            path = ledger_path(folder, context.node_config.get("partition-id"))
+            spend(path, (self.clipping_norm / self.deviation) ** 2, self.replies, earlier=earlier)
+        elif self.deviation and not earlier and self.seed is None:
+            LOG.warning("LocalPrivacy's budget starts again with every run and restart: set %s in --node-config", SETTING)
+        context.state[self.record] = counted
+
+    def counted(self, state: RecordDict) -> ConfigRecord:
+        """Return what a node keeps after one more reply; `ConfigurationError` if it may not give one."""
+        kept = state.config_records.get(self.record)
+        given = 0 if kept is None else kept.get("replies")
+        if not isinstance(given, int) or not 0 <= given < self.replies:
+            raise ConfigurationError(
+                f"this node replies {self.replies} times for its epsilon, and has done so: its budget is spent"
+            )
+        return ConfigRecord({"replies": given + 1})
+
+    @staticmethod
+    def generator(seed: int | None, round_: int, partition: int) -> np.random.Generator | None:
+        """Return what a node draws from in a round; None for the operating system's randomness."""
+        return None if seed is None else generator(seed, "privacy", round_=round_, partition=partition)
+
+    def release(self, rows: Tensor, rngs: Sequence[np.random.Generator | None]) -> None:
+        """Make the updates of k nodes private, in place; what this mod does, without any message.
+
+        Parameters
+        ----------
+        rows : Tensor, shape (k, d), working precision
+            The updates.
+        rngs : sequence of numpy.random.Generator or None; k of them
+            Where the noise comes from, see `generator`.
+        """
+        for row, rng in zip(rows, rngs, strict=True):
+            length = float(torch.linalg.vector_norm(row, dtype=torch.float64))
+            if not math.isfinite(length):
+                row.zero_()
+            elif length > self.clipping_norm:
+                row.mul_(self.clipping_norm / length)
+            if self.deviation == 0:
+                continue
+            for part in row.split(_BLOCK):
+                noise = secret_gaussians(len(part)) if rng is None else rng.standard_normal(len(part))
+                part.add_(torch.from_numpy(noise).mul_(self.deviation))
+
+
+def _keep_variances_positive(x: Tensor, exchange: Exchange) -> None:
+    """Leave a running variance as it was where the noisy update x would make it negative; this costs no privacy."""
+    statistics = statistics_of(exchange.model)
+    for slot in exchange.layout.compressed:
+        before, step = exchange.model[slot.name].reshape(-1), x[slot.start : slot.stop]
+        may_be_variance = slot.name.endswith("running_var") or (slot.name in statistics and "mean" not in slot.name)
+        if may_be_variance and before.min() >= 0 and before.any():
+            step[step >= before] = 0
+
+
+def _further_arrays(exchange: Exchange) -> dict[str, dict[str, Tensor]]:
+    """Return a reply's ArrayRecords beside the model; `ConfigurationError` for an array that can hold no noise."""
+    records = array_records(exchange.answer.content)
+    further = {key: wire.from_arrays(record) for key, record in records.items() if key != exchange.key}
+    for key, record in further.items():
+        for name, tensor in record.items():
+            require(tensor.is_floating_point(), f"array {name!r} of {key!r}", tensor.dtype, "floating for LocalPrivacy")
+    return further

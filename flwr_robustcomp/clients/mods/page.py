@@ -1,0 +1,196 @@
+"""Gradients of minibatches with a variance that vanishes: PAGE (Li, Bao, Zhang and Richtarik 2021)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+from flwr.app import ArrayRecord, ConfigRecord, Context, Message, RecordDict
+from flwr.clientapp.typing import ClientAppCallable
+from torch import Tensor
+
+from flwr_robustcomp.clients.exchange import Exchange, TrainingMod
+from flwr_robustcomp.clients.node import array_records, round_of, seed_of
+from flwr_robustcomp.clients.old_api import is_old
+from flwr_robustcomp.clients.state.folder import in_memory
+from flwr_robustcomp.clients.state.node_vector import NodeVector
+from flwr_robustcomp.clients.update import Reply, dense_update, with_update
+from flwr_robustcomp.compressors.coding.values import is_finite
+from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.flower import LOG, addressed
+from flwr_robustcomp.packing.layout import DEFAULT_UNCOMPRESSED
+from flwr_robustcomp.randomness import generator, global_random_state, set_global_random_state
+
+__all__ = ["FULL_BATCH", "PAGE", "wants_full_batch"]
+
+FULL_BATCH = "full-batch"
+"""The key of the request's config that asks for a gradient of all examples."""
+
+_ESTIMATE = NodeVector("robustcomp.page", "h", "PAGE's estimate")
+"""h, which a node keeps between rounds."""
+
+_MODEL = "robustcomp.page.model"
+"""Name of the ArrayRecord in `Context.state` with the model that h belongs to."""
+
+_OTHER_MINIBATCH = (
+    "PAGE needs the same minibatch twice, and training draws from a global generator. Seed the minibatch by the round and set "
+    "rewind=False, or set rewind=True if training adds no privacy noise"
+)
+
+
+class PAGE(TrainingMod):
+    """A mod that replies with an estimate h_t of the full gradient in the place of a minibatch's gradient.
+
+    Parameters
+    ----------
+    probability : float
+        p in (0, 1], of a round in which all nodes take all of their examples: then h_t = grad F_i(w_t). In other rounds it is
+        h_{t-1} + grad F_iB(w_t) - grad F_iB(w_{t-1}), with one minibatch B for both. It should be near to the minibatch's share
+        of a node's examples; both kinds of round then cost about the same in the mean.
+    reply : {"weights", "update"}
+        What the training function replies with. From weights after several steps it takes the update as if it were a gradient.
+    uncompressed : sequence of str
+        As for `CompressionMod`; batch statistics are those at w_t.
+    seed : int, optional
+        Of the coin, equal on all nodes; by default the run config's ``seed``, else 0.
+    key : str, optional
+        As for `CompressionMod`.
+    rewind : bool, optional
+        True rewinds the global generators of Python, NumPy and torch's CPU before the second call. Never set it where training
+        or an inner mod adds privacy noise, as Opacus and ``LocalDpMod`` do: the noise would cancel. False leaves them alone.
+        So does the default, with a warning if training draws from them.
+
+    Raises
+    ------
+    ConfigurationError
+        For a value out of range; in a round for a server of Flower's old API, which cannot ask a node twice.
+
+    Notes
+    -----
+    With unbiased compressors and `strategies.ByzEF21` this is Byz-DASHA-PAGE (Rammal et al. 2024). `theory.ByzDashaPage` has
+    the theorem: the noise of minibatches leaves no floor, and steps need not become shorter for that.
+
+    *What the training function has to do.* Between full rounds it is called twice, and has to draw the same minibatch both
+    times: from a generator seeded by the round, or with ``rewind``. If the request's config has ``"full-batch"``, it should
+    take all examples (`wants_full_batch`). One that does not look makes h_t a minibatch's gradient in these rounds.
+
+    *Losses need no care.* h and the model that it belongs to are kept together, whatever became of the reply. A node without
+    them, in its first round or after a restart, begins with all of its examples. So does one whose gradient was not finite.
+
+    *The coin* follows from seed and round. Whoever knows the seed can foresee it, which the theorem does not allow for.
+
+    *Cost.* Two vectors as large as the model in `Context.state`. Listed last, innermost, beside `ClientMomentum`. With
+    `LocalPrivacy` behind it each call counts as a reply.
+
+    Examples
+    --------
+    >>> from flwr.clientapp import ClientApp
+    >>> from flwr_robustcomp import CompressionMod, RandomK
+    >>> from flwr_robustcomp.clients import PAGE
+    >>> app = ClientApp(mods=[CompressionMod(RandomK(ratio=0.1, unbiased=True)), PAGE(0.1)])
+    """
+
+    def __init__(
+        self,
+        probability: float,
+        *,
+        reply: Reply = "weights",
+        uncompressed: Sequence[str] = DEFAULT_UNCOMPRESSED,
+        seed: int | None = None,
+        key: str | None = None,
+        rewind: bool | None = None,
+    ) -> None:
+        require(0 < probability <= 1, "probability", probability, "in (0, 1]")
+        super().__init__(reply, uncompressed, key)
+        self.probability = probability
+        self.seed = seed
+        self.rewind = rewind
+        self._warned = False
+
+    def __call__(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
+        """Let the node train, once or twice, and reply with h."""
+        if is_old(message):
+            raise ConfigurationError("PAGE needs a server of Flower's new API: this one's messages have that of the old API")
+        return super().__call__(message, context, call_next)
+
+    def train(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
+        """Ask for a full gradient, or for those of one minibatch at this model and at the last one."""
+        last = context.state.get(_MODEL)
+        if not isinstance(last, ArrayRecord) or not _fits(last, message) or self._is_full(message, context):
+            return super().train(_asking_for_all(message), context, call_next)
+        draws, torch_draws = global_random_state(), torch.get_rng_state()
+        answer = self.ask(message, context, call_next)
+        if answer.has_error():
+            return answer
+        now = self.exchange(message, answer)
+        kept = _ESTIMATE.load(context.state, now.layout.dim, now.layout.working_dtype)
+        if kept is None:  # of an app that left out other arrays
+            return super().train(_asking_for_all(message), context, call_next)
+        if self.rewind:
+            set_global_random_state(draws)
+            torch.set_rng_state(torch_draws)
+        elif self.rewind is None and not self._warned:
+            self._warned = draws != global_random_state() or not torch.equal(torch_draws, torch.get_rng_state())
+            if self._warned:
+                LOG.warning(_OTHER_MINIBATCH)
+        earlier = addressed(RecordDict({**message.content, now.received: ArrayRecord(dict(in_memory(last)))}), message.metadata)
+        answer = self.ask(earlier, context, call_next)
+        if answer.has_error():
+            return answer
+        before = self.exchange(earlier, answer)
+
+        x, aside = dense_update(now.layout, now.model, now.arrays, self.reply)
+        x.sub_(dense_update(before.layout, before.model, before.arrays, self.reply)[0]).add_(kept)
+        now.write(with_update(now.layout, now.model, x, aside, self.reply))
+        _keep(x, now, context)
+        return now.answer
+
+    def rewrite(self, exchange: Exchange, context: Context) -> None:
+        """Reply with the full gradient as it is, and remember it."""
+        _keep(dense_update(exchange.layout, exchange.model, exchange.arrays, self.reply)[0], exchange, context)
+
+    def _is_full(self, message: Message, context: Context) -> bool:
+        """Whether the coin says so; it does where the server tells no round, for then it would always fall alike."""
+        round_ = round_of(message)
+        return not round_ or generator(seed_of(context, self.seed), "page", round_=round_).random() < self.probability
+
+
+def wants_full_batch(message: Message) -> bool:
+    """Whether a request asks the training function for the gradient of all of its examples (`PAGE`).
+
+    Examples
+    --------
+    >>> from flwr.clientapp import ClientApp
+    >>> from flwr_robustcomp.clients import wants_full_batch
+    >>> app = ClientApp()
+    >>> @app.train()
+    ... def train(message, context):
+    ...     batch_size = 10_000 if wants_full_batch(message) else 32
+    """
+    return any(record.get(FULL_BATCH) is True for record in message.content.config_records.values())
+
+
+def _asking_for_all(message: Message) -> Message:
+    """Return the message with the wish in the config that tells the round, which every training function gets."""
+    configs = message.content.config_records
+    name = next((name for name, record in configs.items() if "server-round" in record), "config")
+    wish = ConfigRecord({**configs.get(name, {}), FULL_BATCH: True})
+    return addressed(RecordDict({**message.content, name: wish}), message.metadata)
+
+
+def _fits(model: ArrayRecord, message: Message) -> bool:
+    """Whether a message has a model of this form."""
+
+    def form(record: ArrayRecord) -> list[tuple[str, str, tuple[int, ...]]]:
+        return [(name, array.dtype, tuple(array.shape)) for name, array in record.items()]
+
+    return any(form(record) == form(model) for record in array_records(message.content).values())
+
+
+def _keep(x: Tensor, exchange: Exchange, context: Context) -> None:
+    """Remember h and its model; neither, if h is not finite, for no difference would mend that."""
+    for name in (_ESTIMATE.record, _MODEL):
+        context.state.pop(name, None)
+    if is_finite(x):
+        context.state[_ESTIMATE.record] = _ESTIMATE.kept(x)
+        context.state[_MODEL] = ArrayRecord(dict(array_records(exchange.message.content)[exchange.received]))

@@ -1,0 +1,5 @@
+"""Newton and cubic-regularised directions for a training function."""
+
+from __future__ import annotations
+
+__all__ = []

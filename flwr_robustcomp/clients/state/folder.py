@@ -1,0 +1,301 @@
+"""The state folder: large client state lives in memory-mapped files, and `Context.state` names them."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import mmap
+import os
+import re
+import zlib
+from collections.abc import Callable, Collection, Mapping
+from contextvars import ContextVar
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated, Literal, Self, TypeVar, cast
+
+from flwr.app import Array, ArrayRecord, Context, RecordDict
+from pydantic import Field
+
+from flwr_robustcomp._internal.files import open_regular, replacing
+from flwr_robustcomp.downlink.records import array_bytes, shares_data
+from flwr_robustcomp.downlink.typed_record import TypedRecord
+from flwr_robustcomp.errors import UnknownKeyError, WireError, did_you_mean, require
+from flwr_robustcomp.flower import LOG
+
+__all__ = ["OPEN_FOLDER", "SETTING", "Filed", "hollow", "in_memory", "state_folder", "with_vectors"]
+
+_ALIGNED = 64
+"""Each array begins at a multiple of so many bytes: numpy copies what is not aligned."""
+
+
+class Filed(TypedRecord):
+    """What a node's state says of a record whose bytes lie in a file.
+
+    Attributes
+    ----------
+    run : int
+        The run that wrote the first file.
+    version : int
+        Counts the files of this record.
+    sizes : tuple of int
+        Bytes of each array.
+    checksum : int
+        CRC-32 of all of them: it finds a wrong file, and is no protection against forgers.
+
+    Examples
+    --------
+    >>> import tempfile, torch
+    >>> from pathlib import Path
+    >>> from flwr_robustcomp import to_arrays
+    >>> from flwr_robustcomp.clients.state.folder import Filed, hollow
+    >>> record = to_arrays({"e": torch.ones(3)})
+    >>> with tempfile.TemporaryDirectory() as folder:
+    ...     filed = Filed.write(Path(folder) / "e.state", record, run=1, version=1)
+    ...     found = filed.read_from(Path(folder) / "e.state", hollow(record))
+    >>> found["e"].numpy()
+    array([1., 1., 1.], dtype=float32)
+    """
+
+    format: Literal[1] = 1
+    run: int
+    version: Annotated[int, Field(ge=1)]
+    sizes: Annotated[tuple[int, ...], Field(strict=False)]
+    checksum: int
+
+    @classmethod
+    def write(cls, path: Path, record: ArrayRecord, *, run: int, version: int) -> Self:
+        """Write the bytes of a record's arrays; `OSError` if that cannot be done, and then nothing has changed."""
+        checksum, sizes = 0, []
+        with replacing(path, mode=0o600) as file:  # what a node keeps tells of its data
+            for array in record.values():
+                file.write(array.data)
+                file.write(bytes(_padding(len(array.data))))
+                checksum = zlib.crc32(array.data, checksum)
+                sizes.append(len(array.data))
+        return cls(run=run, version=version, sizes=tuple(sizes), checksum=checksum)
+
+    def read_from(self, path: Path, empty: ArrayRecord) -> ArrayRecord:
+        """Return a record with the bytes of a file.
+
+        Parameters
+        ----------
+        path : Path
+            The file.
+        empty : ArrayRecord
+            The record without its bytes, as `hollow` returns it.
+
+        Returns
+        -------
+        ArrayRecord
+            Its bytes are the file's, mapped into memory. The system reads them when they are needed, and can let them go again.
+
+        Raises
+        ------
+        OSError
+            If the file is missing or cannot be read.
+        ValueError
+            If it is not the one that was written.
+        """
+        size = sum(length + _padding(length) for length in self.sizes)
+        with open_regular(path) as file:
+            if (found := os.fstat(file.fileno()).st_size) != size or len(empty) != len(self.sizes):
+                raise ValueError(f"{path} has {found} bytes in the place of {size}")
+            whole = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
+        record, start, checksum = ArrayRecord(), 0, 0
+        for (name, array), length in zip(empty.items(), self.sizes, strict=True):
+            data = whole[start : start + length]
+            record[name] = _with_data(array, cast("bytes", data))  # it answers as bytes do, but for their methods
+            start += length + _padding(length)
+            checksum = zlib.crc32(data, checksum)
+        if checksum != self.checksum:
+            raise ValueError(f"{path} has another content than was written")
+        return record
+
+
+def hollow(record: ArrayRecord) -> ArrayRecord:
+    """Return a record with the names, dtypes and shapes of its arrays, and without their bytes."""
+    empty = ArrayRecord()
+    for name, array in record.items():
+        empty[name] = _with_data(array, b"")
+    return empty
+
+
+def in_memory(record: ArrayRecord) -> ArrayRecord:
+    """Return a record that needs no file any more, and that Flower can send."""
+    if all(isinstance(array.data, bytes) for array in record.values()):
+        return record
+    own = ArrayRecord()
+    for name, array in record.items():
+        own[name] = _with_data(array, bytes(array.data))
+    return own
+
+
+def _with_data(array: Array, data: bytes) -> Array:
+    other = Array(array.dtype, tuple(array.shape), array.stype, b"")
+    other.data = data  # past the constructor, which takes nothing but bytes
+    return other
+
+
+def _padding(length: int) -> int:
+    return -length % _ALIGNED
+
+
+SETTING = "robustcomp.state_folder"
+"""The key of a SuperNode's ``--node-config`` that names the folder."""
+
+OPEN_FOLDER: ContextVar[Path | None] = ContextVar("state_folder", default=None)
+"""The folder inside `with_vectors`, which takes it out of the node's config so that inner mods do not load the files again."""
+
+_FILED = ".file"
+"""Behind the name of an ArrayRecord in `Context.state`: of the record that says which file has its bytes."""
+
+_OURS = re.compile(r"robustcomp\.([a-z.-]+)")
+"""Names of the ArrayRecords that go into files. What follows the dot is a part of the file's name."""
+
+T = TypeVar("T")
+
+
+def state_folder(node_config: Mapping[str, object]) -> Path | None:
+    """Return the folder that a node's config names; None where it names none.
+
+    Raises
+    ------
+    ConfigurationError
+        For a path that is not absolute, and for a key that is nearly this one.
+
+    Examples
+    --------
+    >>> from flwr_robustcomp.clients.state.folder import state_folder
+    >>> state_folder({"robustcomp.state-folder": "/var/lib/flower-state"}).name
+    'flower-state'
+    """
+    own = {key: value for key, value in node_config.items() if key.startswith("robustcomp")}
+    for key, value in own.items():
+        if key.replace("-", "_") != SETTING:
+            raise UnknownKeyError(f"{key} is no setting of a node, allowed: {SETTING}{did_you_mean(key, [SETTING])}")
+        # Flower chooses the folder in which a ClientApp runs, so that a relative path would lead anywhere.
+        require(isinstance(value, str) and Path(value).is_absolute(), SETTING, value, "an absolute path")
+        return Path(str(value))
+    return None
+
+
+def with_vectors(context: Context, handle: Callable[[Context], T]) -> T:
+    """Let somebody work with the vectors that a node keeps, wherever they lie, and put them back there.
+
+    Parameters
+    ----------
+    context : Context
+        The node's. Its state holds no vectors afterwards, where the node's config names a folder.
+    handle : callable
+        Gets a context whose state holds them. What it leaves there is kept, even if it raises.
+
+    Notes
+    -----
+    Flower saves the state after the reply. If the process ends before that, the state still names the former file of each
+    vector. So that one stays until the next is written. A file that is missing, or not the one that was written, costs the
+    vector, as if the state had been lost.
+    """
+    folder = state_folder(context.node_config)
+    names = {name.removesuffix(_FILED) for name in context.state if name.endswith(_FILED) and _OURS.fullmatch(name)}
+    if folder is None and not names:
+        return handle(context)
+    filed = _filed_in(context.state, names)
+    begins = not any(map(_OURS.fullmatch, context.state))  # a run that lost its files, or had no space for them, goes on
+    files = _Files(folder, context.node_id, next((one.run for one in filed.values()), context.run_id), begins)
+    found = {name: arrays for name, one in filed.items() if (arrays := files.read(name, one, context.state)) is not None}
+    own = copy.copy(context)
+    own.node_config = {key: value for key, value in context.node_config.items() if not key.startswith("robustcomp")}
+    emptied = names | {name + _FILED for name in names}
+    own.state = RecordDict({**{name: one for name, one in context.state.items() if name not in emptied}, **found})
+    opened = OPEN_FOLDER.set(folder)
+    try:
+        return handle(own)
+    finally:
+        OPEN_FOLDER.reset(opened)
+        unchanged = {name: filed[name] for name, arrays in found.items() if _holds(own.state, name, arrays)}
+        kept = files.put(own.state, filed, unchanged)
+        for name in set(context.state) - set(kept):
+            del context.state[name]
+        context.state.update(kept)
+
+
+def _filed_in(state: RecordDict, names: Collection[str]) -> dict[str, Filed]:
+    """Return what a state says of the files of these records."""
+    filed = {}
+    for name in names:
+        try:
+            filed[name] = Filed.read(state[name + _FILED])
+        except WireError as error:
+            LOG.warning("%s is dropped, of another format than this version's: %s", name, error)
+    return filed
+
+
+def _holds(state: RecordDict, name: str, arrays: ArrayRecord) -> bool:
+    record = state.get(name)
+    return isinstance(record, ArrayRecord) and shares_data(record, arrays)
+
+
+@dataclass(frozen=True)
+class _Files:
+    """The files of one node."""
+
+    folder: Path | None
+    node: int
+    run: int
+    begins: bool
+    """Whether the run has kept nothing yet."""
+
+    def name(self, record: str, version: int) -> str:
+        """Return that of a file, which follows from numbers and a name of ours: a state cannot point elsewhere."""
+        return f"{self._prefix}{record.removeprefix('robustcomp.')}.{version}.state"
+
+    @property
+    def _prefix(self) -> str:
+        return f"robustcomp-{self.node}-{self.run}-"
+
+    def read(self, name: str, filed: Filed, state: RecordDict) -> ArrayRecord | None:
+        """Return a record with its bytes; None, and a line in the log, where they are lost."""
+        empty = state.get(name)
+        try:
+            if self.folder is None:
+                raise ValueError(f"the node's config has no {SETTING} any more")
+            if not isinstance(empty, ArrayRecord):
+                raise ValueError("the state does not say what it is")
+            return filed.read_from(self.folder / self.name(name, filed.version), empty)
+        except (OSError, ValueError) as error:
+            LOG.warning("What this node kept as %s is lost, and begins anew: %s", name, error)
+            return None
+
+    def put(self, state: RecordDict, before: Mapping[str, Filed], unchanged: Mapping[str, Filed]) -> RecordDict:
+        """Write what is new into files; return the state that says which ones they are."""
+        kept, cleared, folder = RecordDict(), False, self.folder
+        for name, record in state.items():
+            kept[name] = record
+            if not isinstance(record, ArrayRecord) or not _OURS.fullmatch(name):
+                continue
+            filed = unchanged.get(name)
+            if filed is None and folder is not None and array_bytes(record):
+                try:
+                    if not cleared:
+                        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+                        self._clear(folder, before)
+                        cleared = True
+                    version = before[name].version + 1 if name in before else 1
+                    filed = Filed.write(folder / self.name(name, version), record, run=self.run, version=version)
+                except OSError as error:
+                    LOG.warning("%s cannot be written, so that Flower keeps this node's vectors: %s", SETTING, error)
+                    folder = None
+            if filed is None:
+                kept[name] = in_memory(record)
+            else:
+                kept[name], kept[name + _FILED] = hollow(record), filed.record()
+        return kept
+
+    def _clear(self, folder: Path, before: Mapping[str, Filed]) -> None:
+        """Remove this node's files but those that its state names; those of other runs, too, when a run begins."""
+        named = {self.name(name, filed.version) for name, filed in before.items()}
+        for path in folder.glob(f"robustcomp-{self.node}-*" if self.begins else f"{self._prefix}*"):
+            if path.name not in named:
+                with contextlib.suppress(OSError):  # such as one that is still mapped, on Windows
+                    path.unlink()

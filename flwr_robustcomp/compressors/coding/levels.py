@@ -1,0 +1,486 @@
+"""Quantisation levels, integers in [-s, s], in the shortest of three codes: fixed-width, rANS or sparse."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Protocol
+
+import numpy as np
+import numpy.typing as npt
+
+from flwr_robustcomp import kernels
+from flwr_robustcomp.compressors.coding.bits import (
+    pack_bits,
+    pack_uints,
+    packed_size,
+    padding_is_zero,
+    unpack_bits,
+    unpack_uints,
+)
+from flwr_robustcomp.compressors.coding.entropy import decode_symbols, encode_symbols
+from flwr_robustcomp.compressors.coding.positions import Coding, read_positions, write_positions
+from flwr_robustcomp.compressors.coding.rans import (
+    BITS,
+    RANGE,
+    READING,
+    SEGMENT,
+    Levels,
+    Words,
+    frequencies_of,
+    read_segments,
+    words_of,
+    write_segments,
+)
+from flwr_robustcomp.compressors.coding.ternary import Planes, check_planes
+from flwr_robustcomp.compressors.ops.buckets import Magnitudes, add_levels, magnitudes_of
+from flwr_robustcomp.errors import WireError
+
+__all__ = [
+    "LARGEST",
+    "Bitmaps",
+    "CodedLevels",
+    "FixedLevels",
+    "Integers",
+    "LevelEntries",
+    "LevelForm",
+    "PackedLevels",
+    "add_coded",
+    "encode_levels",
+    "unpacked",
+]
+
+
+class FixedLevels(Protocol):
+    """A form of known size."""
+
+    @property
+    def s(self) -> int:
+        """The largest magnitude."""
+
+    def size(self, d: int) -> int:
+        """Return the bytes of d levels."""
+
+    def pack(self, levels: Levels) -> bytes:
+        """Write levels, shape (d,)."""
+
+    def unpack(self, body: bytes, d: int) -> Levels:
+        """Read d levels; raises `WireError` unless the bytes are what `pack` makes of them."""
+
+
+@dataclass(frozen=True)
+class Integers:
+    """A level as the integer level + s, of ceil(log2(2 s + 1)) bits."""
+
+    s: int
+
+    @property
+    def width(self) -> int:
+        """The bits of a level."""
+        return (2 * self.s).bit_length()
+
+    def size(self, d: int) -> int:
+        """Return ceil(d width / 8)."""
+        return packed_size(d, self.width)
+
+    def pack(self, levels: Levels) -> bytes:
+        """Write the integers end to end."""
+        return pack_uints((levels.astype(np.int32) + self.s).astype(np.uint32), self.width)
+
+    def unpack(self, body: bytes, d: int) -> Levels:
+        """Read them."""
+        if len(body) != self.size(d) or not padding_is_zero(body, d * self.width):
+            raise WireError(f"{d} levels must take {self.size(d)} bytes, and padding bits must be zero")
+        symbols = unpack_uints(body, d, self.width)
+        if int(symbols.max()) > 2 * self.s:
+            raise WireError(f"levels must lie in [-{self.s}, {self.s}]")
+        return (symbols.astype(np.int32) - self.s).astype(np.int16)
+
+
+@dataclass(frozen=True)
+class Bitmaps:
+    """Levels -1, 0 and 1 as two bitmaps: of the ones, and of the minus ones."""
+
+    s: int = 1
+
+    def size(self, d: int) -> int:
+        """Return 2 ceil(d / 8)."""
+        return 2 * packed_size(d)
+
+    def pack(self, levels: Levels) -> bytes:
+        """Write the bitmaps."""
+        return pack_bits(levels > 0) + pack_bits(levels < 0)
+
+    def unpack(self, body: bytes, d: int) -> Levels:
+        """Read them."""
+        plus, minus = planes = self.planes(body, d)
+        check_planes(planes, d)
+        return unpack_bits(plus, d).astype(np.int16) - unpack_bits(minus, d)
+
+    def planes(self, body: bytes, d: int) -> Planes:
+        """Return the two bitmaps."""
+        if len(body) != self.size(d):
+            raise WireError(f"two bitmaps must take {self.size(d)} bytes, got {len(body)}")
+        return body[: packed_size(d)], body[packed_size(d) :]
+
+
+LARGEST = 1023
+"""Magnitude of a level. So sums of 1024 squares stay below 2^31."""
+
+_HEAD = struct.Struct("<hB")
+
+
+def encode_levels(levels: Levels) -> bytes:
+    """Encode levels, shape (d,), that lie within `LARGEST` and span at most 256 whole numbers.
+
+    Returns
+    -------
+    bytes
+        The smallest level; how much larger the largest is; the frequencies of all between them, the largest excepted; half the
+        bytes of each segment, the last excepted; the segments.
+    """
+    low, high = int(levels.min()), int(levels.max())
+    head = _HEAD.pack(low, high - low)
+    if low == high:
+        return head
+    frequencies = frequencies_of(_counts(levels, low, high))
+    data, sizes = write_segments(levels, words_of(frequencies, low))
+    return head + pack_uints(frequencies[:-1], BITS) + (sizes[:-1] // 2).astype("<u2").tobytes() + data
+
+
+@dataclass(frozen=True, eq=False)
+class CodedLevels:
+    """What `encode_levels` made, of which only the frequencies have been read.
+
+    Attributes
+    ----------
+    d : int
+        Number of levels.
+    frequencies : numpy.ndarray, shape (range,), uint16
+        Of the smallest level and those that follow.
+    words : Words
+        Their words.
+    segments : numpy.ndarray, uint8
+        Their bytes.
+    ends : numpy.ndarray, shape (segments,), int64
+        Where the bytes of each segment end.
+    """
+
+    d: int
+    frequencies: npt.NDArray[np.uint16]
+    words: Words
+    segments: npt.NDArray[np.uint8]
+    ends: npt.NDArray[np.int64]
+
+    @classmethod
+    def read(cls, body: bytes, start: int, d: int, largest: int) -> CodedLevels | Levels:
+        """Read d levels of magnitude ``largest`` at most from ``body[start:]``; return an array if all are the same.
+
+        Raises
+        ------
+        WireError
+            If the frequencies or the sizes of segments are truncated, or not what a writer makes. The segments themselves are
+            not looked at.
+        """
+        if len(body) < start + _HEAD.size:
+            raise WireError("truncated levels")
+        low, span = _HEAD.unpack_from(body, start)
+        start += _HEAD.size
+        if low < -largest or low + span > largest:
+            raise WireError(f"levels must lie in [-{largest}, {largest}], got [{low}, {low + span}]")
+        if not span:
+            if len(body) != start:
+                raise WireError("levels that are all the same are followed by nothing")
+            return np.full(d, low, np.int16)
+        stop, count = start + packed_size(span, BITS), -(-d // SEGMENT)
+        if len(body) < stop + 2 * (count - 1):
+            raise WireError("truncated frequencies of levels")
+        if not padding_is_zero(body[start:stop], span * BITS):
+            raise WireError("padding bits must be zero")
+        frequencies = np.zeros(span + 1, np.uint16)
+        frequencies[:-1] = unpack_uints(body[start:stop], span, BITS)
+        last = (1 << BITS) - int(frequencies.sum())
+        if last <= 0 or not frequencies[0]:
+            raise WireError("the frequencies of levels must begin and end above zero")
+        frequencies[-1] = last
+        segments = np.frombuffer(body, np.uint8, offset=stop + 2 * (count - 1))
+        ends = np.full(count, segments.size, np.int64)
+        np.cumsum(2 * np.frombuffer(body, "<u2", count - 1, stop).astype(np.int64), out=ends[:-1])
+        if count > 1 and ends[-2] > segments.size:
+            raise WireError("truncated segments of levels")
+        return cls(d, frequencies, words_of(frequencies, low), segments, ends)
+
+    def levels(self) -> Levels:
+        """Return the levels, shape (d,); raises `WireError` if the segments are not an encoding."""
+        levels = read_segments(self.segments, self.ends, self.d, self.words)
+        if levels is None:
+            raise WireError("the segments are not an encoding of levels")
+        return levels
+
+    def measured(self, s: int, bucket: int | None) -> Magnitudes:
+        """Return the magnitudes in each bucket; raises `WireError` unless all is what a writer makes of these levels."""
+        measure = kernels.kernel("measure_words")
+        if measure is None:
+            levels = self.levels()
+            counts = _counts(levels, self.words.low, self.words.low + self.frequencies.size - 1)
+            found = magnitudes_of(levels, s, bucket)
+        else:
+            counts, found = self._measured_by(measure, s, bucket)
+        if not np.array_equal(frequencies_of(counts), self.frequencies):
+            raise WireError("the frequencies are not those of the levels")
+        return found
+
+    def _measured_by(self, measure: kernels.Kernel, s: int, bucket: int | None) -> tuple[npt.NDArray[np.int64], Magnitudes]:
+        """Return how often each level occurs, and the magnitudes, from one look at the segments."""
+        cell = min(bucket or SEGMENT, SEGMENT)
+        cells = np.zeros((-(-self.d // cell), 5), np.int64)
+        tables, data, ends = (kernels.address(array) for array in (self.words.memory, self.segments, self.ends))
+        seen: list[npt.NDArray[np.uint32]] = []
+        refused = []
+
+        def part(start: int, stop: int) -> None:
+            own = np.zeros(RANGE, np.uint32)  # two threads must not count in the same place
+            if not measure(kernels.address(cells), kernels.address(own), start, stop, cell, s, tables, data, ends):
+                refused.append(start)
+            seen.append(own)
+
+        kernels.in_parts(part, self.d, steps=READING * self.d, unit=SEGMENT)
+        if refused:
+            raise WireError("the segments are not an encoding of levels")
+        counts = self._levels_seen(np.sum(seen, axis=0, dtype=np.uint32))
+        return counts, Magnitudes.of_cells(cells, bucket // cell if bucket else len(cells))
+
+    def _levels_seen(self, seen: npt.NDArray[np.uint32]) -> npt.NDArray[np.int64]:
+        """Return how often each level occurs, given how often each word does."""
+        tables = self.words.tables
+        inside = np.arange(tables["levels"].shape[1]) < tables["lengths"][:, None]
+        times = np.repeat(seen, tables["lengths"])
+        counts = np.bincount(tables["levels"][inside].astype(np.int64) - self.words.low, times, self.frequencies.size)
+        whole: npt.NDArray[np.int64] = counts.astype(np.int64)
+        whole[0] -= whole.sum() - self.d  # what fills up the last word of a segment
+        return whole
+
+
+def add_coded(
+    out: npt.NDArray[np.floating], coded: Sequence[CodedLevels], steps: npt.NDArray[np.floating], bucket: int | None
+) -> None:
+    """Add m vectors of levels times their step to ``out`` in place, one after the other, a segment of all of them at a time.
+
+    Parameters
+    ----------
+    out : numpy.ndarray, shape (d,), float32 or float64, contiguous
+        The accumulator.
+    coded : sequence of CodedLevels, m of them
+        That were checked.
+    steps : numpy.ndarray, shape (m, n), of the dtype of ``out``
+        Of each vector and bucket.
+    """
+    add = kernels.kernel(f"add_words_f{8 * out.itemsize}")
+    if add is None:
+        for one, row in zip(coded, steps, strict=True):
+            add_levels(out, one.levels(), row, bucket)
+        return
+    tables, data, ends = (
+        np.array([kernels.address(array) for array in arrays], np.uintp)
+        for arrays in ([c.words.memory for c in coded], [c.segments for c in coded], [c.ends for c in coded])
+    )
+    steps = np.ascontiguousarray(steps)
+    pointers = [kernels.address(array) for array in (tables, data, ends, steps)]
+
+    def part(start: int, stop: int) -> None:
+        add(kernels.address(out), start, stop, len(coded), *pointers, bucket or out.size, steps.shape[1])
+
+    kernels.in_parts(part, out.size, steps=out.size * len(coded), unit=SEGMENT)
+
+
+def _counts(levels: Levels, low: int, high: int) -> npt.NDArray[np.int64]:
+    """Return how often each level from ``low`` to ``high`` occurs."""
+    count = kernels.kernel("count_levels")
+    if count is None or not levels.flags.c_contiguous:
+        # numpy widens levels to 8 bytes before it counts them: so a part at a time.
+        parts = (levels[start : start + SEGMENT] - low for start in range(0, levels.size, SEGMENT))
+        return np.asarray(np.sum([np.bincount(part, minlength=high - low + 1) for part in parts], axis=0))
+    counts, smallest = np.zeros(RANGE, np.int64), np.array(low, np.int16)
+    count(kernels.address(counts), kernels.address(levels), levels.size, kernels.address(smallest))
+    return counts[: high - low + 1]
+
+
+@dataclass(frozen=True, eq=False)
+class LevelEntries:
+    """d levels, given by those that are not zero.
+
+    Attributes
+    ----------
+    d : int
+        Number of levels.
+    index : numpy.ndarray, shape (k,), int64
+        Ascending.
+    values : numpy.ndarray, shape (k,), int16
+        Not zero.
+    """
+
+    d: int
+    index: npt.NDArray[np.int64]
+    values: Levels
+
+    def levels(self) -> Levels:
+        """Return all levels, shape (d,)."""
+        levels = np.zeros(self.d, np.int16)
+        levels[self.index] = self.values
+        return levels
+
+    def measured(self, s: int, bucket: int | None) -> Magnitudes:
+        """Return the magnitudes in each bucket."""
+        size = bucket or self.d
+        numbers = np.zeros((-(-self.d // size), 5), np.int64)
+        buckets, starts = np.unique(self.index // size, return_index=True)
+        m = np.abs(self.values.astype(np.int64))
+        columns = [np.add.reduceat(row, starts, dtype=np.int64) for row in (m != 0, m == s, m, np.square(m))]
+        numbers[buckets] = np.column_stack([*columns, np.maximum.reduceat(m, starts)])
+        return Magnitudes(numbers)
+
+    def add_to(self, out: npt.NDArray[np.floating], steps: npt.NDArray[np.floating], bucket: int | None) -> None:
+        """Add the levels times the step of their bucket, shape (n,), to ``out`` in place."""
+        out[self.index] += self.values.astype(out.dtype) * steps[self.index // (bucket or self.d)]
+
+
+_FIXED, _WORDS, _ENTRIES, _WIDE = range(4)
+
+_SPARSE = 32
+"""If at most one level in so many is not zero, entries are shorter than words, which hold no more than eight zeros."""
+
+_SIZES = struct.Struct("<II")
+
+PackedLevels = CodedLevels | LevelEntries | Levels
+"""Levels as they were read: still coded, as entries, or unpacked."""
+
+
+@dataclass(frozen=True)
+class LevelForm:
+    """How the levels of a quantiser travel.
+
+    Attributes
+    ----------
+    fixed : FixedLevels
+        The form of known size.
+    coding : {"entropy", "fixed"}
+        Whether the others may be used.
+
+    Notes
+    -----
+    With ``coding="entropy"`` a byte names the form, which follows from the levels alone:
+
+    - *entries*, if at most one level in 32 is not zero;
+    - else *words*, if the levels lie within 1023 and span at most 256 numbers;
+    - else *wide*: the coder of `entropy`, one symbol for each level.
+
+    The fixed form is written instead unless that one is shorter.
+    """
+
+    fixed: FixedLevels
+    coding: Coding
+
+    def largest(self, d: int) -> int:
+        """Return the most bytes of d levels; exact for the fixed form."""
+        return self.fixed.size(d) + (self.coding == "entropy")
+
+    def write(self, levels: Levels) -> bytes:
+        """Write levels, shape (d,)."""
+        if self.coding == "fixed":
+            return self.fixed.pack(levels)
+        form, data = _suiting(levels), b""
+        if form == _WORDS:
+            data = encode_levels(levels)
+        elif form == _ENTRIES:
+            index = np.flatnonzero(levels)
+            positions = write_positions(index, levels.size, "entropy")
+            data = _SIZES.pack(index.size, len(positions)) + positions + self.write(levels[index])
+        else:
+            data = encode_symbols(levels.astype(np.int32) + self.fixed.s)
+        if len(data) < self.fixed.size(levels.size):
+            return bytes([form]) + data
+        return bytes([_FIXED]) + self.fixed.pack(levels)
+
+    def read(self, body: bytes, start: int, d: int) -> PackedLevels:
+        """Read what `write` made of d levels, as far as their use needs; errors as `measured`."""
+        if self.coding == "fixed":
+            return self.fixed.unpack(body[start:], d)
+        form, start = body[start] if start < len(body) else -1, start + 1
+        if form == _FIXED:
+            return self.fixed.unpack(body[start:], d)
+        if form == _WORDS:
+            return CodedLevels.read(body, start, d, min(self.fixed.s, LARGEST))
+        if form == _ENTRIES:
+            return self._read_entries(body, start, d)
+        if form == _WIDE:
+            symbols = decode_symbols(body[start:], d, 2 * self.fixed.s + 1)
+            return (symbols - self.fixed.s).astype(np.int16)
+        raise WireError("the form of the levels must be 0, 1, 2 or 3")
+
+    def measured(self, body: bytes, start: int, d: int, bucket: int | None) -> Magnitudes:
+        """Return the magnitudes in each bucket of what `write` made of d levels.
+
+        Raises
+        ------
+        WireError
+            If the bytes are not what `write` makes of any levels. All of them are looked at.
+        """
+        packed = self.read(body, start, d)
+        if self.coding == "fixed":
+            return magnitudes_of(unpacked(packed), self.fixed.s, bucket)
+        if isinstance(packed, np.ndarray):
+            found, form = magnitudes_of(packed, self.fixed.s, bucket), _suiting(packed)
+        else:
+            found = packed.measured(self.fixed.s, bucket)
+            form = _ENTRIES if 0 < int(found.some.sum()) * _SPARSE <= d else _WORDS
+        if body[start] == _FIXED:
+            canonical = self.write(unpacked(packed)) == body[start:]
+        else:
+            canonical = body[start] == form and len(body) - start - 1 < self.fixed.size(d)
+        if not canonical:
+            raise WireError("the levels must be in the form that suits them")
+        return found
+
+    def add(
+        self, out: npt.NDArray[np.floating], packed: Sequence[PackedLevels], steps: npt.NDArray[np.floating], bucket: int | None
+    ) -> None:
+        """Add m vectors of levels times their steps, shape (m, n), to ``out`` in place.
+
+        The order is that of the vectors, first of those in words and then of the others, on every processor.
+        """
+        steps = steps.astype(out.dtype)
+        coded = [i for i, one in enumerate(packed) if isinstance(one, CodedLevels)]
+        if coded:
+            add_coded(out, [one for one in packed if isinstance(one, CodedLevels)], steps[coded], bucket)
+        for one, row in zip(packed, steps, strict=True):
+            if isinstance(one, LevelEntries):
+                one.add_to(out, row, bucket)
+            elif isinstance(one, np.ndarray):
+                add_levels(out, one, row, bucket)
+
+    def _read_entries(self, body: bytes, start: int, d: int) -> LevelEntries:
+        if len(body) < start + _SIZES.size:
+            raise WireError("truncated entries")
+        k, size = _SIZES.unpack_from(body, start)
+        start += _SIZES.size
+        if not 0 < k * _SPARSE <= d or len(body) < start + size:
+            raise WireError(f"entries must be 1 to {d // _SPARSE}, with {size} bytes of positions, got {k}")
+        index = read_positions(body[start : start + size], k, d, "entropy")
+        found = self.measured(body, start + size, k, None)
+        if found.some[0] != k:
+            raise WireError("a level of zero is no entry")
+        return LevelEntries(d, index, unpacked(self.read(body, start + size, k)))
+
+
+def unpacked(packed: PackedLevels) -> Levels:
+    """Return the levels, shape (d,)."""
+    return packed if isinstance(packed, np.ndarray) else packed.levels()
+
+
+def _suiting(levels: Levels) -> int:
+    """Return the form that suits levels, the fixed one aside."""
+    if 0 < int(np.count_nonzero(levels)) * _SPARSE <= levels.size:
+        return _ENTRIES
+    low, high = int(levels.min()), int(levels.max())
+    return _WORDS if high - low < RANGE and max(-low, high) <= LARGEST else _WIDE

@@ -1,0 +1,308 @@
+"""Sparse indices: k positions out of d in about log2 C(d, k) bits, coded in O(k) with Tunstall's code (1967).
+
+A set is written by its gaps, the numbers of places that are left out before each position. Gaps of a random set are geometric:
+their r lowest bits are close to uniform and travel as they are. Their quotients g >> r, in unary, make a string of independent
+bits, of which Tunstall's code (`tunstall`) leaves little more than the entropy.
+
+r is the largest number for which at least half of the bits of that string are zeros. So their share of ones lies between 2/7
+and 1/2 whatever k and d are. A random set takes at most 1.5 % more than log2 C(d, k) bits, near 0.34 d, and less than 0.7 %
+more below d / 50. Of more than d / 2 positions, those that are left out are written.
+
+r and the words follow from k and d alone, and each set has one form. Where it is longer than a form of fixed size (a bitmap, or
+k numbers), that one is written: of very few positions, or of sets that are far from random.
+"""
+
+from __future__ import annotations
+
+import heapq
+from dataclasses import dataclass
+from functools import cache
+from typing import Literal, get_args
+
+import numpy as np
+import numpy.typing as npt
+
+from flwr_robustcomp import kernels
+from flwr_robustcomp.compressors.coding.bits import (
+    pack_bits,
+    pack_uints,
+    packed_size,
+    padding_is_zero,
+    unpack_bits,
+    unpack_uints,
+    view_bytes,
+)
+from flwr_robustcomp.errors import WireError, require
+
+__all__ = [
+    "SIXTEENTHS",
+    "Coding",
+    "Positions",
+    "Words",
+    "check_coding",
+    "fixed_size",
+    "largest_size",
+    "read_fixed",
+    "read_ones",
+    "read_positions",
+    "words_of",
+    "write_bits",
+    "write_fixed",
+    "write_positions",
+]
+
+# Tunstall's code: a string of bits as bytes, each of which stands for one of 256 words (Tunstall 1967).
+#
+# It is the mirror image of Huffman's code. Huffman gives words of one length codes of different lengths. Tunstall gives words
+# of different lengths codes of one length, eight bits here. So a reader can look up each byte without having read those before
+# it.
+#
+# The words are the leaves of a tree: every string begins with exactly one of them. The tree grows in 255 steps, each of which
+# replaces the most probable word by the two that are one bit longer. Bits are taken to be independent, with a share of a / 16
+# ones. For a = 8 a byte stands for its own bits.
+
+SIXTEENTHS = 16
+"""The share of ones is a multiple of 1 / 16: a finer one saves 0.1 %."""
+
+_CODES = 256
+_ONES = 8
+"""No word has more ones."""
+
+Mask = npt.NDArray[np.bool_]
+
+
+@dataclass(frozen=True, eq=False)
+class Words:
+    """The words of one share of ones.
+
+    Attributes
+    ----------
+    entries : numpy.ndarray, shape (256, 10), uint8
+        For each byte ten numbers: the places of the ones in its word, filled up with zeros to eight; how many ones there are;
+        and the word's length.
+    codes : numpy.ndarray, shape (2**longest,), uint16
+        For the next ``longest`` bits of a string: the byte of the word that they begin with, plus 256 times its length.
+    shortest, longest : int
+        Bits of the shortest and of the longest word.
+    """
+
+    entries: npt.NDArray[np.uint8]
+    codes: npt.NDArray[np.uint16]
+    shortest: int
+    longest: int
+
+
+@cache
+def words_of(a: int) -> Words:
+    """Return the words for a share of a / 16 ones, 5 <= a <= 8: they have up to 14 bits, and up to eight ones.
+
+    Notes
+    -----
+    At first byte 0 stands for the empty word. Each step takes the most probable word; of equally probable ones, that of the
+    smallest byte. With a zero added to its end the word keeps its byte, and with a one added it gets the next free byte.
+    Probabilities are whole numbers, so that every machine finds the same words.
+    """
+    words = [(0, 0)]
+    heap = [(-(SIXTEENTHS ** (4 * _ONES)), 0)]  # (minus the probability, byte); 1 is so large that no division has a rest
+    for free in range(1, _CODES):
+        share, byte = heapq.heappop(heap)
+        bits, length = words[byte]
+        words[byte] = bits, length + 1
+        words.append((bits | 1 << length, length + 1))
+        heapq.heappush(heap, (share * (SIXTEENTHS - a) // SIXTEENTHS, byte))
+        heapq.heappush(heap, (share * a // SIXTEENTHS, free))
+    lengths = [length for _, length in words]
+    codes, entries = np.empty(1 << max(lengths), np.uint16), np.zeros((_CODES, _ONES + 2), np.uint8)
+    for byte, (bits, length) in enumerate(words):
+        codes[bits :: 1 << length] = byte | length << 8
+        ones = [place for place in range(length) if bits >> place & 1]
+        entries[byte, : len(ones)] = ones
+        entries[byte, _ONES:] = len(ones), length
+    return Words(entries, codes, min(lengths), max(lengths))
+
+
+def write_bits(string: Mask, words: Words) -> bytes:
+    """Write bits that end with a one, shape (n,); zeros are added until a word ends."""
+    windows = np.zeros(string.size, np.uint16)
+    padded = np.pad(string, (0, words.longest)).astype(np.uint16)
+    for place in range(words.longest):
+        windows |= padded[place : place + string.size] << np.uint16(place)
+    codes = words.codes[windows]  # as if a word began at every bit; the lengths then show where words do begin
+    lengths, starts, start = (codes >> 8).tolist(), [], 0
+    while start < string.size:
+        starts.append(start)
+        start += lengths[start]
+    return codes[starts].astype(np.uint8).tobytes()
+
+
+def read_ones(data: bytes, words: Words) -> tuple[npt.NDArray[np.int64], int]:
+    """Return the places of the ones in the string that bytes stand for, and where the word of the last byte begins."""
+    entries = words.entries[np.frombuffer(data, np.uint8)]
+    ends = np.cumsum(entries[:, _ONES + 1], dtype=np.int64)
+    starts = ends - entries[:, _ONES + 1]
+    there = np.arange(_ONES) < entries[:, _ONES, None]
+    return (starts[:, None] + entries[:, :_ONES])[there], int(starts[-1])
+
+
+Coding = Literal["entropy", "fixed"]
+"""The smallest form that the encoder finds, or one of known size."""
+
+Positions = npt.NDArray[np.int64]
+
+_FIXED, _GAPS = b"\0", b"\1"
+
+
+def check_coding(coding: str) -> None:
+    """Raise unless ``coding`` is a `Coding`."""
+    require(coding in get_args(Coding), "coding", coding, f"one of {', '.join(get_args(Coding))}")
+
+
+def fixed_size(k: int, d: int) -> int:
+    """Return the bytes of the fixed form."""
+    return packed_size(d) if _is_bitmap(k, d) else packed_size(k, _width(d))
+
+
+def largest_size(k: int, d: int, coding: Coding) -> int:
+    """Return the most bytes that `write_positions` makes; exact for the fixed form."""
+    return fixed_size(k, d) + (coding == "entropy")
+
+
+def write_positions(index: Positions, d: int, coding: Coding) -> bytes:
+    """Write ascending distinct positions below d, shape (k,), k >= 1; before all but fixed ones a byte names the form."""
+    if coding == "fixed":
+        return write_fixed(index, d)
+    written = _write_gaps(index, d)
+    return _GAPS + written if len(written) <= fixed_size(index.size, d) else _FIXED + write_fixed(index, d)
+
+
+def read_positions(data: bytes, k: int, d: int, coding: Coding) -> Positions:
+    """Read k positions below d.
+
+    Returns
+    -------
+    numpy.ndarray, shape (k,), int64
+        Ascending, distinct.
+
+    Raises
+    ------
+    WireError
+        If the bytes are not what `write_positions` makes of some k positions. Nothing larger than O(k) is allocated.
+    """
+    if coding == "fixed":
+        return read_fixed(data, k, d)
+    form, written = data[:1], data[1:]
+    if form == _GAPS and len(written) <= fixed_size(k, d):
+        return _read_gaps(written, k, d)
+    if form != _FIXED:
+        raise WireError(f"positions must be in form 1 or, if that is shorter, in form 0, got {form.hex() or 'none'}")
+    index = read_fixed(written, k, d)
+    if len(_write_gaps(index, d)) <= len(written):
+        raise WireError("positions must be in their shortest form")
+    return index
+
+
+# -- gaps -----------------------------------------------------------------------------------------------------------------
+
+
+def _write_gaps(index: Positions, d: int) -> bytes:
+    if 2 * index.size > d:
+        index = _others(index, d)
+    if not (k := index.size):
+        return b""
+    r, words = _parameters(k, d)
+    if (write := kernels.kernel("write_gaps")) is None:
+        gaps = np.diff(index, prepend=-1) - 1
+        ends = np.cumsum(gaps >> r) + np.arange(k)  # place of the one after each quotient's zeros
+        string = np.zeros(int(ends[-1]) + 1, np.bool_)
+        string[ends] = True
+        return write_bits(string, words) + (pack_uints((gaps & ((1 << r) - 1)).astype(np.uint32), r) if r else b"")
+    index = np.ascontiguousarray(index, np.int64)
+    bits = k + (d - k >> r)  # at most
+    string = np.zeros(packed_size(bits), np.uint8)
+    high, low = np.empty(bits // words.shortest + 1, np.uint8), np.empty(packed_size(k, r), np.uint8)
+    to, table = (kernels.address(high), kernels.address(low)), kernels.address(words.codes)
+    size = write(kernels.address(index), k, r, kernels.address(string), string.size, table, words.longest, *to)
+    return high[:size].tobytes() + low.tobytes()
+
+
+def _read_gaps(data: bytes, k: int, d: int) -> Positions:
+    if 2 * k > d:
+        return _others(_read_gaps(data, d - k, d), d)
+    if not k:
+        if data:
+            raise WireError("all positions take no bytes")
+        return np.empty(0, np.int64)
+    r, words = _parameters(k, d)
+    size = len(data) - packed_size(k, r)
+    if size <= 0 or (r and not padding_is_zero(data, k * r)):
+        raise WireError("positions are truncated, or padding bits are not zero")
+    index = np.empty(k, np.int64)
+    if (read := kernels.kernel("read_gaps")) is None:
+        ones, last = read_ones(data[:size], words)
+        valid = ones.size == k and int(ones[-1]) >= last
+        if valid:
+            gaps = np.diff(ones, prepend=-1) - 1 << r
+            if r:
+                gaps |= unpack_uints(data[size:], k, r)
+            np.cumsum(gaps + 1, out=index)
+            index -= 1
+            valid = bool(index[-1] < d)
+    else:
+        valid = read(kernels.address(view_bytes(data)), size, r, kernels.address(words.entries), k, d, kernels.address(index))
+    if not valid:
+        raise WireError(f"positions must be {k} below {d}, in their one form")
+    return index
+
+
+def _parameters(k: int, d: int) -> tuple[int, Words]:
+    """Return r and the words, 1 <= k <= d / 2.
+
+    The string has k ones, one for each gap. The gaps add up to d - k. Their remainders are (2^r - 1) / 2 on average, so that
+    the quotients add up to (d - k - k (2^r - 1) / 2) / 2^r, the number of zeros. That makes a share of
+    2 k 2^r / (2 d + (2^r - 1) k) ones. r is the largest for which this is at most 1/2; the share is then above 2/7.
+    """
+    r = (-(-(2 * d - k + 1) // (3 * k)) - 1).bit_length() - 1  # the largest with (3 2^r + 1) k <= 2 d
+    ones, bits = 2 * k << r, 2 * d + ((1 << r) - 1) * k
+    return r, words_of((2 * SIXTEENTHS * ones + bits) // (2 * bits))
+
+
+def _others(index: Positions, d: int) -> Positions:
+    """Return the positions below d that are not among these."""
+    mask = np.ones(d, np.bool_)
+    mask[index] = False
+    return np.flatnonzero(mask).astype(np.int64, copy=False)
+
+
+# -- the fixed form -------------------------------------------------------------------------------------------------------
+
+
+def write_fixed(index: Positions, d: int) -> bytes:
+    """Write positions as a bitmap or as numbers of one width, whichever is shorter for k and d."""
+    if not _is_bitmap(index.size, d):
+        return pack_uints(index.astype(np.uint32), _width(d))
+    mask = np.zeros(d, np.bool_)
+    mask[index] = True
+    return pack_bits(mask)
+
+
+def read_fixed(data: bytes, k: int, d: int) -> Positions:
+    """Read what `write_fixed` made; errors as `read_positions`."""
+    bitmap = _is_bitmap(k, d)
+    if len(data) != fixed_size(k, d) or not padding_is_zero(data, d if bitmap else k * _width(d)):
+        raise WireError("positions are truncated, or padding bits are not zero")
+    if bitmap:
+        index = np.flatnonzero(unpack_bits(data, d)).astype(np.int64, copy=False)
+    else:
+        index = unpack_uints(data, k, _width(d)).astype(np.int64)
+    if index.size != k or index[-1] >= d or bool((np.diff(index) <= 0).any()):
+        raise WireError(f"positions must be {k} ascending distinct numbers below {d}")
+    return index
+
+
+def _is_bitmap(k: int, d: int) -> bool:
+    return d <= k * _width(d)
+
+
+def _width(d: int) -> int:
+    """Bits of a position below d."""
+    return max(1, (d - 1).bit_length())

@@ -1,0 +1,344 @@
+"""Interleaved rANS over words, which are short runs of quantisation levels.
+
+The coder's state x lies in [2^16, 2^32). To write a word of frequency f whose slots begin at c, the lower 16 bits of x are sent
+if x >= 2^20 f; then x becomes (x div f) 2^12 + x mod f + c. Reading undoes both (Duda 2013). With one state, each step would
+have to wait for the last one. So the words of a segment go to up to four states (*lanes*) in turn. All 16 bits that are sent
+lie in one stream, in the order in which a reader needs them (Giesen 2014).
+
+A segment of 16,384 levels is coded on its own. So several threads can read segments at once, and a sum of many vectors unpacks
+one segment of each at a time.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+import numpy.typing as npt
+
+from flwr_robustcomp import kernels
+
+__all__ = [
+    "BITS",
+    "RANGE",
+    "READING",
+    "SEGMENT",
+    "TABLES",
+    "Levels",
+    "Words",
+    "frequencies_of",
+    "read_segments",
+    "words_of",
+    "write_segments",
+]
+
+# Short runs of levels as single symbols, so that an entropy coder has fewer steps to make.
+#
+# Levels that are mostly 0 carry one or two bits each, and a coder's step takes the same time however few bits it writes. So the
+# coder writes *words* of one to eight levels. The words are the leaves of a tree. At first these are the levels themselves.
+# Then the most probable leaf is replaced by its continuations, again and again, while there are at most 256 leaves (Tunstall
+# 1967). A word of eight levels is not continued, nor one with a probability below 1/256, whose continuations would cost more
+# than they save. Every sequence of levels is cut into words in one way only. The probability of a word is the product of those
+# of its levels, so that only the frequencies of single levels have to travel.
+
+BITS = 12
+"""Of a frequency: those of all levels add up to 2^12, and so do those of all words."""
+
+RANGE = 256
+"""How many levels a model can have, from the smallest to the largest; and how many words."""
+
+_LONGEST = 8
+"""Levels of a word, at most."""
+
+_SLOTS = 1 << BITS
+"""What frequencies add up to."""
+
+_WHOLE = 1 << 30
+"""Stands for the probability 1 while the tree grows, in whole numbers that are the same everywhere."""
+
+TABLES = np.dtype(
+    [
+        ("frequencies", "<u2", _SLOTS),
+        ("offsets", "<u2", _SLOTS),
+        ("words", "u1", _SLOTS),
+        ("levels", "<i2", (RANGE, _LONGEST)),
+        ("lengths", "u1", RANGE),
+    ]
+)
+"""What a reader looks up, as `Tables` in kernels/words.h: for each of 4096 slots the frequency of its word, its place among the
+word's slots, and the word; for each word its levels and their number."""
+
+Frequencies = npt.NDArray[np.uint16]
+
+
+@dataclass(frozen=True, eq=False)
+class Words:
+    """The words of a model.
+
+    Attributes
+    ----------
+    low : int
+        The smallest level.
+    memory : numpy.ndarray, uint8
+        The tables for a reader, as bytes.
+    nodes : numpy.ndarray, shape (256 * range,), uint32
+        For a writer, who starts at node 0: ``nodes[node + level - low]`` is 256 + the number of the word that ends with this
+        level, or 2^16 times the next node where the word goes on.
+    """
+
+    low: int
+    memory: npt.NDArray[np.uint8]
+    nodes: npt.NDArray[np.uint32]
+
+    @property
+    def tables(self) -> npt.NDArray[np.void]:
+        """The tables for a reader, shape (), of `TABLES`."""
+        return self.memory.view(TABLES)[0]  # type: ignore[no-any-return]
+
+
+def frequencies_of(counts: npt.NDArray[np.int64]) -> Frequencies:
+    """Return frequencies, shape (range,), that add up to 4096, from the counts of levels, of which some may be zero.
+
+    1 + floor(c (4096 - k) / n) where a count c is positive, with n the sum of the counts and k the number of positive ones.
+    What is left goes to the first of the most frequent. So what occurs has a frequency, and nothing else has.
+    """
+    present = counts > 0
+    frequencies = np.where(present, 1 + counts * (_SLOTS - int(present.sum())) // int(counts.sum()), 0)
+    frequencies[counts.argmax()] += _SLOTS - int(frequencies.sum())
+    return frequencies.astype(np.uint16)
+
+
+def words_of(frequencies: Frequencies, low: int) -> Words:
+    """Return the words of levels from ``low`` on, shape (range <= 256,), of which at least two have a frequency."""
+    memory, nodes = np.zeros(TABLES.itemsize, np.uint8), np.empty(RANGE * frequencies.size, np.uint32)
+    words = Words(low, memory, nodes)
+    make = kernels.kernel("make_words")
+    if make is None:
+        _make(words.tables, nodes, frequencies.tolist(), low)
+    else:
+        smallest = np.array(low, np.int16)
+        pointers = [kernels.address(array) for array in (memory, nodes, frequencies, smallest)]
+        make(*pointers[:3], frequencies.size, pointers[3])
+    return words
+
+
+def _make(tables: npt.NDArray[np.void], nodes: npt.NDArray[np.uint32], frequencies: list[int], low: int) -> None:
+    """Fill the tables as the kernel does."""
+    levels = [level for level, frequency in enumerate(frequencies) if frequency]
+    words: list[tuple[int, ...]] = [()]
+    weights, places, node = [_WHOLE], [0], 0
+    while len(words) + len(levels) - 1 <= RANGE:
+        growing = [
+            weight if len(word) < _LONGEST and weight >= _WHOLE // RANGE else 0
+            for word, weight in zip(words, weights, strict=True)
+        ]
+        if not max(growing):
+            break
+        longer = growing.index(max(growing))
+        word, weight = words[longer], weights[longer]
+        if node:
+            nodes[places[longer]] = node << 16
+        for level in levels:  # the first continuation takes the word's place, the others come last
+            made = (*word, level), weight * frequencies[level] >> BITS, node + level
+            if level == levels[0]:
+                words[longer], weights[longer], places[longer] = made
+            else:
+                for known, new in zip((words, weights, places), made, strict=True):
+                    known.append(new)  # type: ignore[attr-defined]
+        node += len(frequencies)
+    for number, (word, place) in enumerate(zip(words, places, strict=True)):
+        nodes[place] = RANGE + number
+        tables["levels"][number, : len(word)] = np.array(word) + low
+        tables["lengths"][number] = len(word)
+    total, free = sum(weights), _SLOTS - len(words)
+    shares = np.array([1 + weight * free // total for weight in weights])
+    shares[weights.index(max(weights))] += _SLOTS - shares.sum()
+    tables["words"] = np.repeat(np.arange(len(words)), shares)
+    tables["frequencies"] = np.repeat(shares, shares)
+    tables["offsets"] = np.arange(_SLOTS) - np.repeat(np.cumsum(shares) - shares, shares)
+
+
+_LANES = 4
+"""States that take turns, at most."""
+
+_PER_LANE = 1 << 12
+"""Levels from which on a segment has another state."""
+
+SEGMENT = _LANES * _PER_LANE
+"""Levels that are coded on their own."""
+
+READING = 10
+"""Steps of a kernel that it takes to read a level (`kernels.in_parts`)."""
+
+_LOWEST = 1 << 16
+"""The smallest state, in which every state begins."""
+
+_NO_WORD = RANGE
+"""Stands where a segment has ended and others have not; numpy reads all of them at once."""
+
+Levels = npt.NDArray[np.int16]
+Ends = npt.NDArray[np.int64]
+
+
+def write_segments(levels: Levels, words: Words) -> tuple[bytes, npt.NDArray[np.int64]]:
+    """Write levels, shape (d,), all of them of the words' model.
+
+    Returns
+    -------
+    bytes
+        Of each segment the last states, 4 bytes each, and the refills, 2 bytes each.
+    numpy.ndarray, shape (segments,), int64
+        The bytes of each segment.
+    """
+    levels = np.ascontiguousarray(levels, np.int16)
+    sizes = np.zeros(-(-levels.size // SEGMENT), np.int64)
+    write = kernels.kernel("write_words")
+    if write is None:
+        parts = _write(levels, words)
+        return b"".join(parts), np.array([len(part) for part in parts], np.int64)
+    out, low = np.empty(2 * levels.size + 16 * sizes.size, np.uint8), np.array(words.low, np.int16)
+    pointers = [kernels.address(array) for array in (out, sizes, levels, low, words.memory, words.nodes)]
+    write(*pointers[:3], levels.size, *pointers[3:])
+    return out[: int(sizes.sum())].tobytes(), sizes
+
+
+def read_segments(data: npt.NDArray[np.uint8], ends: Ends, d: int, words: Words) -> Levels | None:
+    """Read d levels, or return None if the bytes are not what `write_segments` makes of some levels.
+
+    Parameters
+    ----------
+    data : numpy.ndarray, shape (n,), uint8
+        The bytes.
+    ends : numpy.ndarray, shape (segments,), int64
+        Where those of each segment end: ascending, and n at last.
+    """
+    read = kernels.kernel("read_words")
+    if read is None:
+        return _read(data, ends, d, words)
+    out, refused = np.empty(d, np.int16), []
+    pointers = [kernels.address(array) for array in (out, words.memory, data, ends)]
+
+    def part(start: int, stop: int) -> None:
+        if not read(pointers[0], start, stop, *pointers[1:]):
+            refused.append(start)
+
+    kernels.in_parts(part, d, steps=READING * d, unit=SEGMENT)
+    return None if refused else out
+
+
+def _lanes(n: int) -> int:
+    """Return how many states take turns in a segment of n levels."""
+    return max(1, n // _PER_LANE)
+
+
+# -- with numpy: all states of all segments at once -----------------------------------------------------------------------
+
+
+def _write(levels: Levels, words: Words) -> list[bytes]:
+    whole = levels.size - levels.size % SEGMENT
+    groups = [levels[:whole].reshape(-1, SEGMENT), levels[None, whole:]]
+    return [part for group in groups if group.size for part in _write_group(group, words)]
+
+
+def _write_group(levels: npt.NDArray[np.int16], words: Words) -> list[bytes]:
+    """Write segments of one size, as rows."""
+    tables, lanes = words.tables, _lanes(levels.shape[1])
+    cut = [_cut(row, words) for row in levels]
+    shape = len(cut), -(-max(map(len, cut)) // lanes), lanes  # segments, steps, lanes
+    padded = np.zeros((len(cut), shape[1] * lanes), np.uint8)
+    for row, found in zip(padded, cut, strict=True):
+        row[: len(found)] = found
+    word = padded.reshape(shape)
+    live = (np.arange(shape[1] * lanes) < np.array([[len(found)] for found in cut])).reshape(shape)
+    first = np.flatnonzero(tables["offsets"] == 0).astype(np.uint64)  # slot of each word
+    share = tables["frequencies"][first].astype(np.uint64)
+    states = np.full((len(cut), lanes), _LOWEST, np.uint64)
+    refills, sent = np.zeros(shape, "<u2"), np.zeros(shape, np.bool_)
+    for step in range(shape[1] - 1, -1, -1):
+        f, c, taken = share[word[:, step]], first[word[:, step]], live[:, step]
+        sent[:, step] = taken & (states >= f << np.uint64(32 - BITS))
+        refills[:, step] = states & np.uint64(0xFFFF)
+        states = np.where(sent[:, step], states >> np.uint64(16), states)
+        states = np.where(taken, (states // f << np.uint64(BITS)) + states % f + c, states)
+    return [x.astype("<u4").tobytes() + r[s].tobytes() for x, r, s in zip(states, refills, sent, strict=True)]
+
+
+def _cut(levels: Levels, words: Words) -> npt.NDArray[np.int64]:
+    """Return the words of a segment; the last one is filled up with the smallest level where it reaches beyond."""
+    n = levels.size
+    symbols = np.zeros(n + 8, np.int64)
+    symbols[:n] = levels.astype(np.int64) - words.low
+    found, lengths = words.nodes[symbols[:n]].astype(np.int64), np.ones(n, np.int64)
+    going = np.flatnonzero(found >> 16)
+    while going.size:  # every place is treated as if a word began there
+        found[going] = words.nodes[(found[going] >> 16) + symbols[going + lengths[going]]]
+        lengths[going] += 1
+        going = going[found[going] >> 16 > 0]
+    begins, place, step = [], 0, lengths.tolist()
+    while place < n:
+        begins.append(place)
+        place += step[place]
+    return found[begins] - RANGE
+
+
+def _read(data: npt.NDArray[np.uint8], ends: Ends, d: int, words: Words) -> Levels | None:
+    whole = d // SEGMENT
+    starts = np.concatenate([[0], ends[:-1]])
+    parts = []
+    for some, n in ((slice(0, whole), SEGMENT), (slice(whole, None), d % SEGMENT)):
+        if n and ends[some].size:
+            levels = _read_group(data, starts[some], ends[some], n, words)
+            if levels is None:
+                return None
+            parts += levels
+    return np.concatenate(parts)
+
+
+def _read_group(data: npt.NDArray[np.uint8], starts: Ends, ends: Ends, n: int, words: Words) -> list[Levels] | None:
+    """Read segments of n levels each."""
+    tables, lanes = words.tables, _lanes(n)
+    if ((ends - starts < 4 * lanes) | ((ends - starts) % 2 != 0)).any():
+        return None
+    states = np.stack([data[start : start + 4 * lanes].view("<u4") for start in starts]).astype(np.int64)
+    if (states < _LOWEST).any():
+        return None
+    stream = np.append(data[: data.size - data.size % 2], [0, 0]).astype(np.uint8).view("<u2").astype(np.int64)
+    frequencies, offsets = (tables[name].astype(np.int64) for name in ("frequencies", "offsets"))
+    # All words are kept until the end: so they and their lengths are as narrow as they can be.
+    lengths, word_of = np.append(tables["lengths"], np.uint8(0)), tables["words"].astype(np.uint16)
+    at, last, done = starts // 2 + 2 * lanes, ends // 2, np.zeros(starts.size, np.int64)
+    taken: list[npt.NDArray[np.uint16]] = []
+    while (done < n).any():
+        # Every segment has at least so many turns left: a turn reads `lanes` words, of at most eight levels each.
+        turns = max(0, n - int(done.max())) // (8 * lanes)
+        first = len(taken)
+        for _ in range(max(turns, 1)):
+            slots = states & (1 << BITS) - 1
+            word = word_of[slots]
+            made = frequencies[slots] * (states >> BITS) + offsets[slots]
+            if not turns:  # near the end some words are not there any more
+                reached = done[:, None] + np.cumsum(lengths[word], axis=1, dtype=np.int64)
+                live = reached - lengths[word] < n
+                made, word = np.where(live, made, states), np.where(live, word, np.uint16(_NO_WORD))
+            refilled = made < _LOWEST
+            place = np.cumsum(refilled, axis=1)
+            place += at[:, None]
+            at = place[:, -1]
+            if (at > last).any():
+                return None
+            states = np.where(refilled, made << 16 | stream.take(place - 1, mode="clip"), made)
+            taken.append(word)
+        new = np.stack(taken[first:], axis=1)  # (segments, turns, lanes)
+        done = done + lengths[new].sum(axis=(1, 2), dtype=np.int64)
+    if (states != _LOWEST).any() or (at != last).any():
+        return None
+    rows = np.stack(taken, axis=1).reshape(starts.size, -1)
+    taken.clear()
+    parts = []
+    for row in rows:
+        own = row[row != _NO_WORD]
+        levels = tables["levels"][own][np.arange(8) < tables["lengths"][own][:, None]]
+        if (levels[n:] != words.low).any():
+            return None
+        parts.append(levels[:n])
+    return parts

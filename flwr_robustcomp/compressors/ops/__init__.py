@@ -1,0 +1,5 @@
+"""Arithmetic on packed vectors: rotations, norms, sums and inner products."""
+
+from __future__ import annotations
+
+__all__ = []

@@ -1,0 +1,387 @@
+"""Bucketed quantisation: a scale for each run of coordinates, stochastic rounding, and sums of levels.
+
+One norm for d coordinates makes the variance of random rounding grow with sqrt(d). One norm for each B of them makes it grow
+with sqrt(B) instead, and costs 32/B bits per coordinate (Alistarh et al. 2017, section 4).
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+from dataclasses import dataclass
+
+import numpy as np
+import numpy.typing as npt
+import torch
+
+from flwr_robustcomp import kernels
+from flwr_robustcomp.compressors.coding.values import values_from_bytes
+from flwr_robustcomp.compressors.ops.norms import array_norm, wide_squares
+from flwr_robustcomp.compressors.payload import Payload
+from flwr_robustcomp.errors import WireError, require
+
+__all__ = [
+    "Magnitudes",
+    "add_levels",
+    "bucket_norms",
+    "bucket_of_exponent",
+    "bucket_peaks",
+    "bucket_sizes",
+    "bucket_starts",
+    "bucket_values",
+    "check_bucket",
+    "coin_flips",
+    "exponent_of_bucket",
+    "in_bucket",
+    "levels_at_random",
+    "magnitudes_of",
+    "root_mean_squares",
+    "round_at_random",
+    "signs_at_random",
+    "spread",
+    "values_size",
+]
+
+_LEAST, _MOST = 8, 1 << 20
+
+_KERNEL = 1 << 12
+"""The largest bucket that the kernel squares in its buffer."""
+
+_SQUARABLE = (2.0**-480, 2.0**480)
+"""Norms whose square a double holds with all its digits, and that of the entries that matter to it."""
+
+Numbers = npt.NDArray[np.floating]
+Counts = npt.NDArray[np.int64]
+
+
+def check_bucket(bucket: int | None) -> int | None:
+    """Return the size of a bucket, with None for 0, which is how TOML says that the whole vector is one.
+
+    Raises
+    ------
+    ConfigurationError
+        Unless the size is a power of two in [8, 2**20], 0 or None. Then buckets begin at whole bytes of a bitmap, and five bits
+        of a header name their size.
+    """
+    fits = bucket is None or (isinstance(bucket, int) and (bucket == 0 or _LEAST <= bucket <= _MOST))
+    wanted = "a power of two in [8, 2**20], or None or 0 for the whole vector"
+    require(fits and (bucket is None or bucket & (bucket - 1) == 0), "bucket", bucket, wanted)
+    return bucket or None
+
+
+def exponent_of_bucket(bucket: int | None) -> int:
+    """Return log2 of the size as it stands in a header, 0 where there are no buckets."""
+    return bucket.bit_length() - 1 if bucket else 0
+
+
+def bucket_of_exponent(exponent: int) -> int | None:
+    """Return the size that a header names."""
+    return 1 << exponent if exponent else None
+
+
+def in_bucket(d: int, bucket: int | None) -> int:
+    """Return how many coordinates share a norm at most, out of d."""
+    return d if bucket is None else min(d, bucket)
+
+
+def bucket_starts(d: int, bucket: int | None) -> Counts:
+    """Return the first coordinate of each bucket, shape (n,), n = ceil(d / bucket)."""
+    return np.arange(0, d, bucket or d, dtype=np.int64)
+
+
+@functools.lru_cache(maxsize=8)
+def bucket_sizes(d: int, bucket: int | None) -> Counts:
+    """Return the number of coordinates of each bucket, shape (n,), not to be written to; the last one may be shorter."""
+    sizes = np.diff(bucket_starts(d, bucket), append=d)
+    sizes.flags.writeable = False
+    return sizes
+
+
+def bucket_norms(x: Numbers, bucket: int | None) -> npt.NDArray[np.float64]:
+    """Return ||.||_2 of each bucket of a finite vector, shape (n,), float64, as `norms.array_norm` does."""
+    if bucket is None:
+        return np.array([array_norm(x.astype(np.float64, copy=False))])
+    whole = x.size - x.size % bucket
+    rows = [part for part in (x[:whole].reshape(-1, bucket), x[None, whole:]) if part.size]
+    norms: npt.NDArray[np.float64] = np.sqrt(np.concatenate([_squares(part) for part in rows]))
+    doubtful = ~((norms > _SQUARABLE[0]) & (norms < _SQUARABLE[1]))
+    if doubtful.any():
+        doubtful &= bucket_peaks(x, bucket) > 0
+        for b in np.flatnonzero(doubtful):
+            norms[b] = array_norm(x[b * bucket : (b + 1) * bucket].astype(np.float64, copy=False))
+    return norms
+
+
+def root_mean_squares(x: Numbers, bucket: int | None) -> npt.NDArray[np.float64]:
+    """Return the root mean square of each bucket of a finite vector, shape (n,)."""
+    if bucket is not None:
+        return np.asarray(bucket_norms(x, bucket) / np.sqrt(bucket_sizes(x.size, bucket)))
+    with np.errstate(over="ignore"):
+        rms = math.sqrt(float(np.square(x, dtype=np.float64).mean()))
+    if not 1e-140 < rms < 1e140:  # squares that matter were lost
+        rms = array_norm(x) / math.sqrt(x.size)
+    return np.array([rms])
+
+
+def bucket_peaks(x: Numbers, bucket: int | None) -> npt.NDArray[np.float64]:
+    """Return the largest magnitude in each bucket of a finite vector, shape (n,), float64."""
+    largest = kernels.kernel("largest_in_buckets")
+    if largest is None or x.dtype != np.float32 or not x.flags.c_contiguous:
+        return np.maximum.reduceat(np.abs(x), bucket_starts(x.size, bucket)).astype(np.float64)
+    peaks = np.empty(-(-x.size // (bucket or x.size)), np.float32)
+    largest(kernels.address(peaks), kernels.address(x), x.size, bucket or x.size)
+    return peaks.astype(np.float64)
+
+
+def _squares(rows: Numbers) -> npt.NDArray[np.float64]:
+    """Return the sums of squares of rows, shape (k, B); the kernel has the order of `sums` for a power of two."""
+    square = kernels.kernel("square_buckets")
+    size = rows.shape[1]
+    if square is None or rows.dtype != np.float32 or not _LEAST <= size <= _KERNEL or size & (size - 1):
+        return wide_squares(rows)
+    squares = np.empty(len(rows))
+    square(kernels.address(squares), kernels.address(rows), len(rows), size)
+    return squares
+
+
+def spread(values: Numbers, bucket: int | None, start: int, stop: int) -> Numbers:
+    """Return the bucket's value for each of the coordinates start to stop - 1.
+
+    Parameters
+    ----------
+    values : numpy.ndarray, shape (n,)
+        One for each bucket.
+
+    Returns
+    -------
+    numpy.ndarray, shape (stop - start,), or () if there is one bucket
+        To be broadcast.
+    """
+    if values.size == 1 or bucket is None:
+        return values.reshape(())
+    first = start // bucket
+    inside = np.repeat(values[first : -(-stop // bucket)], bucket)
+    return inside[start - first * bucket : stop - first * bucket]
+
+
+def values_size(d: int, bucket: int | None, dtype: torch.dtype) -> int:
+    """Return the bytes of the values of all buckets but the first."""
+    return (-(-d // (bucket or d)) - 1) * dtype.itemsize
+
+
+def bucket_values(payload: Payload, bucket: int | None, dtype: torch.dtype) -> npt.NDArray[np.float64]:
+    """Return the value of each bucket, shape (n,), float64: the last scalar of a payload, and n - 1 numbers of a dtype.
+
+    Raises
+    ------
+    WireError
+        If the body is too short for them.
+    """
+    size = values_size(payload.size, bucket, dtype)
+    if len(payload.body) < size:
+        raise WireError("truncated norms or scales")
+    values = np.empty(size // dtype.itemsize + 1)
+    values[0] = payload.scalars[-1]
+    if size:
+        values[1:] = values_from_bytes(payload.body[:size], dtype).double().numpy()
+    return values
+
+
+_PART = 1 << 16
+"""Levels at a time, which stay in a core's cache; a multiple of all smaller buckets."""
+
+
+@dataclass(frozen=True, eq=False)
+class Magnitudes:
+    """Numbers of the levels in n buckets.
+
+    Attributes
+    ----------
+    numbers : numpy.ndarray, shape (n, 5), int64
+        In each bucket: how many levels are not 0, how many have the largest possible magnitude s, the sums of magnitudes and of
+        squares, and the largest magnitude.
+    """
+
+    numbers: Counts
+
+    @classmethod
+    def of_cells(cls, numbers: Counts, cells: int) -> Magnitudes:
+        """Return those of buckets of so many cells each, given those of cells, shape (k, 5)."""
+        if cells == 1:
+            return cls(numbers)
+        starts = np.arange(0, len(numbers), cells)
+        added = np.add.reduceat(numbers[:, :4], starts)
+        return cls(np.column_stack([added, np.maximum.reduceat(numbers[:, 4], starts)]))
+
+    @property
+    def some(self) -> Counts:
+        """How many levels are not 0, shape (n,)."""
+        return self.numbers[:, 0]
+
+    @property
+    def tops(self) -> Counts:
+        """How many have the magnitude s."""
+        return self.numbers[:, 1]
+
+    @property
+    def sums(self) -> Counts:
+        """The sums of magnitudes."""
+        return self.numbers[:, 2]
+
+    @property
+    def squares(self) -> Counts:
+        """The sums of squares."""
+        return self.numbers[:, 3]
+
+    @property
+    def peaks(self) -> Counts:
+        """The largest magnitudes."""
+        return self.numbers[:, 4]
+
+
+def magnitudes_of(levels: npt.NDArray[np.signedinteger], s: int, bucket: int | None) -> Magnitudes:
+    """Return the numbers of levels in [-s, s], shape (d,), in buckets of a power of two, or in one."""
+    cell = min(bucket or _PART, _PART)
+    cells = []
+    for start in range(0, levels.size, _PART):
+        magnitudes = np.abs(levels[start : start + _PART].astype(np.int64))
+        starts = np.arange(0, magnitudes.size, cell)
+        added = [np.add.reduceat(row, starts, dtype=np.int64) for row in (magnitudes != 0, magnitudes == s, magnitudes)]
+        added.append(np.add.reduceat(np.square(magnitudes), starts))
+        cells.append(np.column_stack([*added, np.maximum.reduceat(magnitudes, starts)]))
+    numbers = np.concatenate(cells)
+    return Magnitudes.of_cells(numbers, bucket // cell if bucket else len(numbers))
+
+
+def add_levels(
+    out: npt.NDArray[np.floating], levels: npt.NDArray[np.signedinteger], steps: npt.NDArray[np.floating], bucket: int | None
+) -> None:
+    """Add levels, shape (d,), times the step of their bucket, shape (n,), to ``out`` in place."""
+    for start in range(0, out.size, _PART):
+        stop = min(start + _PART, out.size)
+        out[start:stop] += levels[start:stop].astype(out.dtype) * spread(steps, bucket, start, stop)
+
+
+Floats = npt.NDArray[np.floating]
+Levels = npt.NDArray[np.int16]
+Norms = npt.NDArray[np.float64]
+
+_STEPS = 1 << 16
+
+_SINGLE, _DOUBLE = 1e-30, 1e-290
+"""Norms from which on their inverses, and the products with entries, keep their digits in single and in double precision."""
+
+
+def coin_flips(
+    values: npt.NDArray[np.floating], one: float | npt.NDArray[np.floating], rng: np.random.Generator
+) -> npt.NDArray[np.bool_]:
+    """Draw one bit with each of the chances values / one.
+
+    Parameters
+    ----------
+    values : numpy.ndarray, shape (d,), float32 or float64
+        In [0, one]; overwritten.
+    one : float or numpy.ndarray, shape (d,) or ()
+        Positive; 2**16 / one must be finite in the values' dtype.
+    rng : numpy.random.Generator
+        Draws 16 bits for each, and a double for each of the few that those bits leave undecided.
+
+    Returns
+    -------
+    numpy.ndarray, shape (d,), bool
+        P(b = 1) is the chance, exactly.
+
+    Notes
+    -----
+    16 random bits u stand for a uniform number in [u, u + 1) / 2^16. They decide unless the chance lies in the same one of the
+    2^16 steps; then the place within the step is drawn too. Half as many random bits as a float32 needs make it the faster.
+    """
+    values *= np.asarray(_STEPS / one, values.dtype)
+    step = np.minimum(values, values.dtype.type(_STEPS - 1)).astype(np.uint16)
+    drawn = rng.integers(0, _STEPS, values.size, dtype=np.uint16)
+    bits: npt.NDArray[np.bool_] = drawn < step
+    undecided = np.flatnonzero(drawn == step)
+    bits[undecided] = rng.random(undecided.size) < values[undecided] - step[undecided]
+    return bits
+
+
+def round_at_random(values: npt.NDArray[np.floating], rng: np.random.Generator) -> npt.NDArray[np.int32]:
+    """Round numbers in [0, 2**31), shape (d,), down or up so that the expectation is the number itself."""
+    whole = values.astype(np.int32)
+    whole += coin_flips(values - whole, 1.0, rng)
+    return whole
+
+
+def levels_at_random(x: Floats, norms: Norms, s: int, bucket: int | None, rng: np.random.Generator) -> Levels:
+    """Round s |x_i| / ||x|| to a whole number at random, in each bucket, and give it the sign of x_i.
+
+    Parameters
+    ----------
+    x : numpy.ndarray, shape (d,), float32 or float64
+        Finite.
+    norms : numpy.ndarray, shape (n,), float64
+        Of each bucket: no entry is larger. Entries of a bucket of norm zero are zero.
+    s : int
+        The largest level, below 2**15.
+    bucket : int or None
+        Size of a bucket; None for one bucket.
+    rng : numpy.random.Generator
+        Draws as `coin_flips` does.
+
+    Returns
+    -------
+    numpy.ndarray, shape (d,), int16
+        Levels in [-s, s], with the expectation s x_i / ||x||.
+    """
+    least, units = _units(norms)
+    if least > _SINGLE and x.dtype == np.float32:
+        factors = (s / units).astype(np.float32)
+        if (levels := _round(x, factors, s, bucket, rng)) is not None:
+            return levels
+        scaled = np.abs(x) * spread(factors, bucket, 0, x.size)
+    elif least > _DOUBLE:
+        scaled = np.abs(x, dtype=np.float64) * spread(s / units, bucket, 0, x.size)
+    else:
+        scaled = np.abs(x, dtype=np.float64) / spread(units, bucket, 0, x.size) * s
+    return _signed(np.minimum(round_at_random(scaled, rng), s), x)
+
+
+def signs_at_random(x: Floats, peaks: Norms, bucket: int | None, rng: np.random.Generator) -> Levels:
+    """Return the sign of x_i with the chance |x_i| / peak, else 0, in each bucket; parameters as for `levels_at_random`."""
+    least, units = _units(peaks)
+    if least > _SINGLE and x.dtype == np.float32:
+        if (levels := _round(x, (_STEPS / units).astype(np.float32), 0, bucket, rng)) is not None:
+            return levels
+    magnitudes, ones = np.abs(x), spread(units, bucket, 0, x.size)
+    if least <= _SINGLE:
+        magnitudes = magnitudes.astype(np.float64)
+    if least <= _DOUBLE:
+        magnitudes, ones = magnitudes / ones, np.ones(())
+    return _signed(coin_flips(magnitudes, ones, rng), x)
+
+
+def _units(norms: Norms) -> tuple[float, Norms]:
+    """Return the smallest norm that is not zero, and the norms with 1 in place of zeros."""
+    units = np.where(norms > 0, norms, 1.0)
+    return float(units.min()), units
+
+
+def _signed(levels: npt.NDArray[np.generic], x: Floats) -> Levels:
+    signed = levels.astype(np.int16)
+    return np.negative(signed, out=signed, where=x < 0)
+
+
+def _round(x: Floats, factors: Floats, s: int, bucket: int | None, rng: np.random.Generator) -> Levels | None:
+    """Round with a kernel, if there is one: the same draws decide the same."""
+    round_levels = kernels.kernel("round_levels")
+    if round_levels is None or not x.flags.c_contiguous:
+        return None
+    drawn = rng.integers(0, _STEPS, x.size, dtype=np.uint16)
+    levels, places, rests = np.empty(x.size, np.int16), np.empty(x.size, np.uint32), np.empty(x.size, np.float32)
+    pointers = [kernels.address(array) for array in (levels, places, rests, x, factors, drawn)]
+    undecided = round_levels(*pointers, x.size, bucket or x.size, s)
+    at = places[:undecided]
+    up = rng.random(undecided) < rests[:undecided]
+    magnitudes = np.minimum(np.abs(levels[at]) + up, max(s, 1))
+    levels[at] = np.where(x[at] < 0, -magnitudes, magnitudes)
+    return levels

@@ -1,0 +1,149 @@
+"""Inner products of decoded vectors in bounded memory, exact or sketched."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch import Tensor
+
+from flwr_robustcomp.compressors.coding.values import as_numpy
+from flwr_robustcomp.compressors.ops.columns import column_blocks
+from flwr_robustcomp.compressors.ops.norms import total
+from flwr_robustcomp.compressors.payload import Payload
+
+__all__ = [
+    "RUN",
+    "decoded_products",
+    "dense_dots",
+    "dense_products",
+    "energies_of_runs",
+    "entry_dots",
+    "runs_of",
+    "scale_of",
+    "widened",
+]
+
+_DOT_COLUMNS = 1 << 16
+"""Coordinates that are widened to double precision at a time."""
+
+Doubles = npt.NDArray[np.float64]
+
+
+def widened(x: Tensor) -> Doubles:
+    """Return a vector, shape (d,), as float64; shared with the tensor where it is float64 already."""
+    return as_numpy(x.detach().cpu().reshape(-1)).astype(np.float64, copy=False)
+
+
+def dense_dots(rows: Iterable[npt.NDArray[np.floating]], x: Doubles) -> Doubles:
+    """Return the inner product of each of m vectors, shape (d,), with x; one vector is in memory at a time.
+
+    Parameters
+    ----------
+    rows : iterable of numpy.ndarray, shape (d,)
+        m of them, decoded as they are asked for.
+    x : numpy.ndarray, shape (d,), float64
+        The dense vector.
+
+    Returns
+    -------
+    numpy.ndarray, shape (m,), float64
+        Products and sums are of doubles: off by a few 2^-53 times ||Q_i|| ||x||.
+    """
+    found = []
+    for row in rows:
+        parts = (slice(start, start + _DOT_COLUMNS) for start in range(0, x.size, _DOT_COLUMNS))
+        found.append(sum(float(row[part].astype(np.float64, copy=False) @ x[part]) for part in parts))
+    return np.array(found, np.float64)
+
+
+def entry_dots(entries: Iterable[tuple[npt.NDArray[np.int64], npt.NDArray[np.floating]]], x: Doubles) -> Doubles:
+    """Return the inner product of each of m sparse vectors with x, shape (m,), from pairs of positions and values."""
+    return np.array([float(values.astype(np.float64) @ x[positions]) for positions, values in entries], np.float64)
+
+
+RUN = 64
+"""Coordinates that a sketch takes or leaves together: a word of packed signs."""
+
+_COLUMNS = 1 << 15
+
+
+def runs_of(d: int) -> int:
+    """Return the number of runs of coordinates that a sketch chooses among; the last may be shorter."""
+    return -(-d // RUN)
+
+
+def scale_of(d: int, chosen: npt.NDArray[np.intp] | None) -> float:
+    """Return what the products over the chosen runs are multiplied by, so that they estimate those over all."""
+    return 1.0 if chosen is None else runs_of(d) / chosen.size
+
+
+def energies_of_runs(x: Tensor, chosen: npt.NDArray[np.intp]) -> npt.NDArray[np.float64]:
+    """Return the squared length of each chosen run of a vector.
+
+    Parameters
+    ----------
+    x : Tensor, shape (d,), floating
+        The vector.
+    chosen : numpy.ndarray of int, shape (s,)
+        Runs of `RUN` coordinates, out of ceil(d / `RUN`).
+
+    Returns
+    -------
+    numpy.ndarray, shape (s,), float64
+        Not scaled up.
+    """
+    padded = torch.nn.functional.pad(x, (0, -x.numel() % RUN)).reshape(-1, RUN)[torch.from_numpy(chosen)]  # (s, 64)
+    return total(np.square(padded.T.double().numpy()))  # what is shown and what is hidden decides who is kept: see `sums`
+
+
+def dense_products(
+    decode: Callable[[Sequence[Payload]], Tensor], payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None
+) -> npt.NDArray[np.float64]:
+    """Return the inner products of m payloads, shape (m, m), by decoding them.
+
+    Parameters
+    ----------
+    decode : callable
+        Makes rows, shape (k, d), of k payloads.
+    payloads : sequence of Payload, m of them
+        All of d coordinates.
+    chosen : numpy.ndarray of int, optional
+        Runs of `RUN` coordinates, for a sketch.
+
+    Notes
+    -----
+    Each payload is decoded once, and memory does not grow with m (`column_blocks`).
+
+    The products run in BLAS, whose order of additions is the processor's. A sum of d products is off by at most about d 2^-53
+    times ||x|| ||y||, in practice by a few 2^-53: two machines agree to that, and not bit for bit. Symmetry, however, is exact
+    everywhere.
+    """
+    if not payloads:
+        return np.zeros((0, 0))
+    d = payloads[0].size
+    size = d if chosen is None else int(np.minimum(RUN, d - chosen * RUN).sum())
+    return decoded_products(lambda some: _runs(decode(some), chosen), payloads, size) * scale_of(d, chosen)
+
+
+def decoded_products(
+    decode: Callable[[Sequence[Payload]], Tensor], payloads: Sequence[Payload], size: int
+) -> npt.NDArray[np.float64]:
+    """Return the inner products of the rows of ``size`` entries that m >= 1 payloads decode to, in double precision."""
+    gram = torch.zeros(len(payloads), len(payloads), dtype=torch.float64)
+    for _, block in column_blocks(decode, payloads, size):
+        for columns in torch.split(block, _COLUMNS, dim=1):
+            wide = columns.double()
+            gram.addmm_(wide, wide.T)
+    # Some processors' kernels add up the two triangles in different orders; a + b = b + a is the same number for both.
+    return ((gram + gram.T) / 2).numpy()
+
+
+def _runs(rows: Tensor, chosen: npt.NDArray[np.intp] | None) -> Tensor:
+    """Return the chosen runs of coordinates of rows, shape (k, d)."""
+    if chosen is None:
+        return rows
+    index = (chosen[:, None] * RUN + np.arange(RUN)).reshape(-1)
+    return rows[:, torch.from_numpy(index[index < rows.shape[1]])]

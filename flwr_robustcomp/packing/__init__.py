@@ -1,0 +1,225 @@
+"""What client and server must agree on to read each other: which arrays are compressed, as which vectors, and by what."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Literal, Self, cast, get_args
+
+from torch import Tensor
+
+from flwr_robustcomp._internal.one_slot import OneSlot
+from flwr_robustcomp.component import Component, build
+from flwr_robustcomp.compressors import CHOICES, COMPRESSORS, ByShape, Choice, Compressor, Drive, keeping_zeros
+from flwr_robustcomp.compressors.choice import is_matrix
+from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.packing.layout import DEFAULT_UNCOMPRESSED, Layout, checked_patterns, shared_layout
+from flwr_robustcomp.packing.spans import Span
+
+__all__ = [
+    "OWN_COMPRESSOR",
+    "RARELY_SAMPLED",
+    "Granularity",
+    "Packing",
+    "build_compressor",
+    "reported_norm",
+    "with_own_compressor",
+]
+
+RARELY_SAMPLED = "robustcomp.rarely-sampled"
+"""Key of a training round's config by which the server asks for `Packing.unbiased`."""
+
+Granularity = Literal["model", "array"]
+"""Compress all floating arrays as one vector, or each array on its own."""
+
+
+@dataclass(frozen=True)
+class Packing:
+    """How the arrays of a model travel; the one value that the client mods and the strategy of a run share.
+
+    Parameters
+    ----------
+    compressor : Compressor or Choice
+        Q of all arrays, or a rule that gives each array its own (`ByShape`, `BySize`, `ByName`). A compressor of matrices alone
+        stands for ``ByShape`` of it: what is no matrix travels as it is.
+    granularity : {"model", "array"}
+        Compress all floating arrays as one vector, laid end to end in the model's order, or each array on its own. A choice
+        needs "array".
+    uncompressed : sequence of str
+        Shell patterns of floating arrays that travel as they are; by default those of batch statistics. Integer and boolean
+        arrays always do. Unless it is empty, so do the statistics of Keras, Flax and nameless lists (`buffers`).
+
+    Raises
+    ------
+    ConfigurationError
+        At construction for a value that is not allowed; when a model is there, for a compressor that does not fit its arrays.
+
+    Examples
+    --------
+    >>> from flwr_robustcomp import ByShape, CompressionMod, Drive, LowRank, NormThreshold, Packing
+    >>> packing = Packing(ByShape(matrices=LowRank(4), vectors=Drive()), granularity="array")
+    >>> mod, strategy = CompressionMod(packing), NormThreshold(compressor=packing, trim=1)
+    >>> mod.packing == strategy.packing
+    True
+    """
+
+    compressor: Compressor | Choice
+    granularity: Granularity = "model"
+    uncompressed: tuple[str, ...] = DEFAULT_UNCOMPRESSED
+
+    def __post_init__(self) -> None:
+        require(isinstance(self.compressor, Compressor | Choice), "compressor", self.compressor, "a Compressor or a Choice")
+        allowed = get_args(Granularity)
+        require(self.granularity in allowed, "granularity", self.granularity, f"one of {', '.join(allowed)}")
+        each = isinstance(self.compressor, Choice) or self.compressor.wants_matrices
+        why = f'"array" for {self.compressor.name!r}, which sees no array in a whole model'
+        require(self.granularity == "array" or not each, "granularity", self.granularity, why)
+        object.__setattr__(self, "uncompressed", checked_patterns(self.uncompressed))
+
+    @classmethod
+    def of(
+        cls,
+        compressor: Compressor | Choice | Packing,
+        granularity: Granularity | None = None,
+        uncompressed: Sequence[str] | None = None,
+    ) -> Self:
+        """Return a packing of these three, None for the default; or the one that is given in the place of the first."""
+        given = {"granularity": granularity, "uncompressed": uncompressed}
+        given = {name: value for name, value in given.items() if value is not None}
+        if not isinstance(compressor, cls):
+            return cls(compressor, **given)  # type: ignore[arg-type]
+        for name, value in given.items():
+            raise ConfigurationError(f"{name} must be left out beside a Packing, got {value!r}")
+        return compressor
+
+    @property
+    def choice(self) -> Compressor | Choice:
+        """What chooses: ``compressor``, or `ByShape` of one that is of use on matrices alone."""
+        q = self.compressor
+        return ByShape(matrices=q) if isinstance(q, Compressor) and q.wants_matrices else q
+
+    @property
+    def compressors(self) -> tuple[Compressor, ...]:
+        """All compressors that an array can go through."""
+        choice = self.choice
+        return choice.compressors if isinstance(choice, Choice) else (choice,)
+
+    @functools.cached_property
+    def changing(self) -> tuple[Compressor, ...]:
+        """Those of `compressors` that are another in every round: only the round that made a payload can read it."""
+        return tuple(q for q in self.compressors if any(q.for_round(t) is not q for t in (1, 2)))
+
+    @functools.cached_property
+    def unbiased(self) -> Packing | None:
+        """The same with the unbiased scale of `Drive`, which needs no residual; None for any other compressor."""
+        q = self.compressor
+        biased = type(q) is Drive and q.rotate and not q.unbiased_scale
+        return replace(self, compressor=cast("Drive", q).with_scale(unbiased=True)) if biased else None
+
+    @functools.cached_property
+    def randomized(self) -> bool:
+        """Whether one of them needs a generator."""
+        return any(compressor.randomized for compressor in self.compressors)
+
+    @property
+    def embeds_norm(self) -> bool:
+        """Whether all of them are of the paper's C_norm, so that ||Q(x)|| tells how long x is."""
+        return all(compressor.embeds_norm for compressor in self.compressors)
+
+    def layout(self, model: Mapping[str, Tensor]) -> Layout:
+        """Return where the arrays of a model lie; remembered for callers in a row with models of one form."""
+        return shared_layout(model, self.uncompressed)
+
+    def spans(self, layout: Layout, round_: int = 0, *, reading: bool = False) -> tuple[Span, ...]:
+        """Return the vectors that a round compresses, each with its compressor; they tile [0, d).
+
+        Parameters
+        ----------
+        layout : Layout
+            Of the model.
+        round_ : int
+            The server round, which some compressors draw by.
+        reading : bool
+            Whether to read what others compressed (`keeping_zeros`).
+
+        Notes
+        -----
+        Arrays and rows of zeros stay zero under the compressors that are returned.
+        """
+        round_ = round_ if self.changing else 0  # else all rounds have the same vectors, which are then prepared once
+        return _SPANS[reading].get([layout, self], round_, lambda: self._spans(layout, round_, reading))
+
+    def _spans(self, layout: Layout, round_: int, reading: bool) -> tuple[Span, ...]:
+        choice = self.choice
+        prepared: dict[int, Compressor] = {}  # by identity: arrays that share a compressor share its prepared form
+
+        def prepare(compressor: Compressor) -> Compressor:
+            if id(compressor) not in prepared:
+                prepared[id(compressor)] = keeping_zeros(compressor.for_round(round_), layout.shapes, reading=reading)
+            return prepared[id(compressor)]
+
+        if self.granularity == "model" and isinstance(choice, Compressor):
+            return (Span(None, (layout.dim,), layout.dtype, 0, layout.dim, prepare(choice)),)
+        found = [choice.compressor_of(s.name, s.shape) if isinstance(choice, Choice) else choice for s in layout.compressed]
+        return tuple(
+            Span(s.name, tuple(s.shape), s.dtype, s.start, s.stop, prepare(compressor))
+            for s, compressor in zip(layout.compressed, found, strict=True)
+        )
+
+    def check(self, layout: Layout) -> None:
+        """Raise `ConfigurationError` if a compressor does not fit the arrays that go through it, or fits none."""
+        for span in self.spans(layout):
+            try:
+                span.compressor.check_shape(span.shape)
+            except ConfigurationError as error:
+                whole = span.name is None
+                raise ConfigurationError(str(error) if whole else f"array {span.name!r}: {error}") from error
+        if self.choice is not self.compressor and not any(map(is_matrix, layout.shapes)):
+            name = self.compressor.name
+            raise ConfigurationError(
+                f"shapes of the arrays must hold at least one matrix for {name!r}, got {list(layout.shapes)}"
+            )
+
+    def __str__(self) -> str:
+        return f"{self.compressor} (per {self.granularity})"
+
+
+_SPANS: dict[bool, OneSlot[tuple[Span, ...]]] = {False: OneSlot(), True: OneSlot()}
+"""Apart for those who read: a simulation's server and nodes ask by turns."""
+
+
+def build_compressor(field: str, component: Component) -> Compressor | Choice:
+    """Build what a configuration names: one of `COMPRESSORS` or `CHOICES`, or a class of your own by its import path."""
+    registry: dict[str, Callable[..., Compressor | Choice]] = {**COMPRESSORS, **CHOICES}
+    return build(field, registry, component, base=(Compressor, Choice))
+
+
+OWN_COMPRESSOR: dict[str, str] = {"majority-vote": "sign"}
+"""The one compressor that fits a strategy, where there is but one; both by name."""
+
+
+def with_own_compressor(fields: Any) -> Any:
+    """Add the compressor to a configuration that names none, if only one fits its strategy; for clients and server alike.
+
+    Parameters
+    ----------
+    fields : object
+        Those of `Settings` or of a scenario, not yet validated: whatever is no mapping with a strategy comes back as it is.
+
+    Examples
+    --------
+    >>> from flwr_robustcomp.packing import with_own_compressor
+    >>> with_own_compressor({"strategy": "majority-vote"})
+    {'strategy': 'majority-vote', 'compressor': 'sign'}
+    """
+    strategy = fields.get("strategy") if isinstance(fields, Mapping) else None
+    name = strategy.get("name") if isinstance(strategy, Mapping) else getattr(strategy, "name", strategy)
+    own = OWN_COMPRESSOR.get(name) if isinstance(name, str) else None
+    return fields if own is None or "compressor" in fields else {**fields, "compressor": own}
+
+
+def reported_norm(strategy: Component) -> float | None:
+    """Return the order of the norm that clients must report: Algorithm 1's, None for the others."""
+    params = strategy.params
+    return params.get("norm_order", 2) if params.get("norm") == "reported" else None

@@ -1,0 +1,100 @@
+"""The account of a round as its record: one form for simulations, `flwr run` and deployments."""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Collection, Iterable, Mapping
+
+from flwr_robustcomp.filters import VectorSpread
+from flwr_robustcomp.records.record import RoundRecord
+from flwr_robustcomp.strategies import RoundReport
+
+__all__ = ["deployed_record", "simulated_record"]
+
+
+def simulated_record(report: RoundReport, partition_of: Mapping[int, int], liars: Collection[int]) -> RoundRecord:
+    """Return the record of a simulated round: nodes by partition, and nothing that depends on the machine.
+
+    Parameters
+    ----------
+    report : RoundReport
+        The account.
+    partition_of : mapping of int to int
+        Partition by node id; empty where that is not known, as under `flwr run`.
+    liars : collection of int
+        The Byzantine partitions.
+    """
+    record = _record(report, partition_of)
+    sizes = report.examples.values()
+    if partition_of and sizes and max(sizes) - min(sizes) > 1:  # an even split would only make every line longer
+        record["node_examples"] = {str(partition_of[node]): size for node, size in report.examples.items()}
+    if report.norms and partition_of:  # who lies is known by partition only
+        norms = {partition_of[node]: norm for node, norm in report.norms.items()}
+        honest = [norm for partition, norm in norms.items() if partition not in liars]
+        record["norms"] = _ranges(honest=honest, byzantine=[norm for partition, norm in norms.items() if partition in liars])
+    return record
+
+
+def deployed_record(report: RoundReport) -> RoundRecord:
+    """Return the record of a round in a deployment: nodes by id, with who was kept or late, and how long everything took."""
+    record = _record(report, {})
+    record |= {
+        "kept_nodes": sorted(report.kept),
+        "node_examples": {str(node): size for node, size in report.examples.items()},
+        "late": sorted(report.late),
+        "arrived": {str(node): round(seconds, 3) for node, seconds in sorted(report.arrived.items())},
+        "seconds": {station: round(seconds, 6) for station, seconds in report.seconds.items()},
+    }
+    if report.norms:  # who lies is not known here: the two groups are those that the filter made
+        trimmed = [norm for node, norm in report.norms.items() if node in report.trimmed]
+        record["norms"] = _ranges(kept=[report.norms[node] for node in report.kept if node in report.norms], trimmed=trimmed)
+    return record
+
+
+def _record(report: RoundReport, names: Mapping[int, int]) -> RoundRecord:
+    record: RoundRecord = {
+        "kept": len(report.kept),
+        "trimmed": sorted(names.get(node, node) for node in report.trimmed),
+        "rejected": {str(names.get(r.node_id, r.node_id)): str(r.reason) for r in report.rejected},
+        "threshold": report.threshold,
+        "bytes": report.bytes_received,
+        "bytes_sent": report.bytes_sent,
+        "bytes_dense": report.bytes_dense,
+        "forms": dict(report.forms),
+        "resent": sorted(names.get(node, node) for node in report.resent),
+        "skipped": report.skipped,
+        "delta": report.delta,
+    }
+    if report.spread is not None:
+        record["spread"] = _rounded(report.spread)
+    if report.minority_warning is not None:
+        record["minority_warning"] = report.minority_warning
+    if report.roster_warning is not None:
+        record["roster_warning"] = report.roster_warning
+    if report.names:
+        record["node_names"] = {str(names.get(node, node)): name for node, name in report.names.items()}
+    if report.abstained:
+        record["abstained_nodes"] = sorted(names.get(node, node) for node in report.abstained)
+    if report.alarm is not None:
+        record["alarm"] = report.alarm
+    if report.threshold and report.trimmed:
+        ratios = sorted((names.get(node, node), norm / report.threshold) for node, norm in report.trimmed.items())
+        record["excess"] = {str(node): _digits(ratio, 3) for node, ratio in ratios}
+    return record
+
+
+def _rounded(spread: VectorSpread) -> dict[str, float | list[float] | None]:
+    """Return a spread to six digits: the others depend on the processor."""
+    one, other = (None if ratio is None else _digits(ratio, 6) for ratio in (spread.ratio, spread.direction_ratio))
+    cosines = None if spread.cosines is None else [round(cosine, 6) for cosine in spread.cosines]
+    return {"ratio": one, "direction_ratio": other, "cosines": cosines}
+
+
+def _digits(value: float, count: int) -> float:
+    return float(f"{value:.{count}g}")
+
+
+def _ranges(**groups: Iterable[float]) -> dict[str, list[float]]:
+    """Return smallest, median and largest of each group that has members."""
+    found = {name: list(members) for name, members in groups.items()}
+    return {name: [min(of), statistics.median(of), max(of)] for name, of in found.items() if of}

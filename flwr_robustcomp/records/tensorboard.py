@@ -1,0 +1,84 @@
+"""A round's record as named scalars, and their TensorBoard writer."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.records.curves import Observe
+from flwr_robustcomp.records.record import RoundRecord
+
+__all__ = ["scalars", "summary_writer", "tensorboard"]
+
+_SKIPPED = ("round", "kept", "kept_nodes", "arrived", "excess")
+"""What says nothing as a curve."""
+
+
+def scalars(record: RoundRecord) -> Iterator[tuple[str, float]]:
+    """Yield the numbers of a record by tag; lists and mappings by their length, norms by their median.
+
+    Examples
+    --------
+    >>> dict(scalars({"round": 3, "accuracy": 0.9, "trimmed": [4, 7], "norms": {"kept": [1.0, 2.0, 3.0]}}))
+    {'accuracy': 0.9, 'trimmed': 2, 'norm/kept': 2.0}
+    """
+    for name, value in record.items():
+        if name in _SKIPPED:
+            continue
+        if name == "norms":
+            yield from ((f"norm/{who}", median) for who, (_, median, _) in value.items())
+        elif name == "forms":
+            yield from ((f"form/{form}", count) for form, count in value.items())
+        elif name == "seconds":
+            yield from ((f"seconds/{station}", seconds) for station, seconds in value.items())
+        elif isinstance(value, list | dict):
+            yield name, len(value)
+        elif isinstance(value, int | float):
+            yield name, value
+
+
+@contextmanager
+def tensorboard(folder: Path | None, names: Mapping[str, str]) -> Iterator[Observe]:
+    """Yield a function that writes every number of a round's record as a scalar.
+
+    Parameters
+    ----------
+    folder : Path, optional
+        Where to; None writes nothing.
+    names : mapping of str to str
+        The run's name in TensorBoard by the key of its cell; slashes group runs.
+
+    Raises
+    ------
+    ConfigurationError
+        If TensorBoard is not installed, before anything is run.
+    """
+    if folder is None:
+        yield lambda key, record: None
+        return
+    make = summary_writer()
+    writers: dict[str, Any] = {}
+
+    def write(key: str, record: RoundRecord) -> None:
+        if key not in writers:
+            writers[key] = make(str(folder / names.get(key, key)))
+        for tag, value in scalars(record):
+            writers[key].add_scalar(tag, value, record["round"])
+
+    try:
+        yield write
+    finally:
+        for writer in writers.values():
+            writer.close()
+
+
+def summary_writer() -> Callable[[str], Any]:
+    """Return the class that writes TensorBoard's files; `ConfigurationError` if it is not installed."""
+    try:
+        from torch.utils.tensorboard import SummaryWriter  # noqa: PLC0415 (an extra, and seconds to import)
+    except ImportError as error:
+        raise ConfigurationError("tensorboard is not installed: pip install tensorboard") from error
+    return SummaryWriter

@@ -1,0 +1,521 @@
+"""`CompressedStrategy`, the round that our strategies share: sample, screen, aggregate, step, report."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import difflib
+import functools
+import inspect
+from abc import abstractmethod
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, ClassVar, Required, Self, TypedDict, Unpack
+
+import torch
+from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
+from flwr.serverapp import Grid
+from flwr.serverapp.strategy import FedAvg
+from torch import Tensor
+
+from flwr_robustcomp import wire
+from flwr_robustcomp.compressors import Choice, Compressor
+from flwr_robustcomp.downlink import Downlink
+from flwr_robustcomp.errors import ConfigurationError, printable, require
+from flwr_robustcomp.filters.base import trim_of
+from flwr_robustcomp.packing import Granularity, Packing
+from flwr_robustcomp.strategies.core.next_model import (
+    agreed_ties,
+    is_finite_model,
+    median_delta,
+    new_buffers,
+    next_model,
+    weighted_mean,
+)
+from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound, check_outcome
+from flwr_robustcomp.strategies.flower.dense_replies import contents_as_sent
+from flwr_robustcomp.strategies.flower.handing_over import aggregate_metrics
+from flwr_robustcomp.strategies.flower.private import check_wrapped
+from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD
+from flwr_robustcomp.strategies.nodes.sampling import Need
+from flwr_robustcomp.strategies.packed_strategy import PackedStrategy
+from flwr_robustcomp.strategies.policy import Policy
+from flwr_robustcomp.strategies.replies.evaluation import Evaluation
+from flwr_robustcomp.strategies.replies.metrics import median_metrics, medians
+from flwr_robustcomp.strategies.replies.screening import Screened
+from flwr_robustcomp.strategies.report import RoundReport
+from flwr_robustcomp.strategies.server_step import check_vectors
+from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
+
+__all__ = ["CompressedStrategy", "FedAvgOptions", "RoundOptions", "SharedOptions", "check_options", "kept_seed"]
+
+MetricsFunction = Callable[[list[RecordDict], str], MetricRecord]
+"""Sums up the metrics of replies; the name is that of the metric which counts examples."""
+
+
+class FedAvgOptions(TypedDict, total=False):
+    """The options of Flower's `FedAvg`."""
+
+    fraction_train: float
+    fraction_evaluate: float
+    min_train_nodes: int
+    min_evaluate_nodes: int
+    min_available_nodes: int
+    weighted_by_key: str
+    arrayrecord_key: str
+    configrecord_key: str
+    train_metrics_aggr_fn: MetricsFunction | None
+    evaluate_metrics_aggr_fn: MetricsFunction | None
+
+
+class RoundOptions(FedAvgOptions, total=False):
+    """The options of `CompressedStrategy` but the compressor."""
+
+    granularity: Granularity | None
+    uncompressed: Sequence[str] | None
+    radius: float | None
+    on_round: Callable[[RoundReport], None] | None
+    policy: Policy | None
+    downlink: Downlink | None
+    arrivals: Arrivals | None
+
+
+class SharedOptions(RoundOptions, total=False):
+    """The options of `CompressedStrategy`, which its descendants pass on."""
+
+    compressor: Required[Compressor | Choice | Packing]
+
+
+def check_options(strategy: type, options: Iterable[str]) -> None:
+    """Raise `ConfigurationError` unless Flower's `FedAvg` has all of these options; it names the nearest one that there is.
+
+    Parameters
+    ----------
+    strategy : type
+        What they were given to.
+    options : iterable of str
+        The names that no constructor of ours has taken.
+    """
+    for name in options:
+        if name not in _of(FedAvg):
+            known = sorted({parameter for cls in strategy.__mro__ for parameter in _of(cls)} - {name})
+            near = difflib.get_close_matches(name, known, n=1)
+            hint = f", did you mean {near[0]!r}?" if near else f": it has {', '.join(known)}"
+            raise ConfigurationError(f"{strategy.__name__} has no option {name!r}{hint}")
+
+
+@functools.cache
+def _of(cls: type) -> frozenset[str]:
+    if "__init__" not in vars(cls) or cls is object:
+        return frozenset()
+    named = (inspect.Parameter.KEYWORD_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+    parameters = inspect.signature(vars(cls)["__init__"]).parameters.values()
+    return frozenset(one.name for one in parameters if one.kind in named and one.name != "self")
+
+
+def _tracking(configure: Callable[..., Iterable[Message]], *, training: bool) -> Callable[..., Iterable[Message]]:
+    """Wrap a subclass's ``configure_*``, so that replies are held against the messages that it returns.
+
+    It may change those of ``super()``, or build its own. So the model is packed for the downlink only afterwards.
+    """
+
+    @functools.wraps(configure)
+    def configure_and_track(self: CompressedStrategy, /, *args: Any, **options: Any) -> Iterable[Message]:
+        if self.outgoing.paused:  # called through super()
+            return configure(self, *args, **options)
+        given = (*args, *options.values())
+        server_round = next(value for value in given if isinstance(value, int))
+        arrays = next((value for value in given if isinstance(value, ArrayRecord)), ArrayRecord())
+        grid: Any = next((value for value in given if hasattr(value, "get_node_ids")), None)
+        self._sampled, self.outgoing.paused = False, True
+        try:
+            messages = list(configure(self, *args, **options))
+        finally:
+            self.outgoing.paused = False
+        if not training:
+            return self._ask_to_evaluate(lambda *_: messages, server_round, arrays, ConfigRecord(), grid)
+        if self._sampled:
+            messages = self.outgoing.pack(arrays, self.receiver.ask(server_round, arrays, messages), grid)
+        else:
+            check_wrapped(self)
+            messages = self._ask_to_train(server_round, arrays, grid, self, lambda _: self.told(messages), self._need())
+        expected, name = self.receiver.expected, type(self).__name__
+        if any(request.layout != expected.layout for request in expected.personal.values()):
+            raise ConfigurationError(
+                f"{name} sends models of different shapes, whose updates cannot be compared: "
+                f"derive it from FedAvg and use Decompressed({name}(), compressor=...)"
+            )
+        return messages
+
+    return configure_and_track
+
+
+class CompressedStrategy(PackedStrategy, FedAvg):
+    """Base of the strategies that aggregate packed updates; sampling, evaluation and callbacks are `FedAvg`'s.
+
+    A strategy of one's own is one method, `aggregate`: from a `Round` to an `Outcome`. Screening, the quorum, the check that
+    the new model is finite, the report, the metrics and what a checkpoint keeps are written here, once, for all of them.
+
+    Parameters
+    ----------
+    compressor, granularity, uncompressed
+        Those of `Packing`, equal to the clients'; or a `Packing` as ``compressor``.
+    radius : float, optional
+        Project new models onto the l2 ball of this radius about the origin, the paper's W.
+    on_round : callable, optional
+        Called with the `RoundReport` of every training round as it ends. One of `flwr_robustcomp.observers` also gets the
+        metrics of evaluations.
+    policy : Policy, optional
+        What follows from rejected replies.
+    norm_order, weight_required : float, bool
+        Of the norm that clients must report, and whether a reply must count its examples; a strategy's to set.
+    downlink : Downlink, optional
+        How the model travels to the nodes; by default dense, as Flower sends it.
+    arrivals : Arrivals, optional
+        How long a round waits; by default for all replies, as Flower does.
+    **fedavg_options
+        Passed to `FedAvg`. Where no function of your own is given, the clients' metrics are summed up by `median_metrics`.
+
+    Attributes
+    ----------
+    packing : Packing
+        How updates travel.
+    arrivals : Arrivals
+        How long a round waits for them.
+    ledger : Ledger
+        The rejections so far, by node and reason.
+    reports : list of RoundReport
+        One for each round so far.
+    policy : Policy
+        What follows from rejected replies.
+    carried : mapping of str to Tensor
+        What the last `Outcome` left for the next round: vectors of shape (d,).
+    trim : int or float
+        How many Byzantine nodes the strategy is for; 0 where it trims nobody.
+    seed : int or None
+        Of what the strategy draws; None where it draws nothing. Checkpoints keep it.
+
+    Raises
+    ------
+    ConfigurationError
+        For an option that there is not, with the nearest one that there is, or a value out of range.
+
+    Examples
+    --------
+    >>> from flwr_robustcomp import strategies
+    >>> class Mean(strategies.CompressedStrategy):
+    ...     def aggregate(self, round_, state):
+    ...         weights = [1 / len(round_)] * len(round_)
+    ...         return strategies.Outcome(round_.sum(weights), weights)
+    """
+
+    state_record: ClassVar[str] = "robustcomp.state"
+    """Name of the record in a checkpoint that has `carried`."""
+
+    seed_record: ClassVar[str] = "robustcomp.draws"
+    """Name of the record in a checkpoint that has `seed`."""
+
+    carried: Mapping[str, Tensor] = {}
+    seed: int | None = None
+    trim: int | float = 0
+    _sampled = False  # whether a subclass's configure_train has called this class's
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        """Let a subclass build or change its messages, as one of `FedAvg` may."""
+        super().__init_subclass__(**options)
+        for name in ("configure_train", "configure_evaluate"):
+            if not (method := getattr(cls, name)).__module__.startswith("flwr_robustcomp."):
+                setattr(cls, name, _tracking(method, training=name == "configure_train"))
+
+    def __init__(
+        self,
+        *,
+        compressor: Compressor | Choice | Packing,
+        granularity: Granularity | None = None,
+        uncompressed: Sequence[str] | None = None,
+        radius: float | None = None,
+        on_round: Callable[[RoundReport], None] | None = None,
+        policy: Policy | None = None,
+        norm_order: float | None = None,
+        weight_required: bool = False,
+        downlink: Downlink | None = None,
+        arrivals: Arrivals | None = None,
+        **fedavg_options: Unpack[FedAvgOptions],
+    ) -> None:
+        check_options(type(self), fedavg_options)
+        fedavg_options["train_metrics_aggr_fn"] = fedavg_options.get("train_metrics_aggr_fn") or median_metrics
+        fedavg_options["evaluate_metrics_aggr_fn"] = fedavg_options.get("evaluate_metrics_aggr_fn") or median_metrics
+        super().__init__(**fedavg_options)
+        packing = Packing.of(compressor, granularity, uncompressed)
+        self._set_up(
+            packing,
+            self,
+            on_round=on_round,
+            policy=policy,
+            downlink=downlink.sparing(packing.uncompressed) if isinstance(downlink, Downlink) else downlink,
+            arrivals=arrivals,
+            norm_order=norm_order,
+            weight_required=weight_required,
+            # A function of the user's own is given the weights; medians use none.
+            evaluation_weight_required=self.evaluate_metrics_aggr_fn is not median_metrics,
+        )
+        self.policy = self.history.policy
+        require(radius is None or radius > 0, "radius", radius, "positive or None")
+        self.radius = radius
+
+    @abstractmethod
+    def aggregate(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
+        """Decide what a round makes of the model.
+
+        Parameters
+        ----------
+        round_ : Round
+            What was accepted.
+        state : mapping of str to Tensor
+            The last round's `Outcome.state`; empty at the start.
+
+        Returns
+        -------
+        Outcome
+            The step, and what each update counted.
+
+        Raises
+        ------
+        SkippedRound
+            If nothing can be decided; so does a `ConfigurationError`, with its own words as the reason.
+        """
+
+    def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> tuple[ArrayRecord | None, MetricRecord | None]:
+        """Screen, ask for the quorum, `aggregate`, step, project; give account of it.
+
+        Returns
+        -------
+        (ArrayRecord or None, MetricRecord)
+            The new model, None where the round leaves it as it is; the metrics of all accepted replies and of the report.
+        """
+        receiver, screened = self.receiver, self._received(replies)
+        report, accepted = self.outgoing.traffic.account(RoundReport(server_round)), screened.accepted
+        if (why := self.policy.shortfall(len(accepted), screened.voters)) is not None:
+            return self._skip(report, screened, why, quorum=False)
+        layout, spans = receiver.expected.layout, receiver.expected.spans
+        round_ = Round(
+            server_round,
+            self.packing,
+            layout,
+            spans,
+            receiver.model,
+            accepted,
+            screened.rejected,
+            self.policy,
+            left_out=self.history.left_out,
+            missing=screened.missing if self.arrivals.cuts else 0,
+            known_norms={} if receiver.sort_order is None else {receiver.sort_order: screened.norms},
+        )
+        try:
+            outcome = self.aggregate(round_, self.handed())
+        except SkippedRound as skipped:
+            report = replace(report, trimmed=skipped.trimmed, filtered=skipped.filtered, norms=skipped.norms)
+            return self._skip(report, screened, str(skipped), quorum=False)
+        except ConfigurationError as error:
+            return self._skip(report, screened, str(error), quorum=False)
+
+        if (why := check_outcome(outcome, round_, type(self).__name__)) is not None:
+            return self._skip(report, screened, why)
+        weight_of = dict(zip(round_.nodes, outcome.weights, strict=True))
+        report = replace(
+            report,
+            kept=tuple(node for node, weight in weight_of.items() if weight > 0),
+            trimmed={node: outcome.norms.get(node, 0.0) for node, weight in weight_of.items() if weight <= 0},
+            threshold=outcome.threshold,
+            norms=dict(outcome.norms),
+            delta=median_delta(accepted),
+            weakened=outcome.weakened,
+            filtered=dict(outcome.filtered),
+            survived=dict(outcome.survived),
+            spread=outcome.spread,
+        )
+        if not is_finite_model(outcome.state):
+            return self._skip(report, screened, "what the step carries overflows")
+        # Medians are over all accepted replies: where a filter spends its trim on honest ones, liars can be most of the kept.
+        weights = outcome.weights if self._averages_buffers() and report.kept else None
+        start = self._starting_model(weight_of)
+        aside = new_buffers(accepted, layout, start, weights) if outcome.aside is None else outcome.aside
+        moved = next_model(start, layout, spans, outcome.step, outcome.step_size, aside, self.radius, agreed_ties(accepted))
+        if moved is None:
+            return self._skip(report, screened, "the step overflows the model's dtype")
+        self.carried = outcome.state  # a step that was not made leaves nothing behind
+        report = replace(report, step=moved.step)
+        return moved.arrays, self._publish(report, screened)
+
+    def _starting_model(self, weight_of: Mapping[int, float]) -> Mapping[str, Tensor]:
+        """Return w_t; where nodes were sent different models, the mean of these under the weights of their updates."""
+        expected = self.receiver.expected
+        kept = {node: weight for node, weight in weight_of.items() if weight > 0}
+        if not expected.personal.keys() & kept:
+            return expected.model
+        models = [expected.of(node).model for node in kept]
+        return {name: weighted_mean([model[name] for model in models], list(kept.values())) for name in expected.model}
+
+    def _averages_buffers(self) -> bool:
+        """Whether buffers are averaged as FedAvg does: only where every node is believed, its example count included."""
+        trims = [self.trim, *(stage.trim for stage in getattr(self, "filters", ()))]
+        return getattr(self, "weighting", None) == "examples" and not any(trims)
+
+    def _publish(self, report: RoundReport, screened: Screened) -> MetricRecord:
+        """Publish the report of a round that moved the model; return the metrics of its clients and its own."""
+        own = self.history.publish(report, screened)
+        if self.train_metrics_aggr_fn is median_metrics:
+            metrics = medians([update.metrics for update in screened.accepted], self.weighted_by_key)
+        else:
+            contents = contents_as_sent([*screened.accepted, *screened.abstentions], self.receiver.expected)
+            metrics = aggregate_metrics(self.train_metrics_aggr_fn, contents, self.weighted_by_key, "train_metrics_aggr_fn")
+        metrics.update(own)
+        return metrics
+
+    def _skip(self, report: RoundReport, screened: Screened, why: str, *, quorum: bool = True) -> tuple[None, MetricRecord]:
+        """Publish the report of a round that leaves the model as it is; return what `aggregate_train` returns."""
+        return None, self.history.publish(replace(report, kept=(), skipped=why, quorum=quorum), screened)
+
+    def draw_from(self, seed: int) -> None:
+        """Set the seed, unless nothing is drawn."""
+        self.seed = None if self.seed is None else seed
+
+    def configure_train(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> Iterable[Message]:
+        """Sample as `FedAvg` does, from the nodes that are not left out; remember w_t and who was asked.
+
+        Raises
+        ------
+        ConfigurationError
+            In the first round, if the nodes that are sampled are too few for any round to succeed.
+        QuorumError
+            If the policy's patience is at its end.
+        """
+        check_wrapped(self)
+        configure, self._sampled = super().configure_train, True
+
+        def sample(view: Grid) -> Iterable[Message]:
+            return self.told(configure(server_round, arrays, config, view))
+
+        return self._ask_to_train(server_round, arrays, grid, self, sample, self._need())
+
+    def told(self, messages: Iterable[Message]) -> Iterable[Message]:
+        """Return the messages of a training round with what else the strategy has to tell its nodes; by default nothing."""
+        return messages
+
+    def _need(self) -> Need:
+        """Return what the strategy needs of a round's nodes, also of those replies alone that a round waits for."""
+
+        def check(strategy: CompressedStrategy, nodes: int) -> None:
+            strategy.check_nodes(nodes)
+            if (first := self.arrivals.enough(nodes)) < nodes:
+                # All liars can be among the first to reply: the trim is for all nodes, and the replies are fewer.
+                trims = [strategy.trim, *(one.trim for one in getattr(strategy, "filters", ()))]
+                strategy.with_trim(max(trim_of(trim, nodes) for trim in trims)).check_nodes(first)
+
+        def largest_trim(nodes: int) -> int | None:
+            for trim in range((nodes - 1) // 2, -1, -1) if self.trim else ():
+                with contextlib.suppress(ConfigurationError):
+                    check(self.with_trim(trim), nodes)
+                    return trim
+            return None
+
+        subject = f"trim = {self.trim}" if self.trim else type(self).__name__
+        waited = f" with arrivals.surplus = {self.arrivals.surplus}" if self.arrivals.surplus else ""
+        return Need(subject + waited, lambda nodes: check(self, nodes), largest_trim)
+
+    def with_trim(self, trim: int) -> Self:
+        """Return this strategy for another number of Byzantine nodes; to be asked what it needs, and not to be run."""
+        (other := copy.copy(self)).trim = trim
+        return other
+
+    def configure_evaluate(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> Iterable[Message]:
+        """Sample as `FedAvg` does; remember who was asked.
+
+        Raises
+        ------
+        ConfigurationError
+            If all nodes that were to train failed for one and the same reason, and no reply was ever accepted.
+        """
+        return self._ask_to_evaluate(super().configure_evaluate, server_round, arrays, config, grid)
+
+    def _summed_up(self, server_round: int, accepted: Sequence[Evaluation]) -> MetricRecord:
+        if self.evaluate_metrics_aggr_fn is median_metrics:
+            return medians([reply.metrics for reply in accepted], self.weighted_by_key)
+        contents = [reply.message.content for reply in accepted]
+        return aggregate_metrics(self.evaluate_metrics_aggr_fn, contents, self.weighted_by_key, "evaluate_metrics_aggr_fn")
+
+    # -- checkpoints -------------------------------------------------------------------------------------------------------
+
+    def handed(self) -> dict[str, Tensor]:
+        """Return `carried` for a round: copies, as a rule that writes to them must not change what a skipped round leaves."""
+        return {name: vector.clone() for name, vector in self.carried.items()}
+
+    def state(self) -> RecordDict:
+        """Return what a checkpoint keeps: the ledger, what is carried from round to round, and the seed of what is drawn."""
+        state = RecordDict({LEDGER_RECORD: self.history.state(), self.state_record: wire.to_arrays(dict(self.carried))})
+        if self.seed is not None:
+            state[self.seed_record] = ConfigRecord({"seed": self.seed})
+        state.update(self.outgoing.state())
+        return state
+
+    def restore(self, state: RecordDict) -> None:
+        """Go on from what `state` returned; `ConfigurationError`, and nothing is changed, for what it cannot have."""
+        carried, seed = self._carried_in(state), self.seed
+        self.check_carried(carried)
+        if seed is not None:
+            seed = kept_seed(state, self.seed_record, seed)
+        self.outgoing.restore(state)
+        self.history.restore(state.get(LEDGER_RECORD))
+        self.carried, self.seed = carried, seed
+
+    def check_state(self, state: RecordDict, model: ArrayRecord) -> None:
+        """Raise `ConfigurationError` unless this is the state of a run of this model."""
+        layout = self.packing.layout(wire.from_arrays(model))
+        self.check_carried(self._carried_in(state), layout.dim, layout.working_dtype)
+        if self.seed is not None:
+            kept_seed(state, self.seed_record, self.seed)
+
+    def check_carried(self, state: Mapping[str, Tensor], d: int | None = None, dtype: torch.dtype | None = None) -> None:
+        """Refuse what no `Outcome` of this strategy leaves for the next round; by default anything but finite vectors.
+
+        Parameters
+        ----------
+        state : mapping of str to Tensor
+            From a checkpoint.
+        d : int, optional
+            Length of its vectors, where the model is known.
+        dtype : torch.dtype, optional
+            In which the model is computed, where it is known.
+        """
+        check_vectors("the strategy's", state, d)
+
+    def _carried_in(self, state: RecordDict) -> dict[str, Tensor]:
+        record = state.get(self.state_record)
+        if record is None:
+            return {}
+        if not isinstance(record, ArrayRecord):
+            raise ConfigurationError(f"{self.state_record!r} must be an ArrayRecord, got {type(record).__name__}")
+        try:
+            return wire.from_arrays(record)
+        except ValueError as error:  # WireError is one
+            why = printable(str(error))
+            raise ConfigurationError(f"{self.state_record!r} must hold arrays that can be read: {why}") from error
+
+
+def kept_seed(state: RecordDict, name: str, own: int) -> int:
+    """Return the seed in a record; the strategy's own where there is none, as in checkpoints of 0.1.0.
+
+    Raises
+    ------
+    ConfigurationError
+        Unless it is an integer from 0.
+    """
+    record = state.get(name)
+    if not isinstance(record, ConfigRecord):
+        return own
+    seed = record.get("seed")
+    if not isinstance(seed, int) or isinstance(seed, bool) or not 0 <= seed < 2**64:
+        small = isinstance(seed, float) or (isinstance(seed, int) and abs(seed) < 2**128)  # others take long to print
+        got = repr(seed) if small else type(seed).__name__
+        raise ConfigurationError(f"seed of {name!r} must be an integer in [0, 2**64), got {got}")
+    return seed

@@ -1,0 +1,312 @@
+"""The stages of a round's defence: weights, length screen, filter chain, and the rule's preconditions."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import math
+import statistics
+from collections.abc import Collection, Container, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Literal
+
+import numpy as np
+
+from flwr_robustcomp.component import resolve
+from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.filters import FILTERS, Filter, Matrix, OverTime, Vectors, chain_rows
+from flwr_robustcomp.filters.base import trim_of
+from flwr_robustcomp.filters.chains import Walk, walk
+from flwr_robustcomp.filters.length import length_limit, overlong
+from flwr_robustcomp.filters.vectors import centred, specimen
+from flwr_robustcomp.filters.weights import Weights, explained_lengths, relative_sizes
+from flwr_robustcomp.flower import LOG
+from flwr_robustcomp.packing import Packing
+from flwr_robustcomp.roster import Roster
+from flwr_robustcomp.rules import Rule
+from flwr_robustcomp.strategies.core.round import Round
+from flwr_robustcomp.strategies.replies.common import Update
+from flwr_robustcomp.strategies.report import Verdict
+
+__all__ = [
+    "FEWEST_DEFENDED",
+    "LONGEST",
+    "WeightedUpdates",
+    "Weighting",
+    "apply_filters",
+    "check_leaves",
+    "check_served",
+    "checked_length_screen",
+    "distances",
+    "federation_sizes",
+    "filtered",
+    "longest_left",
+    "named_filters",
+    "stopped_by_length",
+    "verdicts",
+]
+
+
+def checked_length_screen(factor: float | None) -> float | None:
+    """Return a factor of `filters.Length`, or None for no screen, which 0 stands for too: TOML has no None.
+
+    Raises
+    ------
+    ConfigurationError
+        For anything else.
+    """
+    number = isinstance(factor, int | float) and not isinstance(factor, bool)
+    ok = factor is None or (number and (factor == 0 or 1 < factor < math.inf))
+    require(ok, "length_screen", factor, "above 1 and finite, or 0 for none")
+    return factor or None
+
+
+def stopped_by_length(norms: dict[int, float], trim: int, factor: float | None, longest: float) -> dict[int, float]:
+    """Return the norms of the updates that go no further, by node id.
+
+    Parameters
+    ----------
+    norms : dict of int to float
+        l2 norms by node id.
+    trim : int
+        How many Byzantine updates to expect.
+    factor : float or None
+        `filters.Length`'s; None for no screen.
+    longest : float
+        The largest norm that what follows can compute with.
+    """
+    lengths = np.array(list(norms.values()))
+    stopped = lengths > longest
+    if factor is not None:
+        stopped |= overlong(lengths, trim, factor)
+    return {node: norm for (node, norm), out in zip(norms.items(), stopped, strict=True) if out}
+
+
+def longest_left(norms: Mapping[int, float], stopped: Collection[int]) -> float | None:
+    """Return the largest norm that was let pass; None where nothing was stopped, and norms decided nothing.
+
+    Examples
+    --------
+    >>> longest_left({1: 2.0, 2: 3.0, 3: 40.0}, stopped=[3])
+    3.0
+    """
+    return max((norm for node, norm in norms.items() if node not in stopped), default=None) if stopped else None
+
+
+Weighting = Literal["equal", "examples"]
+"""Whether the example counts that clients report are believed."""
+
+LONGEST = 2.0**480
+"""The largest norm that filters see: sums of products of longer vectors overflow."""
+
+
+def federation_sizes(connected: Iterable[int], roster: Roster, believed: Sequence[Update] = ()) -> dict[int, float]:
+    """Return each node's declared size, or else the count in its ``believed`` update, or else the mean of those counts."""
+    reported = {update.node_id: update.weight for update in believed}
+    typical = sum(reported.values()) / max(1, len(reported))
+    return {node: roster.weight(node, reported.get(node, typical)) for node in sorted({*connected, *reported})}
+
+
+@dataclass(frozen=True)
+class WeightedUpdates:
+    """The norms and weights of m updates.
+
+    Attributes
+    ----------
+    nodes : list of int
+        Their senders.
+    norms, scales : numpy.ndarray, shape (m,), float64
+        Their l2 norms, and the factor of each that its node's size explains.
+    weights : Weights or None
+        None if all weigh the same and none is trusted.
+    """
+
+    nodes: list[int]
+    norms: Matrix
+    scales: Matrix
+    weights: Weights | None
+
+    @classmethod
+    def of(cls, round_: Round, roster: Roster, federation: Mapping[int, float], trim: int, *, rescale: bool) -> WeightedUpdates:
+        """Weigh a round, given `federation_sizes`.
+
+        A trim of t among m updates stands for t/m of the federation's weight, not of the round's: in a sample, or while a
+        large node is late, one Byzantine node can hold most of the round.
+        """
+        norms, sizes = np.array(round_.norms()), np.array([federation[node] for node in round_.nodes], float)
+        trusted = np.array([roster[node].trusted for node in round_.nodes])
+        if (sizes == sizes[0]).all() and not trusted.any():
+            return cls(round_.nodes, norms, np.ones_like(norms), None)
+        scales = explained_lengths(np.minimum(norms, LONGEST), sizes) if rescale else np.ones_like(norms)
+        shares = np.maximum(sizes / sizes.sum(), np.finfo(float).tiny)
+        budget = trim / len(round_) * sum(federation.values()) / float(sizes.sum())
+        return cls(round_.nodes, norms, scales, Weights(shares, trusted, budget))
+
+    @property
+    def lengths(self) -> Matrix:
+        """The norms as if every node had the median size, shape (m,)."""
+        with np.errstate(over="ignore"):
+            return np.minimum(self.norms / self.scales, np.finfo(float).max)
+
+    def overlong(self, trim: int, factor: float | None) -> list[int]:
+        """Return the nodes that the length screen stops; without a ``factor``, only those that would overflow."""
+        lengths = self.lengths
+        limit = np.inf if factor is None else length_limit(lengths, trim, factor)
+        stopped = lengths > limit
+        if self.weights is not None:
+            stopped &= ~self.weights.trusted
+            if not self.weights.may_drop(np.flatnonzero(stopped).tolist()):
+                # More than can be Byzantine, so the fit may be too flat: spare what linear growth in size would explain.
+                stopped &= lengths / np.maximum(1.0, relative_sizes(self.weights.shares) / self.scales) > limit
+        return [self.nodes[i] for i in np.flatnonzero(stopped | (np.maximum(self.norms, lengths) > LONGEST))]
+
+    def without(self, nodes: Container[int]) -> WeightedUpdates:
+        """Return the other updates; the weight of these is charged to the budget."""
+        kept = np.flatnonzero([node not in nodes for node in self.nodes])
+        weights = self.weights and self.weights.subset(kept)
+        return WeightedUpdates([self.nodes[i] for i in kept], self.norms[kept], self.scales[kept], weights)
+
+    def rescaled(self, vectors: Vectors) -> Vectors:
+        """Return the updates as filters see them."""
+        return vectors if self.weights is None else vectors.scaled(1 / self.scales)
+
+
+FEWEST_DEFENDED = 3
+"""The fewest nodes among which the honest ones outnumber a Byzantine one."""
+
+
+def filtered(filters: Sequence[Filter], vectors: Vectors, round_: Round, stopped: int) -> tuple[Matrix, str | None]:
+    """Return what `apply_filters` does, with the coefficients alone, shape (k, m)."""
+    result, weakened = apply_filters(filters, vectors, round_, stopped, len(round_) + round_.missing + len(round_.rejected))
+    return result.rows, weakened
+
+
+def apply_filters(
+    filters: Sequence[Filter], vectors: Vectors, round_: Round, stopped: int, asked: int
+) -> tuple[Walk, str | None]:
+    """Return what filters leave, and for whom of the expected liars they no longer work, in words.
+
+    Where they have too few, faulty replies spend the trim. Where that is not enough, shares fit what is left, as long as one of
+    the filters still works against somebody. A count is a number of nodes that somebody fears, and more replies are asked for
+    it. But where enough came, and an earlier filter has left too few of them, it fits as well: otherwise whoever can make that
+    filter drop many could hold up the run.
+
+    Byzantine nodes are never late, so with nodes missing one filter must still work against all that were expected. Only a
+    round of at most three nodes goes on with no filter at work: it has no reply to spare.
+
+    Parameters
+    ----------
+    filters : sequence of Filter
+        With the trims of the configuration.
+    vectors : Vectors
+        m of them.
+    round_ : Round
+        All that was accepted.
+    stopped : int
+        How many of it a screen has dropped already.
+    asked : int
+        How many nodes were asked and did not abstain.
+
+    Raises
+    ------
+    ConfigurationError
+        If the filters need more than came.
+    """
+    count, strict = len(round_), [False] * len(filters)
+
+    def spent(*, short: bool) -> list[Filter]:
+        trims = [trim_of(round_.left_to_trim(one.trim, short=short), count) for one in filters]
+        return [replace(one, trim=max(0, trim - stopped)) for one, trim in zip(filters, trims, strict=True)]
+
+    for short in (False, True):
+        with contextlib.suppress(ConfigurationError):
+            return walk(spent(short=short), vectors, strict), None
+    wanted = spent(short=True)
+    enough = _work_on(wanted, len(vectors))
+    result = walk(wanted, vectors, [enough or isinstance(filter_.trim, float) for filter_ in filters])
+    pairs = list(zip(result.filters, wanted, strict=True))
+    defended = any(used.trim and (enough or not round_.missing or used == full) for used, full in pairs)
+    if not defended and asked > FEWEST_DEFENDED:
+        return walk(wanted, vectors, strict), None  # raises, with what the filters need
+    return result, ", ".join(f"{used.name} for {used.trim} of {full.trim}" for used, full in pairs if used != full)
+
+
+def distances(vectors: Vectors, survived: Matrix) -> Matrix | None:
+    """Return each vector's distance from the mean of what survived, over the median distance; None without a Gram matrix."""
+    if not vectors.has_gram or not survived.any():
+        return None
+    apart = np.sqrt(np.maximum(np.diag(centred(vectors.gram, survived / np.count_nonzero(survived))), 0.0))
+    median = float(np.median(apart))
+    return apart / median if median else None
+
+
+def verdicts(
+    causes: Mapping[int, str], lengths: Mapping[int, float], survived: Mapping[int, float], apart: Mapping[int, float]
+) -> dict[int, Verdict]:
+    """Return a verdict on each node that has a cause and did not survive whole; all arguments are by node id."""
+    median = statistics.median_low(lengths.values())
+    return {
+        node: Verdict(cause, survived.get(node, 0.0), lengths[node] / median if median else None, apart.get(node))
+        for node, cause in sorted(causes.items())
+        if survived.get(node, 0.0) < 1 - 1e-9
+    }
+
+
+def _work_on(filters: Sequence[Filter], m: int) -> bool:
+    """Whether filters can work on m updates of which none stands out."""
+    with contextlib.suppress(ConfigurationError):
+        chain_rows(filters, specimen(m))
+        return True
+    return False
+
+
+def named_filters(filters: str | Filter | Sequence[Filter | str], trim: int | float) -> tuple[Filter, ...]:
+    """Return the filters that a configuration names, joined by ``+`` or one by one; those without a trim get this one."""
+    return tuple(_filter(one, trim) for one in _named(filters))
+
+
+def _named(filters: str | Filter | Sequence[Filter | str]) -> Sequence[Filter | str]:
+    if isinstance(filters, str):
+        return [name.strip() for name in filters.split("+")] if filters else []
+    if isinstance(filters, Filter):
+        return [filters]
+    require(isinstance(filters, Sequence), "filters", filters, "Filters, or names of them")
+    return filters
+
+
+def _filter(one: Filter | str, trim: int | float) -> Filter:
+    if isinstance(one, Filter):
+        return one if one.trim else replace(one, trim=trim)
+    require(isinstance(one, str), "filters", one, "Filters, or names of them")
+    over_time, colon, name = one.partition(":")
+    if colon and over_time == OverTime.name:
+        return OverTime(trim, _filter(name, 0))
+    return resolve("filters", FILTERS, one, base=Filter)(trim)
+
+
+_MANY = 1000
+"""Of so many updates a share of them is at least one."""
+
+
+def check_served(rule: Rule, packing: Packing, trim: int | float, *, dense: bool = False) -> None:
+    """Raise `ConfigurationError` if a compressor cannot serve the rule; warn if the rule cuts nothing.
+
+    ``dense`` says that the rule sees dense vectors, whatever is sent. The warning is no error: a run without liars is compared
+    with the same run under attack, where ``trim`` is their number.
+    """
+    sparse = [one.name for one in packing.compressors if one.sparse and not dense]
+    allowed = f"mean with {', '.join(sparse)}, whose updates are mostly zeros (drive and l1-sign serve every rule)"
+    require(not (rule.by_coordinate and sparse), "rule", rule.name, allowed)
+    if rule.by_coordinate and not rule.cut(_MANY, trim_of(trim, _MANY)):
+        _warn(rule.name, trim)
+
+
+def check_leaves(rule: Rule, trim: int, nodes: int) -> None:
+    """Raise `ConfigurationError` if so many updates are too few for the rule."""
+    if rule.by_coordinate and nodes < 2 * trim + 1:
+        raise ConfigurationError(f"{rule.name!r} with trim {trim} needs at least {2 * trim + 1} updates, got {nodes}")
+
+
+@functools.cache  # once in a process: every side builds a strategy to check its settings
+def _warn(rule: str, trim: int | float) -> None:
+    LOG.warning("the rule %r with trim=%r cuts nothing, and is the mean: set trim to how many nodes may lie", rule, trim)

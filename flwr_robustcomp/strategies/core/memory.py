@@ -1,0 +1,192 @@
+"""Node histories for the filters: a fading mean of the count sketches of each node's updates."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from types import MappingProxyType
+from typing import Self
+
+import numpy as np
+import torch
+from flwr.app import ArrayRecord, ConfigRecord, RecordDict
+from torch import Tensor
+
+from flwr_robustcomp import wire
+from flwr_robustcomp.compressors.ops.count_sketch import CountSketch
+from flwr_robustcomp.errors import ConfigurationError, printable, require
+from flwr_robustcomp.filters import FILTERS, Filter, Matrix
+from flwr_robustcomp.packing.spans import decompress_spans
+from flwr_robustcomp.strategies.core.round import Round
+
+__all__ = ["MOST_NODES", "Memory", "checked_memory", "memory_in"]
+
+MOST_NODES = 1024
+"""How many nodes are remembered. With 4,096 numbers of 8 bytes for each that is 32 MB, here and in a checkpoint."""
+
+_NEGLIGIBLE = 0.01
+"""Of the weight of one new update: below, a node's past is forgotten."""
+
+
+@dataclass(frozen=True)
+class Memory:
+    """A sum s_i and a weight c_i for each node that is remembered; immutable.
+
+    Parameters
+    ----------
+    keep : float
+        In (0, 1): what a round leaves of the rounds before.
+    sums : mapping of int to numpy.ndarray, shape (k,), float64
+        s_i by node id. Who took part last stands last.
+    weights : mapping of int to float
+        c_i by node id, in the same order.
+
+    Notes
+    -----
+    A round sets s_i <- keep s_i + x_i and c_i <- keep c_i + 1 for the nodes that took part, x_i being the sketch of the update;
+    s_i <- keep s_i and c_i <- keep c_i for all others. The history of a node is s_i / c_i, the mean of its updates, recent ones
+    counting more: a mean, so that nodes which are sampled more often do not stand out by their lengths. For independent noise
+    of variance sigma^2 and a node that always took part its variance is near sigma^2 (1 - keep) / (1 + keep).
+
+    *Bounds.* A node whose weight is below 0.01 is forgotten, which is 44 rounds of absence with keep = 0.9 after having taken
+    part once. So are those that have been absent longest where there are more than 1,024 nodes; never one of the round. A node
+    that nothing is known of, or that was forgotten, has its update of the round as its history.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> from flwr_robustcomp.strategies.core.memory import Memory
+    >>> first = Memory(0.5).after({7: np.array([1.0, 0.0]), 8: np.array([0.0, 2.0])})
+    >>> second = first.after({7: np.array([4.0, 0.0])})
+    >>> second.gram([7, 8])
+    array([[9., 0.],
+           [0., 4.]])
+    """
+
+    keep: float
+    sums: Mapping[int, Matrix] = field(default_factory=lambda: MappingProxyType({}))
+    weights: Mapping[int, float] = field(default_factory=lambda: MappingProxyType({}))
+
+    def __post_init__(self) -> None:
+        require(0 < self.keep < 1, "memory", self.keep, "in (0, 1)")
+
+    def __len__(self) -> int:
+        return len(self.sums)
+
+    def after(self, sketches: Mapping[int, Matrix]) -> Self:
+        """Return the memory after a round.
+
+        Parameters
+        ----------
+        sketches : mapping of int to numpy.ndarray, shape (k,), float64
+            Of the updates of the nodes that took part. Sums of another length are of another model, and are forgotten.
+        """
+        size = next(iter(sketches.values())).size if sketches else None
+        sums, weights = {}, {}
+        for node, weight in self.weights.items():
+            fits = size is None or self.sums[node].size == size
+            if fits and (node in sketches or weight * self.keep >= _NEGLIGIBLE):
+                sums[node], weights[node] = self.keep * self.sums[node], self.keep * weight
+        for node, sketch in sketches.items():
+            # Taken out and put back: at the end.
+            sums[node], weights[node] = sums.pop(node, 0.0) + sketch, weights.pop(node, 0.0) + 1.0
+        for node in [node for node in sums if node not in sketches][: max(0, len(sums) - MOST_NODES)]:
+            del sums[node], weights[node]
+        return replace(self, sums=MappingProxyType(sums), weights=MappingProxyType(weights))
+
+    def after_round(self, round_: Round, seed: int) -> Self:
+        """Return the memory with a round's updates in it.
+
+        Updates are decoded one at a time, because rotations differ between rounds. A client that knows ``seed`` can hide
+        from the sketch.
+        """
+        sketch, dtype = CountSketch(round_.layout.dim, _SIZE, seed), round_.layout.working_dtype
+        decoded = (decompress_spans(update.payloads, round_.spans, dtype).numpy() for update in round_.updates)
+        return self.after(dict(zip(round_.nodes, map(sketch, decoded), strict=True)))
+
+    def gram(self, nodes: Sequence[int]) -> Matrix:
+        """Return the inner products of the histories of nodes, shape (m, m); all of them must be remembered."""
+        rows = np.stack([self.sums[node] / self.weights[node] for node in nodes])  # (m, k)
+        gram = rows @ rows.T
+        return np.asarray((gram + gram.T) / 2)
+
+    def state(self) -> dict[str, Tensor]:
+        """Return what a checkpoint keeps: for each node its weight and then its sum, shape (1 + k,)."""
+        return {str(node): torch.from_numpy(np.append(weight, self.sums[node])) for node, weight in self.weights.items()}
+
+    def restored(self, state: Mapping[str, Tensor], size: int | None = None) -> Self:
+        """Return the memory of which `state` returned this.
+
+        Parameters
+        ----------
+        state : mapping of str to Tensor
+            From a checkpoint.
+        size : int, optional
+            k, where the model is known.
+
+        Raises
+        ------
+        ConfigurationError
+            For what no memory with this ``keep`` has.
+        """
+        nodes = [_node(name) for name in state]
+        length = next((row.numel() for row in state.values()), 1) - 1 if size is None else size
+        most = 1 / (1 - self.keep) * (1 + 1e-9)  # the sum of a geometric series, with room for its rounding
+        for name, row in state.items():
+            what = f"what is remembered of node {name}"
+            fits = row.dtype == torch.float64 and tuple(row.shape) == (length + 1,) and length > 0
+            require(fits, what, f"{row.dtype} {tuple(row.shape)}", f"torch.float64 {(length + 1,)}")
+            require(bool(torch.isfinite(row).all()), what, "NaN or inf", "finite")
+            require(0 < float(row[0]) <= most, f"the weight of node {name}", float(row[0]), f"in (0, {most:.3g}]")
+        rows = [row.numpy() for row in state.values()]
+        return replace(
+            self,
+            sums=MappingProxyType({node: row[1:].copy() for node, row in zip(nodes, rows, strict=True)}),
+            weights=MappingProxyType({node: float(row[0]) for node, row in zip(nodes, rows, strict=True)}),
+        )
+
+
+def _node(name: str) -> int:
+    digits = name.isascii() and name.isdecimal() and len(name) <= 20
+    if not digits or str(int(name)) != name or int(name) >= 2**64:
+        raise ConfigurationError(f"a node that is remembered must be an integer in [0, 2**64), got {name[:20]!r}")
+    return int(name)
+
+
+_SIZE = 4096
+"""Numbers that are kept of an update. The standard error of a cosine is then at most 1/64 where that is near zero."""
+
+
+def checked_memory(memory: float | None, filters: Sequence[Filter]) -> Memory | None:
+    """Return the memory to begin with; None for none.
+
+    Raises
+    ------
+    ConfigurationError
+        For a share outside (0, 1), or where no filter would look at it.
+    """
+    number = isinstance(memory, int | float) and not isinstance(memory, bool)
+    require(memory is None or (number and 0 <= memory < 1), "memory", memory, "in (0, 1), or None or 0 for none")
+    if not memory:
+        return None
+    looking = [name for name, one in FILTERS.items() if "history" in one.looks_at]
+    looked = any("history" in one.looks_at for one in filters)
+    require(looked, "memory", memory, f"left out where no filter looks at histories, as {' and '.join(looking)} do")
+    return Memory(memory)
+
+
+def memory_in(state: RecordDict, name: str, seed_name: str, configured: Memory | None, d: int | None = None) -> Memory | None:
+    """Return the memory in a checkpoint's record ``name``, or an empty one; `ConfigurationError` if it does not fit."""
+    record = state.get(name)
+    if record is None:
+        return None if configured is None else Memory(configured.keep)
+    if configured is None:
+        raise ConfigurationError(f"memory must be set where a checkpoint has {name!r}, got None")
+    if not isinstance(record, ArrayRecord):
+        raise ConfigurationError(f"{name!r} must be an ArrayRecord, got {type(record).__name__}")
+    if not isinstance(state.get(seed_name), ConfigRecord):  # sketches mean nothing without their seed
+        raise ConfigurationError(f"{seed_name!r} must be there where {name!r} is, got none")
+    try:
+        return configured.restored(wire.from_arrays(record), None if d is None else min(d, _SIZE))
+    except ValueError as error:  # includes WireError and ConfigurationError
+        raise ConfigurationError(f"{name!r} must be as a checkpoint keeps it: {printable(str(error))}") from error

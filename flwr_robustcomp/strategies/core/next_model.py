@@ -1,0 +1,248 @@
+"""From w_t to w_{t+1}: the weighted sum of packed updates, the buffers, and the projection."""
+
+from __future__ import annotations
+
+import copy
+import math
+import statistics
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+from flwr.app import Array, ArrayRecord
+from torch import Tensor
+
+from flwr_robustcomp import wire
+from flwr_robustcomp.compressors import vector_norm
+from flwr_robustcomp.compressors.coding.values import is_finite
+from flwr_robustcomp.packing.buffers import keeps_non_finite
+from flwr_robustcomp.packing.layout import Layout
+from flwr_robustcomp.packing.spans import Part, Span, parts_of
+from flwr_robustcomp.strategies.replies.common import Update, common_to_most
+
+__all__ = [
+    "NextModel",
+    "PackedSum",
+    "agreed_ties",
+    "finite_norm",
+    "is_finite_model",
+    "median_aside",
+    "median_delta",
+    "new_buffers",
+    "next_model",
+    "project",
+    "step_length",
+    "weighted_mean",
+]
+
+
+@dataclass(frozen=True)
+class PackedSum:
+    """scale * sum_i weights[i] Q(x_i), a vector of shape (d,) that need never be in memory as a whole.
+
+    Parameters
+    ----------
+    updates : sequence of Update, m of them
+        Packed.
+    weights : sequence of float, m of them
+        An update of weight 0 is not touched.
+    layout : Layout
+        Of the model.
+    spans : sequence of Span
+        The vectors that are compressed.
+    scale : float
+        What the sum is multiplied by.
+    """
+
+    updates: Sequence[Update]
+    weights: Sequence[float]
+    layout: Layout
+    spans: Sequence[Span]
+    scale: float = 1.0
+
+    def part(self, part: Part, out: Tensor | None = None) -> Tensor:
+        """Return the coordinates of a part, from the packed payloads, in working precision: a new vector, or ``out``."""
+        size, dtype = part.stop - part.start, self.layout.working_dtype
+        total = torch.zeros(size, dtype=dtype) if out is None else out.zero_()
+        used = [i for i, weight in enumerate(self.weights) if weight != 0]
+        weights = [float(self.weights[i]) for i in used]
+        for index, span in enumerate(part.spans, start=part.first):
+            span.compressor.accumulate(total[span.start : span.stop], [self.updates[i].payloads[index] for i in used], weights)
+        return total if self.scale == 1.0 else total.mul_(self.scale)
+
+    def dense(self) -> Tensor:
+        """Return the vector as a whole."""
+        (whole,) = parts_of(self.spans, self.layout.compressed, whole=True)
+        return self.part(whole)
+
+
+def median_aside(updates: Sequence[Update], layout: Layout) -> dict[str, Tensor]:
+    """Return the elementwise lower median of the arrays that travelled uncompressed.
+
+    Parameters
+    ----------
+    updates : sequence of Update
+        All that were accepted, and not what a filter kept: filters do not look at these arrays, and where one spends its budget
+        on honest updates, liars can be the majority of the kept.
+    layout : Layout
+        Of the model.
+
+    Notes
+    -----
+    A median keeps the dtype, is a value that some node sent, and lies within the range of the honest nodes' values while
+    they are the majority; a mean of counters is none of these.
+    """
+    return {slot.name: _median([update.aside[slot.name] for update in updates]) for slot in layout.uncompressed}
+
+
+def new_buffers(
+    updates: Sequence[Update], layout: Layout, model: Mapping[str, Tensor], weights: Sequence[float] | None = None
+) -> dict[str, Tensor]:
+    """Return the new values of the uncompressed arrays, and of those that most nodes sent exactly.
+
+    They are medians (`median_aside`), or with ``weights`` FedAvg's means. A node that did not send an array exactly counts as
+    having left it unchanged, so Byzantine clients are a minority here whenever they are one of the round.
+    """
+    columns = {slot.name: [update.aside[slot.name] for update in updates] for slot in layout.uncompressed}
+    for name, senders in Counter(name for update in updates for name in update.exact).items():
+        if 2 * senders > len(updates):
+            columns[name] = [update.exact.get(name, model[name]) for update in updates]
+    return {name: _median(values) if weights is None else weighted_mean(values, weights) for name, values in columns.items()}
+
+
+def agreed_ties(updates: Sequence[Update]) -> dict[str, str]:
+    """Return the ties that most nodes report: for each tied array, the one that it copies."""
+    return dict(common_to_most([update.tied.items() for update in updates]))
+
+
+def _median(values: list[Tensor]) -> Tensor:
+    dtype = values[0].dtype
+    return torch.stack(values).to(_SORTABLE.get(dtype, dtype)).median(dim=0).values.to(dtype)
+
+
+def weighted_mean(values: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
+    """Return the weighted mean in the arrays' dtype; an entry on which all agree keeps its exact value."""
+    first, total = values[0], sum(weights)
+    mean, agreed = torch.zeros(first.shape, dtype=torch.float64), torch.ones(first.shape, dtype=torch.bool)
+    for value, weight in zip(values, weights, strict=True):
+        if weight:
+            mean.add_(value.double(), alpha=weight / total)
+            agreed &= value == first
+    return torch.where(agreed, first, (mean if first.is_floating_point() else mean.round()).to(first.dtype))
+
+
+def median_delta(updates: Sequence[Update]) -> float | None:
+    """Return the lower median of the deltas that clients told, None if none did.
+
+    Told, not checked: a minority can move it within the range of the others, and nothing is decided by it.
+    """
+    deltas = [update.delta for update in updates if update.delta is not None]
+    return statistics.median_low(deltas) if deltas else None
+
+
+def is_finite_model(model: Mapping[str, Tensor], before: Mapping[str, Tensor] | None = None) -> bool:
+    """Whether no floating array of a model has NaN or infinity, other than where the model ``before`` it had the same."""
+    before = before or {}
+    return all(
+        is_finite(tensor.reshape(-1))
+        or (name in before and before[name].shape == tensor.shape and keeps_non_finite(tensor, before[name]))
+        for name, tensor in model.items()
+        if tensor.is_floating_point()
+    )
+
+
+def finite_norm(x: Tensor) -> float:
+    """Return the l2 norm over the finite entries: a constant mask of -inf adds nothing to a model or to a step."""
+    norm = vector_norm(x, 2)
+    return norm if math.isfinite(norm) else vector_norm(x.nan_to_num(0.0, 0.0, 0.0), 2)
+
+
+def step_length(before: Mapping[str, Tensor], after: Mapping[str, Tensor], layout: Layout) -> float:
+    """Return the l2 distance between two models, over the arrays that are compressed: batch statistics always move."""
+    return math.hypot(*(finite_norm(after[slot.name] - before[slot.name]) for slot in layout.compressed))
+
+
+# Types whose median torch lacks. A uint64 above 2**63 turns negative, which can only make it another outlier.
+_SORTABLE = {torch.bool: torch.uint8, torch.uint16: torch.int32, torch.uint32: torch.int64, torch.uint64: torch.int64}
+
+
+def project(w: Tensor, radius: float | None) -> Tensor:
+    """Return the point of the l2 ball of this radius about the origin that is nearest to w, shape (d,)."""
+    if radius is None:
+        return w
+    norm = finite_norm(w)
+    return w if norm <= radius else w * (radius / norm)
+
+
+@dataclass(frozen=True)
+class NextModel:
+    """w_{t+1}.
+
+    Attributes
+    ----------
+    arrays : ArrayRecord
+        All arrays of the model, in its order.
+    step : float
+        The l2 distance from w_t, over the arrays that are compressed: batch statistics always move.
+    """
+
+    arrays: ArrayRecord
+    step: float
+
+
+def next_model(
+    model: Mapping[str, Tensor],
+    layout: Layout,
+    spans: Sequence[Span],
+    step: Tensor | PackedSum,
+    step_size: float,
+    aside: Mapping[str, Tensor],
+    radius: float | None = None,
+    tied: Mapping[str, str] | None = None,
+) -> NextModel | None:
+    """Return Pi_W(w_t - gamma step); None where an entry overflows the model's dtype.
+
+    Parameters
+    ----------
+    model : mapping of str to Tensor
+        w_t.
+    layout, spans
+        Of the model.
+    step : Tensor, shape (d,), or PackedSum
+        Of a sum, one part at a time is in memory.
+    step_size : float
+        gamma.
+    aside : mapping of str to Tensor
+        The new values of the arrays that travel uncompressed or exactly; the step does not move them.
+    radius : float, optional
+        Of W, an l2 ball about the origin. Projecting needs the whole vector.
+    tied : mapping of str to str, optional
+        For each tied array, the one that it copies.
+    """
+    if not is_finite_model(aside, model):
+        return None
+    arrays: dict[str, Array] = {name: wire.to_array(tensor) for name, tensor in aside.items()}
+    distances: list[float] = []
+    parts = parts_of(spans, layout.compressed, whole=radius is not None)
+    # Memory from numpy, which asks the system for huge pages: faults of small ones would take longer than the sum.
+    size = max(part.stop - part.start for part in parts)
+    room = torch.from_numpy(np.empty(size, f"f{layout.working_dtype.itemsize}"))
+    for part in parts:
+        w = room[: part.stop - part.start]
+        moves = step.part(part, out=w) if isinstance(step, PackedSum) else step[part.start : part.stop]
+        for slot in part.slots:
+            place = slice(slot.start - part.start, slot.stop - part.start)
+            torch.sub(model[slot.name].reshape(-1).to(w.dtype), moves[place], alpha=step_size, out=w[place])
+        moved = {name: tensor for name, tensor in layout.split(project(w, radius), part.slots).items() if name not in aside}
+        if not is_finite_model(moved, model):
+            return None
+        for name, tensor in moved.items():
+            arrays[name] = wire.to_array(tensor)
+            distances.append(finite_norm(tensor.sub_(model[name])))  # in its place: the Array has its own bytes
+    arrays |= {name: copy.copy(arrays[source]) for name, source in (tied or {}).items()}
+    record = ArrayRecord()
+    for name in layout.order:
+        record[name] = arrays[name]
+    return NextModel(record, math.hypot(*distances))

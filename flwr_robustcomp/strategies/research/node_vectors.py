@@ -1,0 +1,263 @@
+"""A vector for each node, kept by the server, which filters and rule see in the place of what the node sent."""
+
+from __future__ import annotations
+
+import math
+import tempfile
+from abc import abstractmethod
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any, ClassVar, Literal, TypeVar, cast, get_args
+
+import torch
+from flwr.app import Message, RecordDict
+from torch import Tensor
+
+from flwr_robustcomp.compressors import Identity, Payload
+from flwr_robustcomp.compressors.coding.values import is_finite, values_in_bytes
+from flwr_robustcomp.errors import require
+from flwr_robustcomp.estimates import halved
+from flwr_robustcomp.flower import LOG
+from flwr_robustcomp.strategies.core.next_model import PackedSum
+from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
+from flwr_robustcomp.strategies.replies.common import Update
+from flwr_robustcomp.strategies.robust_compressed import RobustCompressed
+from flwr_robustcomp.strategies.server_step import check_vectors
+
+__all__ = ["NodeVectors", "Precision", "VectorMemory", "as_sent"]
+
+
+class VectorMemory:
+    """Puts vectors into memory, or into files where all of them would take more than a limit.
+
+    Parameters
+    ----------
+    limit : float or None
+        Gigabytes; None for no limit.
+
+    Raises
+    ------
+    ConfigurationError
+        For a limit that is no number of gigabytes.
+
+    Notes
+    -----
+    Each vector has a file of its own, without a name and mapped into memory. The system reads what a sum or an inner product
+    needs, and lets it go again. The file goes with its vector. If it cannot be written, because the disk is full for example,
+    the vector stays in memory and the log says so.
+
+    Examples
+    --------
+    >>> import torch
+    >>> from flwr_robustcomp.strategies.research.node_vectors import VectorMemory
+    >>> memory = VectorMemory(limit=1e-9)  # one byte
+    >>> memory.expect(2, 12, "vectors")
+    >>> memory.put(torch.ones(3))
+    tensor([1., 1., 1.])
+    """
+
+    def __init__(self, limit: float | None) -> None:
+        number = isinstance(limit, int | float) and not isinstance(limit, bool) and 0 <= limit < math.inf
+        require(limit is None or number, "memory_limit", limit, "gigabytes from 0, or None")
+        self.limit = math.inf if limit is None else limit * 1e9
+        self._on_disk: bool | None = None
+
+    def expect(self, count: int, size: int, what: str) -> None:
+        """Decide where the next vectors go; log it at first, and whenever it changes.
+
+        Parameters
+        ----------
+        count : int
+            How many vectors there are at the same time, while new ones take the place of the old.
+        size : int
+            Bytes of each.
+        what : str
+            What they are, for the log.
+        """
+        on_disk = count * size > self.limit
+        if on_disk != self._on_disk:
+            place = f"in temporary files under {tempfile.gettempdir()}" if on_disk else "in memory"
+            LOG.info("%s, old and new: %.3g GB %s", what, count * size / 1e9, place)
+        self._on_disk = on_disk
+
+    def put(self, vector: Tensor) -> Tensor:
+        """Return a vector, shape (d,), from where it is to stay; it is not to be written to."""
+        if not self._on_disk:
+            return vector
+        try:
+            return _mapped(vector)
+        except OSError as error:
+            LOG.warning("the vectors of nodes stay in memory, whatever memory_limit says: %s", error)
+            self.limit = math.inf
+            self._on_disk = False
+            return vector
+
+
+def _mapped(vector: Tensor) -> Tensor:
+    """Write a vector into a file; return it as a view of that file, which has no name any more."""
+    with tempfile.NamedTemporaryFile(prefix="robustcomp-", buffering=0) as file:
+        # Written first, and mapped then: on a full disk a write fails, and a write to mapped memory ends the process.
+        rest = values_in_bytes(vector)
+        while rest:  # a system writes two gigabytes at a time
+            rest = rest[file.write(rest) :]
+        # Torch closes its file once it is mapped. Python's mmap keeps it open, and a process may open about a thousand.
+        return torch.from_file(file.name, shared=False, size=vector.numel(), dtype=vector.dtype)
+
+
+_T = TypeVar("_T")
+
+Precision = Literal["full", "half"]
+"""In which the vectors of nodes are kept."""
+
+
+class NodeVectors(RobustCompressed):
+    """Base of `NodeMomentum` and `ByzEF21`: what a node sends changes its vector, and these are filtered and averaged.
+
+    A subclass has one method, `changed`. The vectors are part of the state that checkpoints keep.
+
+    Parameters
+    ----------
+    most_absent : int
+        How many vectors are held of nodes that had no part in the round; those that were absent longest go first.
+    memory_limit : float or None
+        Gigabytes of memory that the vectors of nodes may take. If they need more, they lie in temporary files. None for no
+        limit.
+    precision : {"full", "half"}
+        In which the vectors of nodes are kept: the model's working precision, or bfloat16, which takes 2 bytes for each number.
+    **options
+        Those of `RobustCompressed`.
+
+    Notes
+    -----
+    *Cost.* The server holds a dense vector for each node, and while a round replaces them the old and the new ones. The log of
+    the first round says how much that is, and where it lies (`VectorMemory`). Filters multiply dense vectors, a few at a time.
+    Checkpoints hold the vectors, too, and are made in memory.
+    """
+
+    sees_dense: ClassVar[bool] = True
+    absent_vote: bool = False
+    """Whether filters see the vectors of absent nodes, too, and the rule averages over them."""
+
+    what: ClassVar[str] = "vector"
+    """What the vectors are, for messages and in checkpoints: one kind is not read as another."""
+
+    def __init__(
+        self, *, most_absent: int, memory_limit: float | None = None, precision: Precision = "full", **options: Any
+    ) -> None:
+        require(isinstance(most_absent, int) and most_absent >= 0, "most_absent", most_absent, "an integer from 0")
+        require(precision in get_args(Precision), "precision", precision, f"one of {', '.join(get_args(Precision))}")
+        super().__init__(**options)
+        self.most_absent = most_absent
+        self.vector_memory = VectorMemory(memory_limit)
+        self.precision = precision
+
+    @abstractmethod
+    def changed(self, vector: Tensor | None, update: Update, round_: Round) -> Tensor:
+        """Return a node's vector after an update, shape (d,), in working precision.
+
+        Parameters
+        ----------
+        vector : Tensor, shape (d,), or None
+            The one before, as it is kept (``precision``), not to be written to; None for a node that has none.
+        update : Update
+            What it sent.
+        round_ : Round
+            With the spans to unpack it by.
+        """
+
+    def shown(self, round_: Round, vectors: Mapping[int, Tensor]) -> Round:
+        """Return the round that filters, rule and step see; by default `as_sent`."""
+        return as_sent(round_, vectors)
+
+    @classmethod
+    def vectors_in(cls, state: Mapping[str, Tensor]) -> dict[int, Tensor]:
+        """Return the vectors of a state by node id; who took part last stands last."""
+        return {int(number): vector for number, vector in cls._divided(state)[0].items()}
+
+    def check_carried(self, state: Mapping[str, Tensor], d: int | None = None, dtype: torch.dtype | None = None) -> None:
+        """Refuse anything but vectors of nodes, and what the step can have left."""
+        own, others = self._divided(state)
+        for number in own:
+            require(number.isascii() and number.isdecimal(), f"the node of a {self.what}", number, "a node id")
+        kept = dtype if dtype is None else self._kept(dtype)
+        check_vectors(f"the {self.what} of", {f"node {number}": vector for number, vector in own.items()}, d, kept)
+        super().check_carried(others, d, dtype)
+
+    def aggregate(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
+        """Change the vectors, and let `RobustCompressed` see them as if they had been sent uncompressed."""
+        before, after = self.vectors_in(state), {}
+        self._expect(
+            len({*before, *round_.nodes}) + len(round_), round_.layout.dim * self._kept(round_.layout.working_dtype).itemsize
+        )
+        for update in round_.updates:
+            vector = self.changed(before.pop(update.node_id, None), update, round_)
+            after[update.node_id] = self.vector_memory.put(halved(vector) if self.precision == "half" else vector)
+        held = {**dict(list(before.items())[max(0, len(before) - self.most_absent) :]), **after}
+        seen = self.shown(round_, held if self.absent_vote else after)
+
+        def present(values: Mapping[int, _T]) -> dict[int, _T]:
+            return {node: value for node, value in values.items() if node in after}
+
+        try:
+            outcome = super().aggregate(seen, self._divided(state)[1])
+        except SkippedRound as skipped:
+            raise SkippedRound(
+                str(skipped), norms=present(skipped.norms), trimmed=present(skipped.trimmed), filtered=present(skipped.filtered)
+            ) from skipped
+        step = outcome.step
+        return replace(
+            outcome,
+            # A `PackedSum` is read by the round's own compressors, which know nothing of these payloads.
+            step=step.dense() if isinstance(step, PackedSum) else step,
+            weights=list(present(dict(zip(seen.nodes, outcome.weights, strict=True))).values()),
+            norms=present(outcome.norms),
+            survived=present(outcome.survived),
+            filtered=present(outcome.filtered),
+            state={**outcome.state, **{f"{self.what} {node}": vector for node, vector in held.items()}},
+        )
+
+    def restore(self, state: RecordDict) -> None:
+        """Go on from what `state` returned."""
+        super().restore(state)
+        own, others = self._divided(self.carried)
+        if own:
+            self._expect(2 * len(own), max(vector.nbytes for vector in own.values()))
+            self.carried = {**others, **{f"{self.what} {node}": self.vector_memory.put(vector) for node, vector in own.items()}}
+
+    def handed(self) -> dict[str, Tensor]:
+        """Return what the last round left: the vectors themselves, which nobody writes to, and copies of all else."""
+        own, others = self._divided(self.carried)
+        return {**{name: vector.clone() for name, vector in others.items()}, **{f"{self.what} {n}": own[n] for n in own}}
+
+    def _kept(self, dtype: torch.dtype) -> torch.dtype:
+        """Return the dtype in which the vectors are kept, given the working precision."""
+        return torch.bfloat16 if self.precision == "half" else dtype
+
+    def _expect(self, count: int, size: int) -> None:
+        self.vector_memory.expect(count, size, f"{type(self).__name__}: the {self.what} of each node")
+
+    @classmethod
+    def _divided(cls, state: Mapping[str, Tensor]) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
+        """Return the vectors of nodes by what stands for the node, and what else there is by its name."""
+        prefix = f"{cls.what} "
+        own = {name.removeprefix(prefix): vector for name, vector in state.items() if name.startswith(prefix)}
+        return own, {name: vector for name, vector in state.items() if not name.startswith(prefix)}
+
+
+def as_sent(round_: Round, vectors: Mapping[int, Tensor]) -> Round:
+    """Return the round in which each of these nodes has sent its vector, uncompressed."""
+    dense, sent, updates = Identity(), {update.node_id: update for update in round_.updates}, []
+    for node, vector in sorted(vectors.items()):
+        require(is_finite(vector), f"the vector of node {node}", "NaN or inf", "finite")
+        payloads = tuple(_uncopied(vector[span.start : span.stop]) for span in round_.spans)
+        if node in sent:
+            updates.append(replace(sent[node], payloads=payloads, reported_norm=None))
+        else:
+            updates.append(Update(Message(RecordDict(), node, "train"), node, payloads, {}, None, {}))
+    spans = [replace(span, compressor=dense) for span in round_.spans]
+    return replace(round_, spans=spans, updates=updates, known_norms={})
+
+
+def _uncopied(x: Tensor) -> Payload:
+    """Return what `Identity` makes of a vector, in the vector's own memory."""
+    return Payload(tuple(x.shape), x.dtype, (), cast("bytes", values_in_bytes(x)))

@@ -1,0 +1,488 @@
+"""A Grid that yields replies as they arrive, so that a slow node holds up no other."""
+
+from __future__ import annotations
+
+import math
+import time
+import weakref
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from flwr.app import Message
+from flwr.serverapp import Grid
+
+from flwr_robustcomp.flower import LOG, Metadata
+from flwr_robustcomp.flower.announced import Announced, Most, announced
+from flwr_robustcomp.flower.grids import PassingGrid, grids_in, is_simulated
+from flwr_robustcomp.strategies.report import UNAVAILABLE
+from flwr_robustcomp.strategies.streaming.arrivals import Arrivals, Patience
+from flwr_robustcomp.strategies.streaming.stream import Stream
+
+__all__ = ["Downloads", "GridStream", "LateReply", "Overdue", "StreamingGrid", "kind_of"]
+
+_LOST = 3
+"""Rounds stop waiting for a node that was late so many times in a row."""
+
+
+@dataclass(frozen=True, slots=True)
+class LateReply:
+    """A reply to a round that has gone on without it.
+
+    Attributes
+    ----------
+    node_id : int
+        The node that was asked.
+    seconds : float
+        How long after the end of its round the reply was there, at most.
+    message : Message or None
+        The reply; None where late replies are dropped.
+    """
+
+    node_id: int
+    seconds: float
+    message: Message | None
+
+
+@dataclass(frozen=True, slots=True)
+class _Request:
+    """An unanswered request: when it was sent and left behind, and how many seconds its round allowed."""
+
+    metadata: Metadata
+    sent_at: float
+    left_at: float
+    allowed: float
+
+
+class Overdue:
+    """Tracks unanswered requests: which nodes are busy, and which are too slow to wait for.
+
+    Late replies are fetched in any case: the SuperLink would keep them for hours.
+
+    Parameters
+    ----------
+    keeps : bool
+        Whether the replies are kept, or only who sent them and when.
+    """
+
+    def __init__(self, *, keeps: bool) -> None:
+        self._keeps = keeps
+        self._open: dict[str, _Request] = {}
+        self._came: list[LateReply] = []
+        self._queued: dict[int, list[_Request]] = {}
+        # By node and kind of message: a quick evaluation does not show that a node trains in time.
+        self._misses: defaultdict[int, Counter[str]] = defaultdict(Counter)
+        self._reported: set[int] = set()
+
+    def add(
+        self, requests: Mapping[str, Metadata], sent_at: Mapping[str, float] | None = None, allowed: float = math.inf
+    ) -> None:
+        """Take the open requests of a round that ends now, by message id; ``allowed`` is how long it would have waited."""
+        now = time.monotonic()
+        for message_id, metadata in requests.items():
+            self._open[message_id] = request = _Request(metadata, (sent_at or {}).get(message_id, now), now, allowed)
+            self._queued.setdefault(metadata.dst_node_id, []).append(request)
+            self.missed(metadata)
+
+    def missed(self, request: Metadata) -> None:
+        """Count a request that was not answered in its round."""
+        self._misses[request.dst_node_id][kind_of(request)] += 1
+
+    def answered(self, request: Metadata, reply: Message) -> None:
+        """Record a reply that came in its round."""
+        self._queued.pop(request.dst_node_id, None)  # nodes work in order, so older requests were lost
+        if _is_of_the_node(reply):
+            del self._misses[request.dst_node_id][kind_of(request)]
+        else:
+            self.missed(request)
+
+    def lost(self, node_id: int, kind: str = "train") -> bool:
+        """Whether a node has been late so often that rounds of this kind should not wait for it."""
+        return self._misses[node_id][kind] > 0 and self._misses[node_id].total() >= _LOST
+
+    def busy(self, node_id: int, retry_after: float) -> bool:
+        """Whether a node is still working on an earlier round.
+
+        A node that restarts loses its message. The SuperLink reports that only if it is polled while the node is offline. So a
+        request is given up after ``retry_after`` seconds, the next one after twice as many, and so on.
+        """
+        queued = self._queued.get(node_id, [])
+        return bool(queued) and time.monotonic() < queued[-1].left_at + retry_after * 2.0 ** (len(queued) - 1)
+
+    def requests(self) -> dict[str, Metadata]:
+        """Return the requests that may still be answered, by message id: a message lives no longer than its TTL."""
+        now = time.time()
+        for message_id, request in list(self._open.items()):
+            if request.metadata.created_at + request.metadata.ttl <= now:
+                self._close(message_id)
+        return {message_id: request.metadata for message_id, request in self._open.items()}
+
+    def took(self, reply: Message) -> bool:
+        """Whether a reply is to one of these requests; it is then recorded as late."""
+        if reply.metadata.reply_to_message_id not in self._open:
+            return False
+        request, now = self._close(reply.metadata.reply_to_message_id), time.monotonic()
+        node, kind, seconds = request.metadata.dst_node_id, kind_of(request.metadata), now - request.sent_at
+        if not _is_of_the_node(reply):
+            return True
+        if seconds <= request.allowed * (2 if self._keeps else 1):  # a kept reply counts in the next round
+            del self._misses[node][kind]
+        elif node not in self._reported:
+            self._reported.add(node)
+            LOG.warning(
+                "\t> node %d took %.0f s to %s and rounds wait %.0f s, so it does not count. To wait for it, set "
+                "robustcomp.arrivals.straggler_factor = 0 (None in Python), and any deadline or timeout above its time",
+                *(node, seconds, kind, request.allowed),
+            )
+        if kind == "train" and not reply.has_error():
+            self._came.append(LateReply(node, now - request.left_at, reply if self._keeps else None))
+        return True
+
+    def _close(self, message_id: str) -> _Request:
+        request = self._open.pop(message_id)
+        node = request.metadata.dst_node_id
+        if node in self._queued and self._queued[node][-1] is request:
+            del self._queued[node]
+        return request
+
+    def came(self) -> list[LateReply]:
+        """Return the late replies to training messages since this was last asked."""
+        came, self._came = self._came, []
+        return came
+
+
+def kind_of(request: Metadata) -> str:
+    """Return a message's type without its action, such as ``"train"``."""
+    return request.message_type.partition(".")[0]
+
+
+def _is_of_the_node(reply: Message) -> bool:
+    """Whether a node has answered itself: the SuperLink does so for one that is gone, or never uploads its reply."""
+    return not (reply.has_error() and reply.error.code in UNAVAILABLE)
+
+
+_AT_ONCE = 512
+"""Replies that a Grid without a SuperLink is asked for at once: more than that are never held as messages."""
+
+_LONG = 10.0
+"""Seconds after which a download goes on beside others: a reply may be in a million pieces."""
+
+
+class Downloads:
+    """Brings replies one after the other, and goes on with the next where an upload is not complete.
+
+    Parameters
+    ----------
+    grid : Grid
+        Where replies come from.
+    largest : callable
+        Returns how many bytes a reply may have now.
+
+    Attributes
+    ----------
+    requests : int
+        How many the last `pull` took: a SuperLink is asked about each node by itself, any other Grid about hundreds at once.
+    """
+
+    def __init__(self, grid: Grid, largest: Callable[[], Most] = Most) -> None:
+        self._grid = grid
+        self._largest = largest
+        self.requests = 0
+        self._guarded = True
+        self._slow: dict[int, Announced] = {}
+        self._long: set[int] = set()  # nodes whose download took long once: no later one is waited for
+        weakref.finalize(self, _drop, self._slow)  # a run is over where nobody holds its Grid
+
+    def pull(self, requests: Mapping[str, Metadata]) -> Iterator[list[Message]]:
+        """Yield the replies that are there to these requests, by message id.
+
+        A slow reply is yielded by a later call. A node has one at most: its next one takes the place of one that is not there.
+        """
+        under_way = {one.request.message_id for one in self._slow.values()}
+        left = {key: request for key, request in requests.items() if key not in under_way}
+        replies = announced(self._grid, left, self._largest()) if self._guarded else None
+        if replies is None:
+            self._guarded = False  # so that its warning appears once
+            ids = list(left)
+            self.requests = -(-len(ids) // _AT_ONCE)
+            for start in range(0, len(ids), _AT_ONCE):
+                yield list(self._grid.pull_messages(ids[start : start + _AT_ONCE]))
+            return
+        self.requests = len({request.dst_node_id for request in left.values()})
+        for reply in replies:
+            if (came := reply if isinstance(reply, Message) else self._wait(reply)) is not None:
+                yield [came]
+        for node, slow in list(self._slow.items()):
+            if (came := slow.message()) is not None:
+                del self._slow[node]
+                yield [came]
+
+    def _wait(self, reply: Announced) -> Message | None:
+        """Return a reply, or leave it in the place of the node's last one that was not there."""
+        node = reply.request.dst_node_id
+        if not reply.wait(0.0 if node in self._long else _LONG):
+            self._long.add(node)
+        if (came := reply.message()) is None:
+            if node in self._slow:
+                self._slow[node].drop()
+            self._slow[node] = reply
+        return came
+
+
+def _drop(replies: dict[int, Announced]) -> None:
+    for reply in replies.values():
+        reply.drop()
+
+
+_SHORTEST, _LONGEST, _SHARE = 0.05, 3.0, 0.05
+"""Seconds between two looks for replies: a share of the time waited so far, so that polling lengthens a round by that share, or
+by the shortest pause. The longest is what Flower itself waits."""
+
+_REST = 0.005
+"""Seconds between two looks for each request that one takes, so that the SuperLink has time for its nodes."""
+
+_RETRY = 3600.0
+"""Seconds for which a silent node counts as busy, unless the run's timeout is longer."""
+
+
+class StreamingGrid(PassingGrid):
+    """Any Grid; `send_and_receive` returns as soon as the messages are sent, and its replies come as they are iterated over.
+
+    Parameters
+    ----------
+    grid : Grid
+        The Grid.
+    arrivals : Arrivals
+        How long a round waits.
+    whole : bool
+        Whether to return a list all the same, for loops that look at the replies more than once.
+    largest : callable
+        As in `Downloads`.
+    deliver : callable, optional
+        Turns the stream of replies into what `send_and_receive` returns.
+
+    Attributes
+    ----------
+    overdue : Overdue
+        What was not waited for.
+
+    Notes
+    -----
+    A Grid is asked by its own `send_and_receive`, with the deadline for a timeout, where that does more than push and pull: a
+    class that overrides it alone, or one that says so by an attribute ``whole_rounds``.
+    """
+
+    def __init__(
+        self,
+        grid: Grid,
+        arrivals: Arrivals,
+        *,
+        whole: bool = False,
+        largest: Callable[[], Most] = Most,
+        deliver: Callable[[GridStream], Iterable[Message]] = lambda stream: stream,
+    ) -> None:
+        super().__init__(grid)
+        self.overdue = Overdue(keeps=arrivals.late == "next")
+        self._downloads = Downloads(grid, largest)
+        self._arrivals = arrivals
+        self._deliver = list if whole else deliver
+        self._first = True
+        if _has_its_own_way(grid) and (arrivals.surplus or not any(map(is_simulated, grids_in(grid)))):
+            LOG.warning(
+                "%s has its own send_and_receive: download limits, arrivals.straggler_factor and arrivals.surplus are off, "
+                "and a deadline is passed as its timeout. If it wraps a Grid, wrap strategy.begin(grid) instead",
+                type(grid).__name__,
+            )
+
+    def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> Iterable[Message]:
+        """Send messages; return their replies."""
+        arrivals, limit = self._arrivals, self._arrivals.limit(timeout)
+        if _has_its_own_way(self._grid):
+            return self._grid.send_and_receive(messages, timeout=limit)
+        simulated = is_simulated(self._grid)  # there a node is slow because the machine is busy
+        stream = GridStream(
+            self._grid,
+            self._downloads,
+            limit,
+            self.overdue,
+            first=timeout if self._first else limit,  # nodes that have to start may all be late in the first round
+            factor=None if simulated else arrivals.straggler_factor,
+            retry_after=0.0 if simulated else max(timeout or 0.0, _RETRY),
+            wait_for_busy=arrivals.cuts or arrivals.late == "next",
+        )
+        self._first = False
+        stream.push(list(messages))
+        return self._deliver(stream)
+
+
+class GridStream(Stream):
+    """The replies to pushed messages, pulled as they come.
+
+    Parameters
+    ----------
+    grid : Grid
+        Where the messages go. One that has a method ``wait_for_any``, as ours have, is not polled.
+    downloads : Downloads
+        Where the replies come from.
+    timeout : float or None
+        Seconds until the stream ends without the replies that are missing; None for never.
+    overdue : Overdue
+        Gets the requests without a reply, and the replies to earlier ones.
+    first : float or None
+        Seconds to wait for the first reply, ``timeout`` or more. If it comes after the timeout, that begins anew with it.
+    factor : float or None
+        As `Arrivals.straggler_factor`.
+    retry_after : float
+        As in `Overdue.busy`.
+    wait_for_busy : bool
+        Whether to wait for busy nodes, too: a deadline or a surplus leaves nodes behind that are about to finish.
+
+    Attributes
+    ----------
+    asked : int
+        How many messages were pushed, the held ones included.
+    kinds : set of str
+        Of the messages, such as ``"train"``.
+    held : list of Message
+        Messages to busy nodes. Each is sent when its node becomes free, or never.
+    arrived : dict of int to float
+        When each node replied, by `time.monotonic`.
+    """
+
+    def __init__(
+        self,
+        grid: Grid,
+        downloads: Downloads,
+        timeout: float | None,
+        overdue: Overdue,
+        *,
+        first: float | None,
+        factor: float | None = None,
+        retry_after: float = 0.0,
+        wait_for_busy: bool = False,
+    ) -> None:
+        self._grid = grid
+        self._downloads = downloads
+        self._overdue = overdue
+        self._begun = time.monotonic()
+        self._timeout = math.inf if timeout is None else timeout
+        self._end = self._begun + (math.inf if first is None else first)
+        self._waiting: dict[str, Metadata] = {}
+        self._patience = Patience(factor, self._begun)
+        self._gives_up = factor is not None
+        self._retry_after = retry_after
+        self._wait_for_busy = wait_for_busy
+        self._sent_at: dict[str, float] = {}
+        self.asked = 0
+        self.kinds: set[str] = set()
+        self.held: list[Message] = []
+        self.arrived: dict[int, float] = {}
+
+    def push(self, messages: Sequence[Message]) -> None:
+        """Send messages and wait for their replies; those that the Grid could not send are not waited for."""
+        self.kinds.update(kind_of(message.metadata) for message in messages)
+        self.asked += len(messages)
+        self.held += messages
+        self._patience.ask(len(messages))
+        self._send_to_free_nodes()
+
+    def _send_to_free_nodes(self) -> None:
+        messages: list[Message] = []
+        pending, self.held = self.held, []
+        for message in pending:
+            (self.held if self._overdue.busy(message.metadata.dst_node_id, self._retry_after) else messages).append(message)
+        count = len(messages)
+        ids = list(self._grid.push_messages(messages)) if messages else []
+        if len(ids) != count:  # some were left out, and the others have their ids
+            by_id = {message.metadata.message_id: message for message in messages}
+            messages = [by_id[key] for key in ids]
+        sent = {key: message.metadata for key, message in zip(ids, messages, strict=True) if key}
+        self._waiting.update(sent)
+        self._sent_at.update(dict.fromkeys(sent, time.monotonic()))
+        self._patience.ask(len(sent) - count)
+
+    def stop(self) -> None:
+        """End with this look at what has come."""
+        self._end = -math.inf
+
+    def bursts(self) -> Iterator[list[Message]]:
+        """Yield what comes until nothing is missing or the time is over."""
+        try:
+            while self._awaits_replies():
+                over = time.monotonic() >= self._end  # asked before the look, which finds all that came in time
+                yield from self._look()
+                if over or self._end == -math.inf or not self._awaits_replies():
+                    break
+                self._send_to_free_nodes()
+                if not self._more_may_come():
+                    break
+        finally:
+            self._leave_behind()
+
+    def _leave_behind(self) -> None:
+        """Log why the round goes on without some nodes, and hand their requests to `Overdue`."""
+        if self._awaits_replies() and self._patience.end == self._end < math.inf:
+            LOG.warning("\t> the round went on after %s (arrivals.straggler_factor)", self._patience)
+        if self.held:
+            LOG.info(
+                "\t> sent nothing, still busy with an earlier round: %s", _nodes(message.metadata for message in self.held)
+            )
+        if slow := list(filter(self._is_lost, self._waiting.values())):
+            LOG.info("\t> not waited for, late three times in a row: %s", _nodes(slow))
+        for message in self.held if self._wait_for_busy else ():
+            self._overdue.missed(message.metadata)
+        self._overdue.add(self._waiting, self._sent_at, min(self._timeout, self._patience.end - self._begun))
+        self._waiting = {}
+
+    def _after(self, reply: float) -> float:
+        """Return when the stream ends, given when a reply came."""
+        return (self._begun if reply <= self._begun + self._timeout else reply) + self._timeout
+
+    def _look(self) -> Iterator[list[Message]]:
+        for there in self._downloads.pull({**self._waiting, **self._overdue.requests()}):
+            came = [one for one in there if not self._overdue.took(one)]
+            if came:
+                now = time.monotonic()
+                for reply in came:
+                    if (request := self._waiting.pop(reply.metadata.reply_to_message_id, None)) is not None:
+                        self._overdue.answered(request, reply)
+                        self._patience.hear(now)
+                        self.arrived[request.dst_node_id] = now
+                self._end = min(self._end, self._after(now), self._patience.end)
+                yield came
+
+    def _awaits_replies(self) -> bool:
+        """Whether a reply is worth waiting for; any is, until most nodes have replied."""
+        if not self._patience.has_most:
+            return bool(self._waiting or self.held)
+        busy = [message.metadata for message in self.held] if self._wait_for_busy else []
+        return not all(map(self._is_lost, [*self._waiting.values(), *busy]))
+
+    def _is_lost(self, request: Metadata) -> bool:
+        return self._gives_up and self._overdue.lost(request.dst_node_id, kind_of(request))
+
+    def _more_may_come(self) -> bool:
+        """Wait a while; return whether to look again."""
+        now = time.monotonic()
+        left = max(0.0, self._end - now)
+        if (wait := getattr(self._grid, "wait_for_any", None)) is not None:
+            return bool(wait(list(self._waiting), None if left == math.inf else left))
+        pause = max(_SHORTEST, _SHARE * (now - self._begun), _REST * self._downloads.requests)
+        time.sleep(min(left, _LONGEST, pause))
+        return True
+
+
+def _nodes(requests: Iterable[Metadata], most: int = 8) -> str:
+    nodes = sorted({request.dst_node_id for request in requests})
+    return ", ".join(map(str, nodes[:most])) + (f" and {len(nodes) - most} more" if len(nodes) > most else "")
+
+
+def _has_its_own_way(grid: Grid) -> bool:
+    """Whether a Grid's `send_and_receive` does more than push, and pull until all have replied."""
+    if getattr(grid, "whole_rounds", False) or not isinstance(grid, Grid):  # what only looks like one has what Flower calls
+        return True
+    definers = [[i for i, cls in enumerate(type(grid).__mro__) if name in vars(cls)] for name in _PAIR]
+    return min(definers[0]) < min(definers[1])
+
+
+_PAIR = ("send_and_receive", "push_messages")
