@@ -6,13 +6,13 @@ import functools
 import numbers
 import os
 import re
-import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from flwr_robustcomp._internal.tables import column_key, is_missing, read_table, read_text
+from flwr_robustcomp._internal.user_files import parse_toml, user_path
 from flwr_robustcomp.errors import ConfigurationError, did_you_mean, printable, require, require_one_of
 
 __all__ = ["PARTITION", "Roster", "RosterSource", "Site", "load_roster"]
@@ -110,12 +110,13 @@ def load_roster(source: RosterSource | None) -> Roster:
     if isinstance(source, Mapping):
         return _from_mapping(source, "roster")
     require(isinstance(source, str | os.PathLike), "roster", source, "a mapping, or the path of a TOML or CSV file")
-    path = Path(source).expanduser()
+    path = user_path(source)
     if path.suffix.lower() != ".toml":
         return _from_csv(path)
+    text = read_text(path)
     try:
-        entries = tomllib.loads(read_text(path))
-    except (tomllib.TOMLDecodeError, RecursionError) as error:
+        entries = parse_toml(text)
+    except ValueError as error:
         raise ConfigurationError(f"{path} must be TOML: {error}") from error
     require(bool(entries), str(path), entries, "a table for each node, headed by its id")
     return _from_mapping(entries, str(path))

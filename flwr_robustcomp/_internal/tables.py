@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import csv
 import functools
 import io
@@ -14,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from flwr_robustcomp._internal.files import open_regular
+from flwr_robustcomp._internal.user_files import decode_text, user_path
 from flwr_robustcomp.errors import ConfigurationError, did_you_mean, printable
 
 __all__ = ["Table", "column_key", "is_missing", "read_table", "read_text"]
@@ -122,7 +122,7 @@ def read_table(path: str | Path, *, header: bool | None = True, expect: Collecti
     ConfigurationError
         If the file cannot be read, has no data, or has a row that does not fit the header.
     """
-    path = Path(path)
+    path = user_path(path)
     text = read_text(path)
     if declared := re.match(r'"?sep=(.)"?(?=[\r\n])', text):  # Excel's own hint
         text = text[declared.end() :]
@@ -147,21 +147,14 @@ def read_table(path: str | Path, *, header: bool | None = True, expect: Collecti
 
 
 def read_text(path: Path) -> str:
-    """Return a text file in UTF-8, UTF-16 or Windows-1252, without its byte order mark; `ConfigurationError` otherwise."""
+    """Return a text file in any encoding of `decode_text`; `ConfigurationError` otherwise."""
     try:
         with open_regular(path) as file:
-            data = file.read()
+            return decode_text(file.read())
     except OSError as error:
         raise ConfigurationError(f"{path.absolute()} cannot be read: {error.strerror}") from error
-    wide = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    for encoding in ("utf-16",) if wide else ("utf-8-sig", "cp1252"):
-        try:
-            text = data.decode(encoding)
-        except UnicodeDecodeError:
-            continue
-        if "\0" not in text:
-            return text
-    raise ConfigurationError(f"{path} must be text, got a workbook or other binary data: save it as CSV (UTF-8)")
+    except ValueError as error:
+        raise ConfigurationError(f"{path} must be text, got a workbook or other binary data: save it as CSV (UTF-8)") from error
 
 
 def column_key(name: str) -> str:

@@ -13,6 +13,7 @@ from rich.table import Table
 
 from flwr_robustcomp.cli import console
 from flwr_robustcomp.cli.assignments import assignments, toml_value
+from flwr_robustcomp.cli.console import say
 from flwr_robustcomp.component import Component, build
 from flwr_robustcomp.compressors import CHOICES, COMPRESSORS, Compressor
 from flwr_robustcomp.errors import ConfigurationError, require
@@ -60,29 +61,20 @@ def advise_command(
     )
     line = _of_filters(advice, filters, rule)
     if quiet:
-        for verdict in [_verdict(coverage, advice) for coverage in advice.coverages] if line is None else [line]:
-            _say(verdict)
+        say(*([_verdict(coverage, advice) for coverage in advice.coverages] if line is None else [line]))
         return
-    _say(
+    say(
         f"{advice.nodes} nodes, {advice.byzantine} of them Byzantine, {advice.trim} trimmed, "
         f"{label(chosen)}{' with error feedback' if error_feedback else ''} on d = {dimension:,}"
     )
     if line is not None:
-        for further in [line, *_cost(advice)]:
-            _say(further)
+        say(line, *_cost(advice))
         return
     console.out.print()
     console.out.print(_table(advice))
-    for line in [*_verdicts(advice), *_changes(advice), *_cost(advice)]:
-        _say(line)
-    console.out.print()
+    say(*_verdicts(advice), *_changes(advice), *_cost(advice), "")
     console.out.print(_both_ways(advice))
-    for line in _catching_up(advice):
-        _say(line)
-
-
-def _say(line: str) -> None:
-    console.out.print(line, highlight=False, markup=False, soft_wrap=True)
+    say(*_catching_up(advice))
 
 
 def _of_filters(advice: Advice, filters: str | None, rule: str) -> str | None:

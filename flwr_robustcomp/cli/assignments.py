@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import re
-import tomllib
 from collections.abc import Sequence
 from typing import Any
 
-from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp._internal.user_files import parse_toml
+from flwr_robustcomp.errors import ConfigurationError, printable
 
 __all__ = ["assignments", "toml_value"]
 
@@ -36,10 +36,10 @@ def assignments(option: str, given: Sequence[str]) -> dict[str, Any]:
 
 
 def toml_value(field: str, text: str) -> Any:
-    """Read a value as TOML writes it; a bare word, such as a component's name, is a string."""
+    """Read a value as TOML writes it; a bare word, such as a component's name or a path, is a string."""
     try:
-        return tomllib.loads(f"value = {text}")["value"]
-    except tomllib.TOMLDecodeError as error:
-        if re.fullmatch(r"[\w.:+-]+", text.strip()):
+        return parse_toml(f"value = {text}")["value"]
+    except ValueError as error:
+        if re.fullmatch(r"[\w.:+~/\\-][^=\n]*", text.strip()):
             return text.strip()
-        raise ConfigurationError(f"{field} must be a TOML value, got {text!r}") from error
+        raise ConfigurationError(f"{field} must be a TOML value, got {printable(text, 80)!r}: {error}") from error

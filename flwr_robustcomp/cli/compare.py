@@ -9,7 +9,6 @@ from typing import Annotated
 
 import typer
 from rich.table import Table
-from rich.text import Text
 
 from flwr_robustcomp.cli import console
 from flwr_robustcomp.cli.assignments import assignments
@@ -23,6 +22,7 @@ from flwr_robustcomp.cli.console import (
     cores,
     import_from_here,
     interruptible,
+    say,
     speak,
     telling,
 )
@@ -59,6 +59,7 @@ def compare_command(
     require(len(loaded) == len(suites), "suites", [p.stem for p in suites], "files of different names")
     require(jobs is None or jobs >= 1, "jobs", jobs, "at least 1")
     total = sum(cell.scenario.rounds for members in cells.values() for cell in members)
+    say(*(f"warning: {name}: {line}" for name, suite in loaded.items() for line in suite.unused_settings()))
     if dry_run:
         _say_what_would_run(cells, out)
         return
@@ -79,11 +80,8 @@ def compare_command(
             console.out.print()
             console.out.print(table)
     for finding in findings:
-        console.out.print()
-        # Names come from the suites: square brackets and colons in them are no markup.
-        console.out.print(finding.sentence, highlight=False, soft_wrap=True, markup=False, emoji=False)
-        console.out.print(f"  picture: {finding.picture}", highlight=False, soft_wrap=True)
-    console.out.print(f"\nEvery round of every run: {out / ROUNDS_FILE}", highlight=False, soft_wrap=True)
+        say("", finding.sentence, f"  picture: {finding.picture}")
+    say("", f"Every round of every run: {out / ROUNDS_FILE}")
 
 
 def _say_what_would_run(cells: Mapping[str, Sequence[SuiteCell]], out: Path) -> None:
@@ -92,8 +90,7 @@ def _say_what_would_run(cells: Mapping[str, Sequence[SuiteCell]], out: Path) -> 
     for name, members in cells.items():
         runs = {cell.scenario.key: cell.scenario.rounds for cell in members}
         done = sum(len(known.get(key, ())) == rounds + 1 for key, rounds in runs.items())
-        line = f"{name}: would run {len(runs) - done} of {len(runs)} runs of {max(runs.values()):,} rounds; {done} are in {out}"
-        console.out.print(line, highlight=False, markup=False, soft_wrap=True)
+        say(f"{name}: would run {len(runs) - done} of {len(runs)} runs of {max(runs.values()):,} rounds; {done} are in {out}")
 
 
 def _suite_tables(finding: Finding) -> Iterator[Table]:
@@ -103,7 +100,7 @@ def _suite_tables(finding: Finding) -> Iterator[Table]:
     for byzantine, attack in settings:
         where = f"{byzantine} of {nodes} nodes Byzantine: {attack}" if byzantine else f"{nodes} honest nodes"
         metric = finding.rows[0].metric
-        table = Table(title=Text(f"{finding.suite.title}, {where}"), title_justify="left", title_style="bold")
+        table = Table(title=f"{finding.suite.title}, {where}", title_justify="left", title_style="bold")
         table.add_column("strategy")
         table.add_column("compressor")
         for name in (f"final {metric}", "Byzantine trimmed", "bytes/update", "MB both ways"):
@@ -117,6 +114,5 @@ def _suite_tables(finding: Finding) -> Iterator[Table]:
                 if row.backdoor is not None:
                     value += f", backdoor success {row.backdoor:.0%}"
                 found = "-" if row.found is None else f"{row.found:.0%}"
-                names = Text(row.group.strategy), Text(row.group.compressor)
-                table.add_row(*names, value, found, f"{row.bytes_per_update:,.0f}", total)
+                table.add_row(row.group.strategy, row.group.compressor, value, found, f"{row.bytes_per_update:,.0f}", total)
         yield table

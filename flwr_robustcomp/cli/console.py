@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import io
 import logging
 import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import NoReturn, Self
+from typing import Any, NoReturn, Self
 
 import click
 import typer
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
+from rich.text import Text
+from typer.core import TyperCommand
 
-from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp._internal.user_files import user_path
+from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.records.curves import ROUNDS_FILE
 from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.simulations.comparison.summary import format_metric
@@ -32,12 +36,14 @@ __all__ = [
     "SET",
     "VERBOSE",
     "Bar",
+    "Command",
     "cores",
     "fail",
     "import_from_here",
     "interruptible",
     "number",
     "out",
+    "say",
     "speak",
     "telling",
 ]
@@ -53,16 +59,44 @@ CONFIGURATION, FAILED, INTERRUPTED = 2, 1, 130
 """Exit statuses."""
 
 
-out = Console()
+class _PlainConsole(Console):
+    """Prints strings literally, since they hold users' labels and paths. Style comes from `Text` objects."""
+
+    def render_str(self, text: str, **options: Any) -> Text:
+        escaped = "\n".join(printable(line, len(line)) for line in text.split("\n"))
+        options.update(markup=False, emoji=False, highlight=False)
+        return super().render_str(escaped, **options)
+
+
+out = _PlainConsole()
 if not out.is_terminal:  # a file or a pipe has no width, and tables folded to 80 columns are hard to read
-    out = Console(width=140)
-_err = Console(stderr=True)
+    out = _PlainConsole(width=140)
+_err = _PlainConsole(stderr=True)
+
+
+class Command(TyperCommand):
+    """A command that expands ``~`` in its paths, and survives output in a narrow encoding."""
+
+    def invoke(self, ctx: Any) -> Any:
+        """Run the command."""
+        for param in self.params:
+            if param.type.name in ("path", "file", "directory") and param.name and (value := ctx.params.get(param.name)):
+                ctx.params[param.name] = list(map(user_path, value)) if isinstance(value, list | tuple) else user_path(value)
+        if isinstance(sys.stdout, io.TextIOWrapper):  # Windows redirects output in its legacy code page
+            sys.stdout.reconfigure(errors="backslashreplace")
+        return super().invoke(ctx)
+
+
+def say(*lines: str) -> None:
+    """Print each string as one line, unwrapped."""
+    for line in lines:
+        out.print(printable(line, len(line)), soft_wrap=True)
 
 
 def fail(line: str, status: int) -> NoReturn:
     """Print one line and end."""
     # Not through rich, which would wrap the line and colour its quotes.
-    print(f"robustcomp: {line}", file=sys.stderr)
+    print(f"robustcomp: {printable(line, 2000)}", file=sys.stderr)
     sys.exit(status)
 
 
@@ -93,8 +127,7 @@ def telling(name: Callable[[Scenario], str], *, verbose: bool) -> Finished:
     def finished(scenario: Scenario, record: RoundRecord) -> None:
         if verbose:
             metric = make_problem(scenario).metric
-            line = f"{name(scenario)}: {metric} {format_metric(metric, number(record.get(metric)))}"
-            out.print(line, highlight=False, markup=False, soft_wrap=True)
+            say(f"{name(scenario)}: {metric} {format_metric(metric, number(record.get(metric)))}")
 
     return finished
 
@@ -123,14 +156,14 @@ class Bar:
 
     def __init__(self, text: str, total: int) -> None:
         columns = (
-            TextColumn("{task.description}"),
+            TextColumn("{task.description}", markup=False),
             BarColumn(),
             TaskProgressColumn(),
             MofNCompleteColumn(),
             TimeRemainingColumn(),
         )
         self._progress = Progress(*columns, console=_err)
-        self._task = self._progress.add_task(text, total=total)
+        self._task = self._progress.add_task(printable(text), total=total)
 
     def __enter__(self) -> Self:
         """Return self."""
@@ -144,4 +177,4 @@ class Bar:
     def advance(self, rounds: int, *, total: int | None = None, text: str | None = None) -> None:
         """Move the bar."""
         self._progress.start()
-        self._progress.update(self._task, advance=rounds, total=total, description=text)
+        self._progress.update(self._task, advance=rounds, total=total, description=text and printable(text))

@@ -7,8 +7,7 @@ from typing import Annotated
 
 import typer
 
-from flwr_robustcomp.cli import console
-from flwr_robustcomp.cli.console import QUIET, speak
+from flwr_robustcomp.cli.console import QUIET, say, speak
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations.report import report, side_by_side
 
@@ -40,9 +39,5 @@ def report_command(
         page, words = side_by_side(folder, against)
     else:
         page, words, files = report(folder, csv=csv, latex=latex, figures=figures)  # type: ignore[arg-type]  # checked there
-    for line in words:
-        # Names come from the records: square brackets and colons in them are no markup.
-        console.out.print(line, highlight=False, soft_wrap=True, markup=False, emoji=False)
     exported = f" and {len(files)} files" if files else ""
-    for line in (f"\nreport: {page}{exported}", *(f"  {file}" for file in files if verbose)):
-        console.out.print(line, highlight=False, soft_wrap=True, markup=False, emoji=False)
+    say(*words, "", f"report: {page}{exported}", *(f"  {file}" for file in files if verbose))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable
 from pathlib import Path
 from typing import Annotated, get_args
 
@@ -12,7 +11,7 @@ from rich.table import Table
 
 from flwr_robustcomp.cli import console
 from flwr_robustcomp.cli.assignments import assignments
-from flwr_robustcomp.cli.console import BOARD, DRY_RUN, QUIET, SET, Bar, import_from_here, interruptible, number, speak
+from flwr_robustcomp.cli.console import BOARD, DRY_RUN, QUIET, SET, Bar, import_from_here, interruptible, number, say, speak
 from flwr_robustcomp.errors import require, require_one_of
 from flwr_robustcomp.records.curves import ROUNDS_FILE, read_curves
 from flwr_robustcomp.records.record import Recorder, RoundRecord
@@ -27,6 +26,7 @@ from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.coverage import outside_theory, too_small_a_trim
 from flwr_robustcomp.simulations.scenario.location import located
 from flwr_robustcomp.simulations.scenario.setup import check_components, make_problem
+from flwr_robustcomp.simulations.scenario.unused import unused_settings
 
 __all__ = ["run"]
 
@@ -66,7 +66,7 @@ def run(
     check_folder(out, config)
     notes = _notes(config)
     if dry_run:
-        _print_lines([*notes, f"would run {in_words(config.model_dump())}; record in {out / ROUNDS_FILE}"])
+        say(*notes, f"would run {in_words(config.model_dump())}; record in {out / ROUNDS_FILE}")
         return
     with (
         interruptible(out),
@@ -84,7 +84,7 @@ def run(
         def observe(record: RoundRecord) -> None:
             nonlocal seen
             if record["round"] == 0:  # now that everything that was asked for was found possible
-                _print_lines(notes)
+                say(*notes)
             meter.tick()
             recorder({"cell": config.key, **record})
             write(config.key, record)
@@ -113,28 +113,20 @@ def run(
     alarms = [record for record in records if record.get("alarm")]
     if alarms:
         rounds = ", ".join(str(record["round"]) for record in alarms[:8]) + (", ..." if len(alarms) > 8 else "")
-        first = f"ALARM in round {rounds}: {alarms[0]['alarm']} (docs/policy.md)"
-        console.out.print(first, highlight=False, soft_wrap=True)
+        say(f"ALARM in round {rounds}: {alarms[0]['alarm']} (docs/policy.md)")
     console.out.print(_rounds_table(metric, records))
-    console.out.print(_traffic(volume(records)), highlight=False, soft_wrap=True)
-    console.out.print(
+    say(
+        _traffic(volume(records)),
         f"{scenario.stem}: {metric} {format_metric(metric, number(last.get(metric)))} after {config.rounds} rounds "
         f"with {config.byzantine} of {config.nodes} nodes Byzantine; record in {out / ROUNDS_FILE}",
-        highlight=False,
-        soft_wrap=True,
     )
 
 
 def _notes(scenario: Scenario) -> list[str]:
     """Return what to know before a run starts."""
     low, outside = too_small_a_trim(scenario), outside_theory(scenario)
-    lines = [f"warning: {low}"] if low else []
+    lines = [f"warning: {line}" for line in (*unused_settings([scenario]), low) if line]
     return [*lines, f"note: {outside}"] if outside else lines
-
-
-def _print_lines(lines: Iterable[str]) -> None:
-    for line in lines:
-        console.out.print(line, highlight=False, markup=False, soft_wrap=True)
 
 
 def _traffic(told: Volume) -> str:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp._internal.user_files import MAX_NESTING
+from flwr_robustcomp.errors import ConfigurationError, printable, require
 
 __all__ = ["changed"]
 
@@ -18,7 +19,7 @@ def changed(data: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, An
     data : mapping
         Nested tables, as a scenario file has them; they stay as they are.
     changes : mapping of str to object
-        New values by their keys, with dots for nesting.
+        New values by their keys, with dots for nesting. In a list, a number picks an entry and any other key applies to all.
 
     Raises
     ------
@@ -33,13 +34,22 @@ def changed(data: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, An
     """
     result = dict(data)
     for key, value in changes.items():
-        *heads, last = key.split(".")
-        table = result
-        for head in heads:
-            inner = table.get(head, {})
-            inner = {"name": inner} if isinstance(inner, str) else inner  # a component by its name alone
-            if not isinstance(inner, Mapping):
-                raise ConfigurationError(f"{key} must stand in a table, got another value at {head!r}")
-            table[head] = table = dict(inner)
-        table[last] = value
+        require(key.count(".") < MAX_NESTING, "a key", printable(key, 40), f"nested at most {MAX_NESTING} deep")
+        result = _replaced(result, key.split("."), 0, value)
     return result
+
+
+def _replaced(current: Any, path: list[str], depth: int, value: Any) -> Any:
+    """Return a copy of ``current``, which stands at ``path[:depth]``, with the value at the end of the path."""
+    if depth == len(path):
+        return value
+    key = path[depth]
+    if isinstance(current, list):
+        if not key.isdecimal():
+            return [_replaced(entry, path, depth, value) for entry in current]
+        require(int(key) < len(current), ".".join(path), int(key), f"about an entry in [0, {len(current) - 1}]")
+        return [_replaced(entry, path, depth + 1, value) if i == int(key) else entry for i, entry in enumerate(current)]
+    table = {"name": current} if isinstance(current, str) else current  # a component by its name alone
+    if not isinstance(table, Mapping):
+        raise ConfigurationError(f"{'.'.join(path)} must stand in a table, got another value at {path[depth - 1]!r}")
+    return {**table, key: _replaced(table.get(key, {}), path, depth + 1, value)}

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from flwr_robustcomp._internal.user_files import decode_text, user_path
 from flwr_robustcomp.errors import ConfigurationError
 
 __all__ = ["line_of", "located"]
@@ -17,6 +18,9 @@ _Path = tuple[str | int, ...]
 
 _ONE_OF = {"attacks": "attack", "compressors": "compressor", "seeds": "seed", "strategies": "strategy"}
 """Lists of a suite, and the field of a scenario that each element becomes."""
+
+_MAX_PARSED = 10**7
+"""Lines times characters of a file in which a line is looked for: the search parses every prefix."""
 
 
 @contextmanager
@@ -35,7 +39,7 @@ def located(path: str | Path, elsewhere: Collection[str] = ()) -> Iterator[None]
     except ConfigurationError as error:
         if _field(str(error)) in elsewhere:
             raise
-        line = line_of(Path(path).read_text(encoding="utf-8"), str(error))
+        line = line_of(decode_text(user_path(path).read_bytes()), str(error))
         place = path if line is None else f"{path}:{line}"
         raise ConfigurationError(f"{place}: {error}") from error
 
@@ -53,7 +57,7 @@ def line_of(text: str, message: str) -> int | None:
     Returns
     -------
     int or None
-        None where the file does not have the field, or has several that could be meant.
+        None where the file does not have the field, has several that could be meant, or is very long.
 
     Examples
     --------
@@ -61,6 +65,8 @@ def line_of(text: str, message: str) -> int | None:
     >>> line_of("nodes = 10\n[strategy]\ntrim = 7\n", "strategy.trim must be below half of the 10 nodes, got 7")
     3
     """
+    if text.count("\n") * len(text) > _MAX_PARSED:
+        return None
     field = _as_scenario([part for part in _field(message).split(".") if not part.isdigit()])
     found = [(line, value) for line, key, value in _written(text) if key in (field, (*field, "name"))]
     if len({line for line, _ in found}) > 1:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import tomllib
 from collections.abc import Collection, Mapping
 from pathlib import Path
 from types import MappingProxyType
@@ -12,6 +11,7 @@ from typing import Any, Literal, Self
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator, model_validator
 
+from flwr_robustcomp._internal.user_files import decode_text, parse_toml, user_path
 from flwr_robustcomp.component import Component, flatten, one_line, unflatten
 from flwr_robustcomp.errors import ConfigurationError, UnknownKeyError, did_you_mean, require
 from flwr_robustcomp.packing import Granularity
@@ -199,8 +199,8 @@ class Scenario(BaseModel):
     @classmethod
     def from_run_config(cls, config: RunConfig) -> Self:
         """Read a scenario from Flower's run config, whose nested keys are joined by dots; other keys are ignored."""
-        own = {key: value for key, value in config.items() if key.split(".")[0] in cls.model_fields}
-        return cls.parse(unflatten(own))
+        fields = {key: value for key, value in config.items() if key.split(".")[0].replace("-", "_") in cls.model_fields}
+        return cls.parse(unflatten(fields))
 
     def to_run_config(self) -> RunConfig:
         """Return the scenario as Flower's run config."""
@@ -230,12 +230,12 @@ def check_keys(data: Mapping[str, Any], known: Collection[str], what: str) -> No
 
 def load_toml(path: str | Path) -> dict[str, Any]:
     """Read a TOML file; a missing, broken or empty one is a `ConfigurationError` of one line."""
-    path = Path(path)
+    path = user_path(path)
     try:
-        data = tomllib.loads(path.read_text(encoding="utf-8"))
+        data = parse_toml(decode_text(path.read_bytes()))
     except OSError as error:
         raise ConfigurationError(f"file must be readable, got {str(path)!r}: {error.strerror}") from error
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+    except ValueError as error:
         raise ConfigurationError(f"file must be TOML, got {str(path)!r}: {error}") from error
     if not data:
         raise ConfigurationError(f"file must say what to run, got {str(path)!r}, which is empty")

@@ -52,6 +52,7 @@ __all__ = [
 SCENARIO_STRATEGIES = tuple(name for name in STRATEGIES if name not in NEED_CLIENTS)
 """Every strategy by the name that scenarios use. FedProx and q-FedAvg need a part in training that scenarios do not have."""
 
+_MAX_NODES = 1_000_000
 _SCHEDULE = ("start", "stop", "fraction")
 _OF_EVERY_ATTACK = (*_SCHEDULE, "partitions", "claimed_examples")
 
@@ -246,6 +247,7 @@ def check_components(scenario: Scenario) -> None:
 
 
 def _check_components(scenario: Scenario) -> None:
+    require(scenario.nodes <= _MAX_NODES, "nodes", scenario.nodes, f"at most {_MAX_NODES:,}")
     packing, model = make_packing(scenario), make_problem(scenario).initial()
     try:
         packing.check(packing.layout(model))

@@ -9,20 +9,26 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Literal, Self
 
-from pydantic import BaseModel, ConfigDict, Field, StrictInt, ValidationError
+from pydantic import BaseModel, ConfigDict, Field, StrictInt, ValidationError, model_validator
 
 from flwr_robustcomp.component import Component, one_line
-from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.packing import Granularity
 from flwr_robustcomp.simulations.scenario import Scenario, load_toml
 from flwr_robustcomp.simulations.scenario.changes import changed
 from flwr_robustcomp.simulations.scenario.location import located
 from flwr_robustcomp.simulations.scenario.scenario import check_keys
+from flwr_robustcomp.simulations.scenario.unused import unused_settings
 from flwr_robustcomp.strategies.registry import OWN_COMPRESSOR
 
 __all__ = ["Group", "Suite", "SuiteCell", "SuiteStrategy"]
 
 NO_ATTACK = "none"
+
+_MAX_CELLS = 100_000
+
+_AXES = {"strategy": "strategies", "compressor": "compressors", "attack": "attacks", "byzantine": "byzantine", "seed": "seeds"}
+"""The fields of a scenario that a suite varies, and the list that holds the values of each."""
 
 _OWN_FIELDS = (
     *("error_feedback", "granularity", "client_momentum", "double_momentum", "page_probability"),
@@ -108,7 +114,7 @@ class Suite(BaseModel):
     title : str
         Heads the table and the picture.
     base : dict
-        Fields of `Scenario` that all cells share.
+        Fields of `Scenario` that all cells share. A field that the suite varies, such as ``attack``, stands for a list of one.
     strategies : list of SuiteStrategy
         At least one.
     compressors : list of Component
@@ -131,6 +137,11 @@ class Suite(BaseModel):
     byzantine: list[StrictInt] = Field(default=[0], min_length=1)
     seeds: list[StrictInt] = Field(default=[0], min_length=1)
 
+    @model_validator(mode="before")
+    @classmethod
+    def _axes_of_the_base(cls, data: Any) -> Any:
+        return _with_axes(data)
+
     @classmethod
     def from_toml(cls, path: str | Path, changes: Mapping[str, Any] = MappingProxyType({})) -> Self:
         """Read a suite file; like a scenario, it is read without building anything.
@@ -140,7 +151,8 @@ class Suite(BaseModel):
         path : str or Path
             The file.
         changes : mapping of str to object
-            As for `Scenario.from_toml`; a key that no suite has is one of its base scenario.
+            As for `Scenario.from_toml`; a key that no suite has is one of its base scenario. ``attack`` replaces the list
+            ``attacks``, ``attack.factor`` changes all its entries, and ``attacks.0.factor`` the first.
 
         Raises
         ------
@@ -148,11 +160,20 @@ class Suite(BaseModel):
             Naming the file, the line, every bad field, its value and what is allowed.
         """
         data = load_toml(path)
-        own = {key if key.split(".")[0] in cls.model_fields else f"base.{key}": value for key, value in changes.items()}
         with located(path, changes):
-            if "strategies" not in data and data.keys() & Scenario.model_fields:
+            if not data.keys() & {"strategies", "base"} and data.keys() & Scenario.model_fields:
                 raise ConfigurationError(f"this is a scenario, not a suite: robustcomp run {path}")
-            return cls.parse(changed(data, own))
+            data = _with_axes(data)
+            for key, value in changes.items():
+                data = changed(data, cls._as_suite_change(key, value))
+            return cls.parse(data)
+
+    @classmethod
+    def _as_suite_change(cls, key: str, value: Any) -> dict[str, Any]:
+        field, dot, rest = key.removeprefix("base.").partition(".")
+        if field in _AXES:
+            return {_AXES[field] + dot + rest: value if rest or isinstance(value, list) else [value]}
+        return {key if key.split(".")[0] in cls.model_fields else f"base.{key}": value}
 
     @classmethod
     def parse(cls, data: Mapping[str, Any]) -> Self:
@@ -162,6 +183,10 @@ class Suite(BaseModel):
             suite = cls.model_validate(data)
         except ValidationError as error:
             raise ConfigurationError(one_line(error)) from error
+        # Not in a validator: records of earlier releases hold suites with both, which ran the list.
+        for field, axis in _AXES.items():
+            allowed = f"left out or among the list {axis}, which says what runs"
+            require(field not in suite.base, f"base.{field}", suite.base.get(field), allowed)
         suite.cells()
         return suite
 
@@ -174,6 +199,8 @@ class Suite(BaseModel):
 
     def cells(self) -> list[SuiteCell]:
         """Return every run, in the order of the file."""
+        if self.size > _MAX_CELLS:
+            raise ConfigurationError(f"suite must have at most {_MAX_CELLS:,} runs, got {self.size:,}: its lists multiply")
         names = [Counter(one.name for one in among) for among in (self.strategies, self.compressors, self.attacks)]
         combinations = [
             (strategy, compressor, byzantine, attack)
@@ -187,6 +214,27 @@ class Suite(BaseModel):
             if count > 1:  # it would be averaged over as if it were another seed
                 raise ConfigurationError(f"suite must hold every combination once, got {group} with seed {seed} {count} times")
         return cells
+
+    def unused_settings(self) -> list[str]:
+        """Return a line for each setting that has no effect on any run."""
+        overridden = [
+            f"base.{field}"
+            for field in _OWN_FIELDS
+            if field in self.base and all(getattr(strategy, field) is not None for strategy in self.strategies)
+        ]
+        overridden += [
+            f"base.problem.{name}"
+            for name in self._base_problem()
+            if all(name in strategy.problem for strategy in self.strategies) and "problem" in self.base
+        ]
+        if "compressors" in self.model_fields_set:
+            running = [compressor for strategy in self.strategies for compressor in self._compressors_of(strategy)]
+            overridden += [f"compressor {compressor.name!r}" for compressor in self.compressors if compressor not in running]
+        lines = [f"{setting} has no effect: every strategy has its own" for setting in overridden]
+        return lines + unused_settings(cell.scenario for cell in self.cells())
+
+    def _base_problem(self) -> dict[str, Any]:
+        return Scenario.parse({"problem": self.base["problem"]} if "problem" in self.base else {}).problem.model_dump()
 
     def _compressors_of(self, strategy: SuiteStrategy) -> Sequence[Component]:
         """Return the strategy's own compressor or those of the suite; of these only one that fits, where the others cannot."""
@@ -211,14 +259,15 @@ class Suite(BaseModel):
             "strategy": {"name": strategy.name, **strategy.params},
             "compressor": compressor.model_dump(),
             "byzantine": byzantine,
-            "attack": attack.model_dump(),
             "seed": seed,
         }
+        if "attacks" in self.model_fields_set:  # a default that goes unused is worth no warning
+            fields["attack"] = attack.model_dump()
         for field in _OWN_FIELDS:
             if (own := getattr(strategy, field)) is not None:
                 fields[field] = own
         if strategy.problem:
-            fields["problem"] = {**Component.model_validate(fields["problem"]).model_dump(), **strategy.problem}
+            fields["problem"] = self._base_problem() | strategy.problem
         strategies, compressors, attacks = names
         group = Group(
             byzantine,
@@ -227,6 +276,19 @@ class Suite(BaseModel):
             strategy.label or _label(strategy, strategies),
         )
         return SuiteCell(group, Scenario.parse(fields))
+
+
+def _with_axes(data: Any) -> Any:
+    """Move the varied fields from a suite's base into their lists; one that contradicts its list stays."""
+    if not isinstance(data, Mapping) or not isinstance(data.get("base"), Mapping):
+        return data
+    suite, base = dict(data), dict(data["base"])
+    for field, axis in _AXES.items():
+        if field in base:
+            values = suite.setdefault(axis, [base[field]])
+            if isinstance(values, list) and base[field] in values:
+                del base[field]
+    return {**suite, "base": base}
 
 
 def _label(component: Component, names: Counter[str]) -> str:

@@ -1,0 +1,51 @@
+"""Valid settings that have no effect, such as an attack without Byzantine nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from flwr_robustcomp.simulations.scenario.scenario import Scenario
+
+__all__ = ["unused_settings"]
+
+_DEFAULTS = {"training": "gradient", "model": "mlp", "partition": "iid"}
+_SECOND_ORDER = {"damping": ("training", ["newton"]), "smoothness": ("training", ["cubic"])}
+_CONDITIONS = {
+    "classification": {
+        **_SECOND_ORDER,
+        **dict.fromkeys(("epochs", "learning_rate", "momentum"), ("training", ["local"])),
+        "batch_size": ("training", ["local", "minibatch"]),
+        "products": ("training", ["newton", "cubic"]),
+        "hidden": ("model", ["mlp"]),
+        "width": ("model", ["cnn", "resnet"]),
+        "blocks": ("model", ["resnet"]),
+        "alpha": ("partition", ["dirichlet"]),
+        "shards": ("partition", ["shards"]),
+    },
+    **dict.fromkeys(("ill-conditioned", "logistic-regression", "phase-retrieval"), _SECOND_ORDER),
+}
+"""By problem and parameter: the switch that it depends on, and the values with which it is used."""
+
+
+def unused_settings(scenarios: Iterable[Scenario]) -> list[str]:
+    """Return a line for each given setting that has no effect in any of the scenarios."""
+    used: dict[str, bool] = {}
+    for scenario in scenarios:
+        for setting, condition, holds in _conditional_settings(scenario):
+            line = f"{setting} has no effect unless {condition}"
+            used[line] = used.get(line, False) or holds
+    return [line for line, ever in used.items() if not ever]
+
+
+def _conditional_settings(scenario: Scenario) -> Iterator[tuple[str, str, bool]]:
+    """Yield each given setting that depends on another, the condition in words, and whether it holds."""
+    if "attack" in scenario.model_fields_set:
+        attack, start = f"attack {scenario.attack.name!r}", scenario.attack.params.get("start", 1)
+        yield attack, "byzantine is at least 1", scenario.byzantine > 0
+        yield attack, f"rounds is at least attack.start = {start}", scenario.rounds >= start
+    if scenario.root_epochs != 1:
+        yield "root_epochs", "root_samples is at least 1", scenario.root_samples > 0
+    params = _DEFAULTS | scenario.problem.params
+    for name, (switch, values) in _CONDITIONS.get(scenario.problem.name, {}).items():
+        if name in params:
+            yield f"problem.{name}", f"problem.{switch} is {' or '.join(map(repr, values))}", params[switch] in values

@@ -1,0 +1,59 @@
+"""Configuration files, paths and labels as users write them."""
+
+import pytest
+
+from flwr_robustcomp.cli.assignments import toml_value
+from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.roster import load_roster
+from flwr_robustcomp.simulations.scenario import Scenario, load_toml
+
+SMALL = 'nodes = 4\nrounds = 1\nproblem = { name = "least-squares", samples = 8, dimension = 4 }\n'
+
+
+@pytest.fixture
+def home(tmp_path, monkeypatch):
+    (tmp_path / "home").mkdir()
+    for variable in ("HOME", "USERPROFILE"):
+        monkeypatch.setenv(variable, str(tmp_path / "home"))
+    return tmp_path / "home"
+
+
+@pytest.mark.parametrize("newline", ["\r\n", "\r"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "cp1252"])
+def test_windows_encodings_keep_values_and_line_numbers(home, encoding, newline):
+    (home / "a.toml").write_text('# 5 €\nnodes = "Zürich"\n', encoding=encoding, newline=newline)
+    assert load_toml("~/a.toml") == {"nodes": "Zürich"}
+    with pytest.raises(ConfigurationError, match=r"a\.toml:2: nodes"):
+        Scenario.from_toml("~/a.toml")
+
+
+BAD_TOML = {
+    "deep lists": ("a = " + "[" * 5000 + "]" * 5000, "32 deep"),
+    "deep tables": ("a = " + "{a = " * 40 + "1" + "}" * 40, "32 deep"),
+    "deep key": ("a" + ".a" * 5000 + " = 1", "32 deep"),
+    "long number": ("a = " + "9" * 5000, "digits"),
+    "date": ("problem.data_dir = 2024-01-02", "data_dir .* quotes"),
+    "Windows path": (r'a = "C:\Users\me"', "single quotes"),
+}
+
+
+@pytest.mark.parametrize("load", [load_toml, load_roster])
+@pytest.mark.parametrize("kind", BAD_TOML)
+def test_unusable_toml_is_named(tmp_path, load, kind):
+    text, cause = BAD_TOML[kind]
+    (tmp_path / "a.toml").write_text(text)
+    with pytest.raises(ConfigurationError, match=rf"a\.toml.*{cause}"):
+        load(tmp_path / "a.toml")
+
+
+@pytest.mark.parametrize("path", ["~/data", "/data/my sites", r"C:\Users\me", "2024-01-02"])
+def test_a_path_needs_no_toml_quotes_on_the_command_line(path):
+    assert toml_value("set", path) == path
+
+
+def test_paths_and_warnings_are_printed_literally(main, tmp_path):
+    (tmp_path / "[red]a.toml").write_text(SMALL + 'attack = "sign-flip"')
+    done = main("run", "[red]a.toml", "--out", "res[v2]")
+    assert all(text in done.stdout for text in ("res[v2]", "[red]a", "warning: attack 'sign-flip'"))
+    assert "[red]a" in done.stderr
+    assert r"\x1b[31m\nx" in main("run", "[red]a.toml", "--set", "\x1b[31m\nx=1").stderr
