@@ -57,3 +57,9 @@ def test_paths_and_warnings_are_printed_literally(main, tmp_path):
     assert all(text in done.stdout for text in ("res[v2]", "[red]a", "warning: attack 'sign-flip'"))
     assert "[red]a" in done.stderr
     assert r"\x1b[31m\nx" in main("run", "[red]a.toml", "--set", "\x1b[31m\nx=1").stderr
+
+
+def test_progress_is_logged_where_there_is_no_terminal(main, tmp_path, monkeypatch):
+    monkeypatch.setattr("flwr_robustcomp.cli.console._LOG_SECONDS", 0)
+    (tmp_path / "a.toml").write_text(SMALL)
+    assert "50% (1/2)" in main("run", "a.toml", "--set", "rounds=2").stderr

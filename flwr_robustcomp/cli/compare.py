@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import importlib.util
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 from rich.table import Table
@@ -26,14 +27,12 @@ from flwr_robustcomp.cli.console import (
     speak,
     telling,
 )
+from flwr_robustcomp.cli.examples import or_example
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.records.curves import ROUNDS_FILE, read_curves
-from flwr_robustcomp.records.tensorboard import tensorboard
-from flwr_robustcomp.simulations.comparison.compare import Finding, compare, load_suite
-from flwr_robustcomp.simulations.comparison.summary import format_metric
-from flwr_robustcomp.simulations.records.provenance import note_start
-from flwr_robustcomp.simulations.runs.run import quiet_flower
-from flwr_robustcomp.simulations.scenario.suite import SuiteCell
+
+if TYPE_CHECKING:
+    from flwr_robustcomp.simulations.comparison.compare import Finding
+    from flwr_robustcomp.simulations.scenario.suite import SuiteCell
 
 __all__ = ["compare_command"]
 
@@ -41,7 +40,7 @@ __all__ = ["compare_command"]
 def compare_command(
     suites: Annotated[list[Path], typer.Argument(help="Suites as TOML, run together.")],
     out: Annotated[Path, typer.Option(help="Folder for tables, pictures and the record.")] = Path("out/compare"),
-    jobs: Annotated[int | None, typer.Option(help="Runs at a time; by default one for each core.")] = None,
+    jobs: Annotated[int | None, typer.Option(help="Runs at a time; by default one for each core, or 1 without Ray.")] = None,
     ray_address: Annotated[str | None, typer.Option(help="HOST:PORT of an existing Ray cluster, or auto.")] = None,
     board: Annotated[Path | None, BOARD] = None,
     changes: Annotated[list[str] | None, SET] = None,
@@ -50,11 +49,17 @@ def compare_command(
     verbose: Annotated[bool, VERBOSE] = False,
 ) -> None:
     """Compare strategies x compressors x attacks x Byzantine counts x seeds."""
+    from flwr_robustcomp.records.curves import ROUNDS_FILE
+    from flwr_robustcomp.records.tensorboard import tensorboard
+    from flwr_robustcomp.simulations.comparison.compare import compare, load_suite
+    from flwr_robustcomp.simulations.records.provenance import note_start
+    from flwr_robustcomp.simulations.runs.run import quiet_flower
+
     speak(quiet=quiet, verbose=verbose)
     import_from_here()
     values = assignments("set", changes or [])
     with quiet_flower():  # each cell is built to see that it can be, and Flower's strategies have something to say each time
-        loaded = {path.stem: load_suite(path, values) for path in suites}
+        loaded = {path.stem: load_suite(or_example(path), values) for path in suites}
         cells = {name: suite.cells() for name, suite in loaded.items()}
     require(len(loaded) == len(suites), "suites", [p.stem for p in suites], "files of different names")
     require(jobs is None or jobs >= 1, "jobs", jobs, "at least 1")
@@ -69,7 +74,7 @@ def compare_command(
         findings = compare(
             loaded,
             out,
-            jobs=cores() if jobs is None else jobs,
+            jobs=jobs or (cores() if importlib.util.find_spec("ray") else 1),
             ray_address=ray_address,
             advance=bar.advance,
             observe=write,
@@ -86,6 +91,8 @@ def compare_command(
 
 def _say_what_would_run(cells: Mapping[str, Sequence[SuiteCell]], out: Path) -> None:
     """Print a line for each suite, and how much of it the folder has already."""
+    from flwr_robustcomp.records.curves import read_curves
+
     known = read_curves(out)
     for name, members in cells.items():
         runs = {cell.scenario.key: cell.scenario.rounds for cell in members}
@@ -95,6 +102,8 @@ def _say_what_would_run(cells: Mapping[str, Sequence[SuiteCell]], out: Path) -> 
 
 def _suite_tables(finding: Finding) -> Iterator[Table]:
     """Yield a comparison as one table for each setting that the strategies faced."""
+    from flwr_robustcomp.simulations.comparison.summary import format_metric
+
     nodes = finding.nodes
     settings = sorted({(row.group.byzantine, row.group.attack) for row in finding.rows})
     for byzantine, attack in settings:

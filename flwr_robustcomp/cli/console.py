@@ -6,10 +6,11 @@ import io
 import logging
 import os
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, NoReturn, Self
+from typing import TYPE_CHECKING, Any, NoReturn, Self
 
 import click
 import typer
@@ -20,12 +21,11 @@ from typer.core import TyperCommand
 
 from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.errors import ConfigurationError, printable
-from flwr_robustcomp.records.curves import ROUNDS_FILE
-from flwr_robustcomp.records.record import RoundRecord
-from flwr_robustcomp.simulations.comparison.summary import format_metric
-from flwr_robustcomp.simulations.runs.sweep import Finished
-from flwr_robustcomp.simulations.scenario import Scenario
-from flwr_robustcomp.simulations.scenario.setup import make_problem
+
+if TYPE_CHECKING:
+    from flwr_robustcomp.records.record import RoundRecord
+    from flwr_robustcomp.simulations.runs.sweep import Finished
+    from flwr_robustcomp.simulations.scenario import Scenario
 
 __all__ = [
     "BOARD",
@@ -57,6 +57,9 @@ VERBOSE = typer.Option("-v", "--verbose", help="Also print a line for every fini
 
 CONFIGURATION, FAILED, INTERRUPTED = 2, 1, 130
 """Exit statuses."""
+
+_LOG_SECONDS = 5.0
+"""Between lines of progress where no bar can be drawn."""
 
 
 class _PlainConsole(Console):
@@ -123,6 +126,8 @@ def _speak_again() -> None:
 
 def telling(name: Callable[[Scenario], str], *, verbose: bool) -> Finished:
     """Return what prints where each run ended, with its name; without ``verbose`` it prints nothing."""
+    from flwr_robustcomp.simulations.comparison.summary import format_metric
+    from flwr_robustcomp.simulations.scenario.setup import make_problem
 
     def finished(scenario: Scenario, record: RoundRecord) -> None:
         if verbose:
@@ -145,6 +150,8 @@ def number(value: float | None) -> float:
 @contextmanager
 def interruptible(folder: Path) -> Iterator[None]:
     """Turn Ctrl-C into one line that says where the rounds recorded so far are."""
+    from flwr_robustcomp.records.curves import ROUNDS_FILE
+
     try:
         yield
     except KeyboardInterrupt:
@@ -164,6 +171,7 @@ class Bar:
         )
         self._progress = Progress(*columns, console=_err)
         self._task = self._progress.add_task(printable(text), total=total)
+        self._logged = time.monotonic()
 
     def __enter__(self) -> Self:
         """Return self."""
@@ -178,3 +186,7 @@ class Bar:
         """Move the bar."""
         self._progress.start()
         self._progress.update(self._task, advance=rounds, total=total, description=text and printable(text))
+        if not _err.is_interactive and time.monotonic() - self._logged >= _LOG_SECONDS:
+            self._logged = time.monotonic()
+            (task,) = self._progress.tasks
+            _err.print(f"{task.description}: {task.percentage:.0f}% ({task.completed}/{task.total})", soft_wrap=True)

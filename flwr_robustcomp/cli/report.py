@@ -9,7 +9,6 @@ import typer
 
 from flwr_robustcomp.cli.console import QUIET, say, speak
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.simulations.report import report, side_by_side
 
 __all__ = ["report_command"]
 
@@ -30,6 +29,8 @@ def report_command(
     robustcomp report out/suite
     robustcomp report out/before out/after
     """
+    from flwr_robustcomp.simulations.report import report, side_by_side
+
     speak(quiet=quiet, verbose=verbose)
     files: list[Path] = []
     if against is not None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
-from typing import Annotated, get_args
+from typing import TYPE_CHECKING, Annotated, get_args
 
 import typer
 from rich.table import Table
@@ -12,21 +12,13 @@ from rich.table import Table
 from flwr_robustcomp.cli import console
 from flwr_robustcomp.cli.assignments import assignments
 from flwr_robustcomp.cli.console import BOARD, DRY_RUN, QUIET, SET, Bar, import_from_here, interruptible, number, say, speak
+from flwr_robustcomp.cli.examples import or_example
 from flwr_robustcomp.errors import require, require_one_of
-from flwr_robustcomp.records.curves import ROUNDS_FILE, read_curves
-from flwr_robustcomp.records.record import Recorder, RoundRecord
-from flwr_robustcomp.records.tensorboard import tensorboard
-from flwr_robustcomp.records.traffic import Volume, volume
-from flwr_robustcomp.simulations.comparison.summary import format_metric
-from flwr_robustcomp.simulations.records.cell_index import CELLS_FILE, cell_lines, check_folder, in_words
-from flwr_robustcomp.simulations.records.cost import COSTS_FILE, Meter
-from flwr_robustcomp.simulations.records.provenance import note_start
-from flwr_robustcomp.simulations.runs.run import Engine, run_scenario
-from flwr_robustcomp.simulations.scenario import Scenario
-from flwr_robustcomp.simulations.scenario.coverage import outside_theory, too_small_a_trim
-from flwr_robustcomp.simulations.scenario.location import located
-from flwr_robustcomp.simulations.scenario.setup import check_components, make_problem
-from flwr_robustcomp.simulations.scenario.unused import unused_settings
+
+if TYPE_CHECKING:
+    from flwr_robustcomp.records.record import RoundRecord
+    from flwr_robustcomp.records.traffic import Volume
+    from flwr_robustcomp.simulations.scenario import Scenario
 
 __all__ = ["run"]
 
@@ -48,6 +40,19 @@ def run(
     verbose: Annotated[bool, typer.Option("-v", "--verbose", help="Also print a line for every round.")] = False,
 ) -> None:
     """Run one scenario."""
+    from flwr_robustcomp.records.curves import ROUNDS_FILE, read_curves
+    from flwr_robustcomp.records.record import Recorder
+    from flwr_robustcomp.records.tensorboard import tensorboard
+    from flwr_robustcomp.records.traffic import volume
+    from flwr_robustcomp.simulations.comparison.summary import format_metric
+    from flwr_robustcomp.simulations.records.cell_index import CELLS_FILE, cell_lines, check_folder, in_words
+    from flwr_robustcomp.simulations.records.cost import COSTS_FILE, Meter
+    from flwr_robustcomp.simulations.records.provenance import note_start
+    from flwr_robustcomp.simulations.runs.run import Engine, run_scenario
+    from flwr_robustcomp.simulations.scenario import Scenario
+    from flwr_robustcomp.simulations.scenario.location import located
+    from flwr_robustcomp.simulations.scenario.setup import check_components, make_problem
+
     speak(quiet=quiet, verbose=verbose)
     import_from_here()
     require_one_of(get_args(Engine), "engine", engine)
@@ -58,6 +63,7 @@ def run(
         checkpoint_every == 1 or checkpoint is not None, "checkpoint-every", checkpoint_every, "given with --checkpoint only"
     )
     values = assignments("set", changes or [])
+    scenario = or_example(scenario)
     config = Scenario.from_toml(scenario, values)
     with located(scenario, values):
         check_components(config)
@@ -124,6 +130,9 @@ def run(
 
 def _notes(scenario: Scenario) -> list[str]:
     """Return what to know before a run starts."""
+    from flwr_robustcomp.simulations.scenario.coverage import outside_theory, too_small_a_trim
+    from flwr_robustcomp.simulations.scenario.unused import unused_settings
+
     low, outside = too_small_a_trim(scenario), outside_theory(scenario)
     lines = [f"warning: {line}" for line in (*unused_settings([scenario]), low) if line]
     return [*lines, f"note: {outside}"] if outside else lines
@@ -139,6 +148,8 @@ def _traffic(told: Volume) -> str:
 
 def _rounds_table(metric: str, records: list[RoundRecord]) -> Table:
     """Return about ten rounds of a run as a table."""
+    from flwr_robustcomp.simulations.comparison.summary import format_metric
+
     table = Table("round", metric, "kept", "trimmed", "rejected", "threshold", "delta", "bytes up", "bytes down")
     step = max(1, (len(records) - 1) // 10)
     for record in records[::step]:
