@@ -22,7 +22,7 @@ from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.packing.buffers import statistics_of
 from flwr_robustcomp.randomness import generator, secret_gaussians
-from flwr_robustcomp.theory import noise_for
+from flwr_robustcomp.privacy_budget import noise_for
 
 __all__ = ["LocalPrivacy"]
 
