@@ -86,7 +86,8 @@ def moved(estimate: Tensor | None, payloads: Sequence[Payload], spans: Sequence[
     """Return g + C(x - g), shape (d,), as a new vector: the same bits on both sides.
 
     The addition is elementwise, and a compressor with `exact_decode` unpacks to the same bits on every machine. An entry that
-    would overflow stays at the largest number: a liar can add up to infinity, and a server could compute no round with that.
+    would overflow stays at the largest number: a Byzantine client can add up to infinity, and a server could compute no round
+    with that.
     """
     sent = decompress_spans(payloads, spans, dtype)
     if estimate is None:

@@ -1,4 +1,4 @@
-"""What a node's replies say about its data where each of them is clipped and noisy: the accountant of `LocalPrivacy`."""
+"""The privacy accountant of `LocalPrivacy`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What clients and server must agree on, read by both from one table of the app's run config.
+"""`Settings`: one table of the app's run config, read by clients and server.
 
 ```toml
 [tool.flwr.app.config.robustcomp]
@@ -114,11 +114,11 @@ class Settings(ClientSettings):
         ours = {"trim", "filters", "step_size", "radius", "length_screen", "sketch", "memory", "seed", "rule"}
         ours |= {name for name in ("roster", "weighting") if name in self.strategy.params}
         if twice := sorted(options.keys() & ours):
-            own = f"{TABLE}.strategy.{twice[0]}"
-            raise ConfigurationError(f"{twice[0]} is set by the table, as {own}, and not by make_strategy")
+            key = f"{TABLE}.strategy.{twice[0]}"
+            raise ConfigurationError(f"{twice[0]} is set by the table, as {key}, and not by make_strategy")
         if self.step is not None:
-            found = find_strategy(f"{TABLE}.strategy", self.strategy.name)
-            fits = isinstance(found, type) and issubclass(found, RobustCompressed)
+            factory = find_strategy(f"{TABLE}.strategy", self.strategy.name)
+            fits = isinstance(factory, type) and issubclass(factory, RobustCompressed)
             require(fits, f"{TABLE}.step", self.step.name, f"left out with the strategy {self.strategy.name!r}")
             options["step"] = build(f"{TABLE}.step", STEPS, self.step)
         return build_strategy(
@@ -136,7 +136,7 @@ class Settings(ClientSettings):
         name, params = self.strategy.name, dict(self.strategy.params)
         if repr(params.get("trim")) in ("0", "0.0"):
             known = parameters_of(find_strategy(f"{TABLE}.strategy", name))
-            if all(one.name != "trim" for one in known):
+            if all(parameter.name != "trim" for parameter in known):
                 del params["trim"]
         return Component(name=name, **params)
 

@@ -60,7 +60,7 @@ TOUCHES_ARRAY_DATA = {
     ),
     "checkpoints/records.py",
     "clients/state/folder.py",
-    "testing/payload.py",
+    "testing/compressor.py",
 }
 """Besides `wire`: screening counts bytes, Ray's parcels carry them, checkpoints and nodes keep them, tests change them."""
 

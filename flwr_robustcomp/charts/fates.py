@@ -70,8 +70,8 @@ class Fates:
         counts = Counter({name: 0 for name in self.names})
         for span in self.spans:
             counts[span.node] += span.last - span.first + 1
-        told = "; ".join(f"{name}: {count}" for name, count in counts.items() if count)
-        return f"{self.title}: rounds of {self.rounds} in which each node was left out. {told or 'None was'}."
+        summary = "; ".join(f"{name}: {count}" for name, count in counts.items() if count)
+        return f"{self.title}: rounds of {self.rounds} in which each node was left out. {summary or 'None was'}."
 
     @property
     def notes(self) -> list[str]:
@@ -114,12 +114,12 @@ def fates_of(
             for node in map(int, who or ()):
                 left_out.setdefault(node, []).append((record["round"], fate))
     every = {*range(nodes), *left_out}
-    told = every if len(every) <= _MOST else {*byzantine, *left_out}
-    often = sorted(told, key=lambda node: (-len(left_out.get(node, ())), node))
+    candidates = every if len(every) <= _MOST else {*byzantine, *left_out}
+    often = sorted(candidates, key=lambda node: (-len(left_out.get(node, ())), node))
     shown = sorted(often[:_MOST], key=lambda node: (node not in byzantine, node))
     labels = node_labels(records)
     called = {node: labels.get(node, str(node)) + ", Byzantine" * (node in byzantine) for node in shown}
-    spans = [span for node, own in called.items() for span in _joined(own, left_out.get(node, []))]
+    spans = [span for node, label in called.items() for span in _joined(label, left_out.get(node, []))]
     return Fates(name, title, [*called.values()], trained[-1]["round"] if trained else 0, spans, len(every) - len(shown))
 
 

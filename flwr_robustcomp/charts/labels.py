@@ -35,15 +35,15 @@ def apart(places: Sequence[float], height: int) -> list[float]:
     """
     order = sorted(range(len(places)), key=places.__getitem__)
     line = min(_LINE, height / max(1, len(places)))
-    found, free = [*places], 4.0
+    spaced, free = [*places], 4.0
     for at in order:
-        found[at] = max(places[at], free)
-        free = found[at] + line
+        spaced[at] = max(places[at], free)
+        free = spaced[at] + line
     free = float(height)
     for at in reversed(order):
-        found[at] = min(found[at], free)
-        free = found[at] - line
-    return found
+        spaced[at] = min(spaced[at], free)
+        free = spaced[at] - line
+    return spaced
 
 
 def beside(marks: Sequence[tuple[float, float]], names: Sequence[str | None], width: int) -> list[Place | None]:
@@ -59,15 +59,15 @@ def beside(marks: Sequence[tuple[float, float]], names: Sequence[str | None], wi
         Of the chart.
     """
     taken = [(x - _MARK, x + _MARK, y) for x, y in marks]
-    found: list[Place | None] = []
+    placed: list[Place | None] = []
     for (x, y), name in zip(marks, names, strict=True):
-        found.append(None)
+        placed.append(None)
         for place in _PLACES if name else ():
             length = _LETTER * min(len(name or ""), LONGEST)
             begin = x + place.dx - (length if place.align == "right" else 0)
             end, line = begin + length, y + place.dy
             if begin >= 0 and end <= width and all(end < a or b < begin or abs(line - at) >= _LINE - 2 for a, b, at in taken):
                 taken.append((begin, end, line))
-                found[-1] = place
+                placed[-1] = place
                 break
-    return found
+    return placed

@@ -91,33 +91,33 @@ class Chart:
     @property
     def legend(self) -> list[tuple[str, int]]:
         """The labels of its lines with their looks."""
-        return [(one.label, one.look) for one in self.series]
+        return [(line.label, line.look) for line in self.series]
 
     @property
     def description(self) -> str:
         """The chart in words, for those who do not see it: what is drawn, and where each line ends."""
         ends = []
-        for one in self.series:
-            last = next((value for value in reversed(one.mid) if math.isfinite(value)), math.nan)
+        for line in self.series:
+            last = next((value for value in reversed(line.mid) if math.isfinite(value)), math.nan)
             text = "no value" if math.isnan(last) else f"{100 * last:.0f} %" if self.y.percent else f"{last:.2g}"
-            ends.append(f"{one.label} ends at {text}")
+            ends.append(f"{line.label} ends at {text}")
         return f"{self.title}: {self.y.label} against {self.x.label}. {'; '.join(ends)}."
 
     @property
     def notes(self) -> list[str]:
         """What the chart cannot show: lines that stop, and values beyond the axis."""
-        found = []
-        for one in self.series:
-            finite = [x for x, value in zip(one.x, one.mid, strict=True) if math.isfinite(value)]
+        notes = []
+        for line in self.series:
+            finite = [x for x, value in zip(line.x, line.mid, strict=True) if math.isfinite(value)]
             if not finite:
-                found.append(f"{one.label} has no finite value.")
-            elif finite[-1] < one.x[-1]:
-                found.append(f"{one.label} diverges after {self.x.label} {finite[-1]:.4g}.")
-            if any(value < self.y.low for value in one.mid):
-                found.append(f"{one.label} falls below the axis, which ends at {self.y.low:.1g}.")
-            if any(math.isfinite(value) and value > self.y.high for value in one.mid):
-                found.append(f"{one.label} rises above the axis, which ends at {self.y.high:.1g}.")
-        return found
+                notes.append(f"{line.label} has no finite value.")
+            elif finite[-1] < line.x[-1]:
+                notes.append(f"{line.label} diverges after {self.x.label} {finite[-1]:.4g}.")
+            if any(value < self.y.low for value in line.mid):
+                notes.append(f"{line.label} falls below the axis, which ends at {self.y.low:.1g}.")
+            if any(math.isfinite(value) and value > self.y.high for value in line.mid):
+                notes.append(f"{line.label} rises above the axis, which ends at {self.y.high:.1g}.")
+        return notes
 
 
 @dataclass(frozen=True)
@@ -172,25 +172,29 @@ class Points:
     @property
     def legend(self) -> list[tuple[str, int]]:
         """The labels of its marks with their looks."""
-        return [*dict.fromkeys((one.label, one.look) for one in self.points)]
+        return [*dict.fromkeys((point.label, point.look) for point in self.points)]
 
     @property
     def frontier(self) -> list[bool]:
         """For each mark whether no other is as good and cheaper, or as cheap and better."""
         sign = 1 if self.higher_is_better else -1
-        places = [(one.x, -sign * one.y) for one in self.points]
+        places = [(point.x, -sign * point.y) for point in self.points]
         return [math.isfinite(b) and not any(c <= a and d <= b and (c, d) != (a, b) for c, d in places) for a, b in places]
 
     @property
     def description(self) -> str:
         """The panel in words: the marks that none beats in both."""
-        best = [f"{one.label} with {one.group}, {one.text}" for one, on in zip(self.points, self.frontier, strict=True) if on]
+        best = [
+            f"{point.label} with {point.group}, {point.text}"
+            for point, on in zip(self.points, self.frontier, strict=True)
+            if on
+        ]
         return f"{self.title}: {self.y.label} against {self.x.label}. Best for their bytes: {'; '.join(best) or 'none'}."
 
     @property
     def notes(self) -> list[str]:
         """What has no place in the panel."""
-        return [f"{one.label} with {one.group} diverged." for one in self.points if not math.isfinite(one.y)]
+        return [f"{point.label} with {point.group} diverged." for point in self.points if not math.isfinite(point.y)]
 
 
 def axis_of(label: str, values: Iterable[float], *, log: bool = False, percent: bool = False) -> Axis:

@@ -121,12 +121,19 @@ def lines(chart: Chart) -> Spec:
 def scatter(points: Points) -> Spec:
     """Return a metric against traffic: a mark for each defence and compressor, and a line through those that none dominates."""
     rows = [
-        {"label": one.label, "group": one.group, "x": number(one.x), "y": number(one.y), "shown": one.text, "best": best}
-        for one, best in zip(points.points, points.frontier, strict=True)
+        {
+            "label": point.label,
+            "group": point.group,
+            "x": number(point.x),
+            "y": number(point.y),
+            "shown": point.text,
+            "best": best,
+        }
+        for point, best in zip(points.points, points.frontier, strict=True)
     ]
-    labels = list(dict.fromkeys(one.label for one in points.points))
-    looks = [look(next(one.look for one in points.points if one.label == label))[0] for label in labels]
-    groups = list(dict.fromkeys(one.group for one in points.points))
+    labels = list(dict.fromkeys(point.label for point in points.points))
+    looks = [look(next(point.look for point in points.points if point.label == label))[0] for label in labels]
+    groups = list(dict.fromkeys(point.group for point in points.points))
     details = [{"field": "label", "title": "defence"}, {"field": "group", "title": "compressor"}]
     return {
         **frame(points.description),
@@ -229,11 +236,13 @@ def _columns(series: Series, across: str) -> Spec:
 
 def _named_marks(points: Points) -> Spec:
     """Return a layer with the names of the best marks, as far as there is room; the pointer tells the others."""
-    marks = [(_WIDTH * points.x.place(one.x), HEIGHT * (1 - points.y.place(one.y))) for one in points.points]
-    named = [f"{one.label}, {one.group}" if best else None for one, best in zip(points.points, points.frontier, strict=True)]
+    marks = [(_WIDTH * points.x.place(point.x), HEIGHT * (1 - points.y.place(point.y))) for point in points.points]
+    named = [
+        f"{point.label}, {point.group}" if best else None for point, best in zip(points.points, points.frontier, strict=True)
+    ]
     rows = [
-        {"label": one.label, "name": name, "x": number(one.x), "y": number(one.y), **place._asdict()}
-        for one, name, place in zip(points.points, named, beside(marks, named, _WIDTH), strict=True)
+        {"label": point.label, "name": name, "x": number(point.x), "y": number(point.y), **place._asdict()}
+        for point, name, place in zip(points.points, named, beside(marks, named, _WIDTH), strict=True)
         if place is not None
     ]
     places = {key: {"expr": f"datum.{key}"} for key in Place._fields}

@@ -1,4 +1,4 @@
-"""What checkpoints of format 1 kept in one place with everything else: the histories of all rounds."""
+"""Migration of format 1, which kept the history inside the checkpoint."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What each round added to a run, in a file that only grows: a round's checkpoint costs the same however long the run is."""
+"""The append-only history file, which keeps a checkpoint's cost independent of the run's length."""
 
 from __future__ import annotations
 

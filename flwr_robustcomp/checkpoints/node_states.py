@@ -1,4 +1,4 @@
-"""What a grid offers whose nodes live with the server."""
+"""The protocol of Grids whose node state goes into checkpoints."""
 
 from __future__ import annotations
 

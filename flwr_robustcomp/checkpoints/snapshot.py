@@ -1,4 +1,4 @@
-"""What a checkpoint holds but for its history, and the file that holds it: written beside, then put in place in one step."""
+"""The checkpoint file, replaced atomically."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the commands share: where they print, how they fail, and the progress bar."""
+"""Output, error handling and progress for all commands."""
 
 from __future__ import annotations
 

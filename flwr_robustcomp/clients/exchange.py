@@ -115,7 +115,7 @@ class TrainingMod(ABC):
         """
         try:
             if is_training(message) or HEADER in message.content:
-                return with_vectors(context, lambda own: self._answer(message, own, call_next))
+                return with_vectors(context, lambda loaded: self._answer(message, loaded, call_next))
             return self._answer(message, context, call_next)  # evaluating a dense model needs nothing that the node keeps
         finally:  # Flower saves the state of a node whose training failed, too
             allow_time_to_save(context)

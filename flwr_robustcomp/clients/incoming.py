@@ -1,4 +1,4 @@
-"""What comes down to a node: the model is unpacked before anybody's code sees it, and the replica is kept between rounds."""
+"""The client's end of the downlink: unpacking the model and keeping the replica."""
 
 from __future__ import annotations
 
@@ -174,9 +174,9 @@ def _after(replica: Replica, change: Mapping[str, Array]) -> Replica:
 
 def _checked(replica: Replica, target: Held) -> _Version:
     """Return a replica to be kept, if it is the server's."""
-    found = Held(version=replica.version, digest=replica.digest)
-    if found != target:
-        raise WireError(f"the message makes {target}, this node got {found}")
+    held = Held(version=replica.version, digest=replica.digest)
+    if held != target:
+        raise WireError(f"the message makes {target}, this node got {held}")
     arrays = wire.shared_arrays(replica.arrays)
     dtypes = narrow_dtypes(replica)
     return _Version(arrays, dtypes, wire.to_arrays(replica.model()) if dtypes else arrays)

@@ -1,4 +1,4 @@
-"""What a mod needs to know of the message and the node that it runs on."""
+"""Accessors for the message and the node that a mod runs on."""
 
 from __future__ import annotations
 
@@ -80,8 +80,8 @@ def model_keys(received: Collection[str], replied: Collection[str], key: str | N
         if len(received) == len(replied) == 1:
             return next(iter(received)), next(iter(replied))
         if len(common) == 1 or _MODEL in common:
-            one = _MODEL if _MODEL in common else min(common)
-            return one, one
+            model_key = _MODEL if _MODEL in common else min(common)
+            return model_key, model_key
     keys = f"the ArrayRecords {sorted(received)} in the server's message and {sorted(replied)} in the reply"
     if key is not None:
         raise ConfigurationError(f"key must be of an ArrayRecord in both, got {key!r}, and {keys}")
@@ -96,10 +96,10 @@ def only_arrays(content: RecordDict, what: str) -> tuple[str, ArrayRecord]:
     ConfigurationError
         If there is none, or more than one.
     """
-    found = [(key, record) for key, record in content.items() if isinstance(record, ArrayRecord)]
-    if len(found) != 1:
-        raise ConfigurationError(f"{what} must hold exactly one ArrayRecord, got {len(found)}")
-    return found[0]
+    records = [(key, record) for key, record in content.items() if isinstance(record, ArrayRecord)]
+    if len(records) != 1:
+        raise ConfigurationError(f"{what} must hold exactly one ArrayRecord, got {len(records)}")
+    return records[0]
 
 
 def round_of(message: Message) -> int:

@@ -256,7 +256,7 @@ def _evaluate(message: Message, context: Context, call_next: ClientAppCallable) 
 
 
 def _in_old_words(message: Message, model: ArrayRecord, arrays: str, config: str) -> Message:
-    own = ConfigRecord(
+    merged = ConfigRecord(
         {
             name: value
             for record in list(message.content.config_records.values())[:1]
@@ -264,7 +264,7 @@ def _in_old_words(message: Message, model: ArrayRecord, arrays: str, config: str
             if isinstance(value, _SCALARS)
         }
     )
-    return _with_content(message, RecordDict({arrays: ArrayRecord(dict(model.items())), config: own}))
+    return _with_content(message, RecordDict({arrays: ArrayRecord(dict(model.items())), config: merged}))
 
 
 def _check_status(reply: Message, record: str) -> None:

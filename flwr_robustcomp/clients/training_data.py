@@ -1,4 +1,4 @@
-"""What a training function asks for its data: its own, or what an attack on labels makes of it."""
+"""Hooks through which data-poisoning attacks reach a training function."""
 
 from __future__ import annotations
 

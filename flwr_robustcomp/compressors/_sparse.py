@@ -104,8 +104,8 @@ def _at_least(x: Floats, least: np.floating) -> Places:
     if select is None:
         return np.flatnonzero(np.abs(x) >= least).astype(np.int64)
     places, bound = np.empty(x.size, np.int64), np.array([least])  # memory that is not written to costs nothing
-    found = select(kernels.address(x), x.size, kernels.address(bound), kernels.address(places))
-    return places[:found].copy()
+    selected = select(kernels.address(x), x.size, kernels.address(bound), kernels.address(places))
+    return places[:selected].copy()
 
 
 class Sparsified(Compressor):

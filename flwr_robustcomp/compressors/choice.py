@@ -1,4 +1,4 @@
-"""Which compressor each array of a model goes through, where not all go through the same."""
+"""Per-array choice of a compressor, by name, shape or size."""
 
 from __future__ import annotations
 
@@ -57,10 +57,10 @@ class Choice(ABC):
     @property
     def compressors(self) -> tuple[Compressor, ...]:
         """All compressors that it may choose, those of choices inside it included."""
-        found: list[Compressor] = []
+        members: list[Compressor] = []
         for branch in self.branches:
-            found += branch.compressors if isinstance(branch, Choice) else [branch]
-        return tuple(found)
+            members += branch.compressors if isinstance(branch, Choice) else [branch]
+        return tuple(members)
 
     def compressor_of(self, array: str, shape: Sequence[int]) -> Compressor:
         """Return the compressor of an array of this name and shape."""

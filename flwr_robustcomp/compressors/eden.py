@@ -173,15 +173,15 @@ class Cells:
     def counts(self, packed: Codes, d: int) -> Counts:
         """Return how often each block of d coordinates has each code, shape (blocks, 2**b)."""
         sizes, width = block_sizes(d), self.levels.size
-        found = np.empty((len(sizes), width), np.int64)
+        histogram = np.empty((len(sizes), width), np.int64)
         if (kernel := kernels.kernel("count_codes")) is not None:
-            kernel(kernels.address(found), kernels.address(packed), d, self.bits)
-            return found
+            kernel(kernels.address(histogram), kernels.address(packed), d, self.bits)
+            return histogram
         codes = look_up(packed.tobytes(), np.arange(width, dtype=np.uint8), d)
         for first, part, n in runs_of_blocks(sizes):
             places = codes[part].reshape(n, -1) + width * np.arange(n)[:, None]
-            found[first : first + n] = np.bincount(places.reshape(-1), minlength=n * width).reshape(n, width)
-        return found
+            histogram[first : first + n] = np.bincount(places.reshape(-1), minlength=n * width).reshape(n, width)
+        return histogram
 
     def squares(self, counts: Counts) -> Doubles:
         """Return ||q||^2 of each block, shape (n,), from its counts; exact."""
@@ -213,13 +213,13 @@ class Cells:
 def _error(levels: npt.NDArray[np.float64], edges: npt.NDArray[np.float64]) -> float:
     """Return the least A(t) / sqrt(1 - 2 t) over hundredths t, see `Eden`, given the positive levels and the edges between."""
     inner, outer = np.append(0.0, edges), np.append(edges, np.inf)
-    found = []
+    errors = []
     for t in np.arange(1, 50) / 100:
         # Below its level a cell's worst place is the inner edge; above it, where (z - q)^2 exp(-t z^2) peaks: t z (z - q) = 1.
         worst = np.stack([inner, np.minimum(outer, (levels + np.sqrt(levels**2 + 4 / t)) / 2)])
         largest = (np.square(worst - levels) * np.exp(-t * np.square(worst))).max()
-        found.append(float(largest) / math.sqrt(1 - 2 * t))
-    return min(found)
+        errors.append(float(largest) / math.sqrt(1 - 2 * t))
+    return min(errors)
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""Which compressor mods and strategies really use: one under which frozen weights stay frozen."""
+"""The wrappers under which a compressor keeps frozen weights frozen."""
 
 from __future__ import annotations
 

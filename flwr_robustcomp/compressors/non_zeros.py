@@ -323,8 +323,8 @@ class NonZeros(AsValues):
     def sign_counts(self, payload: Payload) -> SignCounts:
         """Count the entries on the support as ``values`` does; the others are zero."""
         inner = self._inner(payload)
-        own = self._fitted(inner.size, payload.size).sign_counts(inner) if inner.size else (0, 0, 0)
-        return among_zeros(own, payload.size)
+        inner_counts = self._fitted(inner.size, payload.size).sign_counts(inner) if inner.size else (0, 0, 0)
+        return among_zeros(inner_counts, payload.size)
 
     def accumulate(self, out: Tensor, payloads: Sequence[Payload], weights: Sequence[float]) -> None:
         """Add payloads of one support at once, as ``values`` adds them; supports that differ, one after the other."""
@@ -386,10 +386,10 @@ class NonZeros(AsValues):
 
     def dot(self, payloads: Sequence[Payload], x: Tensor) -> npt.NDArray[np.float64]:
         """Return those of ``values`` with the entries of x on the support; payloads of one support together."""
-        found = np.zeros(len(payloads))
+        products = np.zeros(len(payloads))
         for chosen, mask, q, inner in self._groups(payloads):
-            found[chosen] = q.dot(inner, x if mask is None else x[torch.from_numpy(np.flatnonzero(mask))])
-        return found
+            products[chosen] = q.dot(inner, x if mask is None else x[torch.from_numpy(np.flatnonzero(mask))])
+        return products
 
     def columns(self, payloads: Sequence[Payload]) -> Columns:
         """Return those of ``values``; where supports differ, among zeros."""
@@ -404,9 +404,9 @@ class NonZeros(AsValues):
         if not full.any():
             return super().compress_rows(x, rngs)
         rows = x if full.all() else x[full]
-        together = iter(self.values.compress_rows(rows, [rng for rng, one in zip(rngs, full, strict=True) if one]))
+        together = iter(self.values.compress_rows(rows, [rng for rng, payload in zip(rngs, full, strict=True) if payload]))
         each = zip(x, rngs, full, strict=True)
-        return [self.adopted(next(together)) if one else self.compress(row, rng) for row, rng, one in each]
+        return [self.adopted(next(together)) if inner_payload else self.compress(row, rng) for row, rng, inner_payload in each]
 
     def decompress_rows(self, payloads: Sequence[Payload]) -> Tensor:
         """Return k rows, shape (k, d); those of one support are unpacked together."""

@@ -1,4 +1,4 @@
-"""What a compressor makes of a vector: a few scalars and packed bytes."""
+"""`Payload`, a compressed vector: a few scalars and packed bytes."""
 
 from __future__ import annotations
 

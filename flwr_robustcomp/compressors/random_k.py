@@ -200,9 +200,9 @@ def drawn_positions(seed: int, k: int, d: int) -> npt.NDArray[np.int64]:
         left = np.ones(d, np.bool_)
         left[drawn_positions(seed, d - k, d)] = False
         return np.flatnonzero(left).astype(np.int64, copy=False)
-    found, drawn = hashed_places(seed, d, 0), 0
-    while missing := k - found.size:
-        found = np.sort(np.concatenate([found, hashed_places(seed, d, missing, drawn)]))
-        found = found[np.append(True, found[1:] != found[:-1])]
+    places, drawn = hashed_places(seed, d, 0), 0
+    while missing := k - places.size:
+        places = np.sort(np.concatenate([places, hashed_places(seed, d, missing, drawn)]))
+        places = places[np.append(True, places[1:] != places[:-1])]
         drawn += missing
-    return found.astype(np.int64)
+    return places.astype(np.int64)

@@ -1,4 +1,4 @@
-"""What travels between a server and a node because of the downlink, and how each side reads the other's.
+"""The downlink's records in messages, and their validation on each side.
 
 *Down:* the model's ArrayRecord holds packed Arrays in the place of dense ones, and the record `HEADER` says what they are.
 *Up:* the reply to such a message has a record `HELD`, the version that the node now holds, or is a `RESEND` and nothing else.

@@ -109,29 +109,33 @@ def walk(filters: Sequence[Filter], vectors: Vectors, yielding: Sequence[bool]) 
     relief: Matrix | None = None
     spent, worked, counted = 0, [], np.ones(m)
     reduced_by: dict[int, str] = {}
-    for one, yields in zip(filters, yielding, strict=True):
-        taken = spent if one.shares else 0
-        trim, left = max(0, trim_of(one.trim, m) - taken), len(vectors)
-        if left < one.least(trim):
+    for stage, yields in zip(filters, yielding, strict=True):
+        taken = spent if stage.shares else 0
+        trim, left = max(0, trim_of(stage.trim, m) - taken), len(vectors)
+        if left < stage.least(trim):
             if not yields:
-                raise ConfigurationError(f"{one.name!r} with trim {trim} needs at least {one.least(trim)} updates, got {left}")
-            trim = next((t for t in range(trim, 0, -1) if one.least(t) <= left), 0)
-            one = replace(one, trim=trim and trim + taken)
-        worked.append(one)
-        step = one.combine(vectors, trim) if one.least(trim) <= left else np.eye(left)
+                raise ConfigurationError(
+                    f"{stage.name!r} with trim {trim} needs at least {stage.least(trim)} updates, got {left}"
+                )
+            trim = next((t for t in range(trim, 0, -1) if stage.least(t) <= left), 0)
+            stage = replace(stage, trim=trim and trim + taken)
+        worked.append(stage)
+        step = stage.combine(vectors, trim) if stage.least(trim) <= left else np.eye(left)
         if np.ndim(step) != 2 or np.shape(step)[1] != left:
-            raise ConfigurationError(f"filter {one.name!r} must return coefficients of shape (k, {left}), got {np.shape(step)}")
-        spent += left - len(step) if one.spends else 0
+            raise ConfigurationError(
+                f"filter {stage.name!r} must return coefficients of shape (k, {left}), got {np.shape(step)}"
+            )
+        spent += left - len(step) if stage.spends else 0
         scaled = scaled_vectors(step)
         if total is None:
             total = step
         else:
             total = step @ total if scaled is None else total[scaled[0]] * scaled[1][:, None]
         before, counted = counted, counted_shares(total)
-        reduced_by |= dict.fromkeys(np.flatnonzero(counted < before * (1 - 1e-9)).tolist(), one.name)
+        reduced_by |= dict.fromkeys(np.flatnonzero(counted < before * (1 - 1e-9)).tolist(), stage.name)
         # Rows of the identity pick vectors: these stay what they were, and need no Gram matrix of their own.
         picked = scaled[0] if scaled is not None and bool((scaled[1] == 1.0).all()) else None
-        relief = one.relief(vectors, trim) if relief is None or picked is None else relief[picked]
+        relief = stage.relief(vectors, trim) if relief is None or picked is None else relief[picked]
         if len(worked) < len(filters):
             vectors = vectors.combined(step) if picked is None else vectors.subset(picked)
     if total is None:
@@ -163,21 +167,21 @@ def fitted(filters: Sequence[Filter], m: int, shares: Sequence[bool] | None = No
     [[1, 1], [1, 1], [2, 1], [2, 2], [2, 2]]
     """
     result, left, spent = [], m, 0
-    for i, one in enumerate(filters):
-        trim, room = trim_of(one.trim, m), left + spent if one.shares else left  # what was spent is taken off both
-        if isinstance(one.trim, float) if shares is None else shares[i]:
-            trim = next((t for t in range(trim, 0, -1) if one.least(t) <= room), 0)
-        result.append(replace(one, trim=trim))
-        kept = one.left(left, max(0, trim - spent) if one.shares else trim)
-        spent += left - kept if one.spends else 0
+    for i, stage in enumerate(filters):
+        trim, room = trim_of(stage.trim, m), left + spent if stage.shares else left  # what was spent is taken off both
+        if isinstance(stage.trim, float) if shares is None else shares[i]:
+            trim = next((t for t in range(trim, 0, -1) if stage.least(t) <= room), 0)
+        result.append(replace(stage, trim=trim))
+        kept = stage.left(left, max(0, trim - spent) if stage.shares else trim)
+        spent += left - kept if stage.spends else 0
         left = kept
     return result
 
 
 def own_budgets(filters: Sequence[Filter]) -> list[Filter]:
     """Return the filters of a chain without those that share what an earlier one has left of its trim."""
-    spending = itertools.accumulate((one.spends for one in filters), operator.or_, initial=False)
-    return [one for one, shared in zip(filters, spending, strict=False) if not (one.shares and shared)]
+    spending = itertools.accumulate((stage.spends for stage in filters), operator.or_, initial=False)
+    return [stage for stage, shared in zip(filters, spending, strict=False) if not (stage.shares and shared)]
 
 
 def reach_of(filters: Sequence[Filter], m: int) -> float:
@@ -257,16 +261,18 @@ def bounds_of(filters: Sequence[Filter], m: int, *, yielding: bool = False) -> B
         Whether a filter that is left with too few works for fewer (`chain_as_left`). If it may have to, it promises nothing.
     """
     bound, gain, outcome, count, spent, relief = math.inf, 1.0, math.inf, m, 0, 1.0
-    for one in filters:
-        trim = trim_of(one.trim, m)
-        if yielding and count < one.least(trim):
-            bound, gain, outcome, count = math.inf if one.lengthens else bound, math.inf, math.inf, one.left(count, trim)
+    for stage in filters:
+        trim = trim_of(stage.trim, m)
+        if yielding and count < stage.least(trim):
+            bound, gain, outcome, count = math.inf if stage.lengthens else bound, math.inf, math.inf, stage.left(count, trim)
             continue
-        count = max(count, one.least(trim))  # with fewer left, `chain` refuses
-        bound = min(math.inf if one.lengthens else bound, relief * gain * one.longest(count, trim))
-        own = math.inf if one.shares and spent else relief * one.reach(count, trim)
-        outcome = gain * (1.0 if trim == 0 and not one.lengthens else own)  # without liars, a combination of honest ones
-        gain, kept = gain * one.honest_gain, one.left(count, max(0, trim - spent) if one.shares else trim)
-        count, spent = kept, spent + (count - kept if one.spends else 0)
-        relief *= one.most_relief
+        count = max(count, stage.least(trim))  # with fewer left, `chain` refuses
+        bound = min(math.inf if stage.lengthens else bound, relief * gain * stage.longest(count, trim))
+        stage_bound = math.inf if stage.shares and spent else relief * stage.reach(count, trim)
+        outcome = gain * (
+            1.0 if trim == 0 and not stage.lengthens else stage_bound
+        )  # without Byzantine clients, a combination of honest ones
+        gain, kept = gain * stage.honest_gain, stage.left(count, max(0, trim - spent) if stage.shares else trim)
+        count, spent = kept, spent + (count - kept if stage.spends else 0)
+        relief *= stage.most_relief
     return Bounds(bound, outcome, gain, count, m)

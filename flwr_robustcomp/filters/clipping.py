@@ -88,7 +88,7 @@ class LooseClipping(Filter):
     Notes
     -----
     Clipping has two purposes, and they ask for different radii. Filters of directions raise a false alarm where honest vectors
-    differ in length, so they must see them clipped. But where nodes have unlike data, the longest updates are often those of
+    differ in length, so they must see them clipped. But where nodes have non-IID data, the longest updates are often those of
     nodes with rare data. To clip these in the aggregate costs accuracy, also where nobody attacks.
 
     So the filters after it see every vector clipped at r, and what all of them keep as it is counts with the length
@@ -97,8 +97,9 @@ class LooseClipping(Filter):
 
     which is its own up to c r, then falls, and is r again from (2 c - 1) r on. A vector that is a little longer than others may
     be that of an honest minority, and one that is much longer gains nothing by it. This is what redescending estimators do
-    (Hampel 1974). It matters where a liar's data are its own: nobody else corrects the model there, so that the liar's updates
-    grow. If one of the filters mixes or rescales vectors, its result was made for the clipped ones, and stays as it is.
+    (Hampel 1974). It matters where a Byzantine client's data are its own: nobody else corrects the model there, so that the
+    Byzantine client's updates grow. If one of the filters mixes or rescales vectors, its result was made for the clipped ones,
+    and stays as it is.
 
     *Reach.* Of any t + 1 vectors one is honest, so r is at most R, and no vector is longer than c R in the end.
 

@@ -46,7 +46,7 @@ class FLTrust(Filter):
     shorter than the root (`lengthens`); so no bound of an earlier filter carries over, and this one takes its place.
 
     *What is not.* All colluders can agree on one direction at an angle to the root, and outweigh the honest in it: then the
-    step has a component that nobody honest asked for, up to ||x_0|| long. Nor is the mean unbiased where nodes are unlike: an
+    step has a component that nobody honest asked for, up to ||x_0|| long. Nor is the mean unbiased where nodes are non-IID: an
     honest node whose data the root's sample lacks has little trust.
 
     Examples

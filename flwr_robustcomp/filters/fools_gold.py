@@ -42,7 +42,7 @@ class FoolsGold(Filter):
     everybody is the same, and all weights are 1. The original weighs by features that the model finds important as an option;
     this is the form without.
 
-    *What it is for:* Sybils, who send the same over and over, while honest nodes are unlike each other. *Its weakness* is the
+    *What it is for:* Sybils, who send the same over and over, while honest nodes differ from each other. *Its weakness* is the
     reverse. Where honest nodes are alike they are taken for Sybils: with IID data it weighs down whom it should keep, and the
     step is shorter. One Byzantine node alone, or colluders who take care to differ, have weight 1. It promises no `reach`; put
     a filter before it that bounds lengths.

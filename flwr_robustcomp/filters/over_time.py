@@ -32,7 +32,7 @@ class OverTime(Filter):
     -----
     A history is the fading mean of what a node sent (`Beside.history`). Over r rounds independent noise shrinks by sqrt(r) and
     what colluders repeat does not, so that a direction stands out which no single round shows (Karimireddy et al. 2021, who
-    have every client send its momentum; Allen-Zhu et al. 2021, who add up at the server). The unlikeness of honest nodes
+    have every client send its momentum; Allen-Zhu et al. 2021, who add up at the server). The heterogeneity of honest nodes
     does not shrink either: it is repeated, too. So over time a filter also sees honest minorities more clearly.
 
     A filter that picks vectors picks nodes by their histories. The coefficients of one that mixes or shortens are those of the

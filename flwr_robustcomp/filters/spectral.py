@@ -196,7 +196,7 @@ def _is_met(gram: Matrix, values: npt.NDArray[np.floating[Any]], trim: int, slac
 
 @dataclass(frozen=True)
 class Directions(Filter):
-    """The spectral filter on unit vectors: colluders agree in direction, and unlike honest nodes differ in length first.
+    """The spectral filter on unit vectors: colluders agree in direction, and non-IID honest nodes differ in length first.
 
     Parameters
     ----------
@@ -211,10 +211,11 @@ class Directions(Filter):
     `Spectral`, its stopping rule and its guarantee included, with R = 1. What that says is about directions alone: the mean of
     the unit vectors that are kept is near that of the honest ones.
 
-    *Why beside* `Spectral`. Where nodes have unlike data, the honest updates of a round differ in length, and a direction in
+    *Why beside* `Spectral`. Where nodes have non-IID data, the honest updates of a round differ in length, and a direction in
     which a long honest update lies stands out. The plain filter then drops that node, round after round, and what colluders of
-    honest length agree on hides behind it. Unit vectors show neither. What they do not show either is length: liars who differ
-    in length alone, as nodes with wrong labels do, are what the plain filter finds. So this filter belongs before it.
+    honest length agree on hides behind it. Unit vectors show neither. What they do not show either is length: Byzantine clients
+    who differ in length alone, as nodes with wrong labels do, are what the plain filter finds. So this filter belongs before
+    it.
 
     *Length.* It promises none. Put a filter before it that bounds lengths (`NormClipping`, `Length`), as in
     ``"loose-clipping+directions+spectral"``.
@@ -261,7 +262,7 @@ _QUANTILES = (0.05, 0.5, 0.95)
 
 @dataclass(frozen=True, slots=True)
 class VectorSpread:
-    """How unlike the vectors of a round are.
+    """How heterogeneous the vectors of a round are.
 
     Attributes
     ----------
@@ -277,7 +278,7 @@ class VectorSpread:
     -----
     With at most t Byzantine vectors lambda_{t+2} is at most the largest eigenvalue of the honest scatter (`Spectral`), and
     lambda_1 is anybody's. The ratio of an honest round is near the edge of the Marchenko-Pastur law over a quantile of it,
-    below 3; nodes with unlike data, or colluders, raise it. Cosines near zero say that the nodes of a round have little in
+    below 3; nodes with non-IID data, or colluders, raise it. Cosines near zero say that the nodes of a round have little in
     common.
 
     Examples
@@ -296,8 +297,8 @@ class VectorSpread:
 
     def __str__(self) -> str:
         """Return it as a few words for a log line."""
-        ratios = " and ".join("?" if one is None else f"{one:.3g}" for one in (self.ratio, self.direction_ratio))
-        cosines = "?" if self.cosines is None else " / ".join(f"{one:.2f}" for one in self.cosines)
+        ratios = " and ".join("?" if value is None else f"{value:.3g}" for value in (self.ratio, self.direction_ratio))
+        cosines = "?" if self.cosines is None else " / ".join(f"{cosine:.2f}" for cosine in self.cosines)
         return f"spread {ratios} (of directions), cosines {cosines}"
 
 
@@ -341,9 +342,9 @@ def spread_seen(filters: Sequence[Filter], vectors: Vectors, trim: int) -> Vecto
     """
     if not vectors.has_gram:
         return None
-    for one in filters:
+    for stage in filters:
         m = len(vectors)
-        if one.left(m, trim) < m or m < one.least(trim) or one.looks_at:
+        if stage.left(m, trim) < m or m < stage.least(trim) or stage.looks_at:
             break
-        vectors = vectors.combined(one.combine(vectors, trim))
+        vectors = vectors.combined(stage.combine(vectors, trim))
     return spread_of(vectors, trim)

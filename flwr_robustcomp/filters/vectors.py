@@ -143,9 +143,9 @@ class Vectors:
         products = rows @ rows.T if gram is None else gram
         beside = Beside(signs=lambda: signs_of(rows), history=lambda: products)
         if root is not None:
-            own = Root(float(np.linalg.norm(root)), rows @ root)
+            root_view = Root(float(np.linalg.norm(root)), rows @ root)
             losses = functools.partial(_distance_losses, rows, root)
-            beside = replace(beside, root=lambda: own, losses=losses)
+            beside = replace(beside, root=lambda: root_view, losses=losses)
         return cls.of_gram(products, beside)
 
     def __len__(self) -> int:
@@ -235,23 +235,23 @@ class Vectors:
 
     def _picked(self, picked: npt.NDArray[np.intp], scales: Matrix) -> Beside:
         """Return what is known of scaled vectors, one for each index; the signs and histories of a vector stay its own."""
-        own, chosen = self._beside, np.eye(len(self))[picked] * scales[:, None]  # (k, m)
+        side, chosen = self._beside, np.eye(len(self))[picked] * scales[:, None]  # (k, m)
         return Beside(
-            signs=own.signs and (lambda: self.signs[picked]),
-            history=own.history and (lambda: self.history[np.ix_(picked, picked)]),
-            root=own.root and (lambda: replace(self.root, products=self.root.products[picked] * scales)),
-            losses=_composed(own.losses, chosen),
-            weights=own.weights and own.weights.subset(picked),
+            signs=side.signs and (lambda: self.signs[picked]),
+            history=side.history and (lambda: self.history[np.ix_(picked, picked)]),
+            root=side.root and (lambda: replace(self.root, products=self.root.products[picked] * scales)),
+            losses=_composed(side.losses, chosen),
+            weights=side.weights and side.weights.subset(picked),
             dimension=self.dimension,
         )
 
     def _mixed(self, coefficients: Matrix) -> Beside:
         """Return what is known of mixtures: sums are linear, signs are not."""
-        own = self._beside
+        side = self._beside
         return Beside(
-            history=own.history and (lambda: coefficients @ self.history @ coefficients.T),
-            root=own.root and (lambda: replace(self.root, products=coefficients @ self.root.products)),
-            losses=_composed(own.losses, coefficients),
+            history=side.history and (lambda: coefficients @ self.history @ coefficients.T),
+            root=side.root and (lambda: replace(self.root, products=coefficients @ self.root.products)),
+            losses=_composed(side.losses, coefficients),
             dimension=self.dimension,
         )
 

@@ -1,4 +1,4 @@
-"""What listens to a deployed run: its record, and metrics for the systems in which operators look already.
+"""Observers of a deployed run: its record, and exporters for monitoring systems.
 
 Each is given to a strategy as ``on_round``, several of them as `Every`. `Recorder` writes what `robustcomp watch` shows and
 `robustcomp report` reads. A sink of one's own derives from `Board` or `Observer`. Builds on `records` and

@@ -1,4 +1,4 @@
-"""What monitoring systems are told of a round: one table of instruments, whatever the system calls them."""
+"""The table of instruments that all monitoring exporters share."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What an exporter of the table of instruments is: one function for each kind of number."""
+"""Base class of the metric exporters."""
 
 from __future__ import annotations
 

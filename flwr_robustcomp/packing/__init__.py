@@ -1,4 +1,4 @@
-"""What client and server must agree on to read each other: which arrays are compressed, as which vectors, and by what."""
+"""`Packing`, on which client and server agree: the compressed arrays, their vectors and their compressors."""
 
 from __future__ import annotations
 
@@ -161,10 +161,10 @@ class Packing:
 
         if self.granularity == "model" and isinstance(choice, Compressor):
             return (Span(None, (layout.dim,), layout.dtype, 0, layout.dim, prepare(choice)),)
-        found = [choice.compressor_of(s.name, s.shape) if isinstance(choice, Choice) else choice for s in layout.compressed]
+        per_array = [choice.compressor_of(s.name, s.shape) if isinstance(choice, Choice) else choice for s in layout.compressed]
         return tuple(
             Span(s.name, tuple(s.shape), s.dtype, s.start, s.stop, prepare(compressor))
-            for s, compressor in zip(layout.compressed, found, strict=True)
+            for s, compressor in zip(layout.compressed, per_array, strict=True)
         )
 
     def check(self, layout: Layout) -> None:
@@ -215,8 +215,8 @@ def with_own_compressor(fields: Any) -> Any:
     """
     strategy = fields.get("strategy") if isinstance(fields, Mapping) else None
     name = strategy.get("name") if isinstance(strategy, Mapping) else getattr(strategy, "name", strategy)
-    own = OWN_COMPRESSOR.get(name) if isinstance(name, str) else None
-    return fields if own is None or "compressor" in fields else {**fields, "compressor": own}
+    required = OWN_COMPRESSOR.get(name) if isinstance(name, str) else None
+    return fields if required is None or "compressor" in fields else {**fields, "compressor": required}
 
 
 def reported_norm(strategy: Component) -> float | None:

@@ -1,4 +1,4 @@
-"""How the arrays of a model lie in the vectors that are compressed.
+"""The layout of a model's arrays in the compressed vectors.
 
 Floating arrays are laid end to end in the model's own order and make up the paper's x in R^d. Arrays that must not be
 compressed (integers such as BatchNorm's counters, and those that the user names) stay aside, each as it is.
@@ -155,5 +155,10 @@ def shared_layout(arrays: Mapping[str, Tensor], uncompressed: tuple[str, ...]) -
 def checked_patterns(patterns: Sequence[str]) -> tuple[str, ...]:
     """Return the names or shell patterns of arrays; `ConfigurationError` for anything but a sequence of str."""
     listed = isinstance(patterns, Sequence) and not isinstance(patterns, str)
-    require(listed and all(isinstance(one, str) for one in patterns), "uncompressed", patterns, "a sequence of shell patterns")
+    require(
+        listed and all(isinstance(pattern, str) for pattern in patterns),
+        "uncompressed",
+        patterns,
+        "a sequence of shell patterns",
+    )
     return tuple(patterns)

@@ -103,9 +103,11 @@ def parts_of(spans: Sequence[Span], slots: Sequence[Slot], *, whole: bool = Fals
         start, following = spans[first].start, end < len(spans)
         if following and (whole or spans[end].stop - start <= _AT_ONCE):
             continue
-        own = [replace(s, start=s.start - start, stop=s.stop - start) for s in spans[first:end]] if start else spans[first:end]
+        shifted = (
+            [replace(s, start=s.start - start, stop=s.stop - start) for s in spans[first:end]] if start else spans[first:end]
+        )
         inside = [slot for slot in slots if start <= slot.start < span.stop]
-        parts.append(Part(first, start, span.stop, tuple(own), tuple(inside)))
+        parts.append(Part(first, start, span.stop, tuple(shifted), tuple(inside)))
         first = end
     return parts
 

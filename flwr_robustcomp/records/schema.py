@@ -35,7 +35,7 @@ class _Line(BaseModel):
 
 
 class _SpreadFacts(_Line):
-    """How unlike the updates of a round were."""
+    """How heterogeneous the updates of a round were."""
 
     ratio: _Number | None = None
     direction_ratio: _Number | None = None

@@ -1,14 +1,12 @@
-"""How the vectors that filters leave become one, straight from their packed form: mathematics, free of flwr.
+"""Aggregation rules for the packed vectors that filters leave: mathematics, free of flwr.
 
 `RULES` is the closed registry that strategies, scenarios and the contract tests walk.
 """
 
 from __future__ import annotations
 
-from flwr_robustcomp.rules.base import Mass, Rule
-from flwr_robustcomp.rules.mean import Mean
-from flwr_robustcomp.rules.median import Median
-from flwr_robustcomp.rules.trimmed_mean import TrimmedMean
+from flwr_robustcomp.rules.base import Mass, Mean, Rule
+from flwr_robustcomp.rules.trimmed_mean import Median, TrimmedMean
 
 __all__ = ["RULES", "Mass", "Mean", "Median", "Rule", "TrimmedMean"]
 

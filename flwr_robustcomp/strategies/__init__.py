@@ -1,4 +1,4 @@
-"""What runs on the server: norm thresholding, filters by inner products, majority vote, ByzFL's rules, any Flower strategy."""
+"""Server strategies over compressed updates. `RobustCompressed` is the default; `base` has the shared round."""
 
 from __future__ import annotations
 

@@ -110,7 +110,7 @@ def _of(cls: type) -> frozenset[str]:
         return frozenset()
     named = (inspect.Parameter.KEYWORD_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
     parameters = inspect.signature(vars(cls)["__init__"]).parameters.values()
-    return frozenset(one.name for one in parameters if one.kind in named and one.name != "self")
+    return frozenset(parameter.name for parameter in parameters if parameter.kind in named and parameter.name != "self")
 
 
 def _tracking(configure: Callable[..., Iterable[Message]], *, training: bool) -> Callable[..., Iterable[Message]]:
@@ -336,7 +336,8 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         )
         if not is_finite_model(outcome.state):
             return self._skip(report, screened, "what the step carries overflows")
-        # Medians are over all accepted replies: where a filter spends its trim on honest ones, liars can be most of the kept.
+        # Medians are over all accepted replies: where a filter spends its trim on honest ones, Byzantine clients can be most of
+        # the kept.
         weights = outcome.weights if self._averages_buffers() and report.kept else None
         start = self._starting_model(weight_of)
         aside = new_buffers(accepted, layout, start, weights) if outcome.aside is None else outcome.aside
@@ -363,13 +364,13 @@ class CompressedStrategy(PackedStrategy, FedAvg):
 
     def _publish(self, report: RoundReport, screened: Screened) -> MetricRecord:
         """Publish the report of a round that moved the model; return the metrics of its clients and its own."""
-        own = self.history.publish(report, screened)
+        round_metrics = self.history.publish(report, screened)
         if self.train_metrics_aggr_fn is median_metrics:
             metrics = medians([update.metrics for update in screened.accepted], self.weighted_by_key)
         else:
             contents = contents_as_sent([*screened.accepted, *screened.abstentions], self.receiver.expected)
             metrics = aggregate_metrics(self.train_metrics_aggr_fn, contents, self.weighted_by_key, "train_metrics_aggr_fn")
-        metrics.update(own)
+        metrics.update(round_metrics)
         return metrics
 
     def _skip(self, report: RoundReport, screened: Screened, why: str, *, quorum: bool = True) -> tuple[None, MetricRecord]:
@@ -408,8 +409,8 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         def check(strategy: CompressedStrategy, nodes: int) -> None:
             strategy.check_nodes(nodes)
             if (first := self.arrivals.enough(nodes)) < nodes:
-                # All liars can be among the first to reply: the trim is for all nodes, and the replies are fewer.
-                trims = [strategy.trim, *(one.trim for one in getattr(strategy, "filters", ()))]
+                # All Byzantine clients can be among the first to reply: the trim is for all nodes, and the replies are fewer.
+                trims = [strategy.trim, *(stage.trim for stage in getattr(strategy, "filters", ()))]
                 strategy.with_trim(max(trim_of(trim, nodes) for trim in trims)).check_nodes(first)
 
         def largest_trim(nodes: int) -> int | None:

@@ -125,7 +125,7 @@ class ByzFL(CompressedStrategy):
         super().__init__(**options)
         self.receiver.sort_order = 2
         names = pre.split("+") if isinstance(pre, str) and pre else [pre] if isinstance(pre, Mapping) else list(pre)
-        parts = [_Part(_component("pre", one), classes_of("preaggregators"), "pre") for one in names]
+        parts = [_Part(_component("pre", name), classes_of("preaggregators"), "pre") for name in names]
         self.parts = (*parts, _Part(_component("aggregator", aggregator), classes_of("aggregators"), "aggregator"))
         for part in self.parts:
             part.make(trim if isinstance(trim, int) else 0)
@@ -204,8 +204,12 @@ def _component(field: str, rule: object) -> Component:
 @functools.cache
 def classes_of(module: str) -> dict[str, Callable[..., Any]]:
     """Return ByzFL's classes by their names: its own documentation is their reference."""
-    found = _library(f"byzfl.aggregators.{module}")
-    return {name: one for name, one in vars(found).items() if isinstance(one, type) and one.__module__ == found.__name__}
+    imported = _library(f"byzfl.aggregators.{module}")
+    return {
+        name: member
+        for name, member in vars(imported).items()
+        if isinstance(member, type) and member.__module__ == imported.__name__
+    }
 
 
 def _library(module: str) -> ModuleType:

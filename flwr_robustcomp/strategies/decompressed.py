@@ -279,23 +279,23 @@ class Decompressed(PackedStrategy):
         """Let the inner strategy sum up; its default are the medians."""
         if not accepted:
             return MetricRecord()
-        replies = [with_content(one.message, private_copy(one.message.content)) for one in accepted]
-        odd, metrics = odd_ones([reply.content for reply in replies]), [one.metrics for one in accepted]
+        replies = [with_content(reply.message, private_copy(reply.message.content)) for reply in accepted]
+        odd, metrics = odd_ones([reply.content for reply in replies]), [reply.metrics for reply in accepted]
         try:
             with lenient(self._core, training=False):
-                told = self._inner("aggregate_evaluate")(server_round, replies)
+                summary = self._inner("aggregate_evaluate")(server_round, replies)
         except Exception as error:
             if not odd and not self._evaluated:
                 raise  # as in training
             LOG.warning("aggregate_evaluate raised %s: the medians stand in for it in this round", in_words(error))
             return self._medians(metrics)
         self._evaluated = True
-        return MetricRecord(dict(told or {}))
+        return MetricRecord(dict(summary or {}))
 
     def _inner(self, name: str) -> Callable[..., Any]:
         """Return a method of the inner strategy, its own also while ours stands in its place."""
-        found: Callable[..., Any] = self._theirs.get(name) or getattr(self.strategy, name)
-        return found
+        method: Callable[..., Any] = self._theirs.get(name) or getattr(self.strategy, name)
+        return method
 
     def _medians(self, metrics: Sequence[Any]) -> MetricRecord:
         return medians(metrics, self._core.weighted_by_key)
@@ -326,8 +326,8 @@ class Decompressed(PackedStrategy):
                     lenient(self._core, training=True, abstentions=abstentions),
                     np.errstate(over="ignore", invalid="ignore"),  # what overflows is found afterwards
                 ):
-                    arrays, told = self._inner("aggregate_train")(server_round, dense)
-                return arrays, told, None
+                    arrays, inner_metrics = self._inner("aggregate_train")(server_round, dense)
+                return arrays, inner_metrics, None
             except Exception as error:
                 self._take_back(before)
                 if repeatable and without_odd_ones(screened, contents, error):

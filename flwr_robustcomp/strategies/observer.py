@@ -1,4 +1,4 @@
-"""What happens in a run, as it happens: the one stream of events that records, metrics and logs are made from."""
+"""`Observer`: the events from which records, metrics and logs are made."""
 
 from __future__ import annotations
 

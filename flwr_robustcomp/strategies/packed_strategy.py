@@ -274,8 +274,8 @@ class PackedStrategy(Strategy):
         screened.timing = timing = Timing(self.receiver.asked_at, time.monotonic(), screened.came)
         screened.waited = timing.read_at - timing.asked_at if self.arrivals.cuts else None
         late = [] if self._overdue is None else self._overdue.came()
-        screened.overdue = {one.node_id: one.seconds for one in late}
-        if messages := [one.message for one in late if one.message is not None]:
+        screened.overdue = {reply.node_id: reply.seconds for reply in late}
+        if messages := [reply.message for reply in late if reply.message is not None]:
             self.receiver.stand_in(screened, self.outgoing.learn(messages))
         return screened
 

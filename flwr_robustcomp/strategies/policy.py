@@ -1,4 +1,4 @@
-"""What a run does about rejected replies: when a round counts, when the run ends, who is left out for a while."""
+"""`Policy`: quorum, patience and quarantine."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ class Policy:
         """
         if not (self.rejected_spend_trim or short) or isinstance(trim, float):
             return trim
-        faulty = {one.node_id for one in rejected if one.reason not in NO_GARBAGE}
+        faulty = {rejection.node_id for rejection in rejected if rejection.reason not in NO_GARBAGE}
         return max(0, trim - len(faulty) - left_out)
 
 

@@ -75,9 +75,9 @@ def find_strategy(field: str, name: str) -> Callable[..., FedAvg]:
 def settable(name: str) -> list[inspect.Parameter]:
     """Return the parameters of a named strategy that a run config or a scenario can set."""
     factory = find_strategy("strategy", name)
-    own = [one for one in parameters_of(factory) if one.name not in _reserved(factory)]
-    shared = [one for one in parameters_of(Decompressed) if one.name == "step_size"]
-    return own if name in OURS else own + shared
+    parameters = [parameter for parameter in parameters_of(factory) if parameter.name not in _reserved(factory)]
+    shared = [parameter for parameter in parameters_of(Decompressed) if parameter.name == "step_size"]
+    return parameters if name in OURS else parameters + shared
 
 
 def build_strategy(
@@ -121,12 +121,12 @@ def build_strategy(
     if "roster" in fedavg_options and all(parameter.name != "roster" for parameter in parameters_of(factory)):
         raise ConfigurationError(f"roster must be left out with the strategy {component.name!r}: robust-compressed takes one")
     if not (isinstance(factory, type) and issubclass(factory, CompressedStrategy)):
-        own = {key: value for key, value in component.params.items() if key == "step_size"}
-        rest = Component(name=component.name, **{k: v for k, v in component.params.items() if k not in own})
+        wrapper_params = {key: value for key, value in component.params.items() if key == "step_size"}
+        rest = Component(name=component.name, **{k: v for k, v in component.params.items() if k not in wrapper_params})
         inner = build(
             field, {rest.name: factory}, rest, reserved=_RESERVED, elsewhere=("step_size",), kin=OURS, **fedavg_options
         )
-        return build(field, {rest.name: Decompressed}, Component(name=rest.name, **own), strategy=inner, **common)
+        return build(field, {rest.name: Decompressed}, Component(name=rest.name, **wrapper_params), strategy=inner, **common)
     reserved = _reserved(factory)
     return build(field, {component.name: factory}, component, reserved=reserved, kin=OURS, **common, **fedavg_options)
 

@@ -210,14 +210,14 @@ class RoundReport:
     alarm : str or None
         What is wrong with the step: it is zero, or a thousand times as long as the last ones (`StepWatch`).
     weakened : str or None
-        For how many liars less than asked the filters worked, in words, where too few replies came for their share.
+        The reduced trims of the filters, in words, where too few replies came for the full ones.
     survived : dict of int to float
         Which share of each accepted update went into the step, by the l1 norm: 0 for one that was dropped, less than 1 for one
         that a filter shortened or a rule cut at some coordinates. Where filters mix updates, 1 is what each of those that were
         mixed would have if all of them counted alike (`surviving_shares`); above 1 is what counts for more, or was lengthened.
         Empty where the strategy does not say.
     spread : VectorSpread or None
-        How unlike the accepted updates were, as the filters saw them; None where no filter looked at inner products.
+        How heterogeneous the accepted updates were, as the filters saw them; None where no filter looked at inner products.
     minority_warning : str or None
         Once in a run: that the filters drop nodes, and no node more often than chance would have it (`DropWatch`).
     bytes_sent : int
@@ -381,7 +381,7 @@ class RoundReport:
             LOG.warning("\t> %s", drops_in_words(self.dropped_metrics))
         if self.weakened is not None:
             level = INFO if before is not None and before.weakened == self.weakened else WARNING
-            LOG.log(level, "\t> round %d: too few replies, the filters work for fewer liars: %s", self.round_, self.weakened)
+            LOG.log(level, "\t> round %d: too few replies, the filters trim less: %s", self.round_, self.weakened)
         for warning in filter(None, (self.minority_warning, self.roster_warning)):
             LOG.warning("\t> round %d: %s", self.round_, warning)
         if self.alarm is not None:

@@ -108,7 +108,7 @@ class RobustCompressed(CompressedStrategy):
         ``trim`` 0 a trimmed mean is the mean, and a warning says so.
     root : callable or TrustedRoot, optional
         ``root(server_round, arrays)`` trains on a small clean sample of the server's, and returns the new model, as clients do.
-        For filters that look at it (``"fl-trust"``, ``"zeno"``): they withstand any number of liars.
+        For filters that look at it (``"fl-trust"``, ``"zeno"``): they withstand any number of Byzantine clients.
     step : ServerStep, optional
         What to do with the aggregate: `Plain` by default; `Momentum` and `Adam` have the semantics of FedAvgM and FedAdam.
     step_size : float
@@ -139,9 +139,9 @@ class RobustCompressed(CompressedStrategy):
     guarantees stands in its docstring and in docs/filters.md.
 
     *Too few replies.* A round with fewer replies than a filter needs for its count leaves the model as it is. Where ``trim`` is
-    a share, filters work for as many liars as they can with the replies that came, as long as one of them works against
-    somebody, and the report says so (`RoundReport.weakened`). So they do, with a count too, where enough replies came and a
-    filter such as `SignGuard` has left too few of them for the next. With a share, two nodes train behind the length
+    a share, filters work for as many Byzantine clients as they can with the replies that came, as long as one of them works
+    against somebody, and the report says so (`RoundReport.weakened`). So they do, with a count too, where enough replies came
+    and a filter such as `SignGuard` has left too few of them for the next. With a share, two nodes train behind the length
     screen alone.
 
     *Dropped before the filters*, and taken off what they may trim: updates that the length screen stops, and under a sketch
@@ -202,12 +202,17 @@ class RobustCompressed(CompressedStrategy):
         self.rule = rule if isinstance(rule, Rule) else resolve("rule", RULES, rule, base=Rule)()
         self.memory = checked_memory(memory, self.filters)
         check_served(self.rule, self.packing, trim, dense=self.sees_dense)
-        for one in self.filters:
-            missing = [what for what in one.looks_at if what not in self.shows()]
-            require(not missing, "filters", one.name, f"one that works without {' and '.join(missing)}, which is not set up")
-        dropping = [one for one in own_budgets(self.filters) if one.left(_MANY, trim_of(one.trim, _MANY)) < _MANY]
-        share = sum(one.trim for one in dropping if isinstance(one.trim, float))
-        require(share < 0.5, "filters", [f"{one.name}: {one.trim}" for one in self.filters], "trimming less than half together")
+        for stage in self.filters:
+            missing = [what for what in stage.looks_at if what not in self.shows()]
+            require(not missing, "filters", stage.name, f"one that works without {' and '.join(missing)}, which is not set up")
+        dropping = [stage for stage in own_budgets(self.filters) if stage.left(_MANY, trim_of(stage.trim, _MANY)) < _MANY]
+        share = sum(stage.trim for stage in dropping if isinstance(stage.trim, float))
+        require(
+            share < 0.5,
+            "filters",
+            [f"{stage.name}: {stage.trim}" for stage in self.filters],
+            "trimming less than half together",
+        )
         self.step = Plain(step_size) if step is None else step
         self.roster, self.weighting = load_roster(roster), weighting
         self.history.roster, self.history.weighted = self.roster, weighting == "examples" or self.roster.smallest is not None
@@ -218,7 +223,7 @@ class RobustCompressed(CompressedStrategy):
         self._asked = 0  # nodes of the current round that do not abstain
         screen = checked_length_screen((_SCREEN if self._trims else None) if length_screen == "auto" else length_screen)
         # The median of the lengths says nothing where most may lie, and a root says it better.
-        self.length_screen = None if any(one.trusts_root for one in self.filters) else screen
+        self.length_screen = None if any(stage.trusts_root for stage in self.filters) else screen
         self._auto_screen = length_screen == "auto"
         self.sketch = sketch
         self.seed = secret_seed() if seed is None else seed
@@ -236,7 +241,9 @@ class RobustCompressed(CompressedStrategy):
         """Raise `ConfigurationError` if the filters cannot work on the replies of so many nodes."""
         super().check_nodes(nodes)
         fit = fitted(self.filters, nodes)
-        some = [own if own.trim else one for own, one in zip(fit, self.filters, strict=True)]  # a share of nobody is no defence
+        some = [
+            fitting if fitting.trim else stage for fitting, stage in zip(fit, self.filters, strict=True)
+        ]  # a share of nobody is no defence
         rows = chain_rows(fit if nodes < FEWEST_DEFENDED else some, specimen(nodes))
         check_leaves(self.rule, trim_of(self.trim, nodes), nodes)
         idle = self.rule.by_coordinate and len(rows) == 1 < nodes
@@ -249,7 +256,7 @@ class RobustCompressed(CompressedStrategy):
     def with_trim(self, trim: int) -> Self:
         """Return this strategy, and all of its filters, for another number of Byzantine nodes."""
         other = super().with_trim(trim)
-        other.filters = tuple(replace(one, trim=trim) for one in self.filters)
+        other.filters = tuple(replace(stage, trim=trim) for stage in self.filters)
         return other
 
     def reach(self, nodes: int) -> float:
@@ -267,15 +274,17 @@ class RobustCompressed(CompressedStrategy):
         self.check_nodes(nodes)
         trim = trim_of(self.trim, nodes)
         bounds = bounds_of(fitted(self.filters, nodes), nodes, yielding=True)
-        own = self.rule.reach(bounds, trim) if self.sketch is None else math.inf
+        filter_bound = self.rule.reach(bounds, trim) if self.sketch is None else math.inf
         screen = self._screen_for(nodes) or math.inf
-        return min(own, self.rule.reach(Bounds(screen, screen, math.inf, min(bounds.count, nodes - trim), nodes), trim))
+        return min(
+            filter_bound, self.rule.reach(Bounds(screen, screen, math.inf, min(bounds.count, nodes - trim), nodes), trim)
+        )
 
     def outside_theory(self, layout: Layout, nodes: int, adversary: Adversary = "arbitrary") -> tuple[int, str] | None:
         """Return a logging level and a line on what is proved; None for the filter `Norm` and a mean, which are Algorithm 2."""
         if self.history.weighted:
             return INFO, "no theorem covers unequal weights: the default filters bound lengths only (docs/roster.md)"
-        if [type(one) for one in self.filters] == [Norm] and isinstance(self.rule, Mean):
+        if [type(stage) for stage in self.filters] == [Norm] and isinstance(self.rule, Mean):
             return None
         return INFO, length_line(self.filters, self.rule, nodes, trim_of(self.trim, nodes), self.reach(nodes))
 

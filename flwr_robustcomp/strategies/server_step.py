@@ -259,9 +259,9 @@ class DampedNewton(ServerStep):
     from any start (Sun and Tran-Dinh 2019, Theorem 2 with nu = 2). It follows from f(w - s p) <= f(w) + <g, p> (-s + (e^(s r) -
     s r - 1) / r^2), which is least at this s. A plain Newton step can diverge.
 
-    *No liar can stall it.* Backtracking asks for losses, and who reports a false one can shrink every step. This step looks at
-    the aggregate alone, which a norm filter keeps as short as the longest honest direction. So the factor is at least the one
-    for that direction (docs/adr/0050).
+    *No Byzantine client can stall it.* Backtracking asks for losses, and who reports a false one can shrink every step. This
+    step looks at the aggregate alone, which a norm filter keeps as short as the longest honest direction. So the factor is at
+    least the one for that direction (docs/adr/0050).
 
     Examples
     --------

@@ -61,8 +61,9 @@ class TrustedRoot:
 
     *The share.* The aggregate is (1 - lambda) g + lambda x_0 with g what the filters make of the updates. With `FLTrust` g is
     at most ||x_0|| long, and <g, x_0> > 0. So the aggregate is at most ||x_0|| long, and its product with x_0 is at least
-    lambda ||x_0||^2, whatever the clients send, before it is halved. Cao et al. 2021 have lambda = 0. Then liars who copy one
-    honest node can fill the mean with it, and what only nodes without trust had seen is not learnt (docs/adr/0036).
+    lambda ||x_0||^2, whatever the clients send, before it is halved. Cao et al. 2021 have lambda = 0. Then Byzantine clients
+    who copy one honest node can fill the mean with it, and what only nodes without trust had seen is not learnt
+    (docs/adr/0036).
 
     *The length.* The root is one trainer, and every step has about its length: where its training goes astray in a round, so
     does the model. With a ``loss`` the step is halved while it raises the loss on the sample, four times at most: the loss is
@@ -120,8 +121,8 @@ class TrustedRoot:
         ConfigurationError
             Naming the fault.
         """
-        wanted = {what for one in filters for what in one.looks_at}
-        trusted = any(one.trusts_root for one in filters)
+        wanted = {what for stage in filters for what in stage.looks_at}
+        trusted = any(stage.trusts_root for stage in filters)
         x = aside = None
         if "root" in wanted or (trusted and (round_.layout.uncompressed or self._statistics(round_))):
             x, aside = self._update(round_)
@@ -131,8 +132,8 @@ class TrustedRoot:
             norm = vector_norm(x, 2)
             require(0 < norm <= longest, "norm of the root's update", norm, f"above 0 and at most {longest:.2g}")
         if "losses" in wanted:
-            found = self._loss(round_, round_.model)
-            require(math.isfinite(found), "loss of the root at the model", found, "finite")
+            base_loss = self._loss(round_, round_.model)
+            require(math.isfinite(base_loss), "loss of the root at the model", base_loss, "finite")
         return AskedRoot(self, round_, x, aside if trusted else None)
 
     def _statistics(self, round_: Round) -> set[str]:
@@ -143,8 +144,8 @@ class TrustedRoot:
         """Return x, shape (d,), and the arrays that stand aside."""
         layout = round_.layout
         try:
-            found = self.train(round_.number, wire.to_arrays(round_.model))
-            theirs = _tensors(found)
+            trained = self.train(round_.number, wire.to_arrays(round_.model))
+            theirs = _tensors(trained)
         except ConfigurationError:
             raise
         except Exception as error:  # the user's function may raise anything, and a round is to be skipped, not the run ended
@@ -152,9 +153,14 @@ class TrustedRoot:
         if theirs.keys() != layout.names:
             raise ConfigurationError(f"the root must return the model's arrays {sorted(layout.order)}, got {sorted(theirs)}")
         for slot in (*layout.compressed, *layout.uncompressed):
-            own = theirs[slot.name]
-            require(own.shape == slot.shape, f"shape of the root's {slot.name!r}", tuple(own.shape), f"{tuple(slot.shape)}")
-            require(not own.is_complex(), f"dtype of the root's {slot.name!r}", own.dtype, f"{slot.dtype}")
+            root_array = theirs[slot.name]
+            require(
+                root_array.shape == slot.shape,
+                f"shape of the root's {slot.name!r}",
+                tuple(root_array.shape),
+                f"{tuple(slot.shape)}",
+            )
+            require(not root_array.is_complex(), f"dtype of the root's {slot.name!r}", root_array.dtype, f"{slot.dtype}")
         require(is_finite_model(theirs, round_.model), "arrays of the root", "NaN or inf", "finite")
         buffers = self._statistics(round_).union(slot.name for slot in layout.uncompressed)
         x = layout.flatten(theirs | {name: round_.model[name] for name in buffers})
@@ -179,11 +185,11 @@ def checked_root(root: RootFunction | TrustedRoot | None, filters: Sequence[Filt
     ConfigurationError
         For what cannot be called, or where no filter would look at it.
     """
-    own = TrustedRoot.of(root)
-    looked = any(what in ("root", "losses") for one in filters for what in one.looks_at)
-    looking = [name for name, one in FILTERS.items() if one.trusts_root]
-    require(own is None or looked, "root", root, f"left out where no filter looks at it, as {' and '.join(looking)} do")
-    return own
+    trusted = TrustedRoot.of(root)
+    looked = any(what in ("root", "losses") for stage in filters for what in stage.looks_at)
+    looking = [name for name, stage in FILTERS.items() if stage.trusts_root]
+    require(trusted is None or looked, "root", root, f"left out where no filter looks at it, as {' and '.join(looking)} do")
+    return trusted
 
 
 @dataclass(frozen=True)
@@ -210,8 +216,8 @@ class AskedRoot:
     def beside(self, other: Beside) -> Beside:
         """Return what filters may ask for, with the root in it."""
         x = self.x
-        own = None if x is None else (lambda: Root(vector_norm(x, 2), self.round_.dot(x)))
-        return replace(other, root=own, losses=None if self.root.loss is None else self._losses)
+        root_view = None if x is None else (lambda: Root(vector_norm(x, 2), self.round_.dot(x)))
+        return replace(other, root=root_view, losses=None if self.root.loss is None else self._losses)
 
     def joined(self, aggregate: Tensor) -> Tensor:
         """Return the aggregate, shape (d,), with the root's share in it, halved while it raises the loss on the sample."""
@@ -249,16 +255,16 @@ class AskedRoot:
             return math.inf
 
 
-def _tensors(found: object) -> dict[str, Tensor]:
+def _tensors(returned: object) -> dict[str, Tensor]:
     """Read what a root returned."""
-    if isinstance(found, ArrayRecord):
+    if isinstance(returned, ArrayRecord):
         try:
-            return wire.from_arrays(found)
+            return wire.from_arrays(returned)
         except WireError as error:
             raise ConfigurationError(f"the root must return readable arrays: {error}") from error
-    if not isinstance(found, Mapping):
-        raise ConfigurationError(f"the root must return an ArrayRecord or a mapping of arrays, got {type(found).__name__}")
-    return {str(name): torch.as_tensor(value).detach().cpu() for name, value in found.items()}
+    if not isinstance(returned, Mapping):
+        raise ConfigurationError(f"the root must return an ArrayRecord or a mapping of arrays, got {type(returned).__name__}")
+    return {str(name): torch.as_tensor(value).detach().cpu() for name, value in returned.items()}
 
 
 def _told(error: Exception) -> str:

@@ -1,4 +1,4 @@
-"""What every attack promises: it must not fail by itself where a defence is to be tried."""
+"""The contract of an attack."""
 
 from __future__ import annotations
 
@@ -11,8 +11,7 @@ from torch import Tensor
 from flwr_robustcomp.clients import LabelAttack, UpdateAttack
 from flwr_robustcomp.compressors import vector_norm
 from flwr_robustcomp.simulations.attacks import Collusion, Seen
-from flwr_robustcomp.testing.promise import Promise, hold, hold_all, promise
-from flwr_robustcomp.testing.samples import gaussian, rng
+from flwr_robustcomp.testing.promise import Promise, gaussian, hold, hold_all, promise, rng
 
 __all__ = ["ATTACK_PROMISES", "Attack", "check_attack"]
 
@@ -30,7 +29,7 @@ def _checked(found: Tensor, like: Tensor, shapes: Collection[tuple[int, ...]]) -
 
 
 @promise(
-    "the update of a liar has the shape and the dtype of x, is finite, and follows from x and the generator",
+    "the update of a Byzantine client has the shape and the dtype of x, is finite, and follows from x and the generator",
     lambda attack: isinstance(attack, UpdateAttack),
     d=_d,
     seed=_seeds,

@@ -1,4 +1,4 @@
-"""What every filter promises."""
+"""The contract of a filter."""
 
 from __future__ import annotations
 
@@ -11,8 +11,7 @@ from hypothesis import strategies as st
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import Filter, Matrix, Vectors, chain, reach_of
 from flwr_robustcomp.filters.base import trim_of
-from flwr_robustcomp.testing.promise import Promise, hold, hold_all, promise
-from flwr_robustcomp.testing.samples import rng
+from flwr_robustcomp.testing.promise import Promise, hold, hold_all, promise, rng
 
 __all__ = ["FILTER_PROMISES", "check_filter"]
 
@@ -24,7 +23,7 @@ _exponents = st.integers(-30, 60)
 
 
 def _rows(one: Filter, more: int, d: int, seed: int) -> Matrix:
-    """Return normal vectors as rows: as many as the filter needs against nine liars or its own trim, and some more."""
+    """Return normal vectors as rows: as many as the filter needs for a trim of nine or its own trim, and some more."""
     trim = one.trim if isinstance(one.trim, int) else 1
     return rng(seed).standard_normal((max(9, one.least(trim)) + more, d))
 
@@ -91,7 +90,7 @@ def _least(one: Filter, count: int) -> None:
 
 
 @promise(
-    "with at most trim liars the aggregate is at most reach times as long as the longest honest vector",
+    "with at most trim Byzantine clients the aggregate is at most reach times as long as the longest honest vector",
     more=_more,
     d=_d,
     seed=_seeds,
@@ -99,13 +98,13 @@ def _least(one: Filter, count: int) -> None:
 )
 def _reach(one: Filter, more: int, d: int, seed: int, lengths: list[tuple[int, bool]]) -> None:
     rows = _rows(one, more, d, seed)
-    m, liars = len(rows), lengths[: trim_of(one.trim, len(rows))]
+    m, attackers = len(rows), lengths[: trim_of(one.trim, len(rows))]
     promised = reach_of([one], m)
     if math.isinf(promised) or one.trusts_root:
         return
-    longest = float(np.linalg.norm(rows[len(liars) :], axis=1).max())
+    longest = float(np.linalg.norm(rows[len(attackers) :], axis=1).max())
     push = rng(seed + 1).standard_normal(d)
-    for i, (exponent, along) in enumerate(liars):
+    for i, (exponent, along) in enumerate(attackers):
         rows[i] = (
             10.0 ** (exponent / 3) * longest * (push if along else -rows[-1]) / np.linalg.norm(push if along else rows[-1])
         )

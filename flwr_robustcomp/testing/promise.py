@@ -6,7 +6,17 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
+import numpy as np
+import torch
+from hypothesis import strategies as st
+from hypothesis.extra import numpy as npst
+from torch import Tensor
+
+from flwr_robustcomp.compressors import DTYPES
 from flwr_robustcomp.errors import require
+from flwr_robustcomp.randomness import generator
+
+__all__ = ["BrokenPromise", "Promise", "dtypes", "gaussian", "hold", "hold_all", "promise", "rng", "tolerance", "vectors"]
 
 try:
     from hypothesis import HealthCheck, Phase, given, settings
@@ -14,7 +24,6 @@ try:
 except ModuleNotFoundError as error:
     raise ModuleNotFoundError("flwr_robustcomp.testing needs Hypothesis, the extra testing: pip install hypothesis") from error
 
-__all__ = ["BrokenPromise", "Promise", "hold", "hold_all", "promise"]
 
 T = TypeVar("T")
 
@@ -99,3 +108,29 @@ def hold_all(promises: Iterable[Promise[T]], part: T, besides: Collection[str], 
     for name, one in known.items():
         if name not in besides:
             one.search(part, examples)
+
+
+dtypes = st.sampled_from(list(DTYPES.values()))
+"""Those that a model can have."""
+
+
+def rng(seed: int = 0) -> np.random.Generator:
+    """Return a generator for one example."""
+    return generator(seed, "testing")
+
+
+def gaussian(d: int, dtype: torch.dtype = torch.float32, seed: int = 0, *, heavy: bool = False) -> Tensor:
+    """Return independent normal numbers, shape (d,); heavy tails are their fifth powers."""
+    x = torch.from_numpy(rng(seed).standard_normal(d))
+    return (x**5 if heavy else x).to(dtype)
+
+
+def vectors(max_size: int = 40) -> st.SearchStrategy[Tensor]:
+    """Finite vectors of any dtype, moderate in size so that float16 holds their norms."""
+    arrays = npst.arrays(np.float64, st.integers(1, max_size), elements=st.floats(-100, 100, width=16))
+    return st.builds(lambda a, dtype: torch.from_numpy(a.copy()).to(dtype), arrays, dtypes)
+
+
+def tolerance(dtype: torch.dtype) -> float:
+    """Return a relative error that rounding alone can make."""
+    return 4 * torch.finfo(dtype).eps

@@ -1,4 +1,4 @@
-"""What every strategy over packed updates promises, on rounds that were really played."""
+"""The contract of a strategy, checked on simulated rounds."""
 
 from __future__ import annotations
 
@@ -23,8 +23,7 @@ from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import CompressedStrategy, Outcome, Round
 from flwr_robustcomp.strategies.core.next_model import PackedSum
-from flwr_robustcomp.testing.promise import Promise, hold, hold_all, promise
-from flwr_robustcomp.testing.samples import gaussian, rng
+from flwr_robustcomp.testing.promise import Promise, gaussian, hold, hold_all, promise, rng
 from flwr_robustcomp.wire import to_arrays
 
 __all__ = ["STRATEGY_PROMISES", "check_strategy"]
@@ -37,8 +36,8 @@ Played = tuple[Round, dict[str, Tensor]]
 """What the strategy's rule was given: the round, and the state that the last one left."""
 
 
-def _client(strategy: CompressedStrategy, seed: int, liars: int, factor: float) -> ClientApp:
-    """Return an app whose nodes send noise about a common direction; liars reverse it, ``factor`` times as long."""
+def _client(strategy: CompressedStrategy, seed: int, attackers: int, factor: float) -> ClientApp:
+    """Return an app whose nodes send noise about a common direction; Byzantine clients reverse it, ``factor`` times as long."""
     app = ClientApp(
         mods=[CompressionMod(strategy.packing, error_feedback=False, reply="update", report_norm=strategy.receiver.norm_order)]
     )
@@ -47,7 +46,7 @@ def _client(strategy: CompressedStrategy, seed: int, liars: int, factor: float) 
     def train(message: Message, context: Context) -> Message:
         partition = int(context.node_config["partition-id"])
         x = gaussian(_D, seed=seed) + gaussian(_D, seed=seed + 1 + partition)
-        arrays = to_arrays({"w": -factor * x if partition < liars else x})
+        arrays = to_arrays({"w": -factor * x if partition < attackers else x})
         return Message(RecordDict({"arrays": arrays, "metrics": MetricRecord({"num-examples": 8})}), reply_to=message)
 
     @app.evaluate()
@@ -78,7 +77,7 @@ def _quiet() -> Iterator[None]:
         LOG.setLevel(level)
 
 
-def _play(strategy: CompressedStrategy, seed: int, liars: int = 0, factor: float = 1.0) -> list[Played]:
+def _play(strategy: CompressedStrategy, seed: int, attackers: int = 0, factor: float = 1.0) -> list[Played]:
     """Run two rounds in this process, and return what the strategy's rule was given in each."""
     played: list[Played] = []
     own, strategy.carried = strategy.aggregate, {}  # what the last run left belongs to its nodes
@@ -87,7 +86,7 @@ def _play(strategy: CompressedStrategy, seed: int, liars: int = 0, factor: float
         played.append((round_, {name: vector.clone() for name, vector in state.items()}))
         return own(round_, state)
 
-    app = _client(strategy, seed, liars, factor)
+    app = _client(strategy, seed, attackers, factor)
     with _quiet(), patch.object(strategy, "aggregate", aggregate), InProcessGrid(app, _nodes(strategy)) as grid:
         strategy.start(grid, to_arrays({"w": torch.zeros(_D)}), num_rounds=2)
     return played
@@ -136,7 +135,7 @@ def _order(strategy: CompressedStrategy, seed: int) -> None:
 
 
 @promise(
-    "as many liars as trim says do not move the model far",
+    "as many Byzantine clients as trim says do not move the model far",
     lambda strategy: strategy.trim > 0,
     seed=_seeds,
     exponent=st.integers(0, 12),

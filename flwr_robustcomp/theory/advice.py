@@ -1,4 +1,4 @@
-"""What the theorems say to somebody who is about to choose a compressor and a trim."""
+"""Advice from the theorems on the choice of compressor and trim."""
 
 from __future__ import annotations
 

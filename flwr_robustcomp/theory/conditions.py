@@ -1,4 +1,4 @@
-"""How much compression Theorems 1 and 2 allow: as they state it, as their proofs need it, and as those proofs can have it."""
+"""The compression conditions of Theorems 1 and 2: as stated, as their proofs need them, and at their tightest."""
 
 from __future__ import annotations
 
@@ -72,7 +72,8 @@ def contraction(delta: float, alpha: float, beta: float, *, theorem: Theorem = 2
 
     - Algorithm 1 as printed, sorted by ||x|| alone. All honest gradients are g, Q(g) = (1 - s) g, Q(-g) = -(1 + s) g, and
       Byzantine nodes feed -g to Q. All norms are equal, and honest nodes may be the trimmed ones.
-    - Either algorithm, sorted by ||Q(x)|| or by the larger norm. That order trims the liars of the first example. Take a Q that
+    - Either algorithm, sorted by ||Q(x)|| or by the larger norm. That order trims the Byzantine clients of the first example.
+    Take a Q that
       jumps: honest gradients are as near to g as one likes, Q(x) = (1 + s) x for the beta m that are trimmed and (1 - s) x
       for the others, and Byzantine nodes send -(1 + s) g.
 

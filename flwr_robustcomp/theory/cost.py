@@ -1,4 +1,4 @@
-"""What a round costs, up and down: bytes of packed updates and of the packed model, beside those of dense ones."""
+"""Bytes of a round in both directions, packed and dense."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which of Theorems 1 and 2 a configuration is covered by, and if it is not, in which number it falls short."""
+"""Coverage of a configuration by Theorems 1 and 2, and its shortfall."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How much longer than an honest vector one can be that a sender of its own bytes gets past the norm threshold."""
+"""The gain in length that a sender of arbitrary bytes can get past the norm threshold."""
 
 from __future__ import annotations
 

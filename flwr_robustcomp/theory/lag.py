@@ -1,4 +1,4 @@
-"""How far a replica that is updated by compressed differences can be from the model, and what there is without a memory."""
+"""Bounds on the lag of a replica that follows the model by compressed differences."""
 
 from __future__ import annotations
 

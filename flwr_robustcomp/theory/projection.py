@@ -1,4 +1,4 @@
-"""What Algorithms 1 and 2 guarantee with a compressor that projects: half the condition, and a rate."""
+"""Guarantees of Algorithms 1 and 2 for a compressor that projects: half the condition, and a rate."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the spectral filter guarantees for compressed updates, where it stops by its rule; derived here, not in the paper."""
+"""The spectral filter's guarantee for compressed updates; derived here, not in the paper."""
 
 from __future__ import annotations
 

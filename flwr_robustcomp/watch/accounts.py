@@ -96,7 +96,7 @@ class Account:
         elif self.trimmed:
             parts.append("trimmed by the filters")
         if self.verdict == "unclear":
-            parts.append("trimmed again and again: a liar, or data unlike all others'")
+            parts.append("trimmed again and again: Byzantine, or an outlier in non-IID data")
         if self.rejected.total() > self.garbage:
             parts.append("its app or its connection fails")
         if self.late:

@@ -1,4 +1,4 @@
-"""What an operator asks of a run at 3 a.m., each question with an answer of a line or two."""
+"""Short answers to an operator's questions about a run."""
 
 from __future__ import annotations
 
@@ -78,12 +78,18 @@ class View:
 def view_of(run: WatchedRun) -> View:
     """Return what a run shows so far."""
     records, scenario = run.records, run.scenario
-    partitions, liars = 0, frozenset[int]()
+    partitions, attackers = 0, frozenset[int]()
     if scenario is not None and scenario.nodes <= _MOST_NODES:
         partitions = 0 if scenario.sampled else scenario.nodes
-        liars = scenario.byzantine_partitions
-    accounts = accounts_of(records, partitions, liars)
-    answers = [_suspicious(accounts), _honest(accounts, records, liars), _saved(records), _late(records), _duration(records)]
+        attackers = scenario.byzantine_partitions
+    accounts = accounts_of(records, partitions, attackers)
+    answers = [
+        _suspicious(accounts),
+        _honest(accounts, records, attackers),
+        _saved(records),
+        _late(records),
+        _duration(records),
+    ]
     return View(run, records, accounts, answers, _warnings(records))
 
 
@@ -99,12 +105,12 @@ def _suspicious(accounts: Sequence[Account]) -> Answer:
     return Answer(question, "Nobody.")
 
 
-def _honest(accounts: Sequence[Account], records: Sequence[RoundRecord], liars: Collection[int]) -> Answer:
+def _honest(accounts: Sequence[Account], records: Sequence[RoundRecord], attackers: Collection[int]) -> Answer:
     question = "Am I trimming honest nodes?"
     trimmed = [one for one in accounts if one.trimmed]
     if not trimmed:
         return Answer(question, "No: nobody was trimmed.")
-    if liars:  # a simulation knows
+    if attackers:  # a simulation knows
         honest = sum(one.trimmed for one in trimmed if not one.byzantine)
         share = honest / sum(one.trimmed for one in trimmed)
         return Answer(question, f"{share:.0%} of the updates that were trimmed came from honest nodes.", share > 0.5)

@@ -40,10 +40,10 @@ def panels_of(view: View) -> Iterator[Panel]:
         yield _chart("seconds", "Time of a round by station", trained, lines, "seconds", log=True)
     if trained:  # the last one, which the page makes as wide as it can
         scenario = view.run.scenario
-        liars = {one.node for one in view.accounts if one.byzantine}
+        attackers = {one.node for one in view.accounts if one.byzantine}
         # Of a deployment, whose nodes have no numbers from 0, those are shown whose updates did not all count.
         title = "Nodes by round" if scenario else "Nodes that were left out, by round"
-        yield fates_of(records, 0 if scenario is None else scenario.nodes, liars, title=title)
+        yield fates_of(records, 0 if scenario is None else scenario.nodes, attackers, title=title)
 
 
 def _traffic(records: Sequence[RoundRecord]) -> Chart:

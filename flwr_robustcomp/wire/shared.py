@@ -56,6 +56,6 @@ def _the_one(dtype: str, shape: tuple[int, ...], stype: str, data: bytes) -> Sha
 def shared_arrays(tensors: Mapping[str, Tensor]) -> ArrayRecord:
     """Return tensors as such Arrays."""
     shared = ArrayRecord()  # filled by item: its constructor copies Arrays
-    for name, one in to_arrays(dict(tensors)).items():
-        shared[name] = _the_one(one.dtype, tuple(one.shape), one.stype, one.data)
+    for name, array in to_arrays(dict(tensors)).items():
+        shared[name] = _the_one(array.dtype, tuple(array.shape), array.stype, array.data)
     return shared

@@ -87,7 +87,7 @@ class UpdateAttack(Attack, TrainingMod):
         if packed := packed_names(arrays, layout):
             x = self._repack(arrays, packed, layout, rng)
             if isinstance(norms := exchange.answer.content.get(wire.NORM_RECORD), ConfigRecord):
-                # A liar that wants to be believed reports the norm of what it pretends to have compressed.
+                # A Byzantine client that wants to be believed reports the norm of what it pretends to have compressed.
                 for name in norms:
                     norms[name] = vector_norm(x, float(name.removeprefix("norm-")))
         else:

@@ -73,8 +73,8 @@ class ClientSettings(BaseModel):
             raise ConfigurationError(f"settings must be in the table {TABLE}, as {TABLE}.compressor is, got {joined[0]!r}")
         if TABLE not in heads and (near := difflib.get_close_matches(TABLE, heads, n=1, cutoff=0.76)):
             raise ConfigurationError(f"{TABLE} must be the name of the table, got {near[0]!r}")
-        own = {key: copy.deepcopy(value) for key, value in config.items() if key.split(".")[0] == TABLE}
-        data = unflatten(own).get(TABLE, {})
+        entries = {key: copy.deepcopy(value) for key, value in config.items() if key.split(".")[0] == TABLE}
+        data = unflatten(entries).get(TABLE, {})
         if not isinstance(data, dict):
             raise ConfigurationError(f"{TABLE} must be a table of the run config, got {data!r}")
         if unknown := data.keys() - cls.model_fields:

@@ -52,10 +52,10 @@ class Expansion:
         def of_floating(arrays: dict[str, Tensor]) -> Tensor:
             return loss({**arrays, **counters})
 
-        found, pulled_back = vjp(grad(of_floating), model)[:2]
+        gradients, pulled_back = vjp(grad(of_floating), model)[:2]
 
         def product(v: Tensor) -> Tensor:
             (along,) = pulled_back(layout.split(v))  # v^T H, which is H v: a Hessian is symmetric
             return flat(along)
 
-        return cls(flat(found), product, lambda p: layout.join(flat(model) - p, counters))
+        return cls(flat(gradients), product, lambda p: layout.join(flat(model) - p, counters))

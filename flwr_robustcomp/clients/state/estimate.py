@@ -101,12 +101,12 @@ class KeptEstimate:
         sizes = [part.stop - part.start for part in parts]
         before = KEPT.load_parts(state, sizes, layout.working_dtype)
         for reply in (SENT, None, _SENT_BEFORE):  # the likely one first: each costs a hash
-            found = before if reply is None else _after(before, state, reply, packing, layout, parts)
-            if found is not None and asked.half:
-                found = [halved(part) for part in found]
-            if found is not None and Estimate.of(found) == asked:
-                found = [part.to(layout.working_dtype) for part in found]
-                return cls(found, asked, partly, FORMED.load_parts(state, sizes, layout.working_dtype))
+            estimate = before if reply is None else _after(before, state, reply, packing, layout, parts)
+            if estimate is not None and asked.half:
+                estimate = [halved(part) for part in estimate]
+            if estimate is not None and Estimate.of(estimate) == asked:
+                estimate = [part.to(layout.working_dtype) for part in estimate]
+                return cls(estimate, asked, partly, FORMED.load_parts(state, sizes, layout.working_dtype))
         return cls(None, Estimate(digest=asked.digest, anew=True), partly)
 
     def difference(self, x: Tensor, part: int) -> Tensor:
@@ -116,11 +116,11 @@ class KeptEstimate:
             self.formed.append(x.clone())
         if g is not None:
             x.sub_(g)
-        for own, a in self.partly[part]:
+        for local_span, a in self.partly[part]:
             if g is None:  # h is x itself: a whole update through Q would be too long, and mended as slowly
-                x[own] *= a
+                x[local_span] *= a
             elif self.last is not None:
-                x[own] += (1 - a) * (g[own] - self.last[part][own])
+                x[local_span] += (1 - a) * (g[local_span] - self.last[part][local_span])
         return x
 
     def keep(self, sent: Mapping[str, Array], round_: int, content: RecordDict, state: RecordDict) -> None:
@@ -139,7 +139,7 @@ class KeptEstimate:
 
 def _mended_in_part(part: Part) -> list[tuple[slice, float]]:
     shares = [(slice(span.start, span.stop), mended(span.compressor, span.shape)) for span in part.spans]
-    return [(own, a) for own, a in shares if a is not None and a < 1]
+    return [(local_span, a) for local_span, a in shares if a is not None and a < 1]
 
 
 def _after(
@@ -156,8 +156,10 @@ def _after(
         ]
     except (KeyError, WireError):  # of another model, or of an app with another compressor
         return None
-    found = []
+    updated = []
     for i, part in enumerate(parts):
-        own = slice(part.first, part.first + len(part.spans))
-        found.append(moved(None if before is None else before[i], payloads[own], spans[own], layout.working_dtype))
-    return found
+        part_spans = slice(part.first, part.first + len(part.spans))
+        updated.append(
+            moved(None if before is None else before[i], payloads[part_spans], spans[part_spans], layout.working_dtype)
+        )
+    return updated

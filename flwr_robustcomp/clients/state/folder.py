@@ -99,8 +99,8 @@ class Filed(TypedRecord):
         """
         size = sum(length + _padding(length) for length in self.sizes)
         with open_regular(path) as file:
-            if (found := os.fstat(file.fileno()).st_size) != size or len(empty) != len(self.sizes):
-                raise ValueError(f"{path} has {found} bytes in the place of {size}")
+            if (file_size := os.fstat(file.fileno()).st_size) != size or len(empty) != len(self.sizes):
+                raise ValueError(f"{path} has {file_size} bytes in the place of {size}")
             whole = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
         record, start, checksum = ArrayRecord(), 0, 0
         for (name, array), length in zip(empty.items(), self.sizes, strict=True):
@@ -125,10 +125,10 @@ def in_memory(record: ArrayRecord) -> ArrayRecord:
     """Return a record that needs no file any more, and that Flower can send."""
     if all(isinstance(array.data, bytes) for array in record.values()):
         return record
-    own = ArrayRecord()
+    unfiled = ArrayRecord()
     for name, array in record.items():
-        own[name] = _with_data(array, bytes(array.data))
-    return own
+        unfiled[name] = _with_data(array, bytes(array.data))
+    return unfiled
 
 
 def _with_data(array: Array, data: bytes) -> Array:
@@ -170,8 +170,8 @@ def state_folder(node_config: Mapping[str, object]) -> Path | None:
     >>> state_folder({"robustcomp.state-folder": "/var/lib/flower-state"}).name
     'flower-state'
     """
-    own = {key: value for key, value in node_config.items() if key.startswith("robustcomp")}
-    for key, value in own.items():
+    entries = {key: value for key, value in node_config.items() if key.startswith("robustcomp")}
+    for key, value in entries.items():
         if key.replace("-", "_") != SETTING:
             raise UnknownKeyError(f"{key} is no setting of a node, allowed: {SETTING}{did_you_mean(key, [SETTING])}")
         # Flower chooses the folder in which a ClientApp runs, so that a relative path would lead anywhere.
@@ -202,19 +202,19 @@ def with_vectors(context: Context, handle: Callable[[Context], T]) -> T:
         return handle(context)
     filed = _filed_in(context.state, names)
     begins = not any(map(_OURS.fullmatch, context.state))  # a run that lost its files, or had no space for them, goes on
-    files = _Files(folder, context.node_id, next((one.run for one in filed.values()), context.run_id), begins)
-    found = {name: arrays for name, one in filed.items() if (arrays := files.read(name, one, context.state)) is not None}
-    own = copy.copy(context)
-    own.node_config = {key: value for key, value in context.node_config.items() if not key.startswith("robustcomp")}
+    files = _Files(folder, context.node_id, next((entry.run for entry in filed.values()), context.run_id), begins)
+    vectors = {name: arrays for name, entry in filed.items() if (arrays := files.read(name, entry, context.state)) is not None}
+    loaded = copy.copy(context)
+    loaded.node_config = {key: value for key, value in context.node_config.items() if not key.startswith("robustcomp")}
     emptied = names | {name + _FILED for name in names}
-    own.state = RecordDict({**{name: one for name, one in context.state.items() if name not in emptied}, **found})
+    loaded.state = RecordDict({**{name: record for name, record in context.state.items() if name not in emptied}, **vectors})
     opened = OPEN_FOLDER.set(folder)
     try:
-        return handle(own)
+        return handle(loaded)
     finally:
         OPEN_FOLDER.reset(opened)
-        unchanged = {name: filed[name] for name, arrays in found.items() if _holds(own.state, name, arrays)}
-        kept = files.put(own.state, filed, unchanged)
+        unchanged = {name: filed[name] for name, arrays in vectors.items() if _holds(loaded.state, name, arrays)}
+        kept = files.put(loaded.state, filed, unchanged)
         for name in set(context.state) - set(kept):
             del context.state[name]
         context.state.update(kept)

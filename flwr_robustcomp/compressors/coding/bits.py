@@ -86,9 +86,9 @@ def unpack_uints(body: bytes, count: int, width: int) -> npt.NDArray[np.uint32]:
     """Unpack ``count`` integers of ``width`` <= 32 bits, shape (count,), from as many bytes as they take."""
     unpack = kernels.kernel("unpack_uints")
     if unpack is not None and width:
-        data, found = np.frombuffer(body, np.uint8), np.empty(count, np.uint32)
-        unpack(kernels.address(found), kernels.address(data), data.size, count, width)
-        return found
+        data, unpacked = np.frombuffer(body, np.uint8), np.empty(count, np.uint32)
+        unpack(kernels.address(unpacked), kernels.address(data), data.size, count, width)
+        return unpacked
     groups = _groups(count)
     rows = np.zeros((groups, width), np.uint8)
     rows.reshape(-1)[: len(body)] = np.frombuffer(body, np.uint8)
@@ -120,8 +120,8 @@ def look_up(body: bytes, values: npt.NDArray[Value], count: int) -> npt.NDArray[
     if 8 % width:
         return values[unpack_uints(body, count, width)]
     in_byte = np.arange(256)[:, None] >> width * np.arange(8 // width) & values.size - 1  # (256, 8 / width)
-    found: npt.NDArray[Value] = values[in_byte].take(np.frombuffer(body, np.uint8), axis=0).reshape(-1)[:count]
-    return found
+    entries: npt.NDArray[Value] = values[in_byte].take(np.frombuffer(body, np.uint8), axis=0).reshape(-1)[:count]
+    return entries
 
 
 def choose_by_bits(out: npt.NDArray[Value], bitmap: bytes, pair: npt.NDArray[Value]) -> None:

@@ -224,12 +224,12 @@ class CodedLevels:
         if measure is None:
             levels = self.levels()
             counts = _counts(levels, self.words.low, self.words.low + self.frequencies.size - 1)
-            found = magnitudes_of(levels, s, bucket)
+            magnitudes = magnitudes_of(levels, s, bucket)
         else:
-            counts, found = self._measured_by(measure, s, bucket)
+            counts, magnitudes = self._measured_by(measure, s, bucket)
         if not np.array_equal(frequencies_of(counts), self.frequencies):
             raise WireError("the frequencies are not those of the levels")
-        return found
+        return magnitudes
 
     def _measured_by(self, measure: kernels.Kernel, s: int, bucket: int | None) -> tuple[npt.NDArray[np.int64], Magnitudes]:
         """Return how often each level occurs, and the magnitudes, from one look at the segments."""
@@ -240,10 +240,10 @@ class CodedLevels:
         refused = []
 
         def part(start: int, stop: int) -> None:
-            own = np.zeros(RANGE, np.uint32)  # two threads must not count in the same place
-            if not measure(kernels.address(cells), kernels.address(own), start, stop, cell, s, tables, data, ends):
+            table = np.zeros(RANGE, np.uint32)  # two threads must not count in the same place
+            if not measure(kernels.address(cells), kernels.address(table), start, stop, cell, s, tables, data, ends):
                 refused.append(start)
-            seen.append(own)
+            seen.append(table)
 
         kernels.in_parts(part, self.d, steps=READING * self.d, unit=SEGMENT)
         if refused:
@@ -278,8 +278,8 @@ def add_coded(
     """
     add = kernels.kernel(f"add_words_f{8 * out.itemsize}")
     if add is None:
-        for one, row in zip(coded, steps, strict=True):
-            add_levels(out, one.levels(), row, bucket)
+        for vector, row in zip(coded, steps, strict=True):
+            add_levels(out, vector.levels(), row, bucket)
         return
     tables, data, ends = (
         np.array([kernels.address(array) for array in arrays], np.uintp)
@@ -430,17 +430,17 @@ class LevelForm:
         if self.coding == "fixed":
             return magnitudes_of(unpacked(packed), self.fixed.s, bucket)
         if isinstance(packed, np.ndarray):
-            found, form = magnitudes_of(packed, self.fixed.s, bucket), _suiting(packed)
+            magnitudes, form = magnitudes_of(packed, self.fixed.s, bucket), _suiting(packed)
         else:
-            found = packed.measured(self.fixed.s, bucket)
-            form = _ENTRIES if 0 < int(found.some.sum()) * _SPARSE <= d else _WORDS
+            magnitudes = packed.measured(self.fixed.s, bucket)
+            form = _ENTRIES if 0 < int(magnitudes.some.sum()) * _SPARSE <= d else _WORDS
         if body[start] == _FIXED:
             canonical = self.write(unpacked(packed)) == body[start:]
         else:
             canonical = body[start] == form and len(body) - start - 1 < self.fixed.size(d)
         if not canonical:
             raise WireError("the levels must be in the form that suits them")
-        return found
+        return magnitudes
 
     def add(
         self, out: npt.NDArray[np.floating], packed: Sequence[PackedLevels], steps: npt.NDArray[np.floating], bucket: int | None
@@ -450,14 +450,14 @@ class LevelForm:
         The order is that of the vectors, first of those in words and then of the others, on every processor.
         """
         steps = steps.astype(out.dtype)
-        coded = [i for i, one in enumerate(packed) if isinstance(one, CodedLevels)]
+        coded = [i for i, vector in enumerate(packed) if isinstance(vector, CodedLevels)]
         if coded:
-            add_coded(out, [one for one in packed if isinstance(one, CodedLevels)], steps[coded], bucket)
-        for one, row in zip(packed, steps, strict=True):
-            if isinstance(one, LevelEntries):
-                one.add_to(out, row, bucket)
-            elif isinstance(one, np.ndarray):
-                add_levels(out, one, row, bucket)
+            add_coded(out, [vector for vector in packed if isinstance(vector, CodedLevels)], steps[coded], bucket)
+        for vector, row in zip(packed, steps, strict=True):
+            if isinstance(vector, LevelEntries):
+                vector.add_to(out, row, bucket)
+            elif isinstance(vector, np.ndarray):
+                add_levels(out, vector, row, bucket)
 
     def _read_entries(self, body: bytes, start: int, d: int) -> LevelEntries:
         if len(body) < start + _SIZES.size:
@@ -467,8 +467,8 @@ class LevelForm:
         if not 0 < k * _SPARSE <= d or len(body) < start + size:
             raise WireError(f"entries must be 1 to {d // _SPARSE}, with {size} bytes of positions, got {k}")
         index = read_positions(body[start : start + size], k, d, "entropy")
-        found = self.measured(body, start + size, k, None)
-        if found.some[0] != k:
+        entry_levels = self.measured(body, start + size, k, None)
+        if entry_levels.some[0] != k:
             raise WireError("a level of zero is no entry")
         return LevelEntries(d, index, unpacked(self.read(body, start + size, k)))
 

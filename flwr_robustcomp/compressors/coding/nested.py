@@ -82,7 +82,7 @@ class Unspoken(Compressor):
     name: ClassVar[str] = "unspoken"
 
     def __init__(self, inner: Sequence[type[Compressor]]) -> None:
-        self._codec = "+".join(one.name for one in inner)
+        self._codec = "+".join(member.name for member in inner)
         self._header = inner[0].header_of(inner[1:])
 
     @property

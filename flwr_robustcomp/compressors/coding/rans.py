@@ -246,10 +246,10 @@ def _write_group(levels: npt.NDArray[np.int16], words: Words) -> list[bytes]:
     cut = [_cut(row, words) for row in levels]
     shape = len(cut), -(-max(map(len, cut)) // lanes), lanes  # segments, steps, lanes
     padded = np.zeros((len(cut), shape[1] * lanes), np.uint8)
-    for row, found in zip(padded, cut, strict=True):
-        row[: len(found)] = found
+    for row, piece in zip(padded, cut, strict=True):
+        row[: len(piece)] = piece
     word = padded.reshape(shape)
-    live = (np.arange(shape[1] * lanes) < np.array([[len(found)] for found in cut])).reshape(shape)
+    live = (np.arange(shape[1] * lanes) < np.array([[len(piece)] for piece in cut])).reshape(shape)
     first = np.flatnonzero(tables["offsets"] == 0).astype(np.uint64)  # slot of each word
     share = tables["frequencies"][first].astype(np.uint64)
     states = np.full((len(cut), lanes), _LOWEST, np.uint64)
@@ -268,17 +268,17 @@ def _cut(levels: Levels, words: Words) -> npt.NDArray[np.int64]:
     n = levels.size
     symbols = np.zeros(n + 8, np.int64)
     symbols[:n] = levels.astype(np.int64) - words.low
-    found, lengths = words.nodes[symbols[:n]].astype(np.int64), np.ones(n, np.int64)
-    going = np.flatnonzero(found >> 16)
+    word_nodes, lengths = words.nodes[symbols[:n]].astype(np.int64), np.ones(n, np.int64)
+    going = np.flatnonzero(word_nodes >> 16)
     while going.size:  # every place is treated as if a word began there
-        found[going] = words.nodes[(found[going] >> 16) + symbols[going + lengths[going]]]
+        word_nodes[going] = words.nodes[(word_nodes[going] >> 16) + symbols[going + lengths[going]]]
         lengths[going] += 1
-        going = going[found[going] >> 16 > 0]
+        going = going[word_nodes[going] >> 16 > 0]
     begins, place, step = [], 0, lengths.tolist()
     while place < n:
         begins.append(place)
         place += step[place]
-    return found[begins] - RANGE
+    return word_nodes[begins] - RANGE
 
 
 def _read(data: npt.NDArray[np.uint8], ends: Ends, d: int, words: Words) -> Levels | None:
@@ -336,8 +336,8 @@ def _read_group(data: npt.NDArray[np.uint8], starts: Ends, ends: Ends, n: int, w
     taken.clear()
     parts = []
     for row in rows:
-        own = row[row != _NO_WORD]
-        levels = tables["levels"][own][np.arange(8) < tables["lengths"][own][:, None]]
+        present = row[row != _NO_WORD]
+        levels = tables["levels"][present][np.arange(8) < tables["lengths"][present][:, None]]
         if (levels[n:] != words.low).any():
             return None
         parts.append(levels[:n])

@@ -173,8 +173,12 @@ def _fill(some: Sequence[Mask], rest: _Reader) -> None:
     stops = np.cumsum([int(rows.sum()) * int(columns.sum()) for rows, columns in sides])
     for part, (rows, columns), values in zip(some, sides, np.split(left, stops[:-1]), strict=True):
         part[np.ix_(rows, columns)] = values.reshape(int(rows.sum()), int(columns.sum()))
-        found = _sides(part)
-        if part.all() or not part.any() or not (np.array_equal(found[0], rows) and np.array_equal(found[1], columns)):
+        matrix_sides = _sides(part)
+        if (
+            part.all()
+            or not part.any()
+            or not (np.array_equal(matrix_sides[0], rows) and np.array_equal(matrix_sides[1], columns))
+        ):
             raise WireError("rows and columns of an array must be those that are not zero throughout, and not all of it")
 
 

@@ -259,8 +259,8 @@ def unpack_rotated(out: Floats, bitmap: Bytes, factors: Floats, seed: int, round
         signs = np.unpackbits(bitmap, count=out.size, bitorder="little").view(np.int8) * np.int8(2) - np.int8(1)
         unrotate(signs.astype(out.dtype), seed, round_, first=first, factors=factors, out=out)
         return
-    own, (full, one) = signs_seed(seed, round_), (MAX_BLOCK, 1)
-    call_by_blocks(kernel, out.size, own, first, (out, full), (bitmap, full // 8), (factors, one))
+    round_seed, (full, single_block) = signs_seed(seed, round_), (MAX_BLOCK, 1)
+    call_by_blocks(kernel, out.size, round_seed, first, (out, full), (bitmap, full // 8), (factors, single_block))
 
 
 def pack_blocks(rows: Floats, blocks: npt.NDArray[np.int64], seed: int, round_: int) -> tuple[Bytes, Sums]:

@@ -52,11 +52,11 @@ def dense_dots(rows: Iterable[npt.NDArray[np.floating]], x: Doubles) -> Doubles:
     numpy.ndarray, shape (m,), float64
         Products and sums are of doubles: off by a few 2^-53 times ||Q_i|| ||x||.
     """
-    found = []
+    products = []
     for row in rows:
         parts = (slice(start, start + _DOT_COLUMNS) for start in range(0, x.size, _DOT_COLUMNS))
-        found.append(sum(float(row[part].astype(np.float64, copy=False) @ x[part]) for part in parts))
-    return np.array(found, np.float64)
+        products.append(sum(float(row[part].astype(np.float64, copy=False) @ x[part]) for part in parts))
+    return np.array(products, np.float64)
 
 
 def entry_dots(entries: Iterable[tuple[npt.NDArray[np.int64], npt.NDArray[np.floating]]], x: Doubles) -> Doubles:

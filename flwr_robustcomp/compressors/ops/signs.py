@@ -236,11 +236,11 @@ def _add(out: Floats, bitmaps: Sequence[bytes], weights: Floats, ends: npt.NDArr
         for start in range(0, out.size, _COORDINATES):
             stop = min(start + _COORDINATES, out.size)
             codes = codes_of(group[:, start // 8 : packed_size(stop)])[: stop - start]
-            one, last = np.searchsorted(ends, [start, stop - 1], side="right")
-            if one < last:
-                inside = np.diff(np.minimum(ends[one : last + 1], stop), prepend=start)
+            first_piece, last = np.searchsorted(ends, [start, stop - 1], side="right")
+            if first_piece < last:
+                inside = np.diff(np.minimum(ends[first_piece : last + 1], stop), prepend=start)
                 codes = codes + np.repeat(np.arange(0, sums.shape[1] * inside.size, sums.shape[1]), inside)
-            out[start:stop] += sums[one : last + 1].reshape(-1).take(codes)
+            out[start:stop] += sums[first_piece : last + 1].reshape(-1).take(codes)
 
 
 def signed_sums(weights: Floats) -> Floats:
@@ -253,18 +253,20 @@ def subset_sums(weights: Floats) -> Floats:
     return _sums(weights, np.zeros_like(weights))
 
 
-def _sums(one: Floats, zero: Floats) -> Floats:
+def _sums(if_set: Floats, if_clear: Floats) -> Floats:
     """Return the sums for all bytes of k bits, each of which chooses between two terms, shapes (n, k)."""
-    found, *others = [_in_order(one[:, k : k + _THIRD], zero[:, k : k + _THIRD]) for k in range(0, one.shape[1], _THIRD)]
+    partial_sums, *others = [
+        _in_order(if_set[:, k : k + _THIRD], if_clear[:, k : k + _THIRD]) for k in range(0, if_set.shape[1], _THIRD)
+    ]
     for third in others:
-        found = (found[:, None, :] + third[:, :, None]).reshape(len(one), -1)
-    return found
+        partial_sums = (partial_sums[:, None, :] + third[:, :, None]).reshape(len(if_set), -1)
+    return partial_sums
 
 
-def _in_order(one: Floats, zero: Floats) -> Floats:
+def _in_order(if_set: Floats, if_clear: Floats) -> Floats:
     """Return the same, added one after the other."""
-    sums = np.stack([zero[:, 0], one[:, 0]], axis=1)
-    for with_bit, without in zip(one.T[1:], zero.T[1:], strict=True):
+    sums = np.stack([if_clear[:, 0], if_set[:, 0]], axis=1)
+    for with_bit, without in zip(if_set.T[1:], if_clear.T[1:], strict=True):
         sums = np.concatenate([sums + without[:, None], sums + with_bit[:, None]], axis=1)
     return sums
 
@@ -321,27 +323,27 @@ def sign_dots(bitmaps: Sequence[bytes], x: Doubles, sizes: Sequence[int]) -> Dou
     """
     pieces, m = Pieces.of(sizes), len(bitmaps)
     x = np.ascontiguousarray(x)
-    found = np.zeros((len(pieces), m))
+    piece_dots = np.zeros((len(pieces), m))
     if (dot := kernels.kernel("dot_signs")) is None:
-        _dot_with_numpy(found, bitmaps, x, pieces)
+        _dot_with_numpy(piece_dots, bitmaps, x, pieces)
     else:
         place, bodies = kernels.address, kernels.addresses(bitmaps)
         kernels.in_parts(
-            lambda first, last: dot(place(found), first, last, bodies, m, place(x), place(pieces.starts)),
+            lambda first, last: dot(place(piece_dots), first, last, bodies, m, place(x), place(pieces.starts)),
             len(pieces),
             steps=m * x.size // 4,
             unit=1,
         )
     if len(pieces) > len(sizes):
         ends = np.searchsorted(pieces.blocks, np.arange(1, len(sizes)))
-        found = np.stack([total(part) for part in np.split(found, ends)])
-    return np.ascontiguousarray(found.T)
+        piece_dots = np.stack([total(part) for part in np.split(piece_dots, ends)])
+    return np.ascontiguousarray(piece_dots.T)
 
 
 def _dot_with_numpy(out: Doubles, bitmaps: Sequence[bytes], x: Doubles, pieces: Pieces) -> None:
     """Do the same with numpy, a piece at a time."""
     rows = bitmap_rows(bitmaps)
-    for own, start, stop in zip(out, pieces.starts[:-1].tolist(), pieces.starts[1:].tolist(), strict=True):
+    for out_row, start, stop in zip(out, pieces.starts[:-1].tolist(), pieces.starts[1:].tolist(), strict=True):
         words = words_of(rows, start, stop - start, 1)[:, 0]  # (m, words)
         padded = np.zeros(64 * words.shape[1])
         padded[: stop - start] = x[start:stop]
@@ -352,7 +354,7 @@ def _dot_with_numpy(out: Doubles, bitmaps: Sequence[bytes], x: Doubles, pieces: 
             while terms.shape[1] > 1:
                 half = terms.shape[1] // 2
                 terms = terms[:, :half] + terms[:, half:]
-            own += terms[:, 0]
+            out_row += terms[:, 0]
 
 
 _TILE = 3

@@ -51,8 +51,8 @@ class _Group:
         """Return the rows, columns from ``start``, and values of each vector's entries between two cuts, row by row."""
         slices = [slice(a, b) for a, b in zip(first.tolist(), last.tolist(), strict=True)]
         rows = np.repeat(np.arange(len(self)), last - first)
-        columns = np.concatenate([self.positions[one] for one in slices]).astype(np.int64) - start
-        return rows, columns, np.concatenate([self.values[one] for one in slices]).astype(np.float64)
+        columns = np.concatenate([self.positions[piece] for piece in slices]).astype(np.int64) - start
+        return rows, columns, np.concatenate([self.values[piece] for piece in slices]).astype(np.float64)
 
 
 def sparse_products(
@@ -157,9 +157,9 @@ def _products(a: _Group, b: _Group, d: int, dense: float) -> npt.NDArray[np.floa
             block.numpy()[rows, columns] = values
             out.addmm_(block, right)
         right.numpy()[place] = 0.0
-    found: npt.NDArray[np.float64] = out.numpy()
+    gram: npt.NDArray[np.float64] = out.numpy()
     # Sums of the same products in another order differ in the last place; a + b = b + a makes the matrix symmetric.
-    return (found + found.T) / 2 if a is b else found
+    return (gram + gram.T) / 2 if a is b else gram
 
 
 # Weighted sums of sparse vectors: the same bits on every processor.

@@ -7,30 +7,13 @@ simulations.
 from __future__ import annotations
 
 from flwr_robustcomp.clients import ATTACK_MODS, LabelAttack, UpdateAttack
+from flwr_robustcomp.simulations.attacks.against_coordinates import HiddenTails, MostAgreedSignFlip
+from flwr_robustcomp.simulations.attacks.against_norms import ClipAware, Spike, UnderThreshold
+from flwr_robustcomp.simulations.attacks.against_spectral import Cliques, ClusterMimic, Decoys, Spread, UnderEigenvalue
 from flwr_robustcomp.simulations.attacks.base import Collusion, Seen
-from flwr_robustcomp.simulations.attacks.bounce import Bounce
-from flwr_robustcomp.simulations.attacks.cancelling_pairs import CancellingPairs
-from flwr_robustcomp.simulations.attacks.clip_aware import ClipAware
-from flwr_robustcomp.simulations.attacks.cliques import Cliques
-from flwr_robustcomp.simulations.attacks.cluster_mimic import ClusterMimic
-from flwr_robustcomp.simulations.attacks.decoys import Decoys
-from flwr_robustcomp.simulations.attacks.drift import Drift
-from flwr_robustcomp.simulations.attacks.hidden_tails import HiddenTails
-from flwr_robustcomp.simulations.attacks.inner_product import InnerProduct
-from flwr_robustcomp.simulations.attacks.little_is_enough import LittleIsEnough
-from flwr_robustcomp.simulations.attacks.mimic import Mimic
-from flwr_robustcomp.simulations.attacks.min_max import MinMax, MinSum
-from flwr_robustcomp.simulations.attacks.most_agreed_sign_flip import MostAgreedSignFlip
-from flwr_robustcomp.simulations.attacks.residual_pumping import ResidualPumping
-from flwr_robustcomp.simulations.attacks.rod import Rod
-from flwr_robustcomp.simulations.attacks.rod_with_residuals import RodWithResiduals
-from flwr_robustcomp.simulations.attacks.slow_drift import SlowDrift
-from flwr_robustcomp.simulations.attacks.spike import Spike
-from flwr_robustcomp.simulations.attacks.spread import Spread
-from flwr_robustcomp.simulations.attacks.swamp import Swamp
-from flwr_robustcomp.simulations.attacks.under_eigenvalue import UnderEigenvalue
-from flwr_robustcomp.simulations.attacks.under_threshold import UnderThreshold
-from flwr_robustcomp.simulations.attacks.warm_up import WarmUp
+from flwr_robustcomp.simulations.attacks.outliers import CancellingPairs, Rod, RodWithResiduals, Swamp
+from flwr_robustcomp.simulations.attacks.over_time import Bounce, Drift, ResidualPumping, SlowDrift, WarmUp
+from flwr_robustcomp.simulations.attacks.published import InnerProduct, LittleIsEnough, Mimic, MinMax, MinSum
 from flwr_robustcomp.simulations.attacks.weight_aware import WeightAware
 
 __all__ = [

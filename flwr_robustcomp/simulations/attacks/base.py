@@ -1,4 +1,4 @@
-"""What a colluding, omniscient adversary knows, and what it must compute; pure mathematics."""
+"""The interface of a colluding, omniscient adversary; pure mathematics."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ class Collusion(ABC):
 
 
 def crafted(attack: Collusion, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-    """Return what an attack crafts; `ConfigurationError` unless it is an update for every liar, and a state."""
+    """Return what an attack crafts; `ConfigurationError` unless it is an update for every Byzantine client, and a state."""
     found, size = attack.craft(seen, state), seen.honest.shape[1]
     got = type(found).__name__
     if isinstance(found, tuple) and len(found) == 2:

@@ -1,4 +1,4 @@
-"""What the adversary has read of a round so far."""
+"""The adversary's view of the current round."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ from flwr_robustcomp.filters import Beside, Matrix, Vectors
 from flwr_robustcomp.filters.chains import chain_as_left
 from flwr_robustcomp.filters.weights import Weights, explained_lengths
 from flwr_robustcomp.simulations.attacks.base import Seen
-from flwr_robustcomp.simulations.attacks.unseen import Unseen, believed_trim, gram_of
+from flwr_robustcomp.simulations.attacks.search import Unseen, believed_trim, gram_of
 
 __all__ = ["WeightAware"]
 

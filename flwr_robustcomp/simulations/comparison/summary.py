@@ -1,4 +1,4 @@
-"""What a comparison found: one row for each combination, and one sentence for the whole."""
+"""The summary of a comparison: a row for each combination."""
 
 from __future__ import annotations
 

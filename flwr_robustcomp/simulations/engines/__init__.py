@@ -1,4 +1,4 @@
-"""Where the nodes of a run live: Flower Grids of our own.
+"""Simulation engines: Flower Grids that host the nodes.
 
 `in_process_grid` keeps all nodes in this process; `ray_grid` shares them among Ray actors, started and left by `ray_session`.
 Both keep nodes in `shard`s, which ask `batch` for many replies in one call. The curve is the same on both, and under `flwr

@@ -1,4 +1,4 @@
-"""What our grids share: Flower's Grid interface over nodes that we keep ourselves."""
+"""`LocalGrid`, the base of our simulation Grids."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How contents and replies travel between Ray's processes: a pickle, with the bytes of large arrays beside it."""
+"""Messages between Ray processes: a pickle, with large arrays out of band."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a simulated learning problem must offer."""
+"""The interface of a simulated learning problem."""
 
 from __future__ import annotations
 

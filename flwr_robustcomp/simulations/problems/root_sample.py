@@ -1,4 +1,4 @@
-"""Which training examples the server holds a clean copy of."""
+"""The server's clean sample of the training data."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a node with a network replies with after one Newton or cubic step on its images."""
+"""One Newton or cubic step of a network on a node's images."""
 
 from __future__ import annotations
 

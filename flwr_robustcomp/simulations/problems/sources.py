@@ -1,4 +1,4 @@
-"""Where images come from: scikit-learn's own, a folder, or a download by flwr-datasets."""
+"""Image sources: scikit-learn, a folder, or flwr-datasets."""
 
 from __future__ import annotations
 

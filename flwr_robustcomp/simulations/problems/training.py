@@ -1,4 +1,4 @@
-"""What a node computes from its images and the model: a gradient, many nodes' gradients at once, or weights after local epochs.
+"""Local training: a gradient, batched gradients, or weights after local epochs.
 
 Pure functions of a module's structure; the weights come from the server in every call.
 """

@@ -1,4 +1,4 @@
-"""What a run costs on this machine: its time and its memory, kept apart from the record, which is the same everywhere."""
+"""Time and memory of a run, kept apart from its machine-independent record."""
 
 from __future__ import annotations
 

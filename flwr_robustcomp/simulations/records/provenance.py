@@ -1,4 +1,4 @@
-"""Where results come from: the command, the versions and the machine, noted before the first round."""
+"""Provenance of results: command, versions and machine."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a reader wants to know first, a card each: what to use, what beats what, and what it costs."""
+"""The summary cards at the top of a report."""
 
 from __future__ import annotations
 

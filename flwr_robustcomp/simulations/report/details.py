@@ -1,4 +1,4 @@
-"""What a click on a cell of the heat map shows: its curve, who was left out, its norms, and its configuration."""
+"""The detail view of a heat-map cell."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the runs cost in time and memory, where that was noted."""
+"""The table of time and memory."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who was trimmed: precision and recall of finding the Byzantine nodes, and the norms that decided it."""
+"""Detection of Byzantine nodes: precision, recall and update norms."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ def found(run: Run) -> list[tuple[float, float]]:
     Precision is the share of Byzantine nodes among those left out, NaN where nobody was; recall is the share of the Byzantine
     nodes that were left out, NaN for samples, of which the record does not say how many of them were asked.
     """
-    liars = byzantine_partitions(run.cell.scenario)
+    attackers = byzantine_partitions(run.cell.scenario)
     result = []
     for record in run.records[1:]:
         out = filtered(record)
-        hits = len(out & liars)
-        recall = hits / len(liars) if liars and not run.cell.scenario.sampled else math.nan
+        hits = len(out & attackers)
+        recall = hits / len(attackers) if attackers and not run.cell.scenario.sampled else math.nan
         result.append((hits / len(out) if out else math.nan, recall))
     return result
 
@@ -91,10 +91,10 @@ def nodes(section: Section) -> list[Block[Fates]]:
                 if not runs or not any(map(filtered, runs[0].records)):
                     continue
                 title, scenario = section.name_of(setting), runs[0].cell.scenario
-                liars = byzantine_partitions(scenario)
+                attackers = byzantine_partitions(scenario)
                 name = f"nodes-{strategy}-{compressor}-{title}"
-                charts.append(fates_of(runs[0].records, scenario.nodes, liars, name=name, title=title))
-                rows += most_left_out(runs[0]) if section.deployed else [[title, *_times_left_out(runs[0], liars)]]
+                charts.append(fates_of(runs[0].records, scenario.nodes, attackers, name=name, title=title))
+                rows += most_left_out(runs[0]) if section.deployed else [[title, *_times_left_out(runs[0], attackers)]]
             if charts:
                 caption = f"{section.title}: updates left out by {strategy} with {compressor}, one seed"
                 header = ["attack", "of Byzantine nodes", "of honest nodes", "honest nodes ever left out"]
@@ -113,9 +113,9 @@ def most_left_out(run: Run) -> list[list[str]]:
     return [[labels.get(node, str(node)), f"{count:,} of {rounds:,}"] for node, count in counts.most_common(_MOST_NODES)]
 
 
-def _times_left_out(run: Run, liars: Collection[int]) -> list[str]:
+def _times_left_out(run: Run, attackers: Collection[int]) -> list[str]:
     out = [node for record in run.records for node in filtered(record)]
-    honest = [node for node in out if node not in liars]
+    honest = [node for node in out if node not in attackers]
     return [f"{len(out) - len(honest):,}", f"{len(honest):,}", f"{len(set(honest)):,}"]
 
 

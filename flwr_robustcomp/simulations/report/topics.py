@@ -64,10 +64,10 @@ TOPICS = (
     ),
     Topic(
         "spread",
-        "How unlike",
-        "How unlike the updates are",
+        "Heterogeneity",
+        "How heterogeneous the updates are",
         "λ₁ / λ₍ₜ₊₂₎ of the scatter of the updates' directions, as the filters see it. The filter on directions acts where it "
-        "is above its slack, 3 by default. Above it without attackers, honest nodes are unlike. The cosines are of all pairs.",
+        "is above its slack, 3 by default. Above it without attackers, honest nodes are non-IID. The cosines are of all pairs.",
     ),
     Topic(
         "delta",

@@ -1,4 +1,4 @@
-"""How unlike the updates of the rounds were, as the filters saw them."""
+"""Charts of the updates' heterogeneity, as the filters saw it."""
 
 from __future__ import annotations
 
@@ -35,7 +35,9 @@ def unlikeness(section: Section) -> list[Block[Chart]]:
                 y = axis_of("λ₁ / λ₍ₜ₊₂₎", (v for one in series for v in [*one.mid, *one.low, *one.high]), log=True)
                 charts.append(Chart(f"spread-{strategy}-{title}", title, series, rounds, y))
         if charts:
-            caption = f"{section.title}: how unlike the updates are under {strategy}, mean over the second half of the rounds"
+            caption = (
+                f"{section.title}: how heterogeneous the updates are under {strategy}, mean over the second half of the rounds"
+            )
             header = ["attack", "compressor", "ratio, directions", "ratio", "cosines: 5\u202f%", "50\u202f%", "95\u202f%"]
             table = Table(f"spread-{strategy}", caption, [*header, "warnings"], rows, labels=2)
             blocks.append(Block(strategy, charts, table))

@@ -1,4 +1,4 @@
-"""Who withstands what: the comparison of final values that the heat map colours and the summary tells."""
+"""Verdicts on each defence under each attack, for the heat map and the summary."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a scenario's run is told before it starts: about the theory, and about a defence that expects too few liars."""
+"""Notes before a run: coverage by the theory, and a trim below the number of attackers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What every node of a scenario makes of its updates before an attack or the compression sees them."""
+"""The mods that run before attack and compression."""
 
 from __future__ import annotations
 

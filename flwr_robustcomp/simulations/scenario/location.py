@@ -1,4 +1,4 @@
-"""Where in a TOML file a bad value stands."""
+"""Line numbers for errors in TOML files."""
 
 from __future__ import annotations
 

@@ -184,7 +184,7 @@ def filtered(filters: Sequence[Filter], vectors: Vectors, round_: Round, stopped
 def apply_filters(
     filters: Sequence[Filter], vectors: Vectors, round_: Round, stopped: int, asked: int
 ) -> tuple[Walk, str | None]:
-    """Return what filters leave, and for whom of the expected liars they no longer work, in words.
+    """Return what filters leave, and a description of any trims that had to be reduced.
 
     Where they have too few, faulty replies spend the trim. Where that is not enough, shares fit what is left, as long as one of
     the filters still works against somebody. A count is a number of nodes that somebody fears, and more replies are asked for
@@ -215,8 +215,8 @@ def apply_filters(
     count, strict = len(round_), [False] * len(filters)
 
     def spent(*, short: bool) -> list[Filter]:
-        trims = [trim_of(round_.left_to_trim(one.trim, short=short), count) for one in filters]
-        return [replace(one, trim=max(0, trim - stopped)) for one, trim in zip(filters, trims, strict=True)]
+        trims = [trim_of(round_.left_to_trim(stage.trim, short=short), count) for stage in filters]
+        return [replace(stage, trim=max(0, trim - stopped)) for stage, trim in zip(filters, trims, strict=True)]
 
     for short in (False, True):
         with contextlib.suppress(ConfigurationError):
@@ -262,7 +262,7 @@ def _work_on(filters: Sequence[Filter], m: int) -> bool:
 
 def named_filters(filters: str | Filter | Sequence[Filter | str], trim: int | float) -> tuple[Filter, ...]:
     """Return the filters that a configuration names, joined by ``+`` or one by one; those without a trim get this one."""
-    return tuple(_filter(one, trim) for one in _named(filters))
+    return tuple(_filter(stage, trim) for stage in _named(filters))
 
 
 def _named(filters: str | Filter | Sequence[Filter | str]) -> Sequence[Filter | str]:
@@ -274,14 +274,14 @@ def _named(filters: str | Filter | Sequence[Filter | str]) -> Sequence[Filter | 
     return filters
 
 
-def _filter(one: Filter | str, trim: int | float) -> Filter:
-    if isinstance(one, Filter):
-        return one if one.trim else replace(one, trim=trim)
-    require(isinstance(one, str), "filters", one, "Filters, or names of them")
-    over_time, colon, name = one.partition(":")
+def _filter(stage: Filter | str, trim: int | float) -> Filter:
+    if isinstance(stage, Filter):
+        return stage if stage.trim else replace(stage, trim=trim)
+    require(isinstance(stage, str), "filters", stage, "Filters, or names of them")
+    over_time, colon, name = stage.partition(":")
     if colon and over_time == OverTime.name:
         return OverTime(trim, _filter(name, 0))
-    return resolve("filters", FILTERS, one, base=Filter)(trim)
+    return resolve("filters", FILTERS, stage, base=Filter)(trim)
 
 
 _MANY = 1000
@@ -291,10 +291,10 @@ _MANY = 1000
 def check_served(rule: Rule, packing: Packing, trim: int | float, *, dense: bool = False) -> None:
     """Raise `ConfigurationError` if a compressor cannot serve the rule; warn if the rule cuts nothing.
 
-    ``dense`` says that the rule sees dense vectors, whatever is sent. The warning is no error: a run without liars is compared
-    with the same run under attack, where ``trim`` is their number.
+    ``dense`` says that the rule sees dense vectors, whatever is sent. The warning is no error: a run without Byzantine clients
+    is compared with the same run under attack, where ``trim`` is their number.
     """
-    sparse = [one.name for one in packing.compressors if one.sparse and not dense]
+    sparse = [compressor.name for compressor in packing.compressors if compressor.sparse and not dense]
     allowed = f"mean with {', '.join(sparse)}, whose updates are mostly zeros (drive and l1-sign serve every rule)"
     require(not (rule.by_coordinate and sparse), "rule", rule.name, allowed)
     if rule.by_coordinate and not rule.cut(_MANY, trim_of(trim, _MANY)):

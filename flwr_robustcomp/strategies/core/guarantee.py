@@ -103,7 +103,7 @@ def length_line(filters: Sequence[Filter], rule: Rule, nodes: int, trim: int, re
     reach : float
         How many times as long as the longest honest update the aggregate can be; infinite where nothing is promised.
     """
-    named = f"the filters {', '.join(one.name for one in filters)}" if filters else "no filters"
+    named = f"the filters {', '.join(stage.name for stage in filters)}" if filters else "no filters"
     head, who = (
         f"{_USUAL}: no theorem covers {named} with the rule {rule.name}",
         f"with at most {trim} Byzantine of {nodes} nodes",

@@ -169,8 +169,8 @@ def checked_memory(memory: float | None, filters: Sequence[Filter]) -> Memory | 
     require(memory is None or (number and 0 <= memory < 1), "memory", memory, "in (0, 1), or None or 0 for none")
     if not memory:
         return None
-    looking = [name for name, one in FILTERS.items() if "history" in one.looks_at]
-    looked = any("history" in one.looks_at for one in filters)
+    looking = [name for name, stage in FILTERS.items() if "history" in stage.looks_at]
+    looked = any("history" in stage.looks_at for stage in filters)
     require(looked, "memory", memory, f"left out where no filter looks at histories, as {' and '.join(looking)} do")
     return Memory(memory)
 

@@ -85,7 +85,7 @@ def median_aside(updates: Sequence[Update], layout: Layout) -> dict[str, Tensor]
     ----------
     updates : sequence of Update
         All that were accepted, and not what a filter kept: filters do not look at these arrays, and where one spends its budget
-        on honest updates, liars can be the majority of the kept.
+        on honest updates, Byzantine clients can be the majority of the kept.
     layout : Layout
         Of the model.
 

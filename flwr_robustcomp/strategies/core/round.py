@@ -96,7 +96,7 @@ class Round:
         return replace(self, updates=[update for update in self.updates if update.node_id not in nodes])
 
     def counted(self, trim: int | float) -> int | float:
-        """Return a trim; where nodes are missing, a share as the count that it is of all nodes, for liars are never late."""
+        """Return a trim; where nodes are missing, a share counts over all nodes, as attackers are never late."""
         return trim_of(trim, len(self) + self.missing) if self.missing else trim
 
     def to_trim(self, trim: int | float) -> int:
@@ -224,11 +224,11 @@ class Outcome:
     state : mapping of str to Tensor
         Vectors of shape (d,) for the next round. The base class keeps them, and checkpoints have them.
     weakened : str or None
-        For how many liars less than asked the rule could work with the updates that came, in words.
+        The reduced trim, in words, where too few updates came for the full one.
     survived : mapping of int to float
         Which share of each update went into the step, by node id, as in `RoundReport`. Empty where the rule does not say.
     spread : VectorSpread or None
-        How unlike the updates were, as filters on inner products saw them; None where none looked at these.
+        How heterogeneous the updates were, as filters on inner products saw them; None where none looked at these.
     aside : mapping of str to Tensor, optional
         The new values of the arrays that travel uncompressed; by default medians of what the nodes sent.
     filtered : mapping of int to Verdict

@@ -68,8 +68,8 @@ class Sent:
 
 def carries(content: RecordDict, key: str, arrays: ArrayRecord) -> bool:
     """Whether a message carries this very model under the key."""
-    found = content.get(key)
-    return isinstance(found, ArrayRecord) and HEADER not in content and shares_data(found, arrays)
+    record = content.get(key)
+    return isinstance(record, ArrayRecord) and HEADER not in content and shares_data(record, arrays)
 
 
 def with_model(content: RecordDict, header: Header, arrays: ArrayRecord) -> RecordDict:
@@ -81,8 +81,8 @@ def with_model(content: RecordDict, header: Header, arrays: ArrayRecord) -> Reco
 
 def timeout_of(args: Sequence[Any], options: Mapping[str, Any]) -> float | None:
     """Return the timeout among the arguments of Flower's ``start`` that follow the model: the second, after the rounds."""
-    found = options.get("timeout", args[1] if len(args) > 1 else 3600.0)
-    return float(found) if isinstance(found, int | float) else None
+    seconds = options.get("timeout", args[1] if len(args) > 1 else 3600.0)
+    return float(seconds) if isinstance(seconds, int | float) else None
 
 
 class Shot:

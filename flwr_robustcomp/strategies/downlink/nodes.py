@@ -100,15 +100,15 @@ class Nodes:
         ConfigurationError
             For a record that it did not leave.
         """
-        found = cls()
+        restored = cls()
         if (said := _Said.in_checkpoint(state, _NODES)) is None:
-            return found
-        found.model = said.model
-        found._versions = dict(zip(said.nodes, said.versions, strict=True))
-        for pairs, kinds in ((said.seen, found._read), (said.blind, found._blind)):
+            return restored
+        restored.model = said.model
+        restored._versions = dict(zip(said.nodes, said.versions, strict=True))
+        for pairs, kinds in ((said.seen, restored._read), (said.blind, restored._blind)):
             for kind, node in (pair.rpartition(" ")[::2] for pair in pairs):
                 kinds.setdefault(kind, set()).add(int(node))
-        return found
+        return restored
 
 
 _Pair = Annotated[str, Field(pattern=r"^\S+ -?[0-9]{1,20}$")]
@@ -150,8 +150,8 @@ class Debts:
     will be asked often enough is not known, so it rents until the rents are the price, and then buys: at most twice what the
     best choice in hindsight costs, and one whole model more (ski rental). The debt of a node does not grow that is asked so
     rarely that the changes in
-    between are as large as the model: it never gets a replica. A node that buys one and then does not hold it, a liar, waits
-    four times as long for the next.
+    between are as large as the model: it never gets a replica. A node that buys one and then does not hold it, a Byzantine
+    client, waits four times as long for the next.
     """
 
     def __init__(self) -> None:
@@ -203,12 +203,12 @@ class Debts:
         ConfigurationError
             For a record that it did not leave.
         """
-        found = cls()
+        restored = cls()
         if (kept := _Kept.in_checkpoint(state, _DEBTS)) is None:
-            return found
-        found._asked = dict(zip(kept.nodes, kept.versions, strict=True))
-        found._owed = {node: owed for node, owed in zip(kept.nodes, kept.owed, strict=True) if owed}
-        return found
+            return restored
+        restored._asked = dict(zip(kept.nodes, kept.versions, strict=True))
+        restored._owed = {node: owed for node, owed in zip(kept.nodes, kept.owed, strict=True) if owed}
+        return restored
 
 
 class _Kept(TypedRecord):

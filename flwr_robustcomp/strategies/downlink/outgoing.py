@@ -54,7 +54,9 @@ class Traffic:
 
     def count(self, sent: Sequence[RecordDict], dense: Sequence[RecordDict]) -> None:
         """Count contents that are sent, and those that would have been with the dense model."""
-        sizes = {id(content): array_bytes(content) for content in {id(one): one for one in (*sent, *dense)}.values()}
+        sizes = {
+            id(content): array_bytes(content) for content in {id(message): message for message in (*sent, *dense)}.values()
+        }
         self.sent += sum(sizes[id(content)] for content in sent)
         self.dense += sum(sizes[id(content)] for content in dense)
 

@@ -203,13 +203,13 @@ def _arrays(state: RecordDict, name: str) -> ArrayRecord:
 
 def _by_version(changes: ArrayRecord, kept: _Known) -> dict[int, ArrayRecord]:
     """Return the Arrays of each change that is kept."""
-    found: dict[int, ArrayRecord] = {}
+    by_version: dict[int, ArrayRecord] = {}
     for label, array in changes.items():
         number = label.partition(":")[0]
         if number not in map(str, kept.known):
             raise WireError(f"a change must be of a version that is known, got {label[:64]!r}")
-        found.setdefault(int(number), ArrayRecord())[label] = array
-    return found
+        by_version.setdefault(int(number), ArrayRecord())[label] = array
+    return by_version
 
 
 def distance(model: Mapping[str, Tensor], arrays: Mapping[str, Tensor]) -> float:

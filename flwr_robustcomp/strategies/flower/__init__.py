@@ -1,4 +1,4 @@
-"""What is known of Flower's own strategies: their names, what they need, what they carry, and what they are handed."""
+"""Support for Flower's own strategies: names, requirements, state and dense replies."""
 
 from __future__ import annotations
 

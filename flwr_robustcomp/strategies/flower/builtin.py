@@ -148,12 +148,12 @@ def check_carried(name: str, record: ArrayRecord, model: ArrayRecord) -> None:
     if ordered != wanted:
         raise ConfigurationError(f"arrays of {name!r} must be named {wanted[:8]}, got {ordered[:8]}")
     for key, array in zip(names, model.values(), strict=True):
-        found, shape = record[key], tuple(array.shape)
-        require(tuple(found.shape) == shape, f"shape of {name!r}, array {key!r}", tuple(found.shape), str(shape))
+        carried, shape = record[key], tuple(array.shape)
+        require(tuple(carried.shape) == shape, f"shape of {name!r}, array {key!r}", tuple(carried.shape), str(shape))
         if name == "current_arrays" and not _readable(array):
             continue
         try:
-            values = wire.read_dense(found, shape)
+            values = wire.read_dense(carried, shape)
         except WireError as error:
             raise ConfigurationError(f"array {key!r} of {name!r}: {error}") from error
         if _readable(array):

@@ -228,13 +228,13 @@ def _content(content: RecordDict, key: str, dense: ArrayRecord, *, alone: bool) 
         All other records as the training function sent them: what `CompressionMod` added, a reported norm and a delta, is
         taken out.
     """
-    own = private_copy(content)
-    for name in [name for name, record in own.items() if name == key or (alone and isinstance(record, ArrayRecord))]:
-        del own[name]
-    for record in own.values():
+    copied = private_copy(content)
+    for name in [name for name, record in copied.items() if name == key or (alone and isinstance(record, ArrayRecord))]:
+        del copied[name]
+    for record in copied.values():
         if isinstance(record, MetricRecord):
             record.pop(DELTA_METRIC, None)
-    return RecordDict({key: dense, **own})
+    return RecordDict({key: dense, **copied})
 
 
 def _for_numpy(tensors: dict[str, Tensor]) -> dict[str, Tensor]:

@@ -121,7 +121,7 @@ def leave_out(screened: Screened, strategy: Strategy, core: FedAvg) -> None:
     client. With an accountant Flower asks for equal weights: those who have another weight than most are left out.
     """
     layers, accepted = layers_of(strategy), list(screened.accepted)
-    weight = _usual_weight(accepted) if any(getattr(one, "accountant", None) for one in layers) else None
+    weight = _usual_weight(accepted) if any(getattr(layer, "accountant", None) for layer in layers) else None
     for update in accepted:
         why = _fault(update, layers)
         if why is None and weight is not None and update.weight != weight:

@@ -1,4 +1,4 @@
-"""Who answers for what a strategy carries from round to round: the strategy itself, or an adapter for those of Flower."""
+"""Checkpoint adapters for the state of Flower's strategies."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a server knows of its nodes over the rounds: whom it asks, who sent garbage, whether a run can still succeed."""
+"""Nodes over the rounds: sampling, the ledger of rejections, and diagnostics."""
 
 from __future__ import annotations
 

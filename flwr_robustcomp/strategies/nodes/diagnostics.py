@@ -134,7 +134,7 @@ def _at_least(successes: int, trials: int, chance: float) -> float:
 
 
 def _nodes(ids: object) -> frozenset[int]:
-    if not isinstance(ids, list) or not all(isinstance(one, int) and not isinstance(one, bool) for one in ids):
+    if not isinstance(ids, list) or not all(isinstance(node, int) and not isinstance(node, bool) for node in ids):
         raise ValueError("a round is two lists of node ids")
     return frozenset(ids)
 
@@ -307,23 +307,23 @@ def common_fault(rejected: Sequence[Rejection], asked: Collection[int], connecte
     """
     if len(asked) < 2 or (2 * len(asked) <= connected and len(asked) < _MANY):
         return None
-    of_asked = [one for one in rejected if one.node_id in asked]
-    if {one.node_id for one in of_asked} != set(asked) or not all(map(_tells_of_the_app, of_asked)):
+    of_asked = [rejection for rejection in rejected if rejection.node_id in asked]
+    if {rejection.node_id for rejection in of_asked} != set(asked) or not all(map(_tells_of_the_app, of_asked)):
         return None
     first = of_asked[0]
-    if any(one.reason != first.reason or _words(one) != _words(first) for one in of_asked):
+    if any(rejection.reason != first.reason or _words(rejection) != _words(first) for rejection in of_asked):
         return None
     return f"all {len(asked)} nodes of the round failed alike ({first.reason}): {first.detail}. {_advice(first)}"
 
 
-def _tells_of_the_app(one: Rejection) -> bool:
-    if one.reason is Reason.ERROR_REPLY:
-        return one.code is not None and one.code not in UNAVAILABLE
-    return one.reason in _OWN_FAULTS
+def _tells_of_the_app(rejection: Rejection) -> bool:
+    if rejection.reason is Reason.ERROR_REPLY:
+        return rejection.code is not None and rejection.code not in UNAVAILABLE
+    return rejection.reason in _OWN_FAULTS
 
 
-def _words(one: Rejection) -> str:
-    return _VARYING.sub("#", one.detail.replace(_IF_ZEROS, ""))
+def _words(rejection: Rejection) -> str:
+    return _VARYING.sub("#", rejection.detail.replace(_IF_ZEROS, ""))
 
 
 _LIST_THE_MOD = "List CompressionMod or configured_mod in ClientApp(mods=[...])"
@@ -339,7 +339,7 @@ _ADVICE = {
 }
 
 
-def _advice(one: Rejection) -> str:
-    if one.reason is Reason.WIRE:
-        return _LIST_THE_MOD if "got 'numpy.ndarray'" in one.detail else _SAME_COMPRESSOR
-    return _ADVICE[one.reason]
+def _advice(rejection: Rejection) -> str:
+    if rejection.reason is Reason.WIRE:
+        return _LIST_THE_MOD if "got 'numpy.ndarray'" in rejection.detail else _SAME_COMPRESSOR
+    return _ADVICE[rejection.reason]

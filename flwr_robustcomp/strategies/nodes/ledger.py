@@ -1,4 +1,4 @@
-"""Who was rejected how often and why, and who is therefore left out of sampling."""
+"""The ledger of rejections, and the quarantine that follows from it."""
 
 from __future__ import annotations
 
@@ -77,11 +77,11 @@ class Ledger:
         for node in accepted:
             if (standing := self.standings.get(node)) is not None:
                 standing.in_a_row = standing.quarantines = standing.out_until = 0
-        for one in rejected:
-            node = one.node_id if one.node_id in asked else STRANGERS
-            self.standings.setdefault(node, Standing()).rejections[one.reason] += 1
+        for rejection in rejected:
+            node = rejection.node_id if rejection.node_id in asked else STRANGERS
+            self.standings.setdefault(node, Standing()).rejections[rejection.reason] += 1
         after = self.policy.quarantine_after
-        for node in {one.node_id for one in rejected if one.node_id in asked}:
+        for node in {rejection.node_id for rejection in rejected if rejection.node_id in asked}:
             standing = self.standings[node]
             standing.in_a_row += 1
             if after is not None and standing.in_a_row >= after:
@@ -124,7 +124,7 @@ class Ledger:
     def garbage_senders(self, nodes: Iterable[int]) -> int:
         """Return how many of some nodes sent more replies that were at fault themselves than error replies."""
         sent = (self.standings[node].rejections for node in nodes if node in self.standings)
-        return sum(2 * sum(reasons[one] for one in NO_GARBAGE) < reasons.total() for reasons in sent)
+        return sum(2 * sum(reasons[reason] for reason in NO_GARBAGE) < reasons.total() for reasons in sent)
 
     def metrics(self) -> MetricRecord:
         """Return the totals of the run so far: the node ids, and for each reason that occurred a list with a count for each."""
@@ -150,8 +150,8 @@ class Ledger:
     def state(self) -> ConfigRecord:
         """Return the ledger as a checkpoint keeps it."""
         entries = {
-            str(node): {**vars(one), "rejections": {str(reason): count for reason, count in one.rejections.items()}}
-            for node, one in self.standings.items()
+            str(node): {**vars(standing), "rejections": {str(reason): count for reason, count in standing.rejections.items()}}
+            for node, standing in self.standings.items()
         }
         return ConfigRecord({"standings": json.dumps(entries)})
 
@@ -165,7 +165,7 @@ class Ledger:
         """
         try:
             entries = json.loads(str(state["standings"]))
-            self.standings = {_node(node): _standing(one) for node, one in entries.items()}
+            self.standings = {_node(node): _standing(entry) for node, entry in entries.items()}
         except (AttributeError, LookupError, TypeError, ValueError, RecursionError) as error:
             why = printable(str(error))
             raise ConfigurationError(f"the ledger must be as a checkpoint keeps it, got another: {why}") from error

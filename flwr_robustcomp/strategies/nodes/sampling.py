@@ -106,13 +106,13 @@ def ask_enough(sample: Callable[[], Iterable[Message]], needs: Sequence[Need], g
         messages = list(sample())
         if not messages and sampling.fraction_train == 0:
             return messages
-        found = _unmet(needs, len(messages))
-        if found is None:
+        unmet = _unmet(needs, len(messages))
+        if unmet is None:
             few = len(messages) < max(need.wanted for need in needs)
             if few and _somebody_joins(grid, connected, "the filters work better with more", _BRIEF_LOOKS):
                 continue
             return messages
-        need, why = found
+        need, why = unmet
         if not _somebody_joins(grid, connected, why, _LOOKS):
             raise ConfigurationError(_refusal(need, why, needs, len(messages), max(connected, len(messages)), sampling))
 

@@ -100,7 +100,7 @@ def aggregated(
     name = type(strategy).__name__
     LOG.warning("%s: %s %s on metrics that differ; called again with those that most report", method, name, problem)
     restore(before)
-    like = [(proxy, replace(result, metrics=own)) for (proxy, result), own in zip(results, metrics, strict=True)]
+    like = [(proxy, replace(result, metrics=reported)) for (proxy, result), reported in zip(results, metrics, strict=True)]
     second: tuple[Any, dict[str, Scalar]] = aggregate(server_round, like, list(failures))
     return second
 
@@ -127,17 +127,19 @@ def alike(metrics: Sequence[Mapping[str, Scalar]]) -> list[dict[str, Scalar]] | 
     >>> alike([{"accuracy": 0.5}, {"accuracy": 1}]) is None
     True
     """
-    forms = [{(name, _kind(value)) for name, value in one.items()} for one in metrics]
+    forms = [{(name, _kind(value)) for name, value in reported.items()} for reported in metrics]
     agreed = sorted(common_to_most(forms))
-    if all(own == set(agreed) for own in forms):
+    if all(form == set(agreed) for form in forms):
         return None
     values: dict[str, Any] = {
-        form[0]: statistics.median_low([one[form[0]] for one, own in zip(metrics, forms, strict=True) if form in own])
+        form[0]: statistics.median_low(
+            [reported[form[0]] for reported, reply_forms in zip(metrics, forms, strict=True) if form in reply_forms]
+        )
         for form in agreed
     }
     return [
-        {name: one[name] if (name, kind) in own else values[name] for name, kind in agreed}
-        for one, own in zip(metrics, forms, strict=True)
+        {name: reported[name] if (name, kind) in form else values[name] for name, kind in agreed}
+        for reported, form in zip(metrics, forms, strict=True)
     ]
 
 
@@ -149,11 +151,11 @@ def _kind(value: Scalar) -> str:
 
 def attributes_of(strategy: Any) -> list[tuple[Any, dict[str, Any]]]:
     """Return the attributes of a strategy and of the strategies inside of it, for `restore`."""
-    found: list[tuple[Any, dict[str, Any]]] = []
-    while isinstance(strategy, OldApiStrategy) and all(strategy is not known for known, _ in found):
-        found.append((strategy, dict(vars(strategy))))
+    attributes: list[tuple[Any, dict[str, Any]]] = []
+    while isinstance(strategy, OldApiStrategy) and all(strategy is not known for known, _ in attributes):
+        attributes.append((strategy, dict(vars(strategy))))
         strategy = vars(strategy).get("strategy")
-    return found
+    return attributes
 
 
 def restore(before: Sequence[tuple[Any, dict[str, Any]]]) -> None:
@@ -249,9 +251,9 @@ class DecompressedFit(OldApiStrategy):
 
     def evaluate(self, server_round: int, parameters: Parameters) -> tuple[float, dict[str, Scalar]] | None:
         """Evaluate on the server as the inner strategy does."""
-        found = self.strategy.evaluate(server_round, parameters)
-        self.history.evaluated(server_round, None if found is None else {"loss": found[0], **found[1]})
-        return found
+        evaluation = self.strategy.evaluate(server_round, parameters)
+        self.history.evaluated(server_round, None if evaluation is None else {"loss": evaluation[0], **evaluation[1]})
+        return evaluation
 
     def configure_fit(
         self, server_round: int, parameters: Parameters, client_manager: ClientManager
@@ -313,8 +315,8 @@ class DecompressedFit(OldApiStrategy):
         else:
             report = replace(report, step=step_length(self.receiver.model, model, self.receiver.expected.layout))
             parameters = parameters_of(model.values())
-        told = {**metrics, **scalars_of(self.history.publish(report, screened))}
-        return (None if report.skipped else parameters), told
+        round_metrics = {**metrics, **scalars_of(self.history.publish(report, screened))}
+        return (None if report.skipped else parameters), round_metrics
 
     def configure_evaluate(
         self, server_round: int, parameters: Parameters, client_manager: ClientManager
@@ -332,15 +334,17 @@ class DecompressedFit(OldApiStrategy):
     ) -> tuple[float | None, dict[str, Scalar]]:
         """Let the inner strategy sum up the replies that pass screening and tell a finite loss; count both."""
         accepted = self._evaluation.screen(evaluations(self._asked["evaluate"], results, failures))
-        metrics = {one.node_id: one.metrics for one in accepted if isinstance(one.metrics.get("loss"), int | float)}
-        told = [
+        metrics = {reply.node_id: reply.metrics for reply in accepted if isinstance(reply.metrics.get("loss"), int | float)}
+        screened_results = [
             (proxy, replace(result, metrics=_as_sent(result.metrics))) for proxy, result in results if node_of(proxy) in metrics
         ]
-        told = told if any(result.num_examples for _, result in told) else []  # their mean would divide by zero
-        lost = [WireError("an evaluation was rejected")] * (len(results) - len(told))
-        loss, own = aggregated(self.strategy, "aggregate_evaluate", server_round, told, [*failures, *lost])
-        self.history.evaluated(server_round, own if loss is None else {"loss": loss, **own}, "nodes")
-        return loss, {**own, **scalars_of(self._evaluation.counts(len(told)))}
+        screened_results = (
+            screened_results if any(result.num_examples for _, result in screened_results) else []
+        )  # their mean would divide by zero
+        lost = [WireError("an evaluation was rejected")] * (len(results) - len(screened_results))
+        loss, summary = aggregated(self.strategy, "aggregate_evaluate", server_round, screened_results, [*failures, *lost])
+        self.history.evaluated(server_round, summary if loss is None else {"loss": loss, **summary}, "nodes")
+        return loss, {**summary, **scalars_of(self._evaluation.counts(len(screened_results)))}
 
     def _dense(
         self, results: list[tuple[ClientProxy, FitRes]], updates: Sequence[Update], changed: set[str]

@@ -157,13 +157,13 @@ def _request(requests: Mapping[int, Message], node: int, kind: str) -> Message:
 
 def _fit_content(result: FitRes, expected: RoundRequest) -> RecordDict:
     norms = {name.removeprefix(NORM_METRIC): x for name, x in result.metrics.items() if name.startswith(NORM_METRIC)}
-    own = {
+    user_metrics = {
         name: x
         for name, x in result.metrics.items()
         if not name.startswith((NORM_METRIC, EXACT_METRIC)) and name != STYPES_METRIC
     }
-    metrics = numbers_of(own)
-    others = _others(own, metrics)
+    metrics = numbers_of(user_metrics)
+    others = _others(user_metrics, metrics)
     metrics[WEIGHT_KEY] = result.num_examples
     content = RecordDict({"arrays": _arrays(result, expected), "metrics": metrics, **others})
     if norms:
@@ -199,16 +199,16 @@ def _arrays(result: FitRes, expected: RoundRequest) -> ArrayRecord:
 
 def _failed(requests: Mapping[int, Message], heard: set[int], failures: Sequence[Failure]) -> list[Message]:
     """Return an error for each node without a result. Of an exception Flower does not say whose it is."""
-    told = {node_of(one[0]): one[1] for one in failures if isinstance(one, tuple)}
+    by_node = {node_of(failure[0]): failure[1] for failure in failures if isinstance(failure, tuple)}
     errors = [
         Message(Error(_RAISED, str(result.status.message)), reply_to=_request(requests, node, "train"))
-        for node, result in told.items()
+        for node, result in by_node.items()
     ]
-    raised = [one for one in failures if isinstance(one, BaseException)]
-    words = "; or: ".join(list(dict.fromkeys(_words(one) for one in raised))[:_MOST_WORDS])
-    codes = {_code(one) for one in raised}
+    raised = [failure for failure in failures if isinstance(failure, BaseException)]
+    words = "; or: ".join(list(dict.fromkeys(_words(error) for error in raised))[:_MOST_WORDS])
+    codes = {_code(error) for error in raised}
     error = Error(codes.pop() if len(codes) == 1 else _LOST, words or "no reply")
-    missing = [request for node, request in requests.items() if node not in heard and node not in told]
+    missing = [request for node, request in requests.items() if node not in heard and node not in by_node]
     return errors + [Message(error, reply_to=request) for request in missing]
 
 
@@ -280,7 +280,9 @@ class AvailableClients(ClientManager):
     ) -> list[ClientProxy]:
         """Sample as the manager does. Where too few are in good standing, clients that are left out come back."""
         self._manager.wait_for(num_clients if min_num_clients is None else min_num_clients, _A_DAY)
-        eligible = [node_of(one) for one in list(self._manager.all().values()) if criterion is None or criterion.select(one)]
+        eligible = [
+            node_of(proxy) for proxy in list(self._manager.all().values()) if criterion is None or criterion.select(proxy)
+        ]
         among = _Among(frozenset(self._available(eligible, num_clients)))
         return self._manager.sample(num_clients, min_num_clients, among)
 

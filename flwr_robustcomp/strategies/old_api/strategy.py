@@ -114,9 +114,11 @@ class OldStrategy(OldApiStrategy):
 
     def evaluate(self, server_round: int, parameters: Parameters) -> tuple[float, dict[str, Scalar]] | None:
         """Evaluate on the server, if there is a function for it."""
-        found = None if self.evaluate_fn is None else self.evaluate_fn(server_round, parameters_to_ndarrays(parameters), {})
-        self.history.evaluated(server_round, None if found is None else {"loss": found[0], **found[1]})
-        return found
+        evaluation = (
+            None if self.evaluate_fn is None else self.evaluate_fn(server_round, parameters_to_ndarrays(parameters), {})
+        )
+        self.history.evaluated(server_round, None if evaluation is None else {"loss": evaluation[0], **evaluation[1]})
+        return evaluation
 
     def configure_fit(
         self, server_round: int, parameters: Parameters, client_manager: ClientManager
@@ -125,7 +127,7 @@ class OldStrategy(OldApiStrategy):
         refuse_secure_aggregation()
         config = {} if self.on_fit_config_fn is None else self.on_fit_config_fn(server_round)
         asked = self._ask("train", server_round, parameters, config, client_manager)
-        return [(proxy, FitIns(model, own)) for proxy, model, own in asked]
+        return [(proxy, FitIns(model, node_config)) for proxy, model, node_config in asked]
 
     def aggregate_fit(
         self, server_round: int, results: list[tuple[ClientProxy, FitRes]], failures: list[Any]
@@ -142,7 +144,7 @@ class OldStrategy(OldApiStrategy):
         """Ask as the strategy does."""
         config = {} if self.on_evaluate_config_fn is None else self.on_evaluate_config_fn(server_round)
         asked = self._ask("evaluate", server_round, parameters, config, client_manager)
-        return [(proxy, EvaluateIns(model, own)) for proxy, model, own in asked]
+        return [(proxy, EvaluateIns(model, node_config)) for proxy, model, node_config in asked]
 
     def aggregate_evaluate(
         self, server_round: int, results: list[tuple[ClientProxy, EvaluateRes]], failures: list[Any]
@@ -169,10 +171,10 @@ class OldStrategy(OldApiStrategy):
             if (proxy := by_node.get(message.metadata.dst_node_id)) is not None:  # it may have left meanwhile
                 sent = next(iter(message.content.array_records.values()), model)
                 # Clients of the old API keep no estimate: they send whole updates.
-                told = [record for name, record in message.content.config_records.items() if name != ESTIMATE]
-                own = {name: x for record in told for name, x in record.items()}
+                configs = [record for name, record in message.content.config_records.items() if name != ESTIMATE]
+                node_config = {name: x for record in configs for name, x in record.items()}
                 if _ROUND not in config:
-                    own.pop(_ROUND, None)  # the new API's; an old client may take no key that it does not know
+                    node_config.pop(_ROUND, None)  # the new API's; an old client may take no key that it does not know
                 same = parameters if sent == model else parameters_of(wire.from_arrays(sent).values())
-                asked.append((proxy, same, cast(dict[str, Scalar], own)))
+                asked.append((proxy, same, cast(dict[str, Scalar], node_config)))
         return asked

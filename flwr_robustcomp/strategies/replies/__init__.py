@@ -1,4 +1,4 @@
-"""What comes back from nodes: screened, read, or rejected with a reason. It asks nothing of a strategy."""
+"""Screening: each reply is accepted, or rejected with a reason."""
 
 from __future__ import annotations
 

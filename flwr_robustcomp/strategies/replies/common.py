@@ -205,12 +205,12 @@ def read_metrics(
 
 def common_to_most(forms: Sequence[AbstractSet[Form]]) -> set[Form]:
     """Return what more than half of some sets have: a minority of clients can neither add to it nor take anything away."""
-    counts = Counter(form for one in forms for form in one)
+    counts = Counter(form for reply_forms in forms for form in reply_forms)
     return {form for form, count in counts.items() if 2 * count > len(forms)}
 
 
 def counted_drops(dropped: Iterable[str]) -> dict[str, int]:
-    """Return how many replies lost each metric; beyond 64 names, which liars can choose, the others are counted together."""
+    """Return how many replies lost each metric; beyond 64 names, which clients can choose, the rest count as one."""
     counts = Counter(dropped)
     named = dict(sorted(counts.items(), key=lambda item: (-item[1], item[0]))[:_MAX_DROPPED_NAMES])
     rest = counts.total() - sum(named.values())

@@ -95,9 +95,9 @@ class EvaluationReceiver:
         accepted, self.rejected = inbox.close()
         if late := sorted(requests.keys() - inbox.nodes):
             LOG.warning("aggregate_evaluate: %s", late_in_words(late))
-        for one in self.rejected:
-            LOG.warning("aggregate_evaluate: rejected node %d (%s): %s", one.node_id, one.reason, one.detail)
-        self.dropped = counted_drops(name for one in accepted for name in one.dropped)
+        for rejection in self.rejected:
+            LOG.warning("aggregate_evaluate: rejected node %d (%s): %s", rejection.node_id, rejection.reason, rejection.detail)
+        self.dropped = counted_drops(name for reply in accepted for name in reply.dropped)
         if self.dropped:
             LOG.warning("aggregate_evaluate: %s", drops_in_words(self.dropped))
         if self.weight_required and accepted and not any(reply.metrics[self.weight_key] for reply in accepted):

@@ -50,12 +50,12 @@ def further_arrays(update: Update, key: str, like: Mapping[str, Tensor]) -> dict
     record = update.message.content.get(key)
     if not isinstance(record, ArrayRecord) or record.keys() != like.keys():
         return None
-    found: dict[str, Tensor] = {}
+    records: dict[str, Tensor] = {}
     for name, wanted in like.items():
         try:
-            found[name] = wire.read_dense(record[name], tuple(wanted.shape), wanted.dtype)
+            records[name] = wire.read_dense(record[name], tuple(wanted.shape), wanted.dtype)
         except WireError:
             return None
-        if found[name].is_floating_point() and not bool(torch.isfinite(found[name]).all()):
+        if records[name].is_floating_point() and not bool(torch.isfinite(records[name]).all()):
             return None
-    return found
+    return records

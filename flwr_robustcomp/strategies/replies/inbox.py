@@ -221,4 +221,6 @@ class Inbox(Generic[T]):
                 values.append(cast("T", node.value))
             else:
                 rejected += node.rejections(node_id)
-        return values, sorted(rejected, key=lambda one: (one.node_id, one.reason, one.detail, one.code or 0))
+        return values, sorted(
+            rejected, key=lambda rejection: (rejection.node_id, rejection.reason, rejection.detail, rejection.code or 0)
+        )

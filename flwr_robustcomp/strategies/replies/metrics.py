@@ -1,4 +1,4 @@
-"""What a round says about its clients' metrics: of each one the median over those who report it, and how many these are."""
+"""Robust aggregation of client metrics: medians and counts."""
 
 from __future__ import annotations
 
@@ -39,9 +39,9 @@ def medians(metrics: Sequence[Metrics], weight_key: str) -> MetricRecord:
 
     Notes
     -----
-    f liars with 2 f < m can neither add a metric nor suppress one that every honest client reports. While 2 f < n, the median
-    lies within the range of the honest values: both middle values of an even n do, and so does their mean. A metric that some
-    honest clients leave out has a smaller n, which is why n is told.
+    f Byzantine clients with 2 f < m can neither add a metric nor suppress one that every honest client reports. While 2 f < n,
+    the median lies within the range of the honest values: both middle values of an even n do, and so does their mean. A metric
+    that some honest clients leave out has a smaller n, which is why n is told.
     """
     metrics = [client for client in metrics if client.get(weight_key) != 0] or metrics
     agreed, forms = _agreed(metrics, weight_key)
@@ -121,11 +121,11 @@ def filled_contents(metrics: Sequence[Metrics], weights: Sequence[int | float], 
         RecordDict(
             {
                 "metrics": MetricRecord(
-                    {weight_key: weight, **{f[0]: one[f[0]] if f in own else value for f, value in middle.items()}}
+                    {weight_key: weight, **{f[0]: reported[f[0]] if f in form else value for f, value in middle.items()}}
                 )
             }
         )
-        for one, own, weight in zip(metrics, forms, weights, strict=True)
+        for reported, form, weight in zip(metrics, forms, weights, strict=True)
     ]
 
 
@@ -135,14 +135,14 @@ def _key(form: _Form) -> str:
 
 def _of(form: _Form, metrics: Sequence[Metrics], forms: Sequence[set[_Form]]) -> list[Any]:
     """Return the values of a metric of those who report it in this form."""
-    return [one[form[0]] for one, own in zip(metrics, forms, strict=True) if form in own]
+    return [reported[form[0]] for reported, reply_forms in zip(metrics, forms, strict=True) if form in reply_forms]
 
 
 def _agreed(metrics: Sequence[Metrics], weight_key: str) -> tuple[set[_Form], list[set[_Form]]]:
     """Return the forms that more than half of the clients have, and the forms that each has."""
     forms = [
-        {(key, len(value) if isinstance(value, list) else None) for key, value in one.items() if key != weight_key}
-        for one in metrics
+        {(key, len(value) if isinstance(value, list) else None) for key, value in reported.items() if key != weight_key}
+        for reported in metrics
     ]
     return common_to_most(forms), forms
 

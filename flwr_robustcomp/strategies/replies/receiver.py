@@ -185,14 +185,15 @@ class UpdateReceiver:
     def stand_in(self, screened: Screened, replies: Iterable[Message]) -> None:
         """Let late replies to the last round stand in for nodes that have not replied to this one, in place.
 
-        A node has one update in a round, and only if it was asked there. Otherwise liars who reply late could meet in a round
-        that was sampled without them. What is older than the last round, or was taken of a model of other arrays, is left out.
+        A node has one update in a round, and only if it was asked there. Otherwise Byzantine clients who reply late could meet
+        in a round that was sampled without them. What is older than the last round, or was taken of a model of other arrays, is
+        left out.
         """
         last, now = self._last, self.expected
         if last is None or now.personal or (last.layout, last.spans) != (now.layout, now.spans):
             return
-        found = screen(replies, last)
-        late = [update for update in found.accepted if update.node_id in screened.late]
+        stand_ins = screen(replies, last)
+        late = [update for update in stand_ins.accepted if update.node_id in screened.late]
         screened.accepted = sorted([*screened.accepted, *late], key=lambda update: update.node_id)
         screened.stand_ins = tuple(update.node_id for update in late)
-        screened.norms |= {node: found.norms[node] for node in screened.stand_ins if node in found.norms}
+        screened.norms |= {node: stand_ins.norms[node] for node in screened.stand_ins if node in stand_ins.norms}

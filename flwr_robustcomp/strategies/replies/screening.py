@@ -260,13 +260,24 @@ def _read(node_id: int, message: Message, size: Size, expected: RoundRequest) ->
     norm = (
         None if expected.norm_order is None else _reported_norm(message.content, payloads, expected.spans, expected.norm_order)
     )
-    told, dropped = read_metrics(metrics, expected.weight_key, expected.weight_required, ours=(DELTA_METRIC,))
-    delta = told.pop(DELTA_METRIC, None)  # not for the strategies' metric aggregation, which takes means
+    reported, dropped = read_metrics(metrics, expected.weight_key, expected.weight_required, ours=(DELTA_METRIC,))
+    delta = reported.pop(DELTA_METRIC, None)  # not for the strategies' metric aggregation, which takes means
     delta = None if isinstance(delta, list | None) else float(delta)
-    weight = float(str(told.get(expected.weight_key, 0)))
+    weight = float(str(reported.get(expected.weight_key, 0)))
     tied = {name: source for name, source in tied.items() if expected.are_equal(name, source)}
     return Update(
-        _without_model(message, arrays), node_id, payloads, aside, norm, told, delta, tuple(dropped), weight, exact, tied, key
+        _without_model(message, arrays),
+        node_id,
+        payloads,
+        aside,
+        norm,
+        reported,
+        delta,
+        tuple(dropped),
+        weight,
+        exact,
+        tied,
+        key,
     )
 
 

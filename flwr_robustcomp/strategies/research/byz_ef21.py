@@ -41,8 +41,8 @@ class ByzEF21(NodeVectors):
 
     Notes
     -----
-    Where updates settle, the differences vanish, and with them what compression adds. So filters see honest nodes as unlike as
-    they are, however few bits they send. `theory.ByzEF21BC` has the theorem: any delta > 0 will do. With
+    Where updates settle, the differences vanish, and with them what compression adds. So filters see honest nodes as
+    heterogeneous as they are, however few bits they send. `theory.ByzEF21BC` has the theorem: any delta > 0 will do. With
     ``ClientMomentum(beta, double=True)`` on the nodes it is Byz-DM21, made for gradients of small batches.
 
     *Unbiased compressors* need not contract. Through them a node mends only a part of what g_i is off by (`estimates.mended`).
@@ -91,8 +91,11 @@ class ByzEF21(NodeVectors):
         """Name to each node the estimate that the server has of it."""
         held = self.vectors_in(self.carried)
         return [
-            addressed(RecordDict({**one.content, ESTIMATE: _name(held.get(one.metadata.dst_node_id)).record()}), one.metadata)
-            for one in messages
+            addressed(
+                RecordDict({**message.content, ESTIMATE: _name(held.get(message.metadata.dst_node_id)).record()}),
+                message.metadata,
+            )
+            for message in messages
         ]
 
     def estimate_of(self, node_id: int) -> Tensor | None:
@@ -101,11 +104,11 @@ class ByzEF21(NodeVectors):
 
     def changed(self, vector: Tensor | None, update: Update, round_: Round) -> Tensor:
         """Add the difference to the estimate that it was taken from; without one, it is the update."""
-        told, dtype = Estimate.told_by(update.message), round_.layout.working_dtype
-        if told is not None and told.digest != _name(vector).digest:
+        reported, dtype = Estimate.told_by(update.message), round_.layout.working_dtype
+        if reported is not None and reported.digest != _name(vector).digest:
             # A late reply can be the difference from an estimate that is gone: by itself it says nothing of the update.
             return torch.zeros(round_.layout.dim, dtype=dtype) if vector is None else vector
-        whole = told is None or told.anew
+        whole = reported is None or reported.anew
         return moved(None if whole else vector, update.payloads, round_.spans, dtype)
 
 

@@ -101,7 +101,9 @@ class FedNL(ByzEF21):
             return outcome
         before, after = self.vectors_in(state), self.vectors_in(outcome.state)
         now = {node: after[node] for node in round_.nodes}
-        changes = [vector_norm(one[d:] - before[node][d:] if node in before else one[d:], 2) for node, one in now.items()]
+        changes = [
+            vector_norm(vector[d:] - before[node][d:] if node in before else vector[d:], 2) for node, vector in now.items()
+        ]
         # Thresholds on the changes themselves would always drop the nodes that have most to tell (docs/adr/0057).
         learnt = _dense(RobustCompressed.aggregate(self, _part(round_, now, d, round_.layout.dim), {}).step)
         direction = self._solved(learnt.reshape(d, d), _dense(outcome.step), changes)
@@ -129,7 +131,7 @@ def _part(round_: Round, vectors: Mapping[int, Tensor], start: int, stop: int) -
     dtype = round_.layout.working_dtype
     layout = Layout.of({"part": torch.zeros((), dtype=dtype).expand(stop - start)}, uncompressed=())
     span = Span(None, (stop - start,), dtype, 0, stop - start, Identity())
-    return as_sent(replace(round_, layout=layout, spans=[span]), {node: one[start:stop] for node, one in vectors.items()})
+    return as_sent(replace(round_, layout=layout, spans=[span]), {node: vector[start:stop] for node, vector in vectors.items()})
 
 
 def _dense(step: Tensor | PackedSum) -> Tensor:

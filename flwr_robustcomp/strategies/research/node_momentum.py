@@ -31,8 +31,8 @@ class NodeMomentum(NodeVectors):
 
     Notes
     -----
-    Made for ``RandomK(unbiased=True, shared=True)``. One mask a round for all nodes leaves honest payloads as unlike as the
-    updates are, and no more: nodes with equal updates send equal bytes. The momentum averages over the masks of about 1 /
+    Made for ``RandomK(unbiased=True, shared=True)``. One mask a round for all nodes leaves honest payloads as heterogeneous as
+    the updates are, and no more: nodes with equal updates send equal bytes. The momentum averages over the masks of about 1 /
     (1 - beta) rounds. With a robust filter the mean squared gradient then falls to a floor that the dissimilarity of the nodes
     sets (Gupta et al. 2025, "Reconciling Communication Compression and Byzantine-Robustness in Distributed Learning").
     `theory.RoSDHB` says how high that floor is, and which steps are small enough. Nodes keep no state.

@@ -176,11 +176,11 @@ class NodeVectors(RobustCompressed):
 
     def check_carried(self, state: Mapping[str, Tensor], d: int | None = None, dtype: torch.dtype | None = None) -> None:
         """Refuse anything but vectors of nodes, and what the step can have left."""
-        own, others = self._divided(state)
-        for number in own:
+        vectors, others = self._divided(state)
+        for number in vectors:
             require(number.isascii() and number.isdecimal(), f"the node of a {self.what}", number, "a node id")
         kept = dtype if dtype is None else self._kept(dtype)
-        check_vectors(f"the {self.what} of", {f"node {number}": vector for number, vector in own.items()}, d, kept)
+        check_vectors(f"the {self.what} of", {f"node {number}": vector for number, vector in vectors.items()}, d, kept)
         super().check_carried(others, d, dtype)
 
     def aggregate(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
@@ -219,15 +219,21 @@ class NodeVectors(RobustCompressed):
     def restore(self, state: RecordDict) -> None:
         """Go on from what `state` returned."""
         super().restore(state)
-        own, others = self._divided(self.carried)
-        if own:
-            self._expect(2 * len(own), max(vector.nbytes for vector in own.values()))
-            self.carried = {**others, **{f"{self.what} {node}": self.vector_memory.put(vector) for node, vector in own.items()}}
+        vectors, others = self._divided(self.carried)
+        if vectors:
+            self._expect(2 * len(vectors), max(vector.nbytes for vector in vectors.values()))
+            self.carried = {
+                **others,
+                **{f"{self.what} {node}": self.vector_memory.put(vector) for node, vector in vectors.items()},
+            }
 
     def handed(self) -> dict[str, Tensor]:
         """Return what the last round left: the vectors themselves, which nobody writes to, and copies of all else."""
-        own, others = self._divided(self.carried)
-        return {**{name: vector.clone() for name, vector in others.items()}, **{f"{self.what} {n}": own[n] for n in own}}
+        vectors, others = self._divided(self.carried)
+        return {
+            **{name: vector.clone() for name, vector in others.items()},
+            **{f"{self.what} {n}": vectors[n] for n in vectors},
+        }
 
     def _kept(self, dtype: torch.dtype) -> torch.dtype:
         """Return the dtype in which the vectors are kept, given the working precision."""
@@ -240,8 +246,8 @@ class NodeVectors(RobustCompressed):
     def _divided(cls, state: Mapping[str, Tensor]) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
         """Return the vectors of nodes by what stands for the node, and what else there is by its name."""
         prefix = f"{cls.what} "
-        own = {name.removeprefix(prefix): vector for name, vector in state.items() if name.startswith(prefix)}
-        return own, {name: vector for name, vector in state.items() if not name.startswith(prefix)}
+        vectors = {name.removeprefix(prefix): vector for name, vector in state.items() if name.startswith(prefix)}
+        return vectors, {name: vector for name, vector in state.items() if not name.startswith(prefix)}
 
 
 def as_sent(round_: Round, vectors: Mapping[int, Tensor]) -> Round:

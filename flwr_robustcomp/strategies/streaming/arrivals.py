@@ -1,4 +1,4 @@
-"""How long a round waits, and for how many: a deadline, a surplus of nodes, late replies, and what stays in memory."""
+"""`Arrivals`: deadlines, stragglers, late replies and the memory limit."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ _LEAST = 60.0
 class Patience:
     """Ends the wait for stragglers at a multiple of the time that most nodes took.
 
-    While fewer than half of the nodes lie, an honest node is among the first half. So liars can neither hold up a round for
-    longer, nor end it before a node that takes less than ``factor`` times as long as the fastest honest one.
+    While fewer than half of the nodes lie, an honest node is among the first half. So Byzantine clients can neither hold up a
+    round for longer, nor end it before a node that takes less than ``factor`` times as long as the fastest honest one.
 
     Parameters
     ----------
@@ -93,10 +93,10 @@ class Arrivals:
     *A busy node gets no further message* until it has answered the last one. A SuperNode works off its messages in order, so a
     slow one would fall further behind in every round.
 
-    *Liars answer first.* With m nodes asked and s of them not waited for, the first m - s replies hold every liar, and the
-    honest nodes among the late ones are missing. So a ``trim`` that is a share counts the late nodes too: it stands for as many
-    liars as if all had replied. A strategy that needs n replies against t liars can leave out m - n nodes, and the first round
-    refuses a larger surplus.
+    *Byzantine clients answer first.* With m nodes asked and s of them not waited for, the first m - s replies hold every
+    Byzantine client, and the honest nodes among the late ones are missing. So a ``trim`` that is a share counts the late nodes
+    too: it stands for as many Byzantine clients as if all had replied. A strategy that needs n replies against t Byzantine
+    clients can leave out m - n nodes, and the first round refuses a larger surplus.
 
     Examples
     --------
@@ -149,7 +149,7 @@ class Arrivals:
 
     def limit(self, timeout: float | None) -> float | None:
         """Return after how many seconds a round goes on in any case; None for never."""
-        return min((one for one in (timeout, self.deadline) if one is not None), default=None)
+        return min((seconds for seconds in (timeout, self.deadline) if seconds is not None), default=None)
 
 
 def _is_number(value: object) -> bool:

@@ -198,7 +198,7 @@ class Downloads:
 
         A slow reply is yielded by a later call. A node has one at most: its next one takes the place of one that is not there.
         """
-        under_way = {one.request.message_id for one in self._slow.values()}
+        under_way = {download.request.message_id for download in self._slow.values()}
         left = {key: request for key, request in requests.items() if key not in under_way}
         replies = announced(self._grid, left, self._largest()) if self._guarded else None
         if replies is None:
@@ -440,7 +440,7 @@ class GridStream(Stream):
 
     def _look(self) -> Iterator[list[Message]]:
         for there in self._downloads.pull({**self._waiting, **self._overdue.requests()}):
-            came = [one for one in there if not self._overdue.took(one)]
+            came = [reply for reply in there if not self._overdue.took(reply)]
             if came:
                 now = time.monotonic()
                 for reply in came:

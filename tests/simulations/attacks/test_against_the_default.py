@@ -24,11 +24,10 @@ from flwr_robustcomp.simulations.attacks import (
     Seen,
     WarmUp,
 )
-from flwr_robustcomp.simulations.attacks.clip_aware import clipping_radius
-from flwr_robustcomp.simulations.attacks.cluster_mimic import largest_cluster, thin_coordinates
-from flwr_robustcomp.simulations.attacks.lengths import against, honest_length
-from flwr_robustcomp.simulations.attacks.residual_pumping import leading_direction
-from flwr_robustcomp.simulations.attacks.unseen import CHAIN, largest_scale, largest_unseen
+from flwr_robustcomp.simulations.attacks.against_norms import clipping_radius
+from flwr_robustcomp.simulations.attacks.against_spectral import largest_cluster, thin_coordinates
+from flwr_robustcomp.simulations.attacks.over_time import leading_direction
+from flwr_robustcomp.simulations.attacks.search import CHAIN, against, honest_length, largest_scale, largest_unseen
 from tests.simulations.attacks.kit import everyone, gaussian, seen_of
 
 H, B, D = 15, 5, 300

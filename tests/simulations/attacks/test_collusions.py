@@ -27,8 +27,8 @@ from flwr_robustcomp.simulations.attacks import (
     Seen,
     UnderThreshold,
 )
-from flwr_robustcomp.simulations.attacks.little_is_enough import largest_z
-from flwr_robustcomp.simulations.attacks.under_threshold import largest_kept_norm, longest
+from flwr_robustcomp.simulations.attacks.against_norms import largest_kept_norm, longest
+from flwr_robustcomp.simulations.attacks.published import largest_z
 
 sizes = st.tuples(st.integers(2, 12), st.integers(1, 9), st.integers(1, 4), st.integers(0, 10**6))
 

@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass
 
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.theory.primal_feedback import bound_of_descent, check_mean_smoothness, largest_fraction
+from flwr_robustcomp.theory.research.primal_feedback import bound_of_descent, check_mean_smoothness, largest_fraction
 
 __all__ = ["ByzDashaPage"]
 
@@ -63,7 +63,7 @@ class ByzDashaPage:
     errors of nodes add up, with 1 + rho in the place of rho + 1/sqrt(n). So unbiased compressors pay where there are many nodes
     and the aggregator errs little.
 
-    *What it does not say.* Nobody may foresee coins, minibatches and draws of Q. Liars who know the run's seed do.
+    *What it does not say.* Nobody may foresee coins, minibatches and draws of Q. Byzantine clients who know the run's seed do.
 
     *Proof.* Capitals are roots of sums over t < T of expected squares, over honest i of their mean too; G is that of g_t. (i)
     in the proof of `PrimalErrorFeedback` holds with g_t itself: D^2 + (1 - x) G^2 - R^2 <= 2 gap / gamma, R that of grad F(w_t)

@@ -52,7 +52,7 @@ class TrimmedNewton:
     *What it says.* Near the minimum the distance falls by `factor` in each round, whatever the condition number is. For gamma =
     1 and mu = 0 that is `contraction`, or less if Q projects. A projection makes progress for some gamma if and only if delta >
     alpha / (1 - beta - alpha), as in `progress`; `best_step` can be far below 1. What remains is of the order zeta / lambda:
-    where F is flat, unlike nodes cost more than they cost a gradient method. Nothing remains where nothing is compressed or
+    where F is flat, non-IID nodes cost more than they cost a gradient method. Nothing remains where nothing is compressed or
     trimmed and all honest nodes have the same Hessian.
 
     *Proof.* Let z = w_t - w*, the gradient of ||w - w*||^2 / 2. The Newton direction of an honest node is nearly that: p_i = z

@@ -51,8 +51,8 @@ class RoSDHB:
         r = y R + x (W N^2 + 2 sqrt(W) N R + R^2) / 2 + gap / (gamma T).
 
     *What it says.* The floor for small steps is R^2. Without momentum it is rho^2 (1 + omega) zeta^2, which masks can attain. A
-    momentum takes it down towards (rho zeta)^2: filters then see nodes as unlike as their gradients are. With beta = 1 - 1 /
-    omega it is at most 3 (rho zeta)^2, for about a quarter of the largest step. Without momentum that step, 2 / (L_F (1 +
+    momentum takes it down towards (rho zeta)^2: filters then see nodes as heterogeneous as their gradients are. With beta = 1 -
+    1 / omega it is at most 3 (rho zeta)^2, for about a quarter of the largest step. Without momentum that step, 2 / (L_F (1 +
     omega)), is the largest there is. With it the proof asks for shorter steps than parabolas do.
 
     *Proof.* Let x_t = mean_i Q_t(a_i), m = mean_i m_i and r_t = g_t - m. Then u_t = w_t - gamma q / h m_{t-1} moves without

@@ -7,7 +7,12 @@ from dataclasses import dataclass
 
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.theory.lag import lag_factor
-from flwr_robustcomp.theory.primal_feedback import bound_of_descent, check_mean_smoothness, largest_fraction, largest_root
+from flwr_robustcomp.theory.research.primal_feedback import (
+    bound_of_descent,
+    check_mean_smoothness,
+    largest_fraction,
+    largest_root,
+)
 
 __all__ = ["ByzEF21BC", "FeedbackBothWays"]
 
@@ -39,7 +44,7 @@ class FeedbackBothWays:
 
         mean_{t<T} E||grad F(v_t)||^2 <= ((b c + sqrt(c^2 + (1 - b^2) A)) / (1 - b^2))^2 / (1 - x).
 
-    It is about v_t, the model that nodes hold. Unlike Theorem 3 it asks for no Lipschitz losses. With nodes alike, zeta = 0,
+    It is about v_t, the model that nodes hold. Unlike Theorem 3 it asks for no Lipschitz losses. With IID nodes, zeta = 0,
     the rate is 1/T; else c^2 = O(gamma^2), and gamma of the order T^(-1/3) gives T^(-2/3), the rate of Theorem 3.
 
     The lags multiply, and that is not the proof's fault: F(w) = L_F/2 w^2 with Q(z) = (1 + s_up) z and C(z) = (1 + s_down) z

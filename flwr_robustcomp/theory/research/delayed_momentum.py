@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.theory.lag import lag_factor
-from flwr_robustcomp.theory.primal_feedback import bound_of_descent, check_mean_smoothness, largest_fraction
+from flwr_robustcomp.theory.research.primal_feedback import bound_of_descent, check_mean_smoothness, largest_fraction
 
 __all__ = ["DeMoA", "sampling_failure"]
 

@@ -1,0 +1,5 @@
+"""Guarantees of the research algorithms and of the packed downlink."""
+
+from __future__ import annotations
+
+__all__ = []
