@@ -10,12 +10,14 @@ from typing import ClassVar
 import numpy as np
 import numpy.typing as npt
 
+from flwr_robustcomp._compat.renamed import renamed_method
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.vectors import Matrix, Vectors
 
 __all__ = ["Filter", "check_trim", "kept_rows", "shortening", "trim_of"]
 
 
+@renamed_method("reach", "norm_bound")
 @dataclass(frozen=True)
 class Filter(ABC):
     """A robust aggregation rule that needs inner products only; immutable, and free of any state.
@@ -50,9 +52,9 @@ class Filter(ABC):
 
     Notes
     -----
-    *What a filter promises* is `reach`: with at most ``trim`` Byzantine vectors, of any lengths and directions, the mean of
-    what it returns is at most `reach` R long. So a vector that the filter drops has no influence on what it keeps: whether it
-    is 10 or 10^100 times as long as the others, the outcome stays within the same bound. The default is no promise.
+    *What a filter promises* is `norm_bound`: with at most ``trim`` Byzantine vectors, of any lengths and directions, the mean
+    of what it returns is at most `norm_bound` R long. So a vector that the filter drops has no influence on what it keeps:
+    whether it is 10 or 10^100 times as long as the others, the outcome stays within the same bound. The default is no promise.
 
     Examples
     --------
@@ -91,7 +93,7 @@ class Filter(ABC):
         """Return C such that every vector it returns is at most C R long; infinite where nothing is promised of single ones."""
         return math.inf
 
-    def reach(self, m: int, trim: int) -> float:
+    def norm_bound(self, m: int, trim: int) -> float:
         """Return C such that the mean of what it returns is at most C R long, R the largest honest norm.
 
         Parameters

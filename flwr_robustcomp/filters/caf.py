@@ -65,7 +65,7 @@ class CAF(Filter):
         """Return 1."""
         return 1
 
-    def reach(self, m: int, trim: int) -> float:
+    def norm_bound(self, m: int, trim: int) -> float:
         """Return 1 + sqrt(2 h / (h - t)) (sqrt(t / h) + sqrt(m / (m - 2 t))) with h = m - t; infinite for t >= m/2."""
         if 2 * trim >= m:
             return math.inf

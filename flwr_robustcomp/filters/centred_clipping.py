@@ -61,7 +61,7 @@ class CentredClipping(Filter):
         """Return 1."""
         return 1
 
-    def reach(self, m: int, trim: int) -> float:
+    def norm_bound(self, m: int, trim: int) -> float:
         """Return 2 (1 + t/m)^(n - 1) - 1 after n steps; infinite for a fixed radius, which has nothing to do with R."""
         return math.inf if self.radius is not None else 2 * (1 + trim / m) ** (self.iterations - 1) - 1
 

@@ -268,7 +268,7 @@ def bounds_of(filters: Sequence[Filter], m: int, *, yielding: bool = False) -> B
             continue
         count = max(count, stage.least(trim))  # with fewer left, `chain` refuses
         bound = min(math.inf if stage.lengthens else bound, relief * gain * stage.longest(count, trim))
-        stage_bound = math.inf if stage.shares and spent else relief * stage.reach(count, trim)
+        stage_bound = math.inf if stage.shares and spent else relief * stage.norm_bound(count, trim)
         outcome = gain * (
             1.0 if trim == 0 and not stage.lengthens else stage_bound
         )  # without Byzantine clients, a combination of honest ones

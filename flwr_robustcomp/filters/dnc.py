@@ -74,7 +74,7 @@ class DnC(Filter):
         """Return m - n q."""
         return m - self.iterations * self._dropped(trim)
 
-    def reach(self, m: int, trim: int) -> float:
+    def norm_bound(self, m: int, trim: int) -> float:
         """Return 1 + 2 h / (h - t) sqrt(t m / (l (l - t))), l = m - n q and h = l + q - t, for n >= t; infinite for n < t."""
         left = self.left(m, trim)
         honest = left + self._dropped(trim) - trim

@@ -41,9 +41,9 @@ class FLTrust(Filter):
 
     *What is promised.* The outcome is a convex combination of vectors of length ||x_0||, whatever the clients send, and however
     many of them are Byzantine: it is at most ||x_0|| long, and its inner product with x_0 is positive. So an adversary chooses
-    a direction within the half-space of the root, and never a length. In the terms of `Filter.reach`: 1, where R is the largest
-    norm of the honest updates *and the root's*, for any ``trim``. The sum of the row can exceed 1, where honest updates are
-    shorter than the root (`lengthens`); so no bound of an earlier filter carries over, and this one takes its place.
+    a direction within the half-space of the root, and never a length. In the terms of `Filter.norm_bound`: 1, where R is the
+    largest norm of the honest updates *and the root's*, for any ``trim``. The sum of the row can exceed 1, where honest updates
+    are shorter than the root (`lengthens`); so no bound of an earlier filter carries over, and this one takes its place.
 
     *What is not.* All colluders can agree on one direction at an angle to the root, and outweigh the honest in it: then the
     step has a component that nobody honest asked for, up to ||x_0|| long. Nor is the mean unbiased where nodes are non-IID: an

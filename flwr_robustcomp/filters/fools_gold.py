@@ -44,8 +44,8 @@ class FoolsGold(Filter):
 
     *What it is for:* Sybils, who send the same over and over, while honest nodes differ from each other. *Its weakness* is the
     reverse. Where honest nodes are alike they are taken for Sybils: with IID data it weighs down whom it should keep, and the
-    step is shorter. One Byzantine node alone, or colluders who take care to differ, have weight 1. It promises no `reach`; put
-    a filter before it that bounds lengths.
+    step is shorter. One Byzantine node alone, or colluders who take care to differ, have weight 1. It promises no `norm_bound`;
+    put a filter before it that bounds lengths.
 
     Examples
     --------

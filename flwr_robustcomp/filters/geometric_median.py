@@ -64,7 +64,7 @@ class GeometricMedian(Filter):
         """Return 1."""
         return 1
 
-    def reach(self, m: int, trim: int) -> float:
+    def norm_bound(self, m: int, trim: int) -> float:
         """Return 1 + (4 + smoothing) h / (h - b) with b = ``trim`` and h = m - b."""
         return 1 + (4 + self.smoothing) * (m - trim) / (m - 2 * trim) if 2 * trim < m else math.inf
 

@@ -73,7 +73,7 @@ class Spectral(Filter):
     the mean of all is off the honest one by b Delta / k <= sqrt(kappa b lambda_H / (k (k - b))): with lambda_H = k sigma^2
     that is about sigma sqrt(kappa alpha), the order that no rule can beat for honest vectors of covariance at
     most sigma^2 I (Diakonikolas et al. 2016). Honest vectors that were dropped cost at most as much again. If the budget is
-    spent before the rule is met, what is left is `reach`.
+    spent before the rule is met, what is left is `norm_bound`.
 
     *Reach*, with R the largest honest norm and h the number of honest vectors. Stopped by a threshold, the bias above is at
     most R sqrt(kappa b / k), as lambda_H <= h R^2. With the budget spent on Byzantine vectors alone, none is left. Otherwise
@@ -138,7 +138,7 @@ class Spectral(Filter):
         """Return m - t."""
         return m - trim
 
-    def reach(self, m: int, trim: int) -> float:
+    def norm_bound(self, m: int, trim: int) -> float:
         """Return 1 plus the larger of the two shifts, in units of R; infinite where h <= B, for t just below m/2."""
         honest, crowd = m - trim, trim + (math.sqrt(2) - 1) * (math.ceil(trim / _STEPS) - 1)
         if honest <= crowd:

@@ -34,7 +34,7 @@ class Zeno(Filter):
 
     *What is promised.* With at most t Byzantine vectors each kept one scores at least as high as the worst honest one: either
     it is honest, or an honest one was dropped for it. So rho ||x||^2 <= loss(w) - s for each kept x, s being the least honest
-    score. That bounds lengths by the data, and not by R: alone `reach` promises nothing, and rho = 0 bounds nothing.
+    score. That bounds lengths by the data, and not by R: alone `norm_bound` promises nothing, and rho = 0 bounds nothing.
 
     Cost: one decoded update and one evaluation for each vector.
 

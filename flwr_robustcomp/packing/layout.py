@@ -138,7 +138,7 @@ class Layout:
         return {s.name: flat[s.start - first : s.stop - first].reshape(s.shape).to(s.dtype) for s in slots}
 
     def join(self, flat: Tensor, aside: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Return the whole model in its own order from the vector and the arrays that stood aside."""
+        """Return the whole model in its own order from the vector and the uncompressed buffers."""
         parts = {**self.split(flat), **aside}
         return {name: parts[name] for name in self.order}
 

@@ -11,6 +11,7 @@ from typing import ClassVar
 import numpy as np
 from torch import Tensor
 
+from flwr_robustcomp._compat.renamed import renamed_method
 from flwr_robustcomp.compressors import Compressor, Payload
 from flwr_robustcomp.filters import Bounds, Matrix
 
@@ -79,6 +80,7 @@ def surviving_shares(coefficients: Matrix, uncut: Matrix) -> Matrix:
     return sums * (np.count_nonzero(coefficients.any(axis=0)) / len(coefficients))
 
 
+@renamed_method("reach", "norm_bound")
 @dataclass(frozen=True)
 class Rule(ABC):
     """How the vectors that filters leave become one; immutable, and free of any state.
@@ -104,7 +106,7 @@ class Rule(ABC):
     def cut(self, k: int, trim: int) -> int:
         """Return how many of k values it cuts on each side of a coordinate, if ``trim`` Byzantine ones are expected."""
 
-    def reach(self, bounds: Bounds, trim: int) -> float:
+    def norm_bound(self, bounds: Bounds, trim: int) -> float:
         """Return C such that the outcome is at most C R long, R being the largest honest norm.
 
         Parameters
@@ -122,9 +124,9 @@ class Rule(ABC):
         most those of all k - trim honest vectors. How many there are, filters decide by what they see: the largest bound of all
         k that they can leave holds.
         """
-        return max(self._reach(k, bounds, trim) for k in range(bounds.count, bounds.most + 1))
+        return max(self._norm_bound(k, bounds, trim) for k in range(bounds.count, bounds.most + 1))
 
-    def _reach(self, k: int, bounds: Bounds, trim: int) -> float:
+    def _norm_bound(self, k: int, bounds: Bounds, trim: int) -> float:
         by_length = k / (k - 2 * self.cut(k, trim)) * bounds.longest
         return min(by_length, math.sqrt(k - trim) * bounds.gain) if k > 2 * trim else by_length
 
@@ -176,7 +178,7 @@ class Mean(Rule):
         """Return 0."""
         return 0
 
-    def reach(self, bounds: Bounds, trim: int) -> float:
+    def norm_bound(self, bounds: Bounds, trim: int) -> float:
         """Return the smaller of what the filters promise of their mean and of single vectors."""
         return min(bounds.longest, bounds.mean)
 

@@ -340,8 +340,8 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         # the kept.
         weights = outcome.weights if self._averages_buffers() and report.kept else None
         start = self._starting_model(weight_of)
-        aside = new_buffers(accepted, layout, start, weights) if outcome.aside is None else outcome.aside
-        moved = next_model(start, layout, spans, outcome.step, outcome.step_size, aside, self.radius, agreed_ties(accepted))
+        buffers = new_buffers(accepted, layout, start, weights) if outcome.buffers is None else outcome.buffers
+        moved = next_model(start, layout, spans, outcome.step, outcome.step_size, buffers, self.radius, agreed_ties(accepted))
         if moved is None:
             return self._skip(report, screened, "the step overflows the model's dtype")
         self.carried = outcome.state  # a step that was not made leaves nothing behind

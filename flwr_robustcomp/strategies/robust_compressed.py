@@ -15,6 +15,7 @@ from flwr.serverapp import Grid
 from torch import Tensor
 
 from flwr_robustcomp import wire
+from flwr_robustcomp._compat.renamed import renamed_method
 from flwr_robustcomp.component import resolve
 from flwr_robustcomp.compressors.ops.products import RUN
 from flwr_robustcomp.errors import ConfigurationError, require, require_one_of
@@ -80,6 +81,7 @@ _MANY = 1000
 """So many vectors tell whether a filter with a share for a trim drops any: one that shortens takes nothing off the others."""
 
 
+@renamed_method("reach", "norm_bound")
 class RobustCompressed(CompressedStrategy):
     """Filter packed updates by their norms and inner products, aggregate what is left, and step.
 
@@ -147,15 +149,15 @@ class RobustCompressed(CompressedStrategy):
     *Dropped before the filters*, and taken off what they may trim: updates that the length screen stops, and under a sketch
     those whose length it does not show (`sketch.misleading`). A sketch that shows the typical update wrongly is not used in
     that round. While fewer than half of the accepted replies are Byzantine, the aggregate is at most ``length_screen`` times as
-    long as the longest honest update, whatever the filters are; while the screen stops no honest one, at most `reach` times.
-    Where a filter trusts the root there is no length screen, arrays that travel uncompressed come from the root, and what is
-    promised is that filter's own, in which the root counts as honest.
+    long as the longest honest update, whatever the filters are; while the screen stops no honest one, at most `norm_bound`
+    times. Where a filter trusts the root there is no length screen, arrays that travel uncompressed come from the root, and
+    what is promised is that filter's own, in which the root counts as honest.
 
     Examples
     --------
     >>> from flwr_robustcomp import Drive, RobustCompressed
     >>> strategy = RobustCompressed(compressor=Drive())
-    >>> [one.name for one in strategy.filters], strategy.reach(20)
+    >>> [one.name for one in strategy.filters], strategy.norm_bound(20)
     (['loose-clipping', 'directions', 'spectral'], 1.5)
     """
 
@@ -259,7 +261,7 @@ class RobustCompressed(CompressedStrategy):
         other.filters = tuple(replace(stage, trim=trim) for stage in self.filters)
         return other
 
-    def reach(self, nodes: int) -> float:
+    def norm_bound(self, nodes: int) -> float:
         """Return how many times as long as the longest honest update the aggregate of so many replies can be, at most.
 
         It holds with at most as many Byzantine nodes as the filters trim, none where that is zero, and if the length screen
@@ -274,10 +276,10 @@ class RobustCompressed(CompressedStrategy):
         self.check_nodes(nodes)
         trim = trim_of(self.trim, nodes)
         bounds = bounds_of(fitted(self.filters, nodes), nodes, yielding=True)
-        filter_bound = self.rule.reach(bounds, trim) if self.sketch is None else math.inf
+        filter_bound = self.rule.norm_bound(bounds, trim) if self.sketch is None else math.inf
         screen = self._screen_for(nodes) or math.inf
         return min(
-            filter_bound, self.rule.reach(Bounds(screen, screen, math.inf, min(bounds.count, nodes - trim), nodes), trim)
+            filter_bound, self.rule.norm_bound(Bounds(screen, screen, math.inf, min(bounds.count, nodes - trim), nodes), trim)
         )
 
     def outside_theory(self, layout: Layout, nodes: int, adversary: Adversary = "arbitrary") -> tuple[int, str] | None:
@@ -286,7 +288,7 @@ class RobustCompressed(CompressedStrategy):
             return INFO, "no theorem covers unequal weights: the default filters bound lengths only (docs/roster.md)"
         if [type(stage) for stage in self.filters] == [Norm] and isinstance(self.rule, Mean):
             return None
-        return INFO, length_line(self.filters, self.rule, nodes, trim_of(self.trim, nodes), self.reach(nodes))
+        return INFO, length_line(self.filters, self.rule, nodes, trim_of(self.trim, nodes), self.norm_bound(nodes))
 
     def summary(self) -> None:
         """Log the configuration."""
@@ -387,7 +389,7 @@ class RobustCompressed(CompressedStrategy):
             weakened=weakened,
             survived=nothing | _by_node(left, survived),
             spread=spread_seen(self.filters, vectors, max(0, trim - len(stopped))),
-            aside=None if root is None else root.aside,
+            buffers=None if root is None else root.aside,
             filtered=verdicts(causes, lengths, _by_node(left, survived), _by_node(left, distances(vectors, survived))),
         )
 

@@ -127,7 +127,7 @@ class TrustedRoot:
         if "root" in wanted or (trusted and (round_.layout.uncompressed or self._statistics(round_))):
             x, aside = self._update(round_)
         if "root" not in wanted:
-            x = None  # trained for the arrays that stand aside alone
+            x = None  # trained for the uncompressed buffers alone
         if x is not None:
             norm = vector_norm(x, 2)
             require(0 < norm <= longest, "norm of the root's update", norm, f"above 0 and at most {longest:.2g}")
@@ -141,7 +141,7 @@ class TrustedRoot:
         return statistics_of(round_.model) if self.reply == "weights" and round_.packing.uncompressed else set()
 
     def _update(self, round_: Round) -> tuple[Tensor, dict[str, Tensor]]:
-        """Return x, shape (d,), and the arrays that stand aside."""
+        """Return x, shape (d,), and the uncompressed buffers."""
         layout = round_.layout
         try:
             trained = self.train(round_.number, wire.to_arrays(round_.model))

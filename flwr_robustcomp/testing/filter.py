@@ -90,13 +90,13 @@ def _least(one: Filter, count: int) -> None:
 
 
 @promise(
-    "with at most trim Byzantine clients the aggregate is at most reach times as long as the longest honest vector",
+    "with at most trim Byzantine clients the aggregate is at most norm_bound times as long as the longest honest vector",
     more=_more,
     d=_d,
     seed=_seeds,
     lengths=st.lists(st.tuples(_exponents, st.booleans()), min_size=1, max_size=9),
 )
-def _reach(one: Filter, more: int, d: int, seed: int, lengths: list[tuple[int, bool]]) -> None:
+def _norm_bound(one: Filter, more: int, d: int, seed: int, lengths: list[tuple[int, bool]]) -> None:
     rows = _rows(one, more, d, seed)
     m, attackers = len(rows), lengths[: trim_of(one.trim, len(rows))]
     promised = reach_of([one], m)
@@ -109,10 +109,12 @@ def _reach(one: Filter, more: int, d: int, seed: int, lengths: list[tuple[int, b
             10.0 ** (exponent / 3) * longest * (push if along else -rows[-1]) / np.linalg.norm(push if along else rows[-1])
         )
     made = float(np.linalg.norm(_shares(one, rows) @ rows))
-    hold(made <= promised * longest * (1 + 1e-9), f"it is {made / longest:.4g} times as long, and reach says {promised:.4g}")
+    hold(
+        made <= promised * longest * (1 + 1e-9), f"it is {made / longest:.4g} times as long, and norm_bound says {promised:.4g}"
+    )
 
 
-FILTER_PROMISES: tuple[Promise[Filter], ...] = (_weights, _order, _units, _agreement, _zeros, _least, _reach)
+FILTER_PROMISES: tuple[Promise[Filter], ...] = (_weights, _order, _units, _agreement, _zeros, _least, _norm_bound)
 """All that the contract suite of this package asks of each of its filters."""
 
 

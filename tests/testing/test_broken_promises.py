@@ -80,7 +80,7 @@ def test_a_filter_that_trusts_a_place_is_found() -> None:
         BrokenPromise, match=r"First.*: the order of the nodes does not matter\n.* has weight .* in another order"
     ):
         check_filter(First(trim=1))
-    with pytest.raises(BrokenPromise, match=r"with at most trim liars .*\n  but it is .* times as long, and reach says 1"):
+    with pytest.raises(BrokenPromise, match=r"with at most trim .*\n  but it is .* times as long, and norm_bound says 1"):
         check_filter(First(trim=1), besides=["order"])
 
 
@@ -112,7 +112,7 @@ def test_a_strategy_with_a_memory_of_its_own_is_found() -> None:
 
 def test_a_strategy_that_one_liar_moves_far_is_found() -> None:
     with pytest.raises(
-        BrokenPromise, match=r"Mean: as many liars as trim says .*\n.*\n  smallest example: seed = 0, exponent = 4"
+        BrokenPromise, match=r"Mean: as many .* as trim says .*\n.*\n  smallest example: seed = 0, exponent = 4"
     ):
         check_strategy(Mean(compressor=Drive()), besides=["moves", "state", "order"], examples=10)
 

@@ -91,8 +91,8 @@ class UpdateAttack(Attack, TrainingMod):
                 for name in norms:
                     norms[name] = vector_norm(x, float(name.removeprefix("norm-")))
         else:
-            x, aside = dense_update(layout, model, arrays, self.reply)
-            exchange.write(with_update(layout, model, self.transform(x, rng), aside, self.reply))
+            x, buffers = dense_update(layout, model, arrays, self.reply)
+            exchange.write(with_update(layout, model, self.transform(x, rng), buffers, self.reply))
 
     def generator(self, seed: int, round_: int, partition: int) -> np.random.Generator:
         """Return what a node draws from in a round."""

@@ -234,7 +234,7 @@ class CompressionMod(TrainingMod):
             rng = self.generator(seed_of(context, self.seed), server_round, partition_of(context))
         check_names(layout, exchange.arrays, partial=self.partial)
         exact, replied = self.exact_arrays(exchange), exchange.take()
-        names, aside = set(replied), read_aside(layout, model, replied)
+        names, buffers = set(replied), read_aside(layout, model, replied)
         for name in exact:
             del replied[name]  # so its update is zero
         # Copying one array over another could lengthen a clipped update.
@@ -260,7 +260,7 @@ class CompressionMod(TrainingMod):
                 held = residual * missing_entries(part.slots, names)  # what these arrays lack waits until they are sent again
                 residual = residual - held
             if bound is not None:
-                x, residual = within_clip(bound, model, x, aside | exact, residual, spans=part.spans, rng=rng), None
+                x, residual = within_clip(bound, model, x, buffers | exact, residual, spans=part.spans, rng=rng), None
             if estimate is not None:
                 x = estimate.difference(x, i)
             try:
@@ -278,7 +278,7 @@ class CompressionMod(TrainingMod):
                 dropped.append(buffer.finish())
             del buffer
         sent = dict(arrays)
-        for name, tensor in aside.items():
+        for name, tensor in buffers.items():
             arrays[name] = wire.to_array(tensor)
         exchange.write(arrays)
         content = exchange.answer.content

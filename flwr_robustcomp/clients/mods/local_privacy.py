@@ -140,7 +140,7 @@ class LocalPrivacy(TrainingMod):
             raise ConfigurationError(f"the model must hold floating arrays alone for LocalPrivacy, got {named}: use GroupNorm")
         further = _further_arrays(exchange)
         self._spend(context)  # first: an attempt that fails later may have revealed something
-        x, aside = dense_update(layout, exchange.model, exchange.arrays, self.reply)
+        x, buffers = dense_update(layout, exchange.model, exchange.arrays, self.reply)
         parts = [x, *(tensor.reshape(-1) for record in further.values() for tensor in record.values())]
         joint = torch.cat(parts) if further else x
         self.release(joint[None], [self.generator(self.seed, round_of(exchange.message), partition_of(context))])
@@ -148,7 +148,7 @@ class LocalPrivacy(TrainingMod):
         x = next(noisy).to(x.dtype)
         if self.deviation and self.reply == "weights":
             _keep_variances_positive(x, exchange)
-        exchange.write(with_update(layout, exchange.model, x, aside, self.reply))
+        exchange.write(with_update(layout, exchange.model, x, buffers, self.reply))
         for key, record in further.items():
             tensors = {name: next(noisy).reshape(tensor.shape).to(tensor.dtype) for name, tensor in record.items()}
             exchange.answer.content[key] = wire.to_arrays(tensors)

@@ -65,10 +65,10 @@ class ClientMomentum(TrainingMod):
 
     def rewrite(self, exchange: Exchange, context: Context) -> None:
         """Mix, remember, reply."""
-        x, aside = dense_update(exchange.layout, exchange.model, exchange.arrays, self.reply)
+        x, buffers = dense_update(exchange.layout, exchange.model, exchange.arrays, self.reply)
         (kept,) = self.mix(x[None], [context.state])
         context.state[MOMENTUM.record] = kept
-        exchange.write(with_update(exchange.layout, exchange.model, x, aside | self.exact_arrays(exchange), self.reply))
+        exchange.write(with_update(exchange.layout, exchange.model, x, buffers | self.exact_arrays(exchange), self.reply))
 
     def mix(self, rows: Tensor, states: Sequence[RecordDict]) -> list[ArrayRecord]:
         """Replace the updates of k nodes by their momenta; what this mod does, without any message.

@@ -139,9 +139,9 @@ class PAGE(TrainingMod):
             return answer
         before = self.exchange(earlier, answer)
 
-        x, aside = dense_update(now.layout, now.model, now.arrays, self.reply)
+        x, buffers = dense_update(now.layout, now.model, now.arrays, self.reply)
         x.sub_(dense_update(before.layout, before.model, before.arrays, self.reply)[0]).add_(kept)
-        now.write(with_update(now.layout, now.model, x, aside, self.reply))
+        now.write(with_update(now.layout, now.model, x, buffers, self.reply))
         _keep(x, now, context)
         return now.answer
 

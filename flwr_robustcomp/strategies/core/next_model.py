@@ -94,7 +94,7 @@ def median_aside(updates: Sequence[Update], layout: Layout) -> dict[str, Tensor]
     A median keeps the dtype, is a value that some node sent, and lies within the range of the honest nodes' values while
     they are the majority; a mean of counters is none of these.
     """
-    return {slot.name: _median([update.aside[slot.name] for update in updates]) for slot in layout.uncompressed}
+    return {slot.name: _median([update.buffers[slot.name] for update in updates]) for slot in layout.uncompressed}
 
 
 def new_buffers(
@@ -105,7 +105,7 @@ def new_buffers(
     They are medians (`median_aside`), or with ``weights`` FedAvg's means. A node that did not send an array exactly counts as
     having left it unchanged, so Byzantine clients are a minority here whenever they are one of the round.
     """
-    columns = {slot.name: [update.aside[slot.name] for update in updates] for slot in layout.uncompressed}
+    columns = {slot.name: [update.buffers[slot.name] for update in updates] for slot in layout.uncompressed}
     for name, senders in Counter(name for update in updates for name in update.exact).items():
         if 2 * senders > len(updates):
             columns[name] = [update.exact.get(name, model[name]) for update in updates]

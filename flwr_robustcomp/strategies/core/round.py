@@ -12,6 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from flwr_robustcomp._compat.renamed import renamed_field
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters import Matrix, VectorSpread
 from flwr_robustcomp.filters.base import trim_of
@@ -205,6 +206,7 @@ class Round:
         return rows
 
 
+@renamed_field("aside", "buffers")
 @dataclass(frozen=True)
 class Outcome:
     """What a rule makes of a round: w_{t+1} = w_t - step_size * step.
@@ -229,7 +231,7 @@ class Outcome:
         Which share of each update went into the step, by node id, as in `RoundReport`. Empty where the rule does not say.
     spread : VectorSpread or None
         How heterogeneous the updates were, as filters on inner products saw them; None where none looked at these.
-    aside : mapping of str to Tensor, optional
+    buffers : mapping of str to Tensor, optional
         The new values of the arrays that travel uncompressed; by default medians of what the nodes sent.
     filtered : mapping of int to Verdict
         Why updates were dropped or clipped, by node id.
@@ -252,7 +254,7 @@ class Outcome:
     weakened: str | None = None
     survived: Mapping[int, float] = field(default_factory=dict)
     spread: VectorSpread | None = None
-    aside: Mapping[str, Tensor] | None = None
+    buffers: Mapping[str, Tensor] | None = None
     filtered: Mapping[int, Verdict] = field(default_factory=dict)
 
 

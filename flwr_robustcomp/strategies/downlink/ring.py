@@ -126,11 +126,11 @@ class Ring:
 
     def _change(self, model: Mapping[str, Tensor], step: float | None) -> tuple[Change, Replica]:
         """Return the change that is sent, and the replica after it: the coarsest that does not lag too far behind."""
-        version, aside = self.replica.version + 1, self.downlink.uncompressed
+        version, buffers = self.replica.version + 1, self.downlink.uncompressed
         rungs = self.downlink.rungs if self.replica.version else (self.downlink.model,)
         for rung in rungs:
             compressor = None if rung is None else rung.for_round(version)
-            change = change_to(model, self.replica, compressor, aside)
+            change = change_to(model, self.replica, compressor, buffers)
             replica = self.replica.after(change)
             if rung is rungs[-1] or step is None or distance(model, replica.arrays) <= self.downlink.lag * step:
                 break

@@ -132,10 +132,10 @@ def local_models(
         request = expected.of(update.node_id)
         w = flattened.get([request], None, functools.partial(request.layout.flatten, request.model))
         step = decompress_spans(update.payloads, request.spans, w.dtype).mul_(step_size)
-        model = request.layout.join(step if reply == "update" else w - step, update.aside | update.exact)
+        model = request.layout.join(step if reply == "update" else w - step, update.buffers | update.exact)
         model |= {name: model[source] for name, source in update.tied.items()}
         if clipped and all(torch.equal(model[slot.name], request.model[slot.name]) for slot in request.layout.compressed):
-            model = request.layout.join(never_zero(w, step.zero_()), update.aside)
+            model = request.layout.join(never_zero(w, step.zero_()), update.buffers)
         if changed is not None:
             changed.update(name for name in model.keys() - changed if not _equal(model[name], request.model[name]))
         yield model

@@ -181,9 +181,9 @@ def _others(metrics: Mapping[str, Scalar], numbers: Mapping[str, Any]) -> dict[s
 
 def _arrays(result: FitRes, expected: RoundRequest) -> ArrayRecord:
     """Name a packed reply's tensors: the spans, the uncompressed arrays, the exact ones, as `CompressionMod` writes them."""
-    spans, aside = expected.spans, expected.layout.uncompressed
+    spans, buffers = expected.spans, expected.layout.uncompressed
     tensors, first, record = result.parameters.tensors, result.parameters.tensor_type, ArrayRecord()
-    extra = len(tensors) - len(spans) - len(aside)
+    extra = len(tensors) - len(spans) - len(buffers)
     if not 0 <= extra <= (len(expected.layout.compressed) if f"{EXACT_METRIC}exact" in result.metrics else 0):
         for number, tensor in enumerate(tensors):
             record[str(number)] = Array("", (), first, tensor)
@@ -191,7 +191,7 @@ def _arrays(result: FitRes, expected: RoundRequest) -> ArrayRecord:
     stypes = stypes_from_text(result.metrics.get(STYPES_METRIC), first, len(tensors))
     for span, stype, tensor in zip(spans, stypes, tensors, strict=False):
         record[span.name or wire.MODEL_ARRAY] = Array(dtype_name(span.dtype), span.shape, stype, tensor)
-    dense = [*(slot.name for slot in aside), *map(wire.exact.array_name, range(extra))]
+    dense = [*(slot.name for slot in buffers), *map(wire.exact.array_name, range(extra))]
     for name, tensor in zip(dense, tensors[len(spans) :], strict=True):
         record[name] = Array("", (), "numpy.ndarray", tensor)  # npy bytes tell their own shape and dtype
     return record

@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
 from torch import Tensor
 
+from flwr_robustcomp._compat.renamed import renamed_field
 from flwr_robustcomp.compressors import Payload
 from flwr_robustcomp.errors import in_words, where
 from flwr_robustcomp.flower import LOG, SERVER_NODE_ID, Metadata
@@ -364,6 +365,7 @@ def _scalar_bytes(value: object) -> int:
     return max(8, value.bit_length() // 8) if isinstance(value, int) else 8
 
 
+@renamed_field("aside", "buffers")
 @dataclass(frozen=True, slots=True)
 class Update:
     """An accepted reply.
@@ -376,7 +378,7 @@ class Update:
         Its sender.
     payloads : tuple of Payload
         Q(x), one for each span.
-    aside : dict of str to Tensor
+    buffers : dict of str to Tensor
         The arrays that travelled uncompressed.
     reported_norm : float or None
         ||x||_q as reported, within the bounds that the payloads allow.
@@ -399,7 +401,7 @@ class Update:
     message: Message
     node_id: int
     payloads: tuple[Payload, ...]
-    aside: dict[str, Tensor]
+    buffers: dict[str, Tensor]
     reported_norm: float | None
     metrics: Metrics
     delta: float | None = None

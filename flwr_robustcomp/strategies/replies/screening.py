@@ -251,8 +251,9 @@ def _read(node_id: int, message: Message, size: Size, expected: RoundRequest) ->
             got = heapq.nsmallest(8, (name[:64] for name in arrays))
             raise Rejected(Reason.ARRAYS, f"arrays must be {sorted(names)[:8]}, got {got} ({len(arrays)})")
         payloads = tuple([reader.read(arrays[name]) for name, reader in expected.readers.items()])
-        aside = {
-            s.name: _aside(arrays[s.name], s.shape, s.dtype, expected.model.get(s.name)) for s in expected.layout.uncompressed
+        buffers = {
+            s.name: _read_buffer(arrays[s.name], s.shape, s.dtype, expected.model.get(s.name))
+            for s in expected.layout.uncompressed
         }
         exact = {name: _exact(arrays[sent_as], name, expected) for name, sent_as in exact_names.items()}
     except WireError as error:
@@ -269,7 +270,7 @@ def _read(node_id: int, message: Message, size: Size, expected: RoundRequest) ->
         _without_model(message, arrays),
         node_id,
         payloads,
-        aside,
+        buffers,
         norm,
         reported,
         delta,
@@ -311,10 +312,10 @@ def _exact(array: Array, name: str, expected: RoundRequest) -> Tensor:
     before = expected.model[name]
     if name not in expected.statistics and (before.ndim > 1 or bool(before.isfinite().all())):
         raise WireError(f"array {name!r} must be compressed, got its exact values: it holds no running statistics")
-    return _aside(array, before.shape, before.dtype, before)
+    return _read_buffer(array, before.shape, before.dtype, before)
 
 
-def _aside(array: Array, shape: torch.Size, dtype: torch.dtype, before: Tensor | None) -> Tensor:
+def _read_buffer(array: Array, shape: torch.Size, dtype: torch.dtype, before: Tensor | None) -> Tensor:
     if wire.is_packed(array):
         raise WireError(f"it must travel as it is, got {array.stype[:64]!r}: uncompressed must be equal on both sides")
     tensor = wire.read_dense(array, tuple(shape), dtype)

@@ -1,0 +1,55 @@
+"""Class decorators that keep the released name of a renamed member, without a warning."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable
+from operator import attrgetter
+from typing import Any, TypeVar
+
+__all__ = ["renamed_field", "renamed_method"]
+
+Class = TypeVar("Class", bound=type)
+
+
+def renamed_method(old: str, new: str) -> Callable[[Class], Class]:
+    """Let callers use, and subclasses override, either name."""
+
+    def mirror(cls: type) -> None:
+        method = next(vars(base)[name] for base in cls.__mro__ for name in (new, old) if name in vars(base))
+        for name in (old, new):
+            if inspect.getattr_static(cls, name, None) is not method:
+                setattr(cls, name, method)
+
+    def decorate(owner: Any) -> Any:
+        existing = vars(owner).get("__init_subclass__")
+
+        def init_subclass(cls: Any, /, **options: Any) -> None:
+            (existing.__get__(None, cls) if existing else super(owner, cls).__init_subclass__)(**options)
+            mirror(cls)
+
+        mirror(owner)
+        owner.__init_subclass__ = classmethod(init_subclass)
+        return owner
+
+    return decorate
+
+
+def renamed_field(old: str, new: str) -> Callable[[Class], Class]:
+    """Keep the old name of a frozen dataclass's field as an attribute and as a keyword, also of `dataclasses.replace`."""
+
+    def decorate(owner: Any) -> Any:
+        init = owner.__init__
+
+        @functools.wraps(init)
+        def init_by_either_name(self: Any, /, *args: Any, **fields: Any) -> None:
+            if old in fields:
+                fields[new] = fields.pop(old)
+            init(self, *args, **fields)
+
+        owner.__init__ = init_by_either_name
+        setattr(owner, old, property(attrgetter(new)))
+        return owner
+
+    return decorate
