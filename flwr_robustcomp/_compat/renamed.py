@@ -48,6 +48,9 @@ def renamed_field(old: str, new: str) -> Callable[[Class], Class]:
                 fields[new] = fields.pop(old)
             init(self, *args, **fields)
 
+        signature = inspect.signature(init)
+        alias = inspect.Parameter(old, inspect.Parameter.KEYWORD_ONLY, default=None)
+        vars(init_by_either_name)["__signature__"] = signature.replace(parameters=[*signature.parameters.values(), alias])
         owner.__init__ = init_by_either_name
         setattr(owner, old, property(attrgetter(new)))
         return owner
