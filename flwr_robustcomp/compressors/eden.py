@@ -236,7 +236,7 @@ class Eden(ScaledBlocks):
     Notes
     -----
     For a block x of B coordinates let y = R x, and z = sqrt(B) y / ||x||, of mean square 1. A rotated coordinate is close to
-    normal, so each z_j is rounded to the nearest level q_j of the Lloyd-Max table of the standard normal (`eden_levels`). Then
+    normal, so each z_j is rounded to the nearest level q_j of the Lloyd-Max table of the standard normal. Then
     Q(x) = R^T (c q), with c = <y, q> / ||q||^2, the scale of least error: ||Q(x) - x||^2 = ||x||^2 - <y, q>^2 / ||q||^2, at
     most sum_j (z_j - q_j)^2 ||x||^2 / B.
 

@@ -157,7 +157,7 @@ def segments_of(shapes: tuple[tuple[int, ...], ...]) -> Segments:
 #     header: that of Drive | bytes of the mask | whether sparse chunks travel as entries
 #     body:   mask | scales of the chunks that are sent | their signs | entries of the sparse chunks
 #
-# The mask says which `segments` are touched. A chunk without any is left out. A full chunk of which at most a fifth is touched
+# The mask says which segments are touched. A chunk without any is left out. A full chunk of which at most a fifth is touched
 # is *sparse*, as most of an embedding table is. Its 4096 signs would cost far more than its entries. So these entries travel
 # instead, at four bits each, and whoever reads them computes the signs. That arithmetic is exact on every processor: the client
 # knows what the server will find, and error feedback accounts for both roundings.
@@ -350,13 +350,13 @@ class MaskedDrive(AsValues):
     one basis, and norms, inner products, sums and rules by coordinates come from the packed bits of u.
 
     A rotation spreads its rounding error over a whole block, also over rows of zeros. Therefore a reply has a mask M of the
-    `segments` that it touches. Alone it decodes to Q(x) = M u, and an aggregate is masked by the union of its replies' masks: a
+    segments that it touches. Alone it decodes to Q(x) = M u, and an aggregate is masked by the union of its replies' masks: a
     frozen array, and a row that none of them touched, get exact zeros. A zero inside a touched row is an ordinary value.
 
     *Guarantee.* M x = x, so ||M u - x|| <= ||u - x||: the mask loses nothing (`delta_of`). Filters see the u that are added.
     The union is an orthogonal projection, so no mask, true or false, lengthens an aggregate.
 
-    *Wire.* An update that touches every segment travels as a payload of `Drive`, to the byte; any other in the `masked_form`.
+    *Wire.* An update that touches every segment travels as a payload of `Drive`, to the byte; any other in the masked form.
     Earlier clients send ``NonZeros(Drive())``, whose basis depends on their zeros. Such a reply is decoded by itself, and
     counts exactly in sums and inner products. For a sketch or a rule by coordinates it is quantised again in the shared basis.
 

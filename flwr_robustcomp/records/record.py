@@ -162,7 +162,7 @@ def read_records(
     path : Path
         A ``.jsonl`` file; one that is missing has no records.
     check : callable
-        Raises ValueError, with the reason, for an object that is no record of this file (see `record_lines`).
+        Raises ValueError, with the reason, for an object that is no record of this file (see `schema`).
     skip : callable
         Called with every line that is passed over, empty ones apart.
 

@@ -127,7 +127,7 @@ class TrimmedMean(Rule):
     def combine(
         self, out: Tensor, compressor: Compressor, payloads: Sequence[Payload], coefficients: Matrix, trim: int
     ) -> Mass:
-        """Add the trimmed mean; see `trimming`."""
+        """Add the trimmed mean."""
         return add_trimmed_mean(out, *used_columns(compressor, payloads, coefficients), self.cut(len(coefficients), trim))
 
 
@@ -159,5 +159,5 @@ class Median(Rule):
     def combine(
         self, out: Tensor, compressor: Compressor, payloads: Sequence[Payload], coefficients: Matrix, trim: int
     ) -> Mass:
-        """Add the median; see `trimming`."""
+        """Add the median."""
         return add_trimmed_mean(out, *used_columns(compressor, payloads, coefficients), self.cut(len(coefficients), trim))

@@ -2,7 +2,7 @@
 
 A set is written by its gaps, the numbers of places that are left out before each position. Gaps of a random set are geometric:
 their r lowest bits are close to uniform and travel as they are. Their quotients g >> r, in unary, make a string of independent
-bits, of which Tunstall's code (`tunstall`) leaves little more than the entropy.
+bits, of which Tunstall's code leaves little more than the entropy.
 
 r is the largest number for which at least half of the bits of that string are zeros. So their share of ones lies between 2/7
 and 1/2 whatever k and d are. A random set takes at most 1.5 % more than log2 C(d, k) bits, near 0.34 d, and less than 0.7 %

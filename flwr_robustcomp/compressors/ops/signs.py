@@ -4,7 +4,7 @@ Of two vectors over {-1, 1}, the product over B coordinates is B less twice the 
 {-1, 0, 1}, it is the number of places where neither is zero, less twice the number of those where the signs differ. These are
 whole numbers.
 
-*The order.* Coordinates are cut into `pieces`. The number of a piece is multiplied by the scale of the one vector, then by that
+*The order.* Coordinates are cut into `Pieces`. The number of a piece is multiplied by the scale of the one vector, then by that
 of the other, and pieces are added one after the other. Where a vector has one scale, whole numbers are added, and the scales
 come last.
 """
