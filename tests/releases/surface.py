@@ -76,10 +76,11 @@ def declared_members(cls):
 @functools.cache
 def commands():
     """Return the flags and arguments of each command, in the form of `parameters`."""
-    signatures = {}
-    for name, command in typer.main.get_command(resolve(".cli:app")).commands.items():
+    group, signatures = typer.main.get_command(resolve(".cli:app")), {}
+    context = typer.Context(group)
+    for name in group.list_commands(context):
         arguments, flags = [], []
-        for parameter in command.params:
+        for parameter in group.get_command(context, name).params:
             default = "" if parameter.required else f"={default_text(parameter.default)}"
             if parameter.param_type_name == "argument":
                 arguments.append(f"<{len(arguments) + 1}>{default}")
