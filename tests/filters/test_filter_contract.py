@@ -20,7 +20,7 @@ from flwr_robustcomp.filters import (
     Vectors,
     chain,
 )
-from flwr_robustcomp.testing import FILTER_PROMISES, Promise
+from flwr_robustcomp.testing import FILTER_PROMISES, BrokenPromise, Promise
 from tests.support.parts.filters import SAMPLES
 from tests.support.parts.vectors import known
 
@@ -44,13 +44,25 @@ def _left_out(rule: Filter) -> set[str]:
         return {"zeros"}  # it trusts no direction then, and says so
     if getattr(rule, "radius", None) is not None:
         return {"units", "agreement"}  # a radius has the vectors' unit
-    return {"units"} if getattr(rule, "rho", None) else set()  # a price of length has that of a loss
+    return set()
 
 
-@every
-@pytest.mark.parametrize("promise", FILTER_PROMISES, ids=lambda one: one.name)
+CASES = [(promise, rule) for promise in FILTER_PROMISES for rule in ALL]
+EXEMPT = [(promise, rule) for promise, rule in CASES if promise.name in _left_out(rule)]
+
+
+def _id(value) -> str:
+    return value.name if isinstance(value, Promise) else repr(value)
+
+
+@pytest.mark.parametrize(("promise", "rule"), [case for case in CASES if case not in EXEMPT], ids=_id)
 def test_every_filter_keeps_every_promise(promise: Promise[Filter], rule: Filter) -> None:
-    if promise.name not in _left_out(rule):
+    promise.search(rule, 20)
+
+
+@pytest.mark.parametrize(("promise", "rule"), EXEMPT, ids=_id)
+def test_a_filter_is_exempt_only_from_a_promise_that_it_breaks(promise: Promise[Filter], rule: Filter) -> None:
+    with pytest.raises(BrokenPromise):
         promise.search(rule, 20)
 
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
-from flwr.serverapp import Grid
+from flwr.serverapp import Grid, ServerApp
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower import server_context
@@ -150,9 +150,16 @@ def test_an_unchanged_user_app_runs(app: ClientApp | str) -> None:
         assert context.state["metrics"]["rounds"] == pytest.approx(4)  # every node counted all four: state persists
 
 
-def test_run_server_app() -> None:
-    with InProcessGrid(FROM_MODULE, 3) as grid:
-        run_server_app(user_app.server_app, grid)
+def test_run_server_app_passes_the_grid_and_its_run() -> None:
+    app, calls = ServerApp(), []
+
+    @app.main()
+    def main(grid, context):
+        calls.append((grid, context.run_id, context.run_config))
+
+    with InProcessGrid(FROM_MODULE, 3, run_config={"rounds": 4}) as grid:
+        run_server_app(app, grid)
+        assert calls == [(grid, grid.run.run_id, {"rounds": 4})]
 
 
 def test_the_servers_content_is_not_the_clients() -> None:
