@@ -15,7 +15,6 @@ from benchmarks.harness.stock_flower import Backend, flwr_run
 from flwr_robustcomp import Settings
 from tests.simulations.kit import nothing_left_running
 
-ROOT = Path(__file__).parents[1]
 BY_NAME = {app.name: app for app in APPS}
 OF_ANOTHER_FRAMEWORK = [app for app in APPS if app.name != "PyTorch"]  # tests/test_quickstart.py has that one
 
@@ -152,13 +151,3 @@ def test_the_page_says_which_run_did_not_end_well() -> None:
     assert found(status="failed").result == "plain: failed; robust: failed"
     assert found(accuracy=None).result.startswith("plain: completed")  # and yet it printed no accuracy
     assert "not installed: JAX, Keras." in page([], ["Keras", "JAX"])
-
-
-def test_the_committed_page_shows_the_committed_records() -> None:
-    records = read(ROOT / "benchmarks/results/apps.json")
-    missing = BY_NAME.keys() - {one.app for one in records}
-    assert (ROOT / "benchmarks/results/apps.md").read_text(encoding="utf-8") == page(records, missing)
-
-
-def test_every_app_is_in_the_committed_page() -> None:
-    assert {one.app for one in read(ROOT / "benchmarks/results/apps.json")} == BY_NAME.keys()

@@ -72,10 +72,6 @@ class Played:
         key = {"train": "robustcomp.bytes-sent", "evaluate": "robustcomp.evaluation-bytes-sent"}[phase]
         return sum(account[key] for account in self.accounts(phase).values())
 
-    def asked(self, phase: str) -> int:
-        """How many messages with a model went out in training or in evaluation, those that went again not counted."""
-        return sum(map(int, re.findall(rf"configure_{phase}: Sampled (\d+) nodes", self.log)))
-
     @property
     def sent(self) -> int:
         """Bytes that the strategy says it sent, training and evaluation."""

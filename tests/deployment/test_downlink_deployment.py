@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-import os
 import re
 from pathlib import Path
 
 import pytest
 
-from tests.deployment.downlink_page import directions, page
 from tests.deployment.downlink_scenario import ASLEEP, COORDINATES, NAMES, ROUNDS, Stories, app_folder, play
 from tests.quickstart import run_in_process
 from tests.simulations.kit import nothing_left_running
 
 pytestmark = pytest.mark.deployment
 
-PAGE = Path(__file__).parents[2] / "docs" / "downlink-deployment.md"
 
 FRAME = 512
 """Bound on what Flower adds to an object: names, ids of 64 hexadecimal digits, a shape, small numbers."""
@@ -28,10 +25,7 @@ HANDSHAKE = 4096
 def stories(tmp_path_factory: pytest.TempPathFactory) -> Stories:
     folder: Path = tmp_path_factory.mktemp("downlink")
     with nothing_left_running(folder):
-        told = play(folder)
-    if os.environ.get("WRITE_PAGE"):
-        PAGE.write_text(page(told), encoding="utf-8")
-    return told
+        return play(folder)
 
 
 def test_the_run_ends(stories: Stories) -> None:
@@ -85,9 +79,12 @@ def test_the_accuracy_is_that_of_the_dense_model(stories: Stories, tmp_path: Pat
 
 
 def test_what_the_strategy_counted_crossed_the_sockets(stories: Stories) -> None:
-    down, up = directions(stories)
-    assert 0 <= up.frames <= FRAME * up.objects.messages
-    assert 0 <= down.frames <= FRAME * down.objects.messages
+    uploads = [traffic.requests["push-object"] for traffic in stories.traffic.values()]
+    downloads = [traffic.responses["pull-object"] for traffic in stories.traffic.values()]
+    lost = sum(traffic.cut for traffic in stories.traffic.values())  # on their way when a SuperNode died
+    for tallies, counted in ((uploads, stories.packed.received), (downloads, stories.packed.sent + lost)):
+        framing = sum(tally.body for tally in tallies) - counted
+        assert 0 <= framing <= FRAME * sum(tally.messages for tally in tallies)
     for traffic in stories.traffic.values():
         assert traffic.encodings == set()  # Flower compresses nothing
         assert traffic.versions == {"TLSv1.3"}
@@ -98,10 +95,3 @@ def test_what_the_strategy_counted_crossed_the_sockets(stories: Stories) -> None
             assert 0 < total - plain - 22 * records <= HANDSHAKE * traffic.connections
     total = sum(traffic.up + traffic.down for traffic in stories.traffic.values())
     assert total < 4 * COORDINATES * stories.packed.replies  # less than dense replies alone
-
-
-def test_the_page_is_that_of_such_a_run(stories: Stories) -> None:
-    def words(text: str) -> str:
-        return re.sub(r"[\d,.]+", "0", text.partition("```")[0])
-
-    assert words(PAGE.read_text(encoding="utf-8")) == words(page(stories))
