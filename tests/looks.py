@@ -14,10 +14,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from flwr_robustcomp.flower import assume_identity
-from tests.axe import SCRIPT, barriers
 from tests.docs.blocks import ROOT
 from tests.simulations.kit import until
-from tests.simulations.report.browser import EXECUTABLE, Page, chromium
+from tests.support.browser import HAS_AXE, HAS_BROWSER, barriers, chromium, photograph, show
 from tests.watch.__main__ import record
 from tests.watch.test_live_page import serving
 
@@ -35,18 +34,18 @@ _DRAWN = """
 """
 
 
-def looks_of(page: Page, name: str, url: str, out: Path) -> Iterator[str]:
+def looks_of(page, name: str, url: str, out: Path) -> Iterator[str]:
     """Photograph a page four times, and yield what is wrong with it."""
     for width, dark in itertools.product(WIDTHS, (False, True)):
-        page.complaints.clear()
-        page.visit(url, width=width, dark=dark)
+        log = show(page, url, width=width, dark=dark)
         if name == "watch":
-            assert until(lambda: page.script("document.querySelectorAll('figure svg').length") == 5)
-        page.resize(width, min(page.script("document.documentElement.scrollHeight"), _HIGHEST))  # charts are drawn in sight
-        assert until(lambda: page.script(_DRAWN)), page.complaints
+            assert until(lambda: page.evaluate("document.querySelectorAll('figure svg').length") == 5)
+        height = min(page.evaluate("document.documentElement.scrollHeight"), _HIGHEST)
+        page.set_viewport_size({"width": width, "height": height})  # charts are drawn in sight
+        assert until(lambda: page.evaluate(_DRAWN)), log.complaints
         look = f"{name.replace('/', '-')}-{width}-{'dark' if dark else 'light'}"
-        page.photograph(out / f"{look}.png", height=_HIGHEST)
-        yield from (f"{look}: {one}" for one in (*page.complaints, *barriers(page)))
+        photograph(page, out / f"{look}.png", height=_HIGHEST)
+        yield from (f"{look}: {one}" for one in (*log.complaints, *barriers(page)))
 
 
 def main() -> int:
@@ -54,7 +53,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--out", type=Path, default=ROOT / "out", help="has `demo/report.html` and `site`; gets `looks`")
     out = parser.parse_args().out.resolve()
-    if EXECUTABLE is None or SCRIPT is None:
+    if not HAS_BROWSER or not HAS_AXE:
         sys.exit("needs Chromium, and the extra looks")
     looks = out / "looks"
     looks.mkdir(parents=True, exist_ok=True)
@@ -65,8 +64,8 @@ def main() -> int:
             urls = {"report": (out / "demo/report.html").as_uri(), "watch": server.url}
             urls |= {name: (out / f"site/{name}.html").as_uri() for name in PAGES}
             found = [one for name, url in urls.items() for one in looks_of(page, name, url, looks)]
-        page.visit(urls["report"], width=WIDTHS[0])
-        page.print(looks / "report.pdf")
+        show(page, urls["report"], width=WIDTHS[0])
+        page.pdf(path=looks / "report.pdf", print_background=True)
     print("\n".join([*found, f"{len(found)} findings; {4 * len(urls)} pictures and a PDF are in {looks}"]))
     return 1 if found else 0
 

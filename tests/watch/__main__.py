@@ -16,7 +16,7 @@ from flwr_robustcomp.simulations.app import CLIENT_APP
 from flwr_robustcomp.simulations.scenario.setup import make_problem, make_strategy
 from tests.docs.blocks import ROOT, blocks_of
 from tests.simulations.kit import until
-from tests.simulations.report.browser import chromium
+from tests.support.browser import chromium, photograph, show
 from tests.watch.test_live_page import serving
 
 WIDTH = 1200
@@ -38,16 +38,16 @@ def record(folder: Path) -> None:
         strategy.start(grid, to_arrays(problem.initial()), num_rounds=scenario.rounds, evaluate_fn=evaluate)
 
 
-def photograph(folder: Path, picture: Path) -> None:
+def photograph_run(folder: Path, picture: Path) -> None:
     """Save the whole page once all of its charts are drawn."""
     with serving(folder) as server, chromium() as page:
-        page.visit(server.url, width=WIDTH)
-        assert until(lambda: page.script("document.querySelectorAll('figure svg').length") == 5)
-        page.photograph(picture)
+        show(page, server.url, width=WIDTH)
+        assert until(lambda: page.evaluate("document.querySelectorAll('figure svg').length") == 5)
+        photograph(page, picture)
 
 
 if __name__ == "__main__":
     assume_identity(1)
     with tempfile.TemporaryDirectory() as place:
         record(Path(place))
-        photograph(Path(place), ROOT / sys.argv[1])
+        photograph_run(Path(place), ROOT / sys.argv[1])

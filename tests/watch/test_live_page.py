@@ -20,10 +20,9 @@ from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import RoundReport
 from flwr_robustcomp.watch.server import WatchServer
 from flwr_robustcomp.watch.watched import Watched
-from tests.axe import SCRIPT, barriers
 from tests.checkpoints.kit import APP, NODES, START
 from tests.simulations.kit import until
-from tests.simulations.report.browser import EXECUTABLE, chromium
+from tests.support.browser import HAS_AXE, barriers, chromium, needs_browser, show
 
 
 @contextmanager
@@ -87,7 +86,7 @@ class Run(Thread):
 
 
 @pytest.mark.processes
-@pytest.mark.skipif(EXECUTABLE is None, reason="no Chromium on this machine")
+@needs_browser
 def test_a_browser_follows_a_run_that_goes_on(tmp_path: Path) -> None:
     stops = {3: Event(), 6: Event()}
     run = Run(tmp_path, stops)
@@ -96,20 +95,20 @@ def test_a_browser_follows_a_run_that_goes_on(tmp_path: Path) -> None:
         with serving(tmp_path) as server, chromium() as page:
 
             def shows(selector: str, text: str) -> bool:
-                return until(lambda: text in (page.script(f"document.querySelector({selector!r})?.textContent") or ""))
+                return until(lambda: text in (page.evaluate(f"document.querySelector({selector!r})?.textContent") or ""))
 
-            page("Page.navigate", url=server.url)
+            log = show(page, server.url, width=1280)
             assert shows(".progress", "round 3, accuracy 20.0%"), "the round before its evaluation"
             assert shows("h1", "<b>ward</b>"), "a name is text"
             stops[3].set()
             assert shows(".progress", "round 6, accuracy 50.0%")
             stops[6].set()
             assert shows(".progress", "round 6, accuracy 60.0%")
-            assert until(lambda: page.script("document.querySelectorAll('figure svg').length") == 5)
+            assert until(lambda: page.evaluate("document.querySelectorAll('figure svg').length") == 5)
             assert shows("#answers", "times less than dense")
-            assert SCRIPT is None or barriers(page) == []
-            assert page.complaints == []
-            assert [url for url in page.requests if not url.startswith((server.url, "data:"))] == []
+            assert not HAS_AXE or barriers(page) == []
+            assert log.complaints == []
+            assert [url for url in log.requests if not url.startswith((server.url, "data:"))] == []
     finally:
         for stop in stops.values():
             stop.set()

@@ -5,11 +5,11 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from tests.simulations.report.browser import chromium
+from tests.support.browser import chromium, photograph, show
 
 if __name__ == "__main__":
     report, picture = map(Path, sys.argv[1:])
     with chromium() as page:
-        page.open(report.resolve(), width=1180)
-        below = page.script("document.querySelector('#c1-rounds').getBoundingClientRect().top")
-        page.photograph(picture, height=int(below))
+        show(page, report.resolve(), width=1180)
+        below = page.evaluate("document.querySelector('#c1-rounds').getBoundingClientRect().top")
+        photograph(page, picture, height=int(below))

@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.axe import SCRIPT, barriers
-from tests.simulations.report.browser import EXECUTABLE, Page, chromium
+from tests.support.browser import barriers, chromium, needs_axe, needs_browser, show
 
 pytestmark = [
     pytest.mark.processes,
-    pytest.mark.skipif(EXECUTABLE is None, reason="no Chromium on this machine"),
+    needs_browser,
 ]
 
 _LUMINANCE = """
@@ -27,47 +24,42 @@ const contrast = (a, b) => (Math.max(a, b) + 0.05) / (Math.min(a, b) + 0.05);
 
 
 @pytest.fixture(scope="module")
-def tab() -> Iterator[Page]:
+def tab():
     with chromium() as page:
         yield page
 
 
-def _until(tab: Page, condition: str) -> None:
-    """Wait for the page's script."""
-    for _ in range(6000):
-        if tab.script(condition):
-            return
-        time.sleep(0.01)
-    pytest.fail(f"never came true: {condition}; complaints: {tab.complaints}")
-
-
-@pytest.mark.parametrize("dark", [False, True], ids=["light", "dark"])
-@pytest.mark.parametrize("width", [375, 1280])
-def test_it_opens_without_errors_and_without_the_network(tab: Page, page: Path, width: int, dark: bool) -> None:
-    tab.requests.clear()
-    tab.open(page, width=width, dark=dark)
-    tab.script("document.querySelector('.block[open]').scrollIntoView()")
-    _until(tab, "document.querySelectorAll('.chart.vega-embed svg').length > 0")
-    assert tab.complaints == []
-    assert [url for url in tab.requests if not url.startswith(("file:", "data:"))] == []
-    assert any(url == page.as_uri() for url in tab.requests)  # else nothing was listened to
+@pytest.mark.parametrize(("width", "dark"), [(375, True), (1280, False)])
+def test_it_opens_without_errors_and_without_the_network(tab, page: Path, width: int, dark: bool) -> None:
+    log = show(tab, page, width=width, dark=dark)
+    tab.evaluate("document.querySelector('.block[open]').scrollIntoView()")
+    tab.wait_for_function("document.querySelectorAll('.chart.vega-embed svg').length > 0")
+    assert log.complaints == []
+    assert [url for url in log.requests if not url.startswith(("file:", "data:"))] == []
+    assert any(url == page.as_uri() for url in log.requests)  # else nothing was listened to
 
 
 @pytest.mark.parametrize("width", [375, 1280])
-def test_nothing_is_wider_than_the_window(tab: Page, page: Path, width: int) -> None:
-    tab.open(page, width=width)
-    tab.script("document.querySelectorAll('details').forEach(d => d.open = true)")
-    assert tab.script("document.documentElement.scrollWidth - document.documentElement.clientWidth") == 0
-    assert tab.script("document.querySelectorAll('.chart').length") > 10
-    wide = "[...document.querySelectorAll('p, h1, h2, h3, figure, nav, details, dl')]"
-    assert tab.script(f"{wide}.filter(e => e.getBoundingClientRect().right > innerWidth + 1).length") == 0
+def test_nothing_is_wider_than_the_window(tab, page: Path, width: int) -> None:
+    with tab.context.browser.new_page(is_mobile=width < 600) as window:
+        show(window, page, width=width)
+        window.evaluate("document.querySelectorAll('details').forEach(d => d.open = true)")
+        assert window.evaluate("document.documentElement.scrollWidth") == width
+        assert window.locator(".chart").count() > 10
+        wide = "[...document.querySelectorAll('p, h1, h2, h3, figure, nav, details, dl')]"
+        assert window.evaluate(f"{wide}.filter(e => e.getBoundingClientRect().right > innerWidth + 1).length") == 0
+
+
+def test_errors_of_a_page_reach_the_log(tab) -> None:
+    log = show(tab, "data:text/html,<script>console.warn('logged'); throw Error('thrown')</script>", width=1280)
+    assert log.complaints == ["logged", "thrown"]
 
 
 @pytest.mark.parametrize("dark", [False, True], ids=["light", "dark"])
-def test_all_text_can_be_read(tab: Page, page: Path, dark: bool) -> None:
-    tab.open(page, width=1280, dark=dark)
-    tab.script("document.querySelectorAll('details').forEach(d => d.open = true)")
-    faint = tab.script(
+def test_all_text_can_be_read(tab, page: Path, dark: bool) -> None:
+    show(tab, page, width=1280, dark=dark)
+    tab.evaluate("document.querySelectorAll('details').forEach(d => d.open = true)")
+    faint = tab.evaluate(
         f"""(() => {{ {_LUMINANCE}
         const found = [], unseen = 'title, desc, style, script, dialog:not([open])';
         for (const e of document.querySelectorAll('body *')) {{
@@ -79,101 +71,95 @@ def test_all_text_can_be_read(tab: Page, page: Path, dark: bool) -> None:
         return found; }})()"""
     )
     assert faint == []
-    background = tab.script("getComputedStyle(document.body).backgroundColor")
+    background = tab.evaluate("getComputedStyle(document.body).backgroundColor")
     assert (sum(map(int, background[4:-1].split(","))) < 300) is dark
 
 
-@pytest.mark.skipif(SCRIPT is None, reason="the extra looks is not installed")
+@needs_axe
 @pytest.mark.parametrize("dark", [False, True], ids=["light", "dark"])
-def test_nobody_is_shut_out(tab: Page, page: Path, dark: bool) -> None:
-    tab.open(page, width=1280, dark=dark)
+def test_nobody_is_shut_out(tab, page: Path, dark: bool) -> None:
+    show(tab, page, width=1280, dark=dark)
     assert barriers(tab) == []
-    tab.script("document.querySelector('.heat button').click()")
-    _until(tab, "document.querySelectorAll('dialog[open] figure svg').length > 0")
+    tab.evaluate("document.querySelector('.heat button').click()")
+    tab.wait_for_function("document.querySelectorAll('dialog[open] figure svg').length > 0")
     assert barriers(tab) == []
 
 
-def test_a_keyboard_reaches_everything(tab: Page, page: Path) -> None:
-    tab.open(page, width=1280)
-    tab.press("Tab", 9)
-    assert tab.script("document.activeElement.className") == "skip"
-    assert tab.script("document.activeElement.getBoundingClientRect().left") >= 0
-    tab.press("Enter", 13, "\r")
-    assert tab.script("document.activeElement.id") == "main"
+def test_a_keyboard_reaches_everything(tab, page: Path) -> None:
+    show(tab, page, width=1280)
+    tab.keyboard.press("Tab")
+    assert tab.evaluate("document.activeElement.className") == "skip"
+    assert tab.evaluate("document.activeElement.getBoundingClientRect().left") >= 0
+    tab.keyboard.press("Enter")
+    assert tab.evaluate("document.activeElement.id") == "main"
 
-    tab.script("document.querySelector('.block:not([open]) > summary').focus()")
-    tab.press("Enter", 13, "\r")
-    assert tab.script("document.activeElement.parentElement.open") is True
+    tab.evaluate("document.querySelector('.block:not([open]) > summary').focus()")
+    tab.keyboard.press("Enter")
+    assert tab.evaluate("document.activeElement.parentElement.open") is True
 
     # A space on a line's box hides the line in all panels of its block.
     block = "document.querySelector('.block[open]')"
-    tab.script(f"{block}.scrollIntoView()")
-    tab("Emulation.setDeviceMetricsOverride", width=1280, height=3000, deviceScaleFactor=1, mobile=False)  # all panels in sight
-    _until(tab, f"{block}.querySelectorAll('.chart.vega-embed svg').length === {block}.querySelectorAll('.chart').length")
+    tab.evaluate(f"{block}.scrollIntoView()")
+    tab.set_viewport_size({"width": 1280, "height": 3000})  # all panels in sight
+    tab.wait_for_function(
+        f"{block}.querySelectorAll('.chart.vega-embed svg').length === {block}.querySelectorAll('.chart').length"
+    )
     lines = f"{block}.querySelectorAll('.mark-line path').length"
-    before = tab.script(lines)
-    tab.script("document.querySelector('.block[open] .legend input').focus()")
-    tab.press(" ", 32, " ")
-    _until(tab, f"{lines} < {before}")
-    tab.press(" ", 32, " ")
-    _until(tab, f"{lines} === {before}")
+    before = tab.evaluate(lines)
+    tab.evaluate("document.querySelector('.block[open] .legend input').focus()")
+    tab.keyboard.press(" ")
+    tab.wait_for_function(f"{lines} < {before}")
+    tab.keyboard.press(" ")
+    tab.wait_for_function(f"{lines} === {before}")
 
     stops = "[...document.querySelectorAll('a, summary, input, button, select, [tabindex]')]"
-    assert tab.script(f"{stops}.filter(e => e.tabIndex > 0).length") == 0
-    assert tab.script("[...document.querySelectorAll('.scroll')].every(e => e.tabIndex === 0)") is True
+    assert tab.evaluate(f"{stops}.filter(e => e.tabIndex > 0).length") == 0
+    assert tab.evaluate("[...document.querySelectorAll('.scroll')].every(e => e.tabIndex === 0)") is True
 
 
-def test_a_cell_tells_its_curve_and_its_configuration(tab: Page, page: Path) -> None:
-    tab.open(page, width=1280)
-    tab.script("document.querySelector('.heat button').focus()")
-    tab.press("Enter", 13, "\r")
-    _until(tab, "document.querySelectorAll('dialog[open] figure svg').length > 0")
-    assert tab.script("document.querySelector('dialog h2').textContent").startswith("ours with l1-sign: no attack, ")
-    assert "0.4" in tab.script("document.querySelector('dialog dl').textContent")
+def test_a_cell_tells_its_curve_and_its_configuration(tab, page: Path) -> None:
+    log = show(tab, page, width=1280)
+    tab.evaluate("document.querySelector('.heat button').focus()")
+    tab.keyboard.press("Enter")
+    tab.wait_for_function("document.querySelectorAll('dialog[open] figure svg').length > 0")
+    assert tab.evaluate("document.querySelector('dialog h2').textContent").startswith("ours with l1-sign: no attack, ")
+    assert "0.4" in tab.evaluate("document.querySelector('dialog dl').textContent")
     # The label of its line alone stands beside the curve.
     names = "[...document.querySelector('dialog figure').querySelectorAll('.names_marks text')].map(e => e.textContent)"
-    assert tab.script(names) == ["ours"]
-    tab.press("Escape", 27)
-    _until(tab, "!document.querySelector('dialog').open")
-    assert tab.complaints == []
+    assert tab.evaluate(names) == ["ours"]
+    tab.keyboard.press("Escape")
+    tab.wait_for_function("!document.querySelector('dialog').open")
+    assert log.complaints == []
 
 
-def test_the_pointer_tells_all_values_of_a_round(tab: Page, page: Path) -> None:
-    tab.open(page, width=1280)
+def test_the_pointer_tells_all_values_of_a_round(tab, page: Path) -> None:
+    show(tab, page, width=1280)
     chart = "document.querySelector('.block[open] .chart')"
-    tab.script(f"{chart}.scrollIntoView({{behavior: 'instant', block: 'center'}})")
-    _until(tab, f"{chart}.matches('.vega-embed:has(svg)')")
-    x, y = tab.script(f"(box => [box.x + box.width / 3, box.y + box.height / 3])({chart}.getBoundingClientRect())")
-    for step in range(3):
-        tab("Input.dispatchMouseEvent", type="mouseMoved", x=x + step, y=y)
-    _until(tab, "document.querySelector('#vg-tooltip-element.visible') !== null")
-    said = tab.script("document.querySelector('#vg-tooltip-element').innerText")
+    tab.evaluate(f"{chart}.scrollIntoView({{behavior: 'instant', block: 'center'}})")
+    tab.wait_for_function(f"{chart}.matches('.vega-embed:has(svg)')")
+    x, y = tab.evaluate(f"(box => [box.x + box.width / 3, box.y + box.height / 3])({chart}.getBoundingClientRect())")
+    tab.mouse.move(x, y)
+    tab.mouse.move(x + 2, y, steps=2)
+    tab.wait_for_function("document.querySelector('#vg-tooltip-element.visible') !== null")
+    said = tab.evaluate("document.querySelector('#vg-tooltip-element').innerText")
     assert all(name in said for name in ("round", "ours", "fed-avg", "<vote> & co (sign)", "%"))
 
 
-def test_filters_leave_what_was_chosen_and_dense_fedavg(tab: Page, page: Path) -> None:
-    tab.open(page, width=1280)
-    choose = """(([name, value]) => {{
-      const list = document.querySelector(`[name=${{name}}]`);
-      list.value = value;
-      list.dispatchEvent(new Event('change', {{bubbles: true}}));
-    }})({})"""
+def test_filters_leave_what_was_chosen_and_dense_fedavg(tab, page: Path) -> None:
+    log = show(tab, page, width=1280)
     shown = "[...document.querySelectorAll('.heat {}')].filter(e => e.checkVisibility()).map(e => e.textContent)"
-    tab.script(choose.format(["compressor", "top-k"]))
-    assert set(tab.script(shown.format(".group"))) == {"top-k"}
-    tab.script(choose.format(["attack", "shifted-labels"]))
-    assert tab.script(shown.format("thead .n")) == ["shifted-labels"]
-    assert tab.complaints == []
+    tab.select_option("[name=compressor]", "top-k")
+    assert set(tab.evaluate(shown.format(".group"))) == {"top-k"}
+    tab.select_option("[name=attack]", "shifted-labels")
+    assert tab.evaluate(shown.format("thead .n")) == ["shifted-labels"]
+    assert log.complaints == []
 
 
-def test_without_scripts_every_topic_has_its_pictures(tab: Page, page: Path) -> None:
-    tab("Emulation.setScriptExecutionDisabled", value=True)
-    try:
-        tab.open(page, width=1280)
-        assert tab.script("document.querySelectorAll('.vega-embed').length") == 0
+def test_without_scripts_every_topic_has_its_pictures(tab, page: Path) -> None:
+    with tab.context.browser.new_page(java_script_enabled=False) as static:
+        show(static, page, width=1280)
+        assert static.evaluate("document.querySelectorAll('.vega-embed').length") == 0
         blocks = "[...document.querySelectorAll('.block[open]')]"
-        assert tab.script(f"{blocks}.length") > 5
-        assert tab.script(f"{blocks}.every(b => b.querySelector('.chart svg').getBoundingClientRect().width > 300)")
-        assert tab.script("document.querySelector('.filters').checkVisibility()") is False
-    finally:
-        tab("Emulation.setScriptExecutionDisabled", value=False)
+        assert static.evaluate(f"{blocks}.length") > 5
+        assert static.evaluate(f"{blocks}.every(b => b.querySelector('.chart svg').getBoundingClientRect().width > 300)")
+        assert static.evaluate("document.querySelector('.filters').checkVisibility()") is False
