@@ -69,6 +69,9 @@ _SCREEN = 5.0
 _SCREEN_OF_TWO = 100.0
 """The same for two nodes. Neither outvotes the other, so it only stops an update that has blown up."""
 
+_MOST_NODES = 30_000
+"""Their Gram matrix takes 7 GB."""
+
 _WANTED_NODES = 5
 """The first round waits briefly for this many: Byzantine nodes can be the first to connect."""
 
@@ -242,6 +245,7 @@ class RobustCompressed(CompressedStrategy):
     def check_nodes(self, nodes: int) -> None:
         """Raise `ConfigurationError` if the filters cannot work on the replies of so many nodes."""
         super().check_nodes(nodes)
+        require(nodes <= _MOST_NODES, "nodes", nodes, f"at most {_MOST_NODES:,} in a round, for the Gram matrix: sample fewer")
         fit = fitted(self.filters, nodes)
         some = [
             fitting if fitting.trim else stage for fitting, stage in zip(fit, self.filters, strict=True)

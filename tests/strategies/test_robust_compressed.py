@@ -9,6 +9,7 @@ import pytest
 import torch
 from flwr.app import Error, Message
 
+from flwr_robustcomp import Drive
 from flwr_robustcomp.compressors import ByShape, Compressor, Drive, Identity, L1Sign, SparseTernary, TernGrad, TopK
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import FILTERS, Filter, NormClipping, Spectral, Vectors, chain, chain_rows
@@ -299,3 +300,10 @@ def test_a_rule_that_has_nothing_to_compare_is_refused(filters: str) -> None:
 def test_names_of_filters_may_have_room_between_them() -> None:
     spaced = RobustCompressed(compressor=L1Sign(), filters="norm + spectral", trim=1)
     assert spaced.filters == RobustCompressed(compressor=L1Sign(), filters="norm+spectral", trim=1).filters
+
+
+def test_absurd_sizes_are_refused_before_they_cost_anything():
+    with pytest.raises(ConfigurationError, match=r"filters .* 32"):
+        RobustCompressed(compressor=Drive(), filters="over-time:" * 2000 + "norm")
+    with pytest.raises(ConfigurationError, match=r"nodes .* 30,000"):
+        RobustCompressed(compressor=Drive()).check_nodes(10**6)

@@ -12,8 +12,9 @@ from typing import Literal
 
 import numpy as np
 
+from flwr_robustcomp._internal.user_files import MAX_NESTING
 from flwr_robustcomp.component import resolve
-from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.filters import FILTERS, Filter, Matrix, OverTime, Vectors, chain_rows
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.filters.chains import Walk, walk
@@ -278,6 +279,7 @@ def _filter(stage: Filter | str, trim: int | float) -> Filter:
     if isinstance(stage, Filter):
         return stage if stage.trim else replace(stage, trim=trim)
     require(isinstance(stage, str), "filters", stage, "Filters, or names of them")
+    require(stage.count(":") <= MAX_NESTING, "filters", printable(stage, 40), f"nested at most {MAX_NESTING} deep")
     over_time, colon, name = stage.partition(":")
     if colon and over_time == OverTime.name:
         return OverTime(trim, _filter(name, 0))
