@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import struct
+import sys
 
 import numpy as np
 import pytest
@@ -100,6 +101,26 @@ def test_coded_forms_are_within_three_percent_of_the_entropy(compressor: Compres
     _, counts = np.unique(compressor.decompress(payload).numpy(), return_counts=True)
     bits = float(-(counts * np.log2(counts / d)).sum())
     assert 8 * len(payload.body) <= 1.03 * bits + 8 * 16, "16 bytes are room for the smallest of them"
+
+
+def _decoded(body, n):
+    try:
+        return decode_symbols(body, n, 1 << 16).tolist()
+    except WireError as error:
+        return str(error)
+
+
+@pytest.mark.parametrize("n", [2, 3, 40, 1000, 70_000])
+@pytest.mark.parametrize("p", [0.999, 0.5, 0.001])
+def test_without_constriction_bytes_and_rejections_are_the_same(n, p, monkeypatch):
+    pytest.importorskip("constriction")
+    symbols = rng(n).geometric(p, n).astype(np.int32)
+    body = encode_symbols(symbols)
+    bodies = [body, body[:-4], body + bytes(4), body + b"more", body[:-1] + bytes([body[-1] ^ 1])]
+    expected = [_decoded(damaged, n) for damaged in bodies]
+    monkeypatch.setitem(sys.modules, "constriction", None)
+    assert encode_symbols(symbols) == body
+    assert [_decoded(damaged, n) for damaged in bodies] == expected
 
 
 def test_without_anything_to_tell_nothing_is_sent() -> None:

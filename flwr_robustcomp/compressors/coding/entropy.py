@@ -3,17 +3,21 @@
 The coder is that of the ``constriction`` library (Bamler 2022), its ``AnsCoder`` with 32-bit words, a 64-bit state and
 24-bit probabilities; docs/wire-format.md says what a reader in another language has to do. ANS is a bijection: a reader
 that ends with an empty state after n symbols has read the one and only encoding of them.
+Without the library, `ans` writes the same words.
 """
 
 from __future__ import annotations
 
+import functools
+import logging
 import struct
 from collections.abc import Iterator
+from typing import Any
 
-import constriction
 import numpy as np
 import numpy.typing as npt
 
+from flwr_robustcomp.compressors.coding.ans import AnsCoder, cumulative_frequencies
 from flwr_robustcomp.compressors.coding.bits import pack_uints, packed_size, padding_is_zero, unpack_uints
 from flwr_robustcomp.errors import WireError
 
@@ -32,8 +36,9 @@ def encode_ranks(ranks: Symbols, counts: npt.NDArray[np.int64]) -> bytes:
     """
     if counts.size == 1:
         return b""
-    coder = constriction.stream.stack.AnsCoder()
-    coder.encode_reverse(ranks, _model(counts))
+    coder_class, model = _backend(counts)
+    coder = coder_class()
+    coder.encode_reverse(ranks, model)
     words: npt.NDArray[np.uint32] = coder.get_compressed()
     return words.astype("<u4").tobytes()
 
@@ -53,11 +58,12 @@ def decode_ranks(words: bytes, counts: npt.NDArray[np.int64]) -> Iterator[tuple[
         for start in range(0, n, _CHUNK):
             yield start, np.zeros(min(_CHUNK, n - start), np.int32)
         return
+    coder_class, model = _backend(counts)
     try:
-        coder = constriction.stream.stack.AnsCoder(np.frombuffer(words, "<u4").astype(np.uint32))
+        coder = coder_class(np.frombuffer(words, "<u4").astype(np.uint32))
     except ValueError as error:
         raise WireError("the coder's last word is zero") from error
-    model, seen = _model(counts), np.zeros(counts.size, np.int64)
+    seen = np.zeros(counts.size, np.int64)
     for start in range(0, n, _CHUNK):
         ranks: Symbols = coder.decode(model, min(_CHUNK, n - start))
         seen += np.bincount(ranks, minlength=counts.size)
@@ -147,13 +153,21 @@ def decode_symbols(body: bytes, n: int, alphabet: int) -> Symbols:
     return np.concatenate([chunk for _, chunk in decode_chunks(body, n, alphabet)])
 
 
-def _model(counts: npt.NDArray[np.int64]) -> constriction.stream.model.Model:
-    """Return the coder's model of k >= 2 symbols with these counts, all positive.
+def _backend(counts: npt.NDArray[np.int64]) -> tuple[Any, Any]:
+    """Return the coder's class, and its model of k >= 2 symbols with these counts, all positive."""
+    try:
+        from constriction import stream  # noqa: PLC0415 (not on every platform)
+    except ImportError:
+        _warn_of_slow_coder()
+        return AnsCoder, cumulative_frequencies(counts)
+    return stream.stack.AnsCoder, stream.model.Categorical(counts.astype(np.float64), perfect=False)
 
-    The library turns the counts c_i of n symbols into 24-bit cumulative frequencies, left_i = i + floor(C_i (2^24 - k) / n)
-    with C_i = sum_{j<i} c_j, in double precision: the quotient first, then the product.
-    """
-    return constriction.stream.model.Categorical(counts.astype(np.float64), perfect=False)
+
+@functools.cache
+def _warn_of_slow_coder() -> None:
+    logging.getLogger("flwr").warning(
+        "constriction is not installed: QSGD above 127 levels and older payloads are coded in Python, which is slow"
+    )
 
 
 def _width(n: int) -> int:
