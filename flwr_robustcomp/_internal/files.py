@@ -10,6 +10,7 @@ import contextlib
 import errno
 import os
 import stat
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -55,7 +56,7 @@ def replacing(path: Path, *, mode: int = 0o666) -> Iterator[BinaryIO]:
         number = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_EXCL | _NO_FOLLOW | _AS_IT_IS, mode)
         with os.fdopen(number, "wb") as file:
             yield file
-        beside.replace(path)
+        _replace(beside, path)
     except BaseException:
         with contextlib.suppress(OSError):
             beside.unlink()
@@ -105,6 +106,19 @@ def foreign_link(target: Path, folder: Path) -> Path | None:
         if path.is_symlink() and path.parent.resolve().is_relative_to(inside):
             return path
     return None
+
+
+def _replace(source: Path, target: Path) -> None:
+    """Rename a file over another. Windows refuses while either is open, in a virus scanner or a backup for example."""
+    for pause in (0.01, 0.1, 0.5, 1.0, 3.0):
+        try:
+            source.replace(target)
+            return
+        except PermissionError as error:
+            if not hasattr(error, "winerror"):
+                raise
+            time.sleep(pause)
+    source.replace(target)
 
 
 def _opened(path: Path, flags: int, mode: str, buffering: int = 0) -> BinaryIO:

@@ -3,31 +3,22 @@
 from __future__ import annotations
 
 import contextlib
-import errno
 import os
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO
 
+from filelock import lock_descriptor
+
 from flwr_robustcomp._internal.files import open_own
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower import LOG
-
-if sys.platform == "win32":
-    import msvcrt
-else:
-    import fcntl
 
 __all__ = ["LOCK_FILE", "locked"]
 
 LOCK_FILE = "checkpoint.lock"
 """Name of the file in a checkpoint's folder, while a run is at work there; holds the number of its process."""
-
-_BUSY = (errno.EAGAIN, errno.EACCES, errno.EDEADLK)
-_FAR = 1 << 30
-"""Windows locks bytes, and nobody else may read them: one that lies far behind the number of the process."""
 
 
 @contextmanager
@@ -63,12 +54,11 @@ def _take(folder: Path) -> BinaryIO:
         file = open_own(path)
         try:
             try:
-                _lock(file)
-            except OSError as error:
-                if error.errno in _BUSY:
+                if not _lock(file):
                     raise ConfigurationError(
                         f"checkpoint must be used by one run at a time, got {str(folder)!r} in use by {_owner(file)}"
-                    ) from error
+                    )
+            except OSError as error:
                 LOG.warning("This file system has no locks (%s): see to it that no other run uses %s", error.strerror, folder)
                 return file
             # A run that ended between our two steps has removed the file that we hold.
@@ -84,17 +74,12 @@ def _take(folder: Path) -> BinaryIO:
 
 
 def _owner(file: BinaryIO) -> str:
-    number = file.read(20)
-    return f"process {int(number)}" if number.isdigit() else "another process"
+    try:
+        return f"process {int(file.read(20))}"
+    except (OSError, ValueError):  # Windows lets only the holder read a locked file
+        return "another process"
 
 
-def _lock(file: BinaryIO) -> None:
-    """Lock an open file, or raise OSError at once."""
-    if sys.platform == "win32":
-        file.seek(_FAR)
-        try:
-            msvcrt.locking(file.fileno(), msvcrt.LK_NBLCK, 1)
-        finally:
-            file.seek(0)
-    else:
-        fcntl.flock(file.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
+def _lock(file: BinaryIO) -> bool:
+    """Try to lock an open file. Unlike ``FileLock``, this never falls back to a marker file that outlives a killed run."""
+    return lock_descriptor(file.fileno(), blocking=False)

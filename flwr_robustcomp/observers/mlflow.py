@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Mapping
 
 from flwr_robustcomp.errors import ConfigurationError
@@ -49,10 +50,18 @@ class MLflow(Board):
 
     def write(self, server_round: int, numbers: Mapping[str, float]) -> None:
         """Log the numbers with the round as their step."""
-        allowed = {re.sub(r"[^\w\-./ :]", "_", name): float(value) for name, value in numbers.items()}
+        allowed = {_metric_name(name): float(value) for name, value in numbers.items()}
         self._log(allowed, step=server_round, run_id=self.run_id)
 
     def close(self) -> None:
         """End the run if this observer began it."""
         if self._own:
             self._end()
+
+
+def _metric_name(name: str) -> str:
+    """Return a name that MLflow accepts: a normalised relative path of up to 250 characters, on Windows without colons."""
+    name = re.sub(r"[^\w\-./ ]" if sys.platform == "win32" else r"[^\w\-./ :]", "_", name)
+    name = re.sub(r"^\.\.", "_", name)
+    name = "/".join("_" if part in ("", ".", "..") else part for part in name.split("/"))
+    return name if len(name) <= 250 else f"{name[:249]}_"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Literal
 
+from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.records.curves import CELLS_FILE, ROUNDS_FILE, read_cells, read_curves
@@ -60,7 +61,7 @@ class Recorder(Observer):
         require(bool(name.strip()) and len(name) <= 180, "name", name, "a text of 1 to 180 characters")
         require(bool(metric) and metric not in BY_ROUND, "metric", metric, "the name of a metric of your evaluation")
         require(better in ("higher", "lower"), "better", better, "'higher' or 'lower'")
-        self.folder = Path(folder)
+        self.folder = user_path(folder)
         self._name, self._facts = name, {"metric": metric, "better": better}
         self._runs = [line.cell for line in read_cells(self.folder) if line.deployment is not None]
         known = read_curves(self.folder).get(self._runs[-1], []) if self._runs else []

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
+from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.observers.board import Board
 from flwr_robustcomp.records.tensorboard import summary_writer
 
@@ -32,7 +33,7 @@ class TensorBoard(Board):
     """
 
     def __init__(self, folder: str | Path) -> None:
-        self._writer = summary_writer()(str(folder))
+        self._writer = summary_writer()(str(user_path(folder)))
 
     def write(self, server_round: int, numbers: Mapping[str, float]) -> None:
         """Write a scalar for each number."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import json
 import socket
+import sys
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib import resources
@@ -107,6 +108,7 @@ class WatchServer(ThreadingHTTPServer):
     """
 
     daemon_threads = True
+    allow_reuse_address = sys.platform != "win32"  # there it would share a port that is in use
 
     def __init__(self, watched: Watched, host: str = "127.0.0.1", port: int = 0) -> None:
         require(0 <= port < 2**16, "port", port, "from 0, for a free one, to 65535")

@@ -72,11 +72,11 @@ def test_a_lock_file_that_vanishes_is_made_anew(tmp_path: Path, monkeypatch: pyt
 
     original, calls = lock._lock, []
 
-    def late(file: BinaryIO) -> None:
+    def late(file: BinaryIO) -> bool:
         calls.append(1)
         if len(calls) == 1:
             (tmp_path / LOCK_FILE).unlink()  # by the run before, which ends between our two steps
-        original(file)
+        return original(file)
 
     monkeypatch.setattr(lock, "_lock", late)
     with locked(tmp_path):
