@@ -10,28 +10,35 @@ from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
-_APPS = {
-    "examples/quickstart-robust": "flwr_robustcomp/cli/apps/pytorch",
-    "examples/apps/numpy/robust": "flwr_robustcomp/cli/apps/numpy",
-    "LICENSE": "flwr_robustcomp/cli/apps/LICENSE",
-}
-"""What `robustcomp new` copies, and where a wheel has it."""
+_SHIPPED = (
+    "LICENSE",
+    "examples/*.toml",
+    "examples/quickstart-robust/pyproject.toml",
+    "examples/quickstart-robust/*/*.py",
+    "examples/apps/numpy/robust/pyproject.toml",
+    "examples/apps/numpy/robust/*/*.py",
+)
+"""Files that the command line needs outside a clone; see flwr_robustcomp/cli/examples.py."""
 
 
 class KernelsHook(BuildHookInterface[Any]):
-    """Adds the library and the example apps to the wheel, and says in its tag which system it is for."""
+    """Adds the library and the examples to the wheel, and says in its tag which system it is for."""
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         """Compile, or say why not and go on."""
         if version == "standard":  # an editable one finds them in the clone
-            build_data["force_include"].update({str(Path(self.root, source)): target for source, target in _APPS.items()})
+            for pattern in _SHIPPED:
+                for file in Path(self.root).glob(pattern):
+                    build_data["force_include"][str(file)] = (
+                        f"flwr_robustcomp/cli/shipped/{file.relative_to(self.root).as_posix()}"
+                    )
         building = _building(Path(self.root))
         try:
             path = building.build()
         except building.BuildError as error:
             self.app.display_warning(f"The kernels are not compiled, and numpy stands in for them: {error}")
             return
-        build_data["artifacts"].append(str(path.relative_to(self.root)))
+        build_data["artifacts"].append(path.relative_to(self.root).as_posix())
         build_data["pure_python"] = False
         build_data["tag"] = f"py3-none-{sysconfig.get_platform().replace('-', '_').replace('.', '_')}"
 

@@ -30,6 +30,8 @@ def test_a_new_app_learns_and_builds(
 
     project = tomllib.loads((folder / "pyproject.toml").read_text(encoding="utf-8"))
     assert (project["project"]["name"], project["tool"]["flwr"]["app"]["publisher"]) == (name, "somebody")
+    assert f"flwr-robustcomp @ {Path(__file__).resolve().parents[1].as_uri()}" in project["project"]["dependencies"]
+    assert project["tool"]["hatch"]["metadata"]["allow-direct-references"]
     from flwr.cli.app import app as flwr
 
     monkeypatch.chdir(folder)

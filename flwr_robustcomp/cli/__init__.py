@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import logging
 import pkgutil
-from typing import Annotated, NamedTuple, NoReturn
+from collections import UserDict
+from typing import Annotated, Any, NamedTuple, NoReturn
 
 import click
 import typer
 from typer.core import TyperGroup
 
 from flwr_robustcomp import __version__
+from flwr_robustcomp.cli.console import CONFIGURATION, FAILED, Command, fail
 from flwr_robustcomp.errors import ConfigurationError, QuorumError
 
 __all__ = ["app", "main"]
@@ -23,6 +25,7 @@ class _Command(NamedTuple):
 
 
 _COMMANDS = {
+    "demo": _Command("demo:demo_command", "Compare four strategies under attack, with an HTML report.", ""),
     "new": _Command("new:new_command", "Write a Flower app that uses the plugin.", "my-app --framework numpy"),
     "run": _Command("run:run", "Simulate one scenario.", "examples/scenario.toml --set rounds=20"),
     "compare": _Command(
@@ -43,20 +46,29 @@ _COMMANDS = {
 }
 
 
-class _LazyGroup(TyperGroup):
-    """A group of placeholders, which gives the real command when one is looked up by name."""
+class _LazyCommands(UserDict[str, click.Command]):
+    """Holds placeholders, and gives the real command when one is looked up."""
 
-    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        if cmd_name not in _COMMANDS:
-            return super().get_command(ctx, cmd_name)
-        command = _COMMANDS[cmd_name]
+    def __getitem__(self, name: str) -> click.Command:
+        if name not in _COMMANDS:
+            return super().__getitem__(name)
+        command = _COMMANDS[name]
         function = pkgutil.resolve_name(f"{__name__}.{command.function}")
         single = typer.Typer(add_completion=False)
-        single.command(cmd_name, epilog=f"Example: robustcomp {cmd_name} {command.example}".rstrip())(function)
+        single.command(name, cls=Command, epilog=f"Example: robustcomp {name} {command.example}".rstrip())(function)
         return typer.main.get_command(single)
 
+
+class _LazyGroup(TyperGroup):
+    """Lists its commands without importing them."""
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        self._placeholders = dict(self.commands)
+        self.commands = _LazyCommands(self.commands)
+
     def format_help(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        TyperGroup(commands=dict(self.commands), params=self.params, help=self.help).format_help(ctx, formatter)
+        TyperGroup(commands=self._placeholders, params=self.params, help=self.help).format_help(ctx, formatter)
 
 
 app = typer.Typer(
@@ -102,8 +114,6 @@ def main() -> None:
 
 def _exit_with(error: Exception) -> NoReturn:
     """Print an expected error as one line and exit; raise any other again."""
-    from flwr_robustcomp.cli.console import CONFIGURATION, FAILED, fail
-
     if isinstance(error, ConfigurationError):
         fail(f"error: {error}", CONFIGURATION)
     if isinstance(error, OSError) and error.filename is not None:

@@ -12,8 +12,6 @@ from rich.table import Table
 from flwr_robustcomp.cli import console
 from flwr_robustcomp.cli.console import QUIET, Bar, speak
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.simulations.comparison.compressor_table import COLUMNS, as_markdown, cells, measure
-from flwr_robustcomp.theory import CATALOGUE
 
 __all__ = ["compressors_command"]
 
@@ -24,10 +22,13 @@ def compressors_command(
     quiet: Annotated[bool, QUIET] = False,
 ) -> None:
     """Measure every compressor: bits, entropy, delta on three vectors, speed beside a memory copy."""
+    from flwr_robustcomp.simulations.comparison.compressor_table import COLUMNS, as_markdown, cells, measure
+    from flwr_robustcomp.theory import CATALOGUE
+
     speak(quiet=quiet)
     with Bar("compressors", sum(len(entry.configurations) for entry in CATALOGUE.values())) as bar:
         rows = measure(dimension, lambda: bar.advance(1))
-    title = f"One vector of d = {dimension:,} float32; MB/s and memory copies (docs/compressors.md)"
+    title = f"One vector of d = {dimension:,} float32; MB/s and memory copies"
     table = Table(title=title, title_justify="left", title_style="bold", box=box.SIMPLE, padding=(0, 1, 0, 0))
     for index, name in enumerate(COLUMNS):
         # A configuration that is folded can no longer be read, or copied.

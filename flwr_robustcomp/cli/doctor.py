@@ -6,11 +6,9 @@ import importlib.metadata
 import platform
 from collections.abc import Iterator
 
-import torch
 from rich import box
 from rich.table import Table
 
-from flwr_robustcomp import kernels
 from flwr_robustcomp.cli import console
 
 __all__ = ["doctor_command", "findings", "package_version"]
@@ -18,6 +16,7 @@ __all__ = ["doctor_command", "findings", "package_version"]
 _PACKAGE = "flwr-robustcomp"
 
 _EXTRAS = {
+    "constriction": "speed with QSGD above 127 levels and with older payloads; it has no wheel for ARM Linux",
     "ray": "simulations on Ray: the extra simulation",
     "scikit-learn": "the digits of simulations: the extra simulation",
     "matplotlib": "pictures: the extra simulation",
@@ -45,6 +44,8 @@ def doctor_command() -> None:
 
 def findings() -> Iterator[tuple[str, str]]:
     """Yield pairs of what was looked at and what was found, a line each."""
+    import torch
+
     yield _PACKAGE, package_version() or "not installed: it runs from a folder"
     yield "Python", f"{platform.python_version()} on {platform.system()} {platform.machine()}"
     yield "Flower", f"{package_version('flwr')} ({_wanted('flwr')} is supported)"
@@ -67,6 +68,8 @@ def _wanted(name: str) -> str:
 
 
 def _kernels() -> str:
+    from flwr_robustcomp import kernels
+
     if kernels.available() == (kernels.NUMPY,):
         return "numpy: the same results, slower; python -m flwr_robustcomp.kernels compiles them where gcc or clang is there"
     others = ", ".join(name for name in kernels.available() if name != kernels.in_use())
@@ -74,6 +77,8 @@ def _kernels() -> str:
 
 
 def _accelerator() -> str:
+    import torch
+
     if torch.cuda.is_available():
         return ", ".join(torch.cuda.get_device_name(index) for index in range(torch.cuda.device_count()))
     return "Apple's GPU" if torch.backends.mps.is_available() else "no GPU"

@@ -8,7 +8,7 @@ __all__ = ["or_example", "shipped"]
 
 
 def shipped(path: str | Path) -> Path:
-    """Return where a file of the repository is: in a wheel's copy, which pyproject.toml lists, or in the clone."""
+    """Return where a file of the repository is: in a wheel's copy, which hatch_build.py lists, or in the clone."""
     copies = Path(__file__).with_name("shipped")
     return (copies if copies.is_dir() else Path(__file__).parents[2]) / path
 

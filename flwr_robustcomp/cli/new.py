@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import json
 import keyword
 import re
 from pathlib import Path
@@ -10,36 +11,34 @@ from typing import Annotated
 
 import typer
 
-from flwr_robustcomp.cli import console
-from flwr_robustcomp.cli.console import QUIET, speak
+from flwr_robustcomp.cli.console import QUIET, say, speak
+from flwr_robustcomp.cli.examples import shipped
+from flwr_robustcomp.cli.origin import requirement
 from flwr_robustcomp.errors import ConfigurationError, require, require_one_of
 from flwr_robustcomp.flower import flower_version
 
 __all__ = ["FRAMEWORKS", "new_command"]
 
 FRAMEWORKS = {"pytorch": "examples/quickstart-robust", "numpy": "examples/apps/numpy/robust"}
-"""Where a clone has the app that is copied. A wheel has it beside this module, as hatch_build.py puts it there."""
+"""The example that is copied, by framework."""
 
-_RUN = "FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION=1 flwr run {folder} --stream --federation-config num-supernodes=5"
-"""Without the variable Flower would look for this package in a package index, where it is not yet."""
+_RUN = "flwr run {folder} --stream --federation-config num-supernodes=5"
 
 _README = """# {name}
 
 A Flower app that learns handwritten digits. Each client sends about one bit per coordinate, and up to a fifth of the
-clients may lie.
+clients may be Byzantine.
 
 ```sh
 {run}
 ```
 
-The variable keeps Flower from looking for `flwr-robustcomp` in a package index, where it is not yet. Flower reads it when its
-local SuperLink starts. If one is running already, end it first: `pkill -f 'flower-superlink.*--simulation'`.
+Change the model, the data and the training loop in `{package}/task.py`. The lines of `pyproject.toml` that begin with
+`robustcomp` set the compressor and the defence.
 
-To make it yours, change the model, the data and the training loop in `{package}/task.py`. The compressor and the defence
-stand in `pyproject.toml`, in the lines that begin with `robustcomp`.
-
-`flwr-robustcomp` has to be installed where the app runs. Before you publish the app, name a place that has it among the
-dependencies: `"flwr-robustcomp @ git+URL"`.
+Flower installs the dependencies in `pyproject.toml` before a run, so the first one downloads PyTorch.
+`flwr-robustcomp` is on no package index, and needs a direct reference: `flwr-robustcomp @ URL`. Before the app goes to
+other machines, give a wheel or a git URL that they can reach.
 """
 
 
@@ -63,17 +62,14 @@ def new_command(
         _write(folder, package, framework, publisher)
     except OSError as error:
         raise ConfigurationError(f"name must be that of a new, writable folder, got {name!r}: {error.strerror}") from error
-    console.out.print(
-        f"{name}/ is a Flower app. Run it, or change {name}/{package}/task.py first:\n\n  {_RUN.format(folder=name)}",
-        highlight=False,
-        markup=False,
-        soft_wrap=True,
-    )
+    if requirement() is None:
+        say(f'warning: the source of this installation is unknown; fill in "flwr-robustcomp @ URL" in {name}/pyproject.toml')
+    say(f"{name}/ is a Flower app. Run it, or change {name}/{package}/task.py first:", "", f"  {_RUN.format(folder=name)}")
 
 
 def _write(folder: Path, package: str, framework: str, publisher: str) -> None:
     """Copy the example under another name, and add what Flower's hub asks for."""
-    template, licence = _sources(framework)
+    template = shipped(FRAMEWORKS[framework])
     (source,) = (path.parent for path in template.glob("*/__init__.py"))
     (folder / package).mkdir()
     for file in source.glob("*.py"):
@@ -85,17 +81,14 @@ def _write(folder: Path, package: str, framework: str, publisher: str) -> None:
         r'publisher = ".*"': f'publisher = "{publisher}"\nfab-format-version = 1\nflwr-version-target = "{_release()}"',
     }.items():
         project = re.sub(f"^{line}$", others, project, count=1, flags=re.MULTILINE)
+    if dependency := requirement():
+        project = re.sub(r'# "flwr-robustcomp @.*', lambda _: f"{json.dumps(dependency, ensure_ascii=False)},", project)
+    project = project.replace("[tool.hatch.", "[tool.hatch.metadata]\nallow-direct-references = true\n\n[tool.hatch.", 1)
     (folder / "pyproject.toml").write_text(project, encoding="utf-8")
     (folder / "README.md").write_text(
         _README.format(name=folder.name, package=package, run=_RUN.format(folder=".")), encoding="utf-8"
     )
-    (folder / "LICENSE").write_bytes(licence.read_bytes())
-
-
-def _sources(framework: str) -> tuple[Path, Path]:
-    """Return the folder of the example and the licence: a wheel's own, or a clone's."""
-    packed, clone = Path(__file__).parent / "apps", Path(__file__).parents[2]
-    return (packed / framework, packed / "LICENSE") if packed.exists() else (clone / FRAMEWORKS[framework], clone / "LICENSE")
+    (folder / "LICENSE").write_bytes(shipped("LICENSE").read_bytes())
 
 
 def _renamed(file: Path, old: str, new: str) -> str:

@@ -10,9 +10,6 @@ import typer
 from flwr_robustcomp.cli import console
 from flwr_robustcomp.cli.console import QUIET, VERBOSE, Bar, cores, interruptible, speak, telling
 from flwr_robustcomp.errors import require, require_one_of
-from flwr_robustcomp.simulations.paper.figure4 import PANELS, reproduce_figure4
-from flwr_robustcomp.simulations.paper.figures import FIGURES, PAIRS, reproduce
-from flwr_robustcomp.simulations.records.cell_index import in_words
 
 __all__ = ["reproduce_command"]
 
@@ -32,6 +29,10 @@ def reproduce_command(
     verbose: Annotated[bool, VERBOSE] = False,
 ) -> None:
     """Reproduce one of the paper's figures."""
+    from flwr_robustcomp.simulations.paper.figure4 import PANELS, reproduce_figure4
+    from flwr_robustcomp.simulations.paper.figures import FIGURES, PAIRS, reproduce
+    from flwr_robustcomp.simulations.records.cell_index import in_words
+
     speak(quiet=quiet, verbose=verbose)
     known = (*FIGURES, "figure4")
     require_one_of(known, "figure", figure)

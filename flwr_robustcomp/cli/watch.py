@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import time
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 from rich.console import RenderableType
 from rich.live import Live
 
 from flwr_robustcomp.cli import console
-from flwr_robustcomp.watch.answers import view_of
-from flwr_robustcomp.watch.server import WatchServer
-from flwr_robustcomp.watch.terminal import screen
-from flwr_robustcomp.watch.watched import Watched
+
+if TYPE_CHECKING:
+    from flwr_robustcomp.watch.watched import Watched
 
 __all__ = ["watch_command"]
 
@@ -28,6 +27,9 @@ def watch_command(
     ] = "127.0.0.1",
 ) -> None:
     """Watch a run or a comparison while it goes on, or afterwards: on a page in the browser, or in the terminal."""
+    from flwr_robustcomp.watch.server import WatchServer
+    from flwr_robustcomp.watch.watched import Watched
+
     watched = Watched(folder)
     try:
         if tui:
@@ -53,4 +55,7 @@ def _in_terminal(watched: Watched) -> None:
 
 def _screen(watched: Watched) -> RenderableType:
     """Return the run that had the last round."""
+    from flwr_robustcomp.watch.answers import view_of
+    from flwr_robustcomp.watch.terminal import screen
+
     return "no round yet" if watched.latest is None else screen(view_of(watched.latest))

@@ -13,6 +13,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 __all__ = ["LIBRARY", "TARGETS", "BuildError", "build", "compiler", "digest"]
@@ -58,23 +59,24 @@ def build(folder: Path = _SOURCES) -> Path:
         raise BuildError("no C compiler was found: install gcc or clang, or set CC")
     flags = [*_FLAGS, *([] if sys.platform == "win32" else ["-fPIC"])]
     with tempfile.TemporaryDirectory() as scratch:
-        objects = [str(Path(scratch) / "library.o")]
-        _run([command, *flags, f'-DRC_DIGEST="{digest()}"', "-c", str(_SOURCES / _ONCE), "-o", objects[0]])
-        for target, own in TARGETS.items():
+        units = {str(Path(scratch, "library.o")): [f'-DRC_DIGEST="{digest()}"', str(_SOURCES / _ONCE)]}
+        for target, target_flags in TARGETS.items():
             for source in sorted(_SOURCES.glob("*.c")):
                 if source.name != _ONCE:
-                    objects.append(str(Path(scratch) / f"{source.stem}-{target}.o"))
-                    _run([command, *flags, *own, f"-DRC_TARGET={target}", "-c", str(source), "-o", objects[-1]])
+                    unit = str(Path(scratch, f"{source.stem}-{target}.o"))
+                    units[unit] = [*target_flags, f"-DRC_TARGET={target}", str(source)]
+        with ThreadPoolExecutor(min(8, os.cpu_count() or 1)) as pool:
+            list(pool.map(_run, ([command, *flags, "-c", *arguments, "-o", unit] for unit, arguments in units.items())))
         folder.mkdir(parents=True, exist_ok=True)
         # Moved into its place as a whole: a process that has the old one open keeps it.
         beside = folder / f"{LIBRARY}.{os.getpid()}"
-        _run([command, "-shared", *objects, "-o", str(beside)])
+        _run([command, "-shared", *units, "-o", str(beside)])
         return beside.replace(folder / LIBRARY)
 
 
 def _run(command: list[str]) -> None:
     try:
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
     except OSError as error:
         raise BuildError(f"{command[0]}: {error}") from error
     if done.returncode:

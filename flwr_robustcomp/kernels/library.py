@@ -1,6 +1,6 @@
 """The compiled kernels, found when the package is imported; numpy stands in where they are not.
 
-Each kernel has a numpy form that gives the same bits: the order of every sum is ours (ADR 40). A kernel is never needed, and a
+Each kernel has a numpy form that gives the same bits: the order of every sum is ours. A kernel is never needed, and a
 caller asks for it by name: ``kernel("add_signs_f32")`` is None where numpy is to do the work.
 """
 
