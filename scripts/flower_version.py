@@ -5,6 +5,9 @@
 
 The environment has the pins of constraints.txt, but for those that this Flower does not allow. Tools that only check the source
 (mypy, ruff, mkdocs) are left out, because their own requirements shut out older versions of Flower.
+
+With the oldest Flower, the default, every other direct dependency is at its lowest declared version that resolves. Torch keeps
+its pin, because its older releases on PyPI bring gigabytes of CUDA.
 """
 
 from __future__ import annotations
@@ -37,9 +40,9 @@ EXTRAS = "byzfl,data,simulation,test"
 TOUCHES = (
     *("tests/flower", "tests/test_public_surface.py", "tests/test_quickstart.py", "tests/test_readme.py"),
     *("tests/test_settings.py", "tests/test_wire.py", "tests/clients", "tests/checkpoints", "tests/strategies"),
-    "tests/simulations/engines/test_in_process_grid.py",
+    *("tests/simulations/engines/test_in_process_grid.py", "tests/test_cli_install.py", "tests/compressors/test_entropy.py"),
 )
-"""The tests that go through Flower's messages, grids, strategies and apps; the rest is mathematics and reports."""
+"""The tests that go through Flower's messages, grids, strategies and apps, and through the other dependencies."""
 
 LEFT_OUT = (
     *("test_end_to_end.py", "test_fuzz_replies.py", "test_hostile.py", "test_residual_accounting.py"),
@@ -66,6 +69,14 @@ def oldest_version(pyproject: str) -> str:
         if requirement.name == "flwr":
             return min((part.version for part in requirement.specifier if part.operator == ">="), key=Version)
     raise ValueError("pyproject.toml must depend on flwr")
+
+
+def _declared(pyproject: str) -> list[Requirement]:
+    """Return the requirements that are tested at their lowest versions: those of the package and its simulations."""
+    project = tomllib.loads(pyproject)["project"]
+    extras = project["optional-dependencies"]
+    requirements = map(Requirement, [*project["dependencies"], *extras["demo"], *extras["simulation"], *extras["data"]])
+    return [requirement for requirement in requirements if requirement.name not in (project["name"], "torch")]
 
 
 def requirement_of(version: str) -> str:
@@ -125,7 +136,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         parser.error(str(error))
     folder = (options.out / options.version).resolve()
     python = folder / "bin" / "python"
-    version = _make_environment(folder, python, options.version)
+    version = _make_environment(folder, python, options.version, lowest=options.version == oldest)
     if options.prepare:
         return 0
     tests = _touching() if options.touches else ["tests"]
@@ -147,12 +158,12 @@ def _touching() -> list[str]:
     return [*TOUCHES, *(f"--ignore-glob=*/{name}" for name in LEFT_OUT)]
 
 
-def _make_environment(folder: Path, python: Path, version: str) -> str:
+def _make_environment(folder: Path, python: Path, version: str, *, lowest: bool) -> str:
     """Install into the environment unless it is as it should be; return the exact version of its Flower."""
     if not python.exists():
         print(f"Making {folder} (a few minutes the first time) ...", flush=True)
         venv.create(folder, with_pip=True)
-    flower = _look_up(python, version)
+    flower = _look_up(python, f"{version}.0" if lowest and version.count(".") == 1 else version)
     pins = (ROOT / "constraints.txt").read_text(encoding="utf-8")
     constraints = folder / "constraints.txt"
     text = allowed_pins(pins, flower.requirements, None if version == NIGHTLY else flower.version)
@@ -162,6 +173,8 @@ def _make_environment(folder: Path, python: Path, version: str) -> str:
         return flower.version
     done.unlink(missing_ok=True)
     constraints.write_text(text, encoding="utf-8")
+    if lowest:
+        _lower_pins(constraints)
     _pip(python, "install", "--constraint", str(constraints), "--editable", f".[{EXTRAS}]")
     if version == NIGHTLY:  # which has another name, and the same files
         _pip(python, "uninstall", "--yes", "flwr")
@@ -169,6 +182,25 @@ def _make_environment(folder: Path, python: Path, version: str) -> str:
         _pip(python, "install", "--constraint", str(constraints), f"flwr-nightly=={flower.version}")
     done.write_text(wanted, encoding="utf-8")
     return flower.version
+
+
+def _lower_pins(constraints: Path) -> None:
+    """Rewrite a file of pins: direct dependencies as low as they resolve, and the others unchanged where they still fit."""
+    requirements = _declared((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
+    pins = _read_pins(constraints)
+    # uv, which comes with Flower, prefers the pins in its output file, except for packages that it is told to choose again.
+    command = [sys.executable, "-m", "uv", "pip", "compile", "-", "--quiet", "--python", sys.executable, "--no-build"]
+    command += ["--resolution=lowest-direct", f"--output-file={constraints}"]
+    command += [f"--upgrade-package={requirement.name}" for requirement in requirements]
+    subprocess.run(command, input="\n".join(map(str, requirements)), text=True, check=True)
+    pins |= _read_pins(constraints)
+    constraints.write_text("".join(f"{name}=={version}\n" for name, version in pins.items()), encoding="utf-8")
+    print("Lowest versions:", *sorted({f"{r.name}=={pins[r.name]}" for r in requirements if r.name in pins}), flush=True)
+
+
+def _read_pins(file: Path) -> dict[str, str]:
+    lines = file.read_text(encoding="utf-8").splitlines()
+    return {canonicalize_name(pin[1]): pin[2] for pin in map(_PIN.match, lines) if pin}
 
 
 def _look_up(python: Path, version: str) -> Flower:

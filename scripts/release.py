@@ -22,7 +22,6 @@ _VERSIONS = {
     "pyproject.toml": r'^version = "(.*)"$',
     "flwr_robustcomp/__init__.py": r'^__version__ = "(.*)"$',
     "CITATION.cff": r"^version: (.*)$",
-    "README.md": r"git\+URL@v([^`]*)`",
 }
 """The line that has the version, by file."""
 

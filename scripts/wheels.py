@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -45,11 +46,11 @@ def make(out: Path) -> list[Path]:
         if "-linux_" in wheel.name:
             _run(sys.executable, "-m", "auditwheel", "repair", "--wheel-dir", f"{scratch}/tagged", str(wheel))
             (wheel,) = Path(scratch, "tagged").glob("*.whl")
-        return [file.replace(out / file.name) for file in (archive, wheel)]
+        return [Path(shutil.move(file, out / file.name)) for file in (archive, wheel)]
 
 
 def install_and_try(file: Path) -> None:
-    """Install a file with all that it needs in an empty environment, compress a vector, and ask `robustcomp doctor`."""
+    """Install a file in an empty environment, compress a vector, and run the commands outside a clone."""
     with tempfile.TemporaryDirectory() as folder:
         venv.create(folder, with_pip=True)
         scripts = Path(folder, "Scripts" if sys.platform == "win32" else "bin")
@@ -57,6 +58,9 @@ def install_and_try(file: Path) -> None:
         _run(str(scripts / "python"), "-m", "pip", "install", "--quiet", "--disable-pip-version-check", *pins, str(file))
         _run(str(scripts / "python"), "-c", _TRY, cwd=folder)
         _run(str(scripts / "robustcomp"), "doctor", cwd=folder)
+        _run(str(scripts / "robustcomp"), "new", "my-app", cwd=folder)
+        _run(str(scripts / "python"), "-m", "pip", "install", "--quiet", "--disable-pip-version-check", *pins, f"{file}[demo]")
+        _run(str(scripts / "robustcomp"), "demo", "--set", "rounds=2", cwd=folder)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from scripts.release import ROOT, faults_in_files, faults_in_git, notes
 
-FILES = ("pyproject.toml", "CITATION.cff", "CHANGELOG.md", "README.md", "flwr_robustcomp/__init__.py")
+FILES = ("pyproject.toml", "CITATION.cff", "CHANGELOG.md", "flwr_robustcomp/__init__.py")
 
 
 @pytest.fixture
@@ -46,7 +46,6 @@ def test_a_clone_with_one_version_everywhere_is_ready(clone: Path) -> None:
     ("file", "old", "new", "fault"),
     [
         ("flwr_robustcomp/__init__.py", '__version__ = "', '__version__ = "9', "__init__.py has version 9"),
-        ("README.md", "git+URL@v", "git+URL@v9", "README.md has version 9"),
         ("CITATION.cff", "date-released: 20", "date-released: 19", "CITATION.cff has not the date"),
         ("pyproject.toml", 'version = "', 'version = "9', "CHANGELOG.md has no section '## [9"),
         ("CHANGELOG.md", "## [Unreleased]\n", "## [Unreleased]\n\n- More.\n", "changes under Unreleased"),

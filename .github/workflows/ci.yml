@@ -32,3 +32,26 @@ jobs:
       # All tests but those that start processes, without the compiled kernels.
       - run: make test-flower VERSION=${{ matrix.flower }}
         env: { ROBUSTCOMP_KERNELS: numpy }
+  # Installs as a user does, and tests the wire bytes, the files and the command line.
+  platforms:
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [windows-latest, macos-latest, ubuntu-24.04-arm]
+        include:
+          - { os: ubuntu-latest, torch: "torch==2.4.0" }  # the lowest declared, which .ci/run leaves out
+    defaults: { run: { shell: bash } }
+    env: { FLWR_TELEMETRY_ENABLED: "0" }
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with: { python-version: "3.12" }
+      - run: python -m pip install '.[demo,test]' ${{ matrix.torch }}
+      - run: robustcomp doctor && robustcomp new my-app && robustcomp demo
+        working-directory: ${{ runner.temp }}
+      - run: >-
+          python -m pytest -m "not processes and not deployment"
+          tests/compressors tests/rules tests/test_wire.py tests/test_platforms.py tests/test_cli_install.py
+          tests/checkpoints/test_checkpointed.py
