@@ -64,6 +64,12 @@ test-fast: $(READY) ## Run the tests that start no other processes
 test-deployment: $(READY) ## Run a deployment on loopback: SuperLink, SuperNodes, some of them Byzantine, and one with a compressed downlink (four to six minutes)
 	@$(BIN)/python -m pytest --numprocesses 3 --dist loadfile -m deployment
 
+test-site: docs ## Test the built site in Chromium
+	@SITE=$(OUT)/site $(BIN)/python -m pytest tests/docs/test_site.py
+
+test-exhaustive: $(READY) ## Run the tests with every combination of their parameters and longer searches
+	@EXHAUSTIVE=1 $(BIN)/python -m pytest $(SPREAD) -m "not deployment"
+
 test-flower: $(READY) ## Try another Flower, VERSION=1.38 or nightly (default: the lowest declared versions): fast tests and flwr run; TOUCHES=1 for CI's part
 	@$(BIN)/python -m scripts.flower_version $(VERSION) --out $(OUT)/flower $(if $(TOUCHES),--touches) $(if $(PREPARE),--prepare)
 
@@ -83,7 +89,7 @@ docs-release: $(DOCS_READY) ## Add the documentation of this version to the bran
 	@PATH="$(CURDIR)/$(BIN):$$PATH" mike deploy --update-aliases "$$(sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)" latest
 	@PATH="$(CURDIR)/$(BIN):$$PATH" mike set-default latest
 
-check: docs lint types test test-deployment ## Everything that CI runs
+check: test-site lint types test test-deployment ## Everything that CI runs
 
 bench: $(READY) ## Measure the default recipe on trained updates beside Flower's strategies (downloads two models; MNIST=FOLDER trains on MNIST)
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --upgrade --target $(OUT)/bench/packages 'transformers>=4.57,<5' "$$(grep '^numpy==' constraints.txt)"
