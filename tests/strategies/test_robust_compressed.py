@@ -9,7 +9,6 @@ import pytest
 import torch
 from flwr.app import Error, Message
 
-from flwr_robustcomp import Drive
 from flwr_robustcomp.compressors import ByShape, Compressor, Drive, Identity, L1Sign, SparseTernary, TernGrad, TopK
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import FILTERS, Filter, NormClipping, Spectral, Vectors, chain, chain_rows
