@@ -12,7 +12,7 @@ theme:
   name: material
   font: false  # the reader's own fonts: none is fetched
   icon: { logo: material/filter-variant }
-  features: [navigation.tabs, navigation.sections, navigation.indexes, navigation.top, navigation.footer, content.code.copy, search.highlight, toc.follow]
+  features: [navigation.sections, navigation.top, navigation.footer, content.code.copy, search.highlight, toc.follow]
   palette:
     - media: "(prefers-color-scheme)"
       primary: indigo
@@ -71,47 +71,15 @@ validation:
   unrecognized_links: warn
   anchors: warn
 
-nav:
+nav:  # docs/site/hooks.py makes index.md from the README, and copies the changelog
   - Home: index.md
-  - Tutorial: tutorial.md
-  - Gallery: gallery.md
-  - How to:
-      - how-to/index.md
-      - Which compressor, which defence: how-to/choose.md
-      - Add it to your app: integration.md
-      - Unequal nodes: roster.md
-      - Train a large model: how-to/large-models.md
-      - Privacy: privacy.md
-      - Trust a sample of your own: how-to/trusted-root.md
-      - Deploy: deployment.md
-      - A deployment with a compressed downlink: downlink-deployment.md
-      - "Operate: a runbook": how-to/operate.md
-      - Send metrics elsewhere: how-to/write-a-sink.md
-      - Choose a compressor: how-to/choose-a-compressor.md
-      - Pack the model on its way down: downlink.md
-      - Decide about rejected replies: policy.md
-      - Go on without slow nodes: arrivals.md
-      - Stop and go on: checkpoints.md
-      - Use your own model and data: how-to/own-model-and-data.md
-      - Write a compressor: how-to/write-a-compressor.md
-      - Write an attack: how-to/write-an-attack.md
-      - Write a strategy or a filter: how-to/write-a-strategy.md
-      - Run on a Ray cluster: how-to/ray-cluster.md
-      - Use a GPU: how-to/use-a-gpu.md
+  - Get started: [installation.md, tutorial.md, integration.md]
+  - Choose a recipe: [compression.md, aggregation.md, privacy.md, settings.md]
+  - Run a federation: [deployment.md, operations.md, troubleshooting.md, changelog.md]
+  - Check the claims: [results.md, performance.md, threat-model.md, theory.md]
+  - Build on it: [simulation.md, extending.md, architecture.md, wire-format.md]
   - Reference:
-      - reference/index.md
-      - Settings: reference/settings.md
-      - Scenario files: scenarios.md
-      - Problems, data and models: problems.md
-      - Command line: reference/command-line.md
-      - The report: report.md
-      - Results: results.md
-      - Compressors, measured: compressors.md
-      - Filters and rules: filters.md
-      - Attacks: attacks.md
-      - Hostile replies: hostile-replies.md
-      - Wire format: wire-format.md
-      - Changelog: changelog.md  # docs/site/hooks.py takes it from the root of the repository
+      - reference/command-line.md
       - API:
           - flwr_robustcomp: reference/api/flwr_robustcomp.md
           - clients: reference/api/clients.md
@@ -129,18 +97,3 @@ nav:
           - settings: reference/api/settings.md
           - checkpoints: reference/api/checkpoints.md
           - testing: reference/api/testing.md
-  - Explanation:
-      - explanation/index.md
-      - Paper to code: paper-to-code.md
-      - Algorithms: algorithms.md
-      - Theory: theory.md
-      - The bounds, searched: theory-searched.md
-      - Threat model: threat-model.md
-      - The spectral filter: explanation/spectral-filter.md
-      - How far attacks go: explanation/attacks.md
-      - Architecture: architecture.md
-      - Performance: performance.md
-      - The figures: figures.md
-      - What this is not: what-this-is-not.md
-      - Compared with others: explanation/compared.md
-      - Decisions: adr/*

@@ -1,8 +1,9 @@
-"""Every kind of hostile reply against every strategy: ``python -m scripts.hostile`` writes docs/hostile-replies.md."""
+"""Every kind of hostile reply against every strategy: ``python -m scripts.hostile`` writes each `outcome` as CSV."""
 
 from __future__ import annotations
 
 import argparse
+import csv
 import functools
 import logging
 import math
@@ -120,43 +121,19 @@ def _wrapped(make: Callable[[], FedAvg]) -> Callable[[], Decompressed]:
     return lambda: Decompressed(make(), compressor=L1Sign())
 
 
-def _page(skip: Sequence[str]) -> str:
+def _rows(skip: Sequence[str]) -> list[list[str]]:
     strategies: dict[str, Callable[[], Any]] = dict(OURS)
     for name, make in BUILT_IN.items():
         if name in skip:
             continue
         strategies[name] = make
         strategies[f"Decompressed({name})"] = _wrapped(make)
-    found = {kind: [outcome(make, kind) for make in strategies.values()] for kind in kinds()}
-    counts = [f"{sum(row[i] == 'survived' for row in found.values())} of {len(found)}" for i in range(len(strategies))]
-    lines = [
-        "# Hostile replies",
-        "",
-        f"Made by `python -m scripts.hostile{' --skip ' + ' '.join(skip) if skip else ''}`. A round of eight honest replies",
-        "and one of each kind below (packed for ours and behind `Decompressed`, dense for Flower's strategies bare).",
-        "",
-        "- *survived*: to float tolerance the result is that of the eight, or of the nine where the ninth update was honest",
-        "  all the same (for ours and behind `Decompressed`: of those whom the report calls accepted). The evaluation loss of",
-        "  the same replies lies between the honest ones.",
-        "- *changed*: another result or loss, or none.",
-        "- *far*: a step of more than ten times the longest honest update, or none that is finite.",
-        "- *raised*: the exception out of `aggregate_train` or `aggregate_evaluate`, which ends the run.",
-        "",
-        f"Some of the kinds ({', '.join(VECTORS)})",
-        "are updates that an honest compressor could have sent. They may change the result, but not move the model far; behind",
-        "`Decompressed` that is the inner strategy's task.",
-        "",
-        f"| kind | {' | '.join(strategies)} |",
-        "|---" * (len(strategies) + 1) + "|",
-        f"| **survived** | {' | '.join(counts)} |",
-        *(f"| {kind} | {' | '.join(row)} |" for kind, row in found.items()),
-    ]
-    return "\n".join(lines) + "\n"
+    return [["kind", *strategies], *([kind, *(outcome(make, kind) for make in strategies.values())] for kind in kinds())]
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--out", type=Path, default=Path("docs/hostile-replies.md"))
+    parser.add_argument("--out", type=Path, default=Path("benchmarks/results/hostile-replies.csv"))
     parser.add_argument("--skip", nargs="*", default=[], choices=list(BUILT_IN), help="Flower's strategies to leave out")
     options = parser.parse_args()
     os.environ.setdefault("FLWR_TELEMETRY_ENABLED", "0")
@@ -164,7 +141,9 @@ def main() -> None:
     warnings.simplefilter("ignore")  # numpy's, from Flower's strategies over NaN
     torch.set_num_threads(1)
     assume_identity(1)
-    options.out.write_text(_page(options.skip), encoding="utf-8")
+    rows = _rows(options.skip)
+    with options.out.open("w", encoding="utf-8", newline="") as file:
+        csv.writer(file, lineterminator="\n").writerows(rows)
 
 
 if __name__ == "__main__":

@@ -16,8 +16,6 @@ from typing import Any
 from flwr_robustcomp.component import Component, parameters_of
 from flwr_robustcomp.compressors import CHOICES, COMPRESSORS, Choice, Compressor
 from flwr_robustcomp.downlink import DOWNLINKS
-from flwr_robustcomp.filters import FILTERS
-from flwr_robustcomp.rules import RULES
 from flwr_robustcomp.settings import Settings
 from flwr_robustcomp.strategies import Arrivals, Policy, RobustCompressed
 from flwr_robustcomp.strategies.flower.builtin import FLOWER_STRATEGIES
@@ -28,7 +26,7 @@ __all__ = ["TABLES", "descriptions", "written"]
 
 Rows = Iterable[tuple[str, ...]]
 
-_DOCS = Path(__file__).parents[1] / "docs"
+_PAGE = Path(__file__).parents[1] / "docs/settings.md"
 _MARKED = re.compile(r"(<!-- settings: ([\w-]+) -->\n).*?(<!-- /settings -->)", re.DOTALL)
 _SECTION = re.compile(r"^(?:Parameters|Attributes)\n-{3,}\n(.*?)(?=^\S[^\n]*\n-{3,}$|\Z)", re.MULTILINE | re.DOTALL)
 _ITEM = re.compile(r"^(\w[\w, ]*?)(?: : [^\n]*)?\n((?:(?: {4}[^\n]*)?\n?)+)", re.MULTILINE)
@@ -36,9 +34,9 @@ _ITEM = re.compile(r"^(\w[\w, ]*?)(?: : [^\n]*)?\n((?:(?: {4}[^\n]*)?\n?)+)", re
 
 def _parameters(factory: Callable[..., Any], parameters: Iterable[inspect.Parameter] | None = None, **instead: Any) -> Rows:
     """Yield name, default and meaning of each parameter; ``instead`` has defaults that differ from the constructor's."""
-    told = descriptions(factory)
+    meanings = descriptions(factory)
     for one in parameters_of(factory) if parameters is None else parameters:
-        yield f"`{one.name}`", _toml(instead.get(one.name, _default(factory, one))), told[one.name]
+        yield f"`{one.name}`", _toml(instead.get(one.name, _default(factory, one))), meanings[one.name]
 
 
 def _members(registry: Mapping[str, Callable[..., Any]], settable_of: Callable[[str], Any] = lambda name: None) -> Rows:
@@ -49,9 +47,9 @@ def _members(registry: Mapping[str, Callable[..., Any]], settable_of: Callable[[
 
 
 def _keys() -> Rows:
-    told = descriptions(Settings)
+    meanings = descriptions(Settings)
     for name, field in Settings.model_fields.items():
-        yield f"`robustcomp.{name}`", _toml(field.get_default(call_default_factory=True)), told[name]
+        yield f"`{name}`", _toml(field.get_default(call_default_factory=True)), meanings[name]
 
 
 def _flower_strategies() -> Rows:
@@ -59,9 +57,11 @@ def _flower_strategies() -> Rows:
         yield f"`{name}`", ", ".join(f"`{one.name}` ({_toml(_default(cls, one))})" for one in settable(name))
 
 
-def _names() -> Rows:
-    yield "`filters`", ", ".join(f"`{name}`" for name in FILTERS)
-    yield "`rule`", ", ".join(f"`{name}`" for name in RULES)
+def _added(name: str) -> list[inspect.Parameter]:
+    """Return a strategy's parameters, without those that it inherits from another registered strategy."""
+    bases = [base for base, cls in OURS.items() if cls in OURS[name].__mro__[1:]]
+    inherited = {parameter.name for base in bases for parameter in settable(base)}
+    return [parameter for parameter in settable(name) if parameter.name not in inherited]
 
 
 _PARAMETER = ("parameter", "default", "meaning")
@@ -72,9 +72,8 @@ _OTHERS = {name: cls for name, cls in OURS.items() if cls is not RobustCompresse
 TABLES: dict[str, tuple[tuple[str, ...], Callable[[], Rows]]] = {
     "keys": (("key", "default", "meaning"), _keys),
     "default-strategy": (_PARAMETER, partial(_parameters, RobustCompressed, settable("robust-compressed"), filters=RECIPE)),
-    "strategies": (_NAME, partial(_members, _OTHERS, settable)),
+    "strategies": (_NAME, partial(_members, _OTHERS, _added)),
     "flower-strategies": (("name", "parameters (default)"), _flower_strategies),
-    "names": (("parameter", "names"), _names),
     "compressors": (_NAME, partial(_members, COMPRESSORS)),
     "choices": (_NAME, partial(_members, CHOICES)),
     "downlinks": (_NAME, partial(_members, DOWNLINKS)),
@@ -87,7 +86,7 @@ TABLES: dict[str, tuple[tuple[str, ...], Callable[[], Rows]]] = {
 
 def written(text: str) -> str:
     """Return a page with its tables as they should be."""
-    return _MARKED.sub(lambda found: found[1] + _table(*TABLES[found[2]]) + found[3], text)
+    return _MARKED.sub(lambda match: match[1] + _table(*TABLES[match[2]]) + match[3], text)
 
 
 def _table(head: tuple[str, ...], rows: Callable[[], Rows]) -> str:
@@ -122,26 +121,23 @@ def _toml(value: Any) -> str:
 
 def descriptions(factory: Callable[..., Any]) -> dict[str, str]:
     """Return what the docstring of a class and those of its bases say of each parameter, in one line of Markdown each."""
-    told: dict[str, str] = {}
+    meanings: dict[str, str] = {}
     for one in reversed(factory.__mro__ if isinstance(factory, type) else (factory,)):
         for section in _SECTION.findall(inspect.cleandoc(one.__doc__ or "")):
             for names, text in _ITEM.findall(section + "\n"):
-                told |= dict.fromkeys(names.split(", "), _cell(text))
-    return told
+                meanings |= dict.fromkeys(names.split(", "), _cell(text))
+    return meanings
 
 
 def _cell(text: str) -> str:
     """Return the text of a docstring as it can stand in a table of Markdown."""
     line = " ".join(text.split()).replace("``", "`").replace("|", r"\|")
-    return re.sub(r"(`[^`]*`)|\*", lambda found: found[1] or r"\*", line)
+    return re.sub(r"(`[^`]*`)|\*", lambda match: match[1] or r"\*", line)
 
 
 def main() -> None:
-    """Write the tables of all pages."""
-    for page in _DOCS.rglob("*.md"):
-        old = page.read_text(encoding="utf-8")
-        if (new := written(old)) != old:
-            page.write_text(new, encoding="utf-8")
+    """Rewrite the tables of the page."""
+    _PAGE.write_text(written(_PAGE.read_text(encoding="utf-8")), encoding="utf-8")
 
 
 if __name__ == "__main__":

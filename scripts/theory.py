@@ -1,8 +1,7 @@
 """`python -m scripts.theory`: look for a counterexample to every bound of `flwr_robustcomp.theory`; `make theory`.
 
 Each claim is played with thousands of adversaries. It stands while nothing exceeds what is promised; else the command that
-repeats the case is printed, and the exit status is 1. With ``--markdown`` the tables go into a page, with those of remark 2 and
-of the dimension.
+repeats the case is printed, and the exit status is 1.
 """
 
 from __future__ import annotations
@@ -11,11 +10,9 @@ import argparse
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 
 import numpy as np
 
-from benchmarks.accuracy import dimension, remark_2
 from tests.support.claims import (
     cubic,
     downlink,
@@ -32,43 +29,7 @@ from tests.support.claims import (
     statistics,
 )
 
-__all__ = ["CLAIMS", "SLACK", "UNBOUNDED", "Searched", "as_markdown", "search"]
-
-_PAGE = """# The bounds, searched
-
-Written by `make theory` (`python -m scripts.theory --markdown docs/theory-searched.md`), not edited by hand.
-[Theory](theory.md) says what the functions mean; their proofs stand in their docstrings. A proof can have a gap, so each
-bound is also played against adversaries that try to break it.
-
-## Every bound against adversaries
-
-A case draws a problem, nodes, compressors that lose as much as they may, and liars who saw everything. Its share is what
-came out, divided by what is promised: 1 is attained, and more would refute the bound. The command then prints how to repeat
-the case, and fails. Seed {seed}.
-
-{claims}
-What is not in the table claims no bound of its own: {unbounded}.
-
-## Is compression free?
-
-Remark 2 of the paper says so for a constant delta. But equation (5) keeps (1 - delta)/n, and no number of nodes m removes
-that term. The table has ||grad F||^2 where runs end: the mean of a skewed distribution in {dimension} dimensions, {samples}
-points a node, all nodes honest, mean of {seeds} seeds (`python -m benchmarks.accuracy.remark_2`).
-
-{remark}
-Ten times as many nodes make the error ten times smaller without compression, with an **unbiased** compressor, and with
-**error feedback**. With a biased compressor alone they do not help: all nodes err alike, and a mean does not remove what its
-terms have in common. `robustcomp advise` says which of the two a configuration needs.
-
-## What does the dimension cost?
-
-The table has ||grad F||^2 where runs end under attack. {nodes} nodes, {liars} of them Byzantine, estimate the mean of a skewed
-distribution from {few} points a node (`python -m benchmarks.accuracy.dimension`). The last row is alpha^2 / n + d /
-(m n): no algorithm
-has a smaller order in the worst case.
-
-{floors}
-"""
+__all__ = ["CLAIMS", "SLACK", "UNBOUNDED", "Searched", "search"]
 
 SLACK = 1e-9
 """What rounding may add to a share."""
@@ -147,32 +108,6 @@ def search(claim: Callable[[np.random.Generator], float], cases: Sequence[int], 
     return Searched(len(cases), shares[worst], cases[worst])
 
 
-def as_markdown(found: dict[Callable[[np.random.Generator], float], Searched]) -> str:
-    """Return the table of a search."""
-    lines = ["| function | what is held against it | cases | largest share of the bound |", "|---|---|--:|--:|"]
-    for claim, one in found.items():
-        names = ", ".join(f"`{name}`" for name in CLAIMS[claim])
-        said = str(claim.__doc__).partition(": ")[2].partition("\n")[0].rstrip(".").replace("|", "\\|").replace("<", "&lt;")
-        lines.append(f"| {names} | {said} | {one.cases:,} | {min(one.largest, 1.0) if one.stands else one.largest:.3f} |")
-    return "\n".join(lines) + "\n"
-
-
-def _page(found: dict[Callable[[np.random.Generator], float], Searched], seed: int) -> str:
-    return _PAGE.format(
-        seed=seed,
-        claims=as_markdown(found),
-        unbounded="; ".join(f"`{names.replace(', ', '`, `')}` ({why})" for names, why in UNBOUNDED.items()),
-        remark=remark_2.table(),
-        dimension=remark_2.DIMENSION,
-        samples=remark_2.SAMPLES,
-        seeds=remark_2.SEEDS,
-        floors=dimension.table(),
-        nodes=dimension.NODES,
-        liars=dimension.BYZANTINE,
-        few=dimension.SAMPLES,
-    )
-
-
 def main() -> None:
     """Search as many cases as the command line asks for."""
     parser = argparse.ArgumentParser(prog="python -m scripts.theory", description=str(__doc__).partition("\n")[0])
@@ -180,7 +115,6 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--claim", choices=[claim.__name__ for claim in CLAIMS], help="this claim only")
     parser.add_argument("--case", type=int, help="play this case only")
-    parser.add_argument("--markdown", type=Path, help="write a page with the tables")
     options = parser.parse_args()
     numbers = range(options.cases) if options.case is None else [options.case]
     found = {}
@@ -190,8 +124,6 @@ def main() -> None:
             print(f"{claim.__name__}: {one.largest:.4f} of what is promised, in {one.cases:,} cases", flush=True)
             if not one.stands:
                 print(f"  python -m scripts.theory --claim {claim.__name__} --seed {options.seed} --case {one.worst}")
-    if options.markdown is not None:
-        options.markdown.write_text(_page(found, options.seed), encoding="utf-8")
     sys.exit(int(not all(one.stands for one in found.values())))
 
 

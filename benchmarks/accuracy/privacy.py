@@ -20,25 +20,25 @@ from flwr_robustcomp.simulations.runs.sweep import run_cells
 from flwr_robustcomp.strategies.robust_compressed import RECIPE
 from flwr_robustcomp.theory import noise_for
 
-__all__ = ["COLUMNS", "EPSILONS", "GROUPS", "LIARS", "private", "scenarios", "summed", "tables", "written"]
+__all__ = ["BYZANTINE", "COLUMNS", "EPSILONS", "GROUPS", "private", "scenarios", "summed", "tables", "written"]
 
 NODES, ROUNDS, SEEDS = 200, 10, (0, 1, 2)
 EPSILONS = (math.inf, 32.0, 8.0, 2.0)
-GROUPS, LIARS = (0, 1, 2, 3), (10, 20, 40)
+GROUPS, BYZANTINE = (0, 1, 2, 3), (10, 20, 40)
 """Groups of 2**k nodes."""
 
 _LAST = 3
 """Accuracy is the mean over so many last rounds, and over the seeds."""
 
 COLUMNS: dict[str, dict[str, Any]] = {
-    "nobody lies, 64 bits": {"compressor": "identity"},
-    "nobody lies, 1 bit": {},
+    "no attack, 64 bits": {"compressor": "identity"},
+    "no attack, 1 bit": {},
     "the same, with filters": {"filters": RECIPE, "trim": 40},
-    "10 % lie, with filters": {"byzantine": 20, "filters": RECIPE, "trim": 20},
-    "20 % lie, with filters": {"byzantine": 40, "filters": RECIPE, "trim": 40},
+    "10 % Byzantine, with filters": {"byzantine": 20, "filters": RECIPE, "trim": 20},
+    "20 % Byzantine, with filters": {"byzantine": 40, "filters": RECIPE, "trim": 40},
     "20 % hide from the filters": {"byzantine": 40, "filters": RECIPE, "trim": 40, "attack": "under-eigenvalue"},
-    "20 % lie, without": {"byzantine": 40},
-    "650 coordinates, nobody lies": {"problem": {"name": "classification", "model": "logistic"}},
+    "20 % Byzantine, no filters": {"byzantine": 40},
+    "650 coordinates, no attack": {"problem": {"name": "classification", "model": "logistic"}},
 }
 """What the columns of the first table run."""
 
@@ -56,13 +56,13 @@ def private(epsilon: float, seed: int, *, filters: str = "", trim: int = 0, **ch
     return Scenario.parse({**fields, "nodes": NODES, "rounds": ROUNDS, "strategy": strategy, "seed": seed})
 
 
-def summed(doublings: int, liars: int, seed: int) -> Scenario:
+def summed(doublings: int, attackers: int, seed: int) -> Scenario:
     """Return a run without noise whose server sees the means of groups of 2**doublings nodes."""
     groups = math.ceil(NODES / 2**doublings)
     filters = "+".join(["bucketing"] * doublings + [RECIPE])
-    trim = min(liars, (groups - 3) // 2)  # the filters need a majority of honest groups
+    trim = min(attackers, (groups - 3) // 2)  # the filters need a majority of honest groups
     attack = {"name": "inner-product", "epsilon": 30.0}
-    return private(math.inf, seed, filters=filters, trim=trim, byzantine=liars, attack=attack)
+    return private(math.inf, seed, filters=filters, trim=trim, byzantine=attackers, attack=attack)
 
 
 def tables(curves: Curves) -> dict[str, str]:
@@ -76,9 +76,9 @@ def tables(curves: Curves) -> dict[str, str]:
     for epsilon in EPSILONS:
         cells = (cell([private(epsilon, seed, **changes) for seed in SEEDS]) for changes in COLUMNS.values())
         budgets.append(["no noise" if epsilon == math.inf else f"{epsilon:g}", f"{noise_for(epsilon, ROUNDS):.1f}", *cells])
-    groups = [["nodes in a group", *(f"{100 * liars // NODES} % lie" for liars in LIARS)]]
+    groups = [["nodes in a group", *(f"{100 * attackers // NODES} % Byzantine" for attackers in BYZANTINE)]]
     for doublings in GROUPS:
-        groups.append([f"{2**doublings}", *(cell([summed(doublings, liars, s) for s in SEEDS]) for liars in LIARS)])
+        groups.append([f"{2**doublings}", *(cell([summed(doublings, attackers, s) for s in SEEDS]) for attackers in BYZANTINE)])
     return {"budgets": _table(budgets), "groups": _table(groups)}
 
 
@@ -102,7 +102,7 @@ def scenarios() -> list[Scenario]:
         for seed in SEEDS
         for one in (
             *(private(epsilon, seed, **changes) for epsilon in EPSILONS for changes in COLUMNS.values()),
-            *(summed(doublings, liars, seed) for doublings in GROUPS for liars in LIARS),
+            *(summed(doublings, attackers, seed) for doublings in GROUPS for attackers in BYZANTINE),
         )
     ]
 

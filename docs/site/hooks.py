@@ -24,37 +24,28 @@ _SHIM = "https://unpkg.com/iframe-worker/shim"
 _SEARCH = '<div class="md-search" data-md-component="search" role="dialog"'
 """The theme gives this dialog no name, and a screen reader would announce none."""
 
-_FOUND_FIRST = {"reference/settings.md": 4.0, "reference/command-line.md": 2.0, "adr/": 0.2}
-"""How much more than other pages those below a path count in a search: a setting stands before the record of its decision."""
+_FOUND_FIRST = {"settings.md": 4.0, "reference/command-line.md": 2.0}
+"""Search boosts by page."""
 
 
 def on_config(config: Any) -> Any:
-    """Name the version on every page, and expand ``FOLDER/*`` in the navigation to the pages of that folder, by name."""
+    """Name the version on every page."""
     docs = Path(config.docs_dir)
     project = tomllib.loads((docs.parent / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     if "MIKE_DOCS_VERSION" in os.environ:  # `make docs-release`: a menu has this version and the others
         config.extra["version"] = {"provider": "mike"}
     else:
         config.site_name += f" {project['version']}"
-    config.nav = _expanded(config.nav, docs)
     return config
 
 
-def _expanded(item: Any, docs: Path) -> Any:
-    if isinstance(item, dict):
-        return {title: _expanded(below, docs) for title, below in item.items()}
-    if isinstance(item, list):
-        return [_expanded(below, docs) for below in item]
-    if item.endswith("/*"):
-        return [str(page.relative_to(docs)) for page in sorted(docs.glob(f"{item}.md"))]
-    return item
-
-
 def on_files(files: Any, *, config: Any) -> Any:
-    """Put the font of formulas beside the styles, and the changelog among the pages."""
+    """Put the font of formulas beside the styles, and the README and changelog among the pages."""
     files.append(File.generated(config, f"site/{FONT.name}", abs_src_path=str(FONT)))
-    changes = (Path(config.docs_dir).parent / "CHANGELOG.md").read_text(encoding="utf-8")
-    files.append(File.generated(config, "changelog.md", content=changes.replace("](docs/", "](")))
+    for source, page in (("README.md", "index.md"), ("CHANGELOG.md", "changelog.md")):
+        text = (Path(config.docs_dir).parent / source).read_text(encoding="utf-8")
+        text = re.sub(r"\]\((?!https?:|#)", "](../", text).replace("](../docs/", "](")
+        files.append(File.generated(config, page, content=text))
     return files
 
 
@@ -75,6 +66,7 @@ def on_page_markdown(markdown: str, *, page: Any, config: Any, **_: Any) -> str:
         path = f"`{target.relative_to(docs.parent)}`"
         return path if match[1].strip("`") in path else f"{match[1]} ({path})"
 
+    markdown = markdown.replace("](../CHANGELOG.md", "](changelog.md")
     return _LINK.sub(named, markdown).replace(_COMMANDS, _commands() if _COMMANDS in markdown else "")
 
 

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import io
-import os
 import re
 import shlex
-import subprocess
 import sys
 import tomllib
 from contextlib import redirect_stderr, redirect_stdout
-from pathlib import Path
 
 import click
 import pytest
@@ -20,16 +17,8 @@ from rich.console import Console
 from flwr_robustcomp.cli import app, console, main
 from tests.docs.blocks import ROOT
 
-EXPLAINED = {
-    "flwr": "starts a SuperLink; tests/simulations/runs/test_stock_flower.py runs it",
-    "flower-supernode": "starts a SuperNode; tests/clients/test_state_folder.py reads its --node-config as Flower does",
-    "ray": "starts a cluster; tests/simulations/engines/test_ray_cluster.py runs against one",
-    "python3": "makes a virtual environment, as `make setup` does",
-    ".": "enters that environment",
-    "export": "sets a variable for the lines after it",
-    "tensorboard": "starts a server that does not end",
-}
-"""Programs whose lines are neither run nor parsed, and why."""
+OTHER_PROGRAMS = {"cd", "export", "flower-supernode", "flwr", "git", "patch", "pytest", "python"}
+"""Programs whose lines are neither run nor parsed."""
 
 
 def lines(text: str) -> list[list[str]]:
@@ -58,7 +47,7 @@ def check(words: list[str]) -> None:
         groups = re.findall(r"\[([^\]]*)\]", " ".join(arguments))
         assert all(extra in extras for group in groups for extra in group.split(",")), f"no such extra in {arguments}"
     else:
-        assert program in EXPLAINED, f"{program!r} is not known to tests/docs/commands.py"
+        assert program in OTHER_PROGRAMS, f"{program!r} is not known to tests/docs/commands.py"
 
 
 def _parse(arguments: list[str]) -> None:
@@ -70,26 +59,8 @@ def _parse(arguments: list[str]) -> None:
     command.make_context(name, rest)
 
 
-def run(words: list[str], folder: Path) -> str:
-    """Run a `robustcomp` command in a folder, this process's own, whose modules can be imported; return what it printed."""
-    if words[1] != "compare" or "--jobs 1" in shlex.join(words):
-        return _run_here(words)
-    path = os.pathsep.join([str(ROOT), str(folder)])
-    done = subprocess.run(
-        [sys.executable, "-m", "flwr_robustcomp.cli", *words[1:]],
-        cwd=folder,
-        env={**os.environ, "PYTHONPATH": path, "COLUMNS": "120"},
-        capture_output=True,
-        text=True,
-        timeout=600,
-        check=False,
-    )
-    assert done.returncode == 0, f"{shlex.join(words)}: {done.stderr}"
-    return done.stdout
-
-
-def _run_here(words: list[str]) -> str:
-    """Call the command line's entry point: the same code, without a second's imports."""
+def run(words: list[str]) -> str:
+    """Run a `robustcomp` command in this process, and return what it printed."""
     printed, complaints = io.StringIO(), io.StringIO()
     with pytest.MonkeyPatch.context() as patch, redirect_stdout(printed), redirect_stderr(complaints):
         patch.setattr(sys, "argv", words)

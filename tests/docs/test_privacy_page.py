@@ -1,0 +1,27 @@
+"""The accuracy table of docs/privacy.md agrees with the accountant and with a fresh measurement."""
+
+import statistics
+
+import pytest
+
+from benchmarks.accuracy.privacy import COLUMNS, EPSILONS, ROUNDS, SEEDS, private
+from flwr_robustcomp.simulations import run_scenario
+from flwr_robustcomp.theory import noise_for
+from tests.docs.blocks import ROOT
+
+
+def published(column):
+    table = (ROOT / "docs/privacy.md").read_text(encoding="utf-8").split("budgets -->")[1]
+    head, *rows = (line.strip("| ").split(" | ") for line in table.splitlines() if line.startswith("| "))
+    return {epsilon: float(row[head.index(column)]) for epsilon, row in zip(EPSILONS, rows, strict=True)}
+
+
+def test_the_noise_is_the_accountants():
+    assert published("noise / clip") == {epsilon: round(noise_for(epsilon, ROUNDS), 1) for epsilon in EPSILONS}
+
+
+def test_the_cell_with_noise_compression_and_attack_reproduces():
+    column = "20 % Byzantine, with filters"
+    runs = [run_scenario(private(32.0, seed, **COLUMNS[column])) for seed in SEEDS]
+    accuracy = statistics.mean(record["accuracy"] for records in runs for record in records[-3:])
+    assert accuracy == pytest.approx(published(column)[32.0], abs=0.01)
