@@ -25,6 +25,7 @@ __all__ = [
     "parameters_of",
     "resolve",
     "unflatten",
+    "with_defaults",
 ]
 
 T = TypeVar("T")
@@ -131,6 +132,19 @@ def build(
         missing = re.findall(r"'(\w+)'", str(error)) if "missing" in str(error) else []
         why = f"a parameter is missing: {', '.join(missing)}" if missing else f"{error}, got {component.params}"
         raise ConfigurationError(f"{field} {component.name!r}: {why}") from error
+
+
+def with_defaults(registry: Mapping[str, Callable[..., Any]], component: Component) -> dict[str, Any]:
+    """Return a component's table with its literal defaults written out; an import path stays as it is written."""
+    table = component.model_dump()
+    for parameter in parameters_of(registry[component.name]) if component.name in registry else ():
+        name, default = parameter.name, parameter.default
+        if _members(parameter.annotation, registry):
+            if name in table:
+                table[name] = with_defaults(registry, _component(name, table[name]))
+        elif isinstance(default, int | float | str | None):
+            table.setdefault(name, default)
+    return table
 
 
 def _whose(parameter: str, kin: Mapping[str, Callable[..., Any]]) -> str:

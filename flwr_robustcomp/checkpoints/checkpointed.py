@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any, cast
@@ -12,10 +12,12 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDic
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result, Strategy
 
+from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.checkpoints.history import HISTORIES, HISTORY_FILE, Entry, Mark, append_history
 from flwr_robustcomp.checkpoints.lock import locked
 from flwr_robustcomp.checkpoints.node_states import KeepsNodeStates
 from flwr_robustcomp.checkpoints.resumption import Resumption, find_resumption
+from flwr_robustcomp.checkpoints.settings import settings_of, warn_of_changes
 from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, Snapshot, write_snapshot
 from flwr_robustcomp.checkpoints.strategy_state import name_of
 from flwr_robustcomp.errors import ConfigurationError, require
@@ -45,6 +47,9 @@ class Checkpointed(Strategy):
         Rounds between checkpoints. The last round always leaves one.
     app_state : RecordDict, optional
         The ServerApp's own state, such as its `Context.state`; saved too, and when the run goes on, filled as it was.
+    settings : mapping, optional
+        The app's own settings, such as its run config. They are saved beside the strategy's, and a resumed run warns of
+        those that differ.
 
     Raises
     ------
@@ -79,15 +84,17 @@ class Checkpointed(Strategy):
         run: str = "",
         every: int = 1,
         app_state: RecordDict | None = None,
+        settings: Mapping[str, Any] | None = None,
     ) -> None:
         require(isinstance(strategy, Strategy), "strategy", strategy, "a Strategy")
         require(isinstance(every, int) and not isinstance(every, bool) and every >= 1, "every", every, "an integer from 1")
         stateful(strategy).state()
         self.strategy = strategy
-        self.path = Path(folder) / CHECKPOINT_FILE
+        self.path = user_path(folder) / CHECKPOINT_FILE
         self.run = run
         self.every = every
         self.app_state = RecordDict() if app_state is None else app_state
+        self._settings = settings_of(strategy) | {"app": json.loads(json.dumps(dict(settings or {}), default=str))}
         self._begin(ArrayRecord())
 
     def start(
@@ -129,6 +136,7 @@ class Checkpointed(Strategy):
                 round_ = found.snapshot.round_
                 LOG.info("Going on after round %d of %s; Flower counts the rounds that are left from 1", round_, self.path)
                 found.put_in_place(self.strategy, engine, self.app_state)
+                warn_of_changes(found.snapshot.settings, self._settings)
             self._begin(initial_arrays)
             self._sampler = detach_sampler() if found is None else restored_sampler(found.snapshot.random)
             if found is not None:
@@ -294,6 +302,7 @@ class Checkpointed(Strategy):
         }
         nodes = grid.node_states() if isinstance(grid, KeepsNodeStates) else {}
         random = sampler_state(cast(Sampler, self._sampler))
-        write_snapshot(self.path, Snapshot(server_round, self.run, name_of(self.strategy), random, records, nodes, mark))
+        name = name_of(self.strategy)
+        write_snapshot(self.path, Snapshot(server_round, self.run, name, random, records, nodes, mark, settings=self._settings))
         self._mark = mark
         self._unsaved.clear()

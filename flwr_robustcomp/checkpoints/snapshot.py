@@ -12,6 +12,7 @@ from typing import Any, BinaryIO
 
 from flwr.app import RecordDict
 
+from flwr_robustcomp._compat.defaults import Release
 from flwr_robustcomp._internal.files import open_regular, replacing
 from flwr_robustcomp.checkpoints import fields
 from flwr_robustcomp.checkpoints.archive import Members
@@ -20,7 +21,7 @@ from flwr_robustcomp.checkpoints.history import Entry, Mark
 from flwr_robustcomp.checkpoints.records import describe, rebuild
 from flwr_robustcomp.errors import ConfigurationError
 
-__all__ = ["CHECKPOINT_FILE", "Snapshot", "read_snapshot", "write_snapshot"]
+__all__ = ["CHECKPOINT_FILE", "Snapshot", "read_settings", "read_snapshot", "write_snapshot"]
 
 CHECKPOINT_FILE = "checkpoint.npz"
 """Name of the file in a checkpoint's folder."""
@@ -52,6 +53,8 @@ class Snapshot:
         How much of the history beside it is part of it.
     rounds : tuple of Entry
         Rounds that stand in the file itself and in no history; only format 1 has any, and they are not written.
+    settings : dict or str
+        The run's resolved settings; for formats 1 and 2, which have none, the release that wrote them.
     """
 
     round_: int
@@ -62,6 +65,7 @@ class Snapshot:
     nodes: dict[int, RecordDict] = field(default_factory=dict)
     history: Mark = field(default_factory=Mark)
     rounds: tuple[Entry, ...] = ()
+    settings: dict[str, Any] | Release = field(default_factory=dict)
 
 
 def write_snapshot(path: Path, snapshot: Snapshot) -> None:
@@ -117,6 +121,20 @@ def read_snapshot(path: Path) -> Snapshot | None:
         raise fields.damaged(path, error) from error
 
 
+def read_settings(path: Path, run: str) -> dict[str, Any] | Release | None:
+    """Read `Snapshot.settings` without the arrays; None unless the file is a checkpoint of this run."""
+    with contextlib.suppress(Exception), open_regular(path) as file:  # `read_snapshot` says what is wrong with it
+        manifest = json.loads(Members(file).take(_MANIFEST))
+        if manifest["run"] == run:
+            return _settings(manifest)
+    return None
+
+
+def _settings(manifest: dict[str, Any]) -> dict[str, Any] | Release:
+    releases: dict[int, Release] = {1: "0.1.0", 2: "0.2.0"}
+    return releases.get(manifest["format"]) or fields.typed(manifest.get("settings", {}), dict, "settings")
+
+
 def _write(file: BinaryIO, snapshot: Snapshot) -> None:
     count = 0
     with zipfile.ZipFile(file, "w", zipfile.ZIP_STORED) as archive:
@@ -132,6 +150,7 @@ def _write(file: BinaryIO, snapshot: Snapshot) -> None:
             "round": snapshot.round_,
             "run": snapshot.run,
             "strategy": snapshot.strategy,
+            "settings": snapshot.settings if isinstance(snapshot.settings, dict) else {},
             "random": snapshot.random,
             "history": {"lines": snapshot.history.lines, "size": snapshot.history.size, "crc32": snapshot.history.crc32},
             "records": {name: describe(records, add) for name, records in snapshot.records.items()},
@@ -164,6 +183,7 @@ def _read(members: Members) -> Snapshot:
         {fields.key_number(node, "the id of a node"): state for node, state in rebuilt("nodes").items()},
         Mark() if format_ == 1 else _mark(fields.typed(get("history"), dict, "history")),
         take_rounds(records) if format_ == 1 else (),
+        _settings(manifest),
     )
     members.finish()
     return snapshot

@@ -12,7 +12,7 @@ from flwr_robustcomp.records.curves import CELLS_FILE, ROUNDS_FILE, read_cells, 
 from flwr_robustcomp.records.record import Recorder as Lines
 from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.records.round_record import deployed_record
-from flwr_robustcomp.records.schema import BY_ROUND
+from flwr_robustcomp.records.schema import BY_ROUND, FORMAT
 from flwr_robustcomp.strategies.observer import Metrics, Observer
 from flwr_robustcomp.strategies.report import RoundReport
 
@@ -93,7 +93,7 @@ class Recorder(Observer):
         """Begin another run."""
         name = self._name if not self._runs else f"{self._name} {len(self._runs) + 1}"
         with Lines(self.folder / CELLS_FILE) as index:
-            index({"cell": name, "scenario": {}, "problem": self._facts, "deployment": name})
+            index({"format": FORMAT, "cell": name, "scenario": {}, "problem": self._facts, "deployment": name})
         self._runs.append(name)
         self._last = {"round": 0}
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
+from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.records.record import RoundRecord, SkippedLine, read_records
-from flwr_robustcomp.records.schema import CellLine, RoundLine
+from flwr_robustcomp.records.schema import FORMAT, CellLine, RoundLine
 
 __all__ = ["CELLS_FILE", "ROUNDS_FILE", "Curves", "Observe", "read_cells", "read_curves"]
 
@@ -14,7 +15,7 @@ ROUNDS_FILE = "rounds.jsonl"
 """One line for each round of each cell, written as it ends: ``{"cell": key, "round": t, ...}``."""
 
 CELLS_FILE = "cells.jsonl"
-"""One line for each cell: ``{"cell": key, "scenario": {...}, "problem": {...}, "guaranteed_delta": ..., "projects": ...}``."""
+"""One line for each cell: a `CellLine`."""
 
 Curves = dict[str, list[RoundRecord]]
 """The records of each cell, by key, rounds ascending from 0."""
@@ -40,5 +41,15 @@ def read_curves(out: Path, skip: Callable[[SkippedLine], None] = lambda line: No
 
 
 def read_cells(out: Path, skip: Callable[[SkippedLine], None] = lambda line: None) -> list[CellLine]:
-    """Return the lines of a folder's index."""
-    return [CellLine.model_validate(record) for record in read_records(out / CELLS_FILE, CellLine.check, skip)]
+    """Return the lines of a folder's index; `ConfigurationError` if a later version wrote one in a newer format."""
+    newer = []
+
+    def check(record: RoundRecord) -> None:
+        if type(version := record.get("format")) is int and version > FORMAT:
+            newer.append(version)
+        CellLine.check(record)
+
+    lines = [CellLine.model_validate(record) for record in read_records(out / CELLS_FILE, check, skip)]
+    if newer:
+        raise ConfigurationError(f"the format of {str(out)!r} must be at most {FORMAT}, got {newer[0]}: upgrade the package")
+    return lines

@@ -8,7 +8,10 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_valida
 
 from flwr_robustcomp.errors import printable
 
-__all__ = ["BY_ROUND", "CellLine", "CostLine", "ProblemFacts", "RoundLine", "StartLine"]
+__all__ = ["BY_ROUND", "FORMAT", "CellLine", "CostLine", "ProblemFacts", "RoundLine", "StartLine"]
+
+FORMAT = 1
+"""Version of a run's lines in all files of a folder, stated in its line of the index. Runs without one have format 0."""
 
 _Count = Annotated[int, Field(ge=0, le=2**63 - 1)]
 _NodeId = Annotated[int, Field(ge=0, le=2**64 - 1)]
@@ -108,8 +111,10 @@ class CellLine(_Line):
     A run of a deployment has a name in the place of a scenario, which is empty then.
     """
 
+    format: _Count = 0
     cell: str
     scenario: dict[str, Any]
+    settings: dict[str, dict[str, Any]] = {}
     deployment: Annotated[str, Field(min_length=1, max_length=200)] | None = None
     problem: ProblemFacts | None = None
     guaranteed_delta: Annotated[float, Field(ge=0, le=1)] | None = None

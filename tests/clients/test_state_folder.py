@@ -68,7 +68,7 @@ def folders() -> Iterator[Path]:
 
 
 def files(folder: Path) -> list[str]:
-    return sorted(path.name for path in folder.iterdir())
+    return sorted(path.name for path in folder.iterdir() if path.name != "robustcomp.format-1")
 
 
 def kept_bytes(state: RecordDict) -> int:
@@ -99,7 +99,7 @@ def _older(path: Path) -> None:
 
 
 def _swapped(path: Path) -> None:
-    other = next(one for one in sorted(path.parent.iterdir()) if one.name.split("-")[3][:4] != path.name.split("-")[3][:4])
+    other = next(one for one in sorted(path.parent.glob("*.state")) if one.name.split("-")[3][:4] != path.name.split("-")[3][:4])
     shutil.copyfile(other, path)
 
 

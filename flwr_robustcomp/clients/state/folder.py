@@ -18,6 +18,7 @@ from flwr.app import Array, ArrayRecord, Context, RecordDict
 from pydantic import Field
 
 from flwr_robustcomp._internal.files import open_regular, replacing
+from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.downlink.records import array_bytes, shares_data
 from flwr_robustcomp.downlink.typed_record import TypedRecord
 from flwr_robustcomp.errors import UnknownKeyError, WireError, did_you_mean, require
@@ -147,6 +148,10 @@ SETTING = "robustcomp.state_folder"
 OPEN_FOLDER: ContextVar[Path | None] = ContextVar("state_folder", default=None)
 """The folder inside `with_vectors`, which takes it out of the node's config so that inner mods do not load the files again."""
 
+_FORMAT = 1
+_FORMAT_FILE = "robustcomp.format-"
+"""An empty file's name states the folder's format: nodes that share a folder cannot see it half written. No file means 1."""
+
 _FILED = ".file"
 """Behind the name of an ArrayRecord in `Context.state`: of the record that says which file has its bytes."""
 
@@ -175,8 +180,8 @@ def state_folder(node_config: Mapping[str, object]) -> Path | None:
         if key.replace("-", "_") != SETTING:
             raise UnknownKeyError(f"{key} is no setting of a node, allowed: {SETTING}{did_you_mean(key, [SETTING])}")
         # Flower chooses the folder in which a ClientApp runs, so that a relative path would lead anywhere.
-        require(isinstance(value, str) and Path(value).is_absolute(), SETTING, value, "an absolute path")
-        return Path(str(value))
+        require(isinstance(value, str) and user_path(value).is_absolute(), SETTING, value, "an absolute path")
+        return user_path(str(value))
     return None
 
 
@@ -200,6 +205,8 @@ def with_vectors(context: Context, handle: Callable[[Context], T]) -> T:
     names = {name.removesuffix(_FILED) for name in context.state if name.endswith(_FILED) and _OURS.fullmatch(name)}
     if folder is None and not names:
         return handle(context)
+    if folder is not None:
+        _check_format(folder)
     filed = _filed_in(context.state, names)
     begins = not any(map(_OURS.fullmatch, context.state))  # a run that lost its files, or had no space for them, goes on
     files = _Files(folder, context.node_id, next((entry.run for entry in filed.values()), context.run_id), begins)
@@ -218,6 +225,17 @@ def with_vectors(context: Context, handle: Callable[[Context], T]) -> T:
         for name in set(context.state) - set(kept):
             del context.state[name]
         context.state.update(kept)
+        if folder is not None:
+            with contextlib.suppress(OSError):  # it is there already, or the node has stored nothing
+                (folder / f"{_FORMAT_FILE}{_FORMAT}").touch(0o600, exist_ok=False)
+
+
+def _check_format(folder: Path) -> None:
+    """Refuse a later version's folder, whose files this one would delete or misread."""
+    with contextlib.suppress(OSError):
+        for path in folder.glob(f"{_FORMAT_FILE}*"):
+            version = path.name.removeprefix(_FORMAT_FILE)
+            require(version == str(_FORMAT), f"the format of {SETTING}", version, f"{_FORMAT} (or upgrade the package)")
 
 
 def _filed_in(state: RecordDict, names: Collection[str]) -> dict[str, Filed]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +13,8 @@ from flwr_robustcomp.component import described
 from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.records.curves import CELLS_FILE, read_cells
 from flwr_robustcomp.records.record import RoundRecord
+from flwr_robustcomp.records.schema import FORMAT
+from flwr_robustcomp.simulations.records.resolved import resolved
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import make_packing, make_problem
 from flwr_robustcomp.strategies.core.guarantee import delta_of_spans
@@ -20,15 +22,16 @@ from flwr_robustcomp.strategies.core.guarantee import delta_of_spans
 __all__ = ["CELLS_FILE", "cell_lines", "check_folder", "described", "in_words", "read_cells"]
 
 
-def cell_lines(scenarios: Iterable[Scenario]) -> Iterator[RoundRecord]:
+def cell_lines(scenarios: Iterable[Scenario], resumed: Mapping[str, Scenario] | None = None) -> Iterator[RoundRecord]:
     """Yield the lines of some scenarios in the index.
 
     Facts of the problem and of the compressor stand in it, so that a report need build neither: the folder may come from
-    somebody else.
+    somebody else. ``resumed`` has, by key, the scenarios that run in their place with stored defaults.
     """
     facts: dict[str, dict[str, Any]] = {}
     models: dict[str, dict[str, Tensor]] = {}
-    for scenario in scenarios:
+    for asked in scenarios:
+        scenario = (resumed or {}).get(asked.key, asked)
         # The cells of a comparison share problems but for the seed, which changes none of the facts.
         name = json.dumps([scenario.problem.model_dump(), scenario.nodes], sort_keys=True)
         if name not in facts:
@@ -38,8 +41,10 @@ def cell_lines(scenarios: Iterable[Scenario]) -> Iterator[RoundRecord]:
             facts[name] = {"metric": problem.metric, "better": problem.better, "dimension": dimension}
         packing = make_packing(scenario)
         yield {
-            "cell": scenario.key,
-            "scenario": scenario.model_dump(),
+            "format": FORMAT,
+            "cell": asked.key,
+            "scenario": asked.model_dump(),
+            "settings": resolved(scenario),
             "problem": facts[name],
             "guaranteed_delta": delta_of_spans(packing.spans(packing.layout(models[name]))),
             "projects": all(compressor.projects for compressor in packing.compressors),

@@ -8,11 +8,12 @@ from pathlib import Path
 from typing import Any
 
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.records.curves import ROUNDS_FILE, Curves, Observe, read_curves
+from flwr_robustcomp.records.curves import ROUNDS_FILE, Curves, Observe, read_cells, read_curves
 from flwr_robustcomp.records.record import Recorder, RecordError, RoundRecord, SkippedLine
 from flwr_robustcomp.simulations.engines.ray_session import gpu_share, ray_session
 from flwr_robustcomp.simulations.records.cell_index import CELLS_FILE, cell_lines
 from flwr_robustcomp.simulations.records.cost import COSTS_FILE, Meter
+from flwr_robustcomp.simulations.records.resolved import as_recorded
 from flwr_robustcomp.simulations.runs.run import quiet_flower, run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import check_all
@@ -47,7 +48,7 @@ def run_cells(
     scenarios : iterable of Scenario
         The cells; equal ones run once.
     out : Path
-        Folder of the record.
+        Folder of the record. Where its runs had other defaults, further runs get those.
     jobs : int
         Cells at a time. 1 runs them in this process, without Ray.
     ray_address : str, optional
@@ -76,7 +77,8 @@ def run_cells(
     require(jobs >= 1, "jobs", jobs, "at least 1")
     cells = {scenario.key: scenario for scenario in scenarios}
     known = read_curves(out)
-    todo = {key: cell for key, cell in cells.items() if len(known.get(key, ())) != cell.rounds + 1}
+    resumed = as_recorded(cells, [line for line in read_cells(out) if line.cell in known], out)
+    todo = {key: cell for key, cell in resumed.items() if len(known.get(key, ())) != cell.rounds + 1}
     with quiet_flower():  # each is built to see that it can be, and Flower's strategies have something to say each time
         check_all(todo.values())
     if found := sum(cell.rounds for key, cell in cells.items() if key not in todo):
@@ -88,7 +90,7 @@ def run_cells(
             Recorder(out / COSTS_FILE) as costs,
         ):
             # In the order asked for: a report lists runs in the order of the index.
-            for line in cell_lines(cell for key, cell in todo.items() if key not in known):
+            for line in cell_lines([cells[key] for key in todo if key not in known], todo):
                 index(line)
 
             def keep(key: str, records: list[RoundRecord]) -> None:

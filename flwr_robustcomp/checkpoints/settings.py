@@ -1,0 +1,85 @@
+"""The resolved settings that a checkpoint stores, and how those of a resumed run differ from them."""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+from collections.abc import Mapping
+from typing import Any
+
+from flwr.serverapp.strategy import Strategy
+
+from flwr_robustcomp._compat.defaults import Release, with_former_defaults
+from flwr_robustcomp.errors import printable
+from flwr_robustcomp.flower import LOG
+from flwr_robustcomp.strategies.flower.builtin import layers_of
+from flwr_robustcomp.strategies.packed_strategy import PackedStrategy, is_user_code
+from flwr_robustcomp.strategies.registry import OURS
+
+__all__ = ["differences", "settings_of", "warn_of_changes"]
+
+_NOT_COMPARED = ("seed", "roster")  # the checkpoint restores the first, and node ids change the second
+
+
+def settings_of(strategy: Strategy) -> dict[str, Any]:
+    """Return the options of a strategy and its compressor, defaults included, as JSON tables.
+
+    Options of the user's own strategies are left out: they may hold secrets.
+    """
+    settings: dict[str, Any] = {"strategy": {}}
+    for layer in layers_of(strategy):
+        classes = [cls for cls in type(layer).__mro__ if "__init__" in vars(cls) and not is_user_code(cls)]
+        names = {name for cls in classes for name in inspect.signature(vars(cls)["__init__"]).parameters}
+        options = {name: _as_json(value) for name, value in vars(layer).items() if name in names.difference(_NOT_COMPARED)}
+        if registered := [name for cls in classes for name in OURS if OURS[name] is cls]:
+            options["name"] = registered[0]
+        if "filters" in options:
+            filters = vars(layer)["filters"]
+            options["filters"] = "+".join(stage.name for stage in filters)
+            settings["filters"] = {stage.name: _as_json(stage) for stage in filters}
+        if isinstance(layer, PackedStrategy):
+            settings |= _as_json(layer.packing) | {"downlink": _as_json(layer.outgoing.downlink)}
+        settings["strategy"] |= options
+    return settings
+
+
+def _as_json(value: object) -> Any:
+    if value is None or isinstance(value, int | float | str):
+        return value
+    if isinstance(value, tuple | list):
+        return [_as_json(entry) for entry in value]
+    if dataclasses.is_dataclass(value):
+        names = ["name", *(field.name for field in dataclasses.fields(value) if field.repr)]
+        return {name: _as_json(getattr(value, name)) for name in names if hasattr(value, name)}
+    return "set"
+
+
+def differences(stored: Mapping[str, Any], current: Mapping[str, Any], prefix: str = "") -> list[str]:
+    """Return ``key = stored value (now current value)`` for each setting that both have, with unequal values."""
+    lines = []
+    for key in sorted(stored.keys() & current.keys()):
+        before, now = stored[key], current[key]
+        if isinstance(before, Mapping) and isinstance(now, Mapping):
+            lines += differences(before, now, f"{prefix}{key}.")
+        elif (before or None) != (now or None):  # 0 stands for None in TOML
+            lines.append(printable(f"{prefix}{key} = {before!r} (now {now!r})"))
+    return lines
+
+
+def warn_of_changes(stored: Mapping[str, Any] | Release, current: Mapping[str, Any]) -> None:
+    """Log how a resumed run differs from its checkpoint, which has either settings or only the release that wrote it."""
+    if not isinstance(stored, str):
+        if changes := differences(stored, current):
+            LOG.warning("The run resumes with other settings than its checkpoint's: %s", ", ".join(changes))
+    elif "strategy" not in current["app"]:  # a scenario has taken over the former defaults
+        unchanged = ("name",) if stored == "0.1.0" else ("name", "trim", "rotate")
+        tables = {field: current.get(field) for field in ("compressor", "strategy")}
+        written = {
+            field: {key: table[key] for key in unchanged if key in table}
+            for field, table in tables.items()
+            if isinstance(table, dict)
+        }
+        if changes := differences(with_former_defaults(written, stored), current):
+            LOG.warning(
+                "The checkpoint is of version %s, whose defaults were %s; see the changelog", stored, ", ".join(changes)
+            )

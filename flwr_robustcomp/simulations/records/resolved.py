@@ -1,0 +1,127 @@
+"""Resolved settings of scenarios, so that a stored run resumes with the defaults that it began with."""
+
+from __future__ import annotations
+
+import functools
+import json
+import logging
+import math
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
+from typing import Any
+
+from flwr_robustcomp._compat.defaults import with_former_defaults
+from flwr_robustcomp._internal.user_files import user_path
+from flwr_robustcomp.checkpoints.settings import differences
+from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, read_settings
+from flwr_robustcomp.component import Component, flatten, with_defaults
+from flwr_robustcomp.compressors import CHOICES, COMPRESSORS
+from flwr_robustcomp.downlink import DOWNLINKS
+from flwr_robustcomp.errors import require
+from flwr_robustcomp.records.schema import CellLine
+from flwr_robustcomp.simulations.attacks import ATTACKS
+from flwr_robustcomp.simulations.problems import PROBLEMS
+from flwr_robustcomp.simulations.scenario import Scenario
+from flwr_robustcomp.strategies.flower.builtin import FLOWER_STRATEGIES
+from flwr_robustcomp.strategies.registry import OURS, STEPS, settable
+from flwr_robustcomp.strategies.robust_compressed import RECIPE
+
+__all__ = ["as_checkpointed", "as_recorded", "resolved"]
+
+_LOG = logging.getLogger(__name__)  # not Flower's, which the command line silences
+
+_REGISTRIES: dict[str, Mapping[str, Callable[..., Any]]] = {
+    "problem": PROBLEMS,
+    "attack": ATTACKS,
+    "compressor": {**COMPRESSORS, **CHOICES},
+    "downlink": DOWNLINKS,
+    "strategy": {**OURS, **FLOWER_STRATEGIES},
+    "step": STEPS,
+}
+
+Tables = dict[str, dict[str, Any]]
+"""Name and parameters of components, by the scenario's field."""
+
+
+def resolved(scenario: Scenario) -> Tables:
+    """Return a scenario's components with their defaults written out."""
+    tables = {field: json.loads(_resolved(field, text)) for field, text in _written(scenario.model_dump())}
+    if tables["strategy"].get("filters", "") is None and not scenario.root_samples:
+        tables["strategy"]["filters"] = RECIPE
+    return tables
+
+
+@functools.lru_cache(maxsize=256)
+def _resolved(field: str, text: str) -> str:
+    written = json.loads(text)
+    table = with_defaults(_REGISTRIES[field], Component.model_validate(written))
+    if field == "strategy" and table["name"] in _REGISTRIES[field]:
+        names = {*written, *(parameter.name for parameter in settable(table["name"]))}
+        table = {name: value for name, value in table.items() if name in names}
+    return json.dumps({name: value for name, value in table.items() if value != math.inf})  # records hold strict JSON
+
+
+def _written(fields: Mapping[str, Any]) -> list[tuple[str, str]]:
+    return [(field, json.dumps(fields[field], sort_keys=True)) for field in _REGISTRIES if fields.get(field)]
+
+
+def as_recorded(cells: Mapping[str, Scenario], lines: Iterable[CellLine], out: Path) -> dict[str, Scenario]:
+    """Return cells, by their original keys, with the defaults of a folder's recorded runs; log those that have changed.
+
+    A cell that has not run yet takes the defaults of the runs that share a component with it, so a table has one behaviour.
+    """
+    by_cell: dict[str, Tables] = {}
+    by_component: dict[tuple[str, str, bool], dict[str, Any]] = {}
+    for line in {line.cell: line for line in lines}.values():
+        stored = line.settings or with_former_defaults(line.scenario, "0.2.0" if "downlink" in line.scenario else "0.1.0")
+        by_cell[line.cell] = stored
+        for field, text in _written(line.scenario):
+            by_component.setdefault((field, text, bool(line.scenario.get("root_samples"))), stored.get(field, {}))
+    if not by_cell:
+        return dict(cells)
+    resumed, mixed = {}, set[str]()
+    for key, cell in cells.items():
+        written = _written(cell.model_dump())
+        shared = {field: by_component.get((field, text, bool(cell.root_samples)), {}) for field, text in written}
+        resumed[key] = _pinned(cell, by_cell.get(key, shared))
+        mixed.update(differences(resolved(_pinned(cell, shared)), resolved(resumed[key])))
+    _log_changes(out, zip(resumed.values(), cells.values(), strict=True))
+    if mixed:
+        _LOG.warning("warning: %r mixes runs with and without %s; use another folder", str(out), ", ".join(sorted(mixed)))
+    return resumed
+
+
+def as_checkpointed(scenario: Scenario, folder: str | Path | None, *, log: bool = False) -> Scenario:
+    """Return a scenario with the defaults of its checkpoint, if the folder holds one."""
+    stored = None if folder is None else read_settings(user_path(folder) / CHECKPOINT_FILE, scenario.key)
+    if folder is None or stored is None:
+        return scenario
+    tables = with_former_defaults(scenario.model_dump(), stored) if isinstance(stored, str) else stored.get("app")
+    resumed = _pinned(scenario, tables if isinstance(tables, dict) else {})
+    if log:
+        _log_changes(folder, [(resumed, scenario)])
+    return resumed
+
+
+def _pinned(scenario: Scenario, stored: Mapping[str, Any]) -> Scenario:
+    """Return a scenario with the stored parameters that differ from today's defaults."""
+    changes = {}
+    for field, current in resolved(scenario).items():
+        table = stored.get(field)
+        if not isinstance(table, dict) or not table:
+            continue
+        if table.get("name") != current["name"]:
+            changes[field] = table
+        elif pins := {key: value for key, value in table.items() if current.get(key) != value}:
+            changes[field] = getattr(scenario, field).model_dump() | pins
+    written = [str(value) for value in flatten(scenario.model_dump()).values()]
+    for key, value in flatten(changes).items():  # a folder may come from somebody else
+        require(":" not in str(value) or str(value) in written, f"the stored {key}", value, "no import path")
+    return scenario.varied(**changes) if changes else scenario
+
+
+def _log_changes(folder: str | Path, pairs: Iterable[tuple[Scenario, Scenario]]) -> None:
+    changes = {line for resumed, asked in pairs if resumed != asked for line in differences(resolved(resumed), resolved(asked))}
+    if changes:
+        message = "note: %r keeps the defaults that it began with: %s. Use another folder for the current ones"
+        _LOG.warning(message, str(folder), ", ".join(sorted(changes)))
