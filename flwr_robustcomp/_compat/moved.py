@@ -1,4 +1,4 @@
-"""Released module paths. Each imports as the module that now holds its names, without a warning."""
+"""Released module paths. Each imports as the module that now holds its names; only those of 0.1.0 warn."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ from collections.abc import Sequence
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
 from types import ModuleType
+
+from flwr_robustcomp._compat.deprecation import FORMER_MODULES, removed_names, warn
 
 __all__ = ["MOVED", "install"]
 
@@ -212,12 +214,17 @@ MOVED = {
 
 class _Redirect(MetaPathFinder, Loader):
     def find_spec(self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        moved = fullname.startswith(_PREFIX) and fullname.removeprefix(_PREFIX) in MOVED
+        moved = fullname.startswith(_PREFIX) and fullname.removeprefix(_PREFIX) in MOVED | FORMER_MODULES
         return ModuleSpec(fullname, self) if moved else None
 
     def exec_module(self, module: ModuleType) -> None:
+        path = module.__name__.removeprefix(_PREFIX)
+        if path in FORMER_MODULES:
+            warn(module.__name__, _PREFIX + FORMER_MODULES[path])
+        target = importlib.import_module(_PREFIX + (MOVED | FORMER_MODULES)[path])
+        vars(target).update(removed_names(path))
         # The import system returns whatever `sys.modules` holds afterwards.
-        sys.modules[module.__name__] = importlib.import_module(_PREFIX + MOVED[module.__name__.removeprefix(_PREFIX)])
+        sys.modules[module.__name__] = target
 
 
 def install() -> None:

@@ -13,6 +13,7 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
+from flwr_robustcomp._compat.compressors import adapt_underscored, compressor_aliases
 from flwr_robustcomp.compressors.coding.values import as_numpy, is_finite
 from flwr_robustcomp.compressors.ops.columns import Columns
 from flwr_robustcomp.compressors.ops.norms import vector_norm
@@ -34,6 +35,7 @@ _LARGE = (2**12, 2**12)
 _FLOATING_NAMES = f"one of {', '.join(DTYPES)}"
 
 
+@compressor_aliases
 class Compressor(ABC):
     """A delta-approximate compressor Q with its packed form; immutable, and free of any state.
 
@@ -100,8 +102,7 @@ class Compressor(ABC):
 
     def __init_subclass__(cls, **options: object) -> None:
         super().__init_subclass__(**options)
-        renamed = [name for name in ("_encode", "_decode", "_encode_array") if name in vars(cls)]
-        require(not renamed, f"methods of {cls.__name__}", ", ".join(renamed), "named encode, decode and encode_array")
+        adapt_underscored(cls)
 
     # -- mathematics ------------------------------------------------------------------------------------------------------
 
@@ -375,6 +376,10 @@ class Compressor(ABC):
     def from_scalars(cls, scalars: Scalars) -> Self:
         """Return the compressor that wrote these scalars, for those that are not composed."""
         return cls()
+
+    def writer_of(self, scalars: Scalars) -> Compressor:
+        """Return the compressor that wrote a header: this one, or the same configuration under an older version's defaults."""
+        return self
 
     def upgraded(self, payload: Payload, version: int) -> Payload:
         """Return a payload of one of `older_versions` as one of the current version; `check` sees it next.

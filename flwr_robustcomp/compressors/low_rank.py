@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import ClassVar, Literal, cast, get_args
 
 import numpy as np
@@ -12,7 +12,10 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
+from flwr_robustcomp._compat.compressors import delegates_vectors
+from flwr_robustcomp._compat.deprecation import warn
 from flwr_robustcomp.compressors.base import Compressor, Scalars
+from flwr_robustcomp.compressors.choice import is_matrix
 from flwr_robustcomp.compressors.coding.values import values_from_bytes, values_to_bytes
 from flwr_robustcomp.compressors.ops.norms import in_units
 from flwr_robustcomp.compressors.payload import Payload, working_dtype
@@ -150,6 +153,7 @@ _METHODS: tuple[Method, ...] = get_args(Method)
 _STACKED = 2**22  # entries of the factors that `accumulate` stacks at a time: 16 MB of float32
 
 
+@delegates_vectors(is_matrix)
 @dataclass(frozen=True)
 class LowRank(Compressor):
     """Send a matrix as P Q^T with r columns in each factor.
@@ -163,6 +167,8 @@ class LowRank(Compressor):
         random subspace refined by ``iterations`` (Vogels et al. 2019), which is far cheaper than an SVD.
     iterations : int
         Of "power", in [1, 255].
+    vectors : Compressor, optional
+        Deprecated: use `ByShape`.
 
     Notes
     -----
@@ -196,6 +202,7 @@ class LowRank(Compressor):
     rank: int
     method: Method = "svd"
     iterations: int = 1
+    vectors: Compressor | None = field(default=None, repr=False)
 
     name: ClassVar[str] = "low-rank"
     version: ClassVar[int] = 2
@@ -208,6 +215,10 @@ class LowRank(Compressor):
         require(self.method in _METHODS, "method", self.method, f"one of {', '.join(_METHODS)}")
         count = self.iterations
         require(isinstance(count, int) and 1 <= count <= 255, "iterations", count, "an integer in [1, 255]")
+        if self.vectors is not None:
+            fits = isinstance(self.vectors, Compressor) and not self.vectors.wants_matrices
+            require(fits, "vectors", self.vectors, "a Compressor of vectors")
+            warn("LowRank(vectors=...)", "ByShape(matrices=LowRank(...), vectors=...)")
 
     @property
     def randomized(self) -> bool:  # type: ignore[override]

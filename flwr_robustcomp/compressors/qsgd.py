@@ -12,6 +12,7 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
+from flwr_robustcomp._compat.compressors import reads_unbucketed
 from flwr_robustcomp.compressors.base import Compressor, Scalars
 from flwr_robustcomp.compressors.coding.legacy import read_older_levels
 from flwr_robustcomp.compressors.coding.levels import Integers, LevelForm, PackedLevels
@@ -36,6 +37,7 @@ from flwr_robustcomp.errors import WireError, require
 __all__ = ["QSGD"]
 
 
+@reads_unbucketed()
 @dataclass(frozen=True)
 class QSGD(Compressor):
     """Round |x_i| / ||x||_2 to one of s + 1 levels at random, without bias, in each bucket; send norms, levels and signs.

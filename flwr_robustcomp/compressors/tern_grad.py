@@ -12,6 +12,7 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
+from flwr_robustcomp._compat.compressors import reads_unbucketed
 from flwr_robustcomp.compressors.base import Compressor, Scalars
 from flwr_robustcomp.compressors.coding.legacy import read_older_levels
 from flwr_robustcomp.compressors.coding.levels import Bitmaps, LevelForm, PackedLevels, unpacked
@@ -42,6 +43,7 @@ __all__ = ["TernGrad"]
 Scales = npt.NDArray[np.float64]
 
 
+@reads_unbucketed("_planes", "_scales")
 @dataclass(frozen=True)
 class TernGrad(Compressor):
     """Send sign(x_i) with probability |x_i| / s, else 0, and the scale s = ||x||_inf of each bucket (Wen et al. 2017).
@@ -217,7 +219,8 @@ class TernGrad(Compressor):
     def _signs(self, payloads: Sequence[Payload]) -> Signs:
         plus, minus = zip(*(self._planes(p) for p in payloads), strict=True)
         sizes = bucket_sizes(payloads[0].size, self.bucket).tolist()
-        return Signs(np.stack([self._scales(p) for p in payloads]), sizes, plus, minus)
+        scales = [np.broadcast_to(self._scales(p), len(sizes)) for p in payloads]  # version 1 has one scale
+        return Signs(np.stack(scales), sizes, plus, minus)
 
     def encode(self, flat: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
         """Round each bucket to -1, 0 and 1 times its scale, at random."""
@@ -286,6 +289,9 @@ class TernGrad(Compressor):
         return values_size(d, self.bucket, dtype)
 
     @property
+    def _word(self) -> int:
+        return exponent_of_bucket(self.bucket) << 2 | (self.coding == "entropy") << 1 | self.contraction
+
+    @property
     def _words(self) -> tuple[int, float]:
-        form = exponent_of_bucket(self.bucket) << 2 | (self.coding == "entropy") << 1 | self.contraction
-        return form, self.clip or 0.0
+        return self._word, self.clip or 0.0

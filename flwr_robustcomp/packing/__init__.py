@@ -11,7 +11,7 @@ from torch import Tensor
 
 from flwr_robustcomp._internal.one_slot import OneSlot
 from flwr_robustcomp.component import Component, build
-from flwr_robustcomp.compressors import CHOICES, COMPRESSORS, ByShape, Choice, Compressor, Drive, keeping_zeros
+from flwr_robustcomp.compressors import CHOICES, COMPRESSORS, ByShape, Choice, Compressor, Drive, LowRank, keeping_zeros
 from flwr_robustcomp.compressors.choice import is_matrix
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.packing.layout import DEFAULT_UNCOMPRESSED, Layout, checked_patterns, shared_layout
@@ -97,6 +97,8 @@ class Packing:
     def choice(self) -> Compressor | Choice:
         """What chooses: ``compressor``, or `ByShape` of one that is of use on matrices alone."""
         q = self.compressor
+        if isinstance(q, LowRank) and q.vectors is not None:
+            return ByShape(replace(q, vectors=None), q.vectors)
         return ByShape(matrices=q) if isinstance(q, Compressor) and q.wants_matrices else q
 
     @property

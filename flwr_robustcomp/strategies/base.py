@@ -19,6 +19,7 @@ from flwr.serverapp.strategy import FedAvg
 from torch import Tensor
 
 from flwr_robustcomp import wire
+from flwr_robustcomp._compat.strategies import adapt_aggregate_train, strategy_aliases
 from flwr_robustcomp.compressors import Choice, Compressor
 from flwr_robustcomp.downlink import Downlink
 from flwr_robustcomp.errors import ConfigurationError, printable, require
@@ -150,6 +151,7 @@ def _tracking(configure: Callable[..., Iterable[Message]], *, training: bool) ->
     return configure_and_track
 
 
+@strategy_aliases
 class CompressedStrategy(PackedStrategy, FedAvg):
     """Base of the strategies that aggregate packed updates; sampling, evaluation and callbacks are `FedAvg`'s.
 
@@ -223,6 +225,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
     def __init_subclass__(cls, **options: Any) -> None:
         """Let a subclass build or change its messages, as one of `FedAvg` may."""
         super().__init_subclass__(**options)
+        adapt_aggregate_train(cls)
         for name in ("configure_train", "configure_evaluate"):
             if not (method := getattr(cls, name)).__module__.startswith("flwr_robustcomp."):
                 setattr(cls, name, _tracking(method, training=name == "configure_train"))

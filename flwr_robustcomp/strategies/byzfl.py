@@ -16,6 +16,7 @@ from typing import Any, ClassVar, Unpack
 import torch
 from torch import Tensor
 
+from flwr_robustcomp._compat.strategies import byzfl_aliases
 from flwr_robustcomp.component import Component, build
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters.base import check_trim, trim_of
@@ -60,6 +61,7 @@ class _Part:
         return build(self.field, self.registry, self.component, reserved=("f",), **given)
 
 
+@byzfl_aliases
 class ByzFL(CompressedStrategy):
     """Make updates dense, and let aggregators of ByzFL (Gonzalez et al. 2025) make one of them.
 

@@ -12,6 +12,7 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result, Strategy
 
 from flwr_robustcomp import wire
+from flwr_robustcomp._compat.strategies import decompressed_aliases
 from flwr_robustcomp.compressors import Choice, Compressor
 from flwr_robustcomp.downlink import Downlink
 from flwr_robustcomp.errors import in_words, require, where
@@ -60,6 +61,7 @@ _EVALUATE_FN = 4
 _OF_A_ROUND = ("configure_train", "aggregate_train", "configure_evaluate", "aggregate_evaluate", "summary")
 
 
+@decompressed_aliases
 class Decompressed(PackedStrategy):
     """Put screening and decompression before any of Flower's strategies.
 

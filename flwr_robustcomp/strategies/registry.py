@@ -8,6 +8,7 @@ from typing import Any
 
 from flwr.serverapp.strategy import FedAvg
 
+from flwr_robustcomp._compat.strategies import takes_compressor
 from flwr_robustcomp.component import Component, build, parameters_of, resolve
 from flwr_robustcomp.downlink import Downlink
 from flwr_robustcomp.errors import ConfigurationError, require
@@ -80,6 +81,7 @@ def settable(name: str) -> list[inspect.Parameter]:
     return parameters if name in OURS else parameters + shared
 
 
+@takes_compressor
 def build_strategy(
     field: str,
     component: Component,

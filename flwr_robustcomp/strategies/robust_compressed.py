@@ -16,6 +16,7 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp._compat.renamed import renamed_method
+from flwr_robustcomp._compat.strategies import robust_aliases
 from flwr_robustcomp.component import resolve
 from flwr_robustcomp.compressors.ops.products import RUN
 from flwr_robustcomp.errors import ConfigurationError, require, require_one_of
@@ -85,6 +86,7 @@ _MANY = 1000
 
 
 @renamed_method("reach", "norm_bound")
+@robust_aliases
 class RobustCompressed(CompressedStrategy):
     """Filter packed updates by their norms and inner products, aggregate what is left, and step.
 

@@ -6,6 +6,7 @@ import math
 from dataclasses import dataclass
 from typing import Literal, get_args
 
+from flwr_robustcomp._compat.arguments import optional_measured
 from flwr_robustcomp.compressors import Compressor
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.theory.catalogue import label
@@ -18,6 +19,7 @@ Adversary = Literal["restricted", "arbitrary"]
 """Whether Byzantine nodes choose the input of an honest compressor (section 4), or the bytes and the norm (section 5)."""
 
 
+@optional_measured
 @dataclass(frozen=True)
 class Coverage:
     """What a theorem asks of a configuration, and what the configuration has.

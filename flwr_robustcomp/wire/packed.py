@@ -43,6 +43,8 @@ NORM_RECORD = "robustcomp"
 IDENTITY = Identity()
 """What bfloat16, which numpy lacks, travels by where it is dense."""
 
+_FRAMED = "robustcomp/low-rank+"
+
 
 def norm_key(order: float) -> str:
     """Return the key of the reported ||x||_q, for example ``"norm-2"`` or ``"norm-inf"``."""
@@ -112,6 +114,12 @@ class PackedReader:
         largest = self._header.size + self.compressor.body_size_of(self.shape, self.dtype)
         return largest if self.compressor.exact_size else self._header.size, largest
 
+    def _older_sizes(self, data: bytes) -> tuple[int, int]:
+        """Return `_sizes` for an older version, whose writer may have had other defaults."""
+        if len(data) < self._header.size or "+" in self.compressor.codec:  # a composed codec checks the length of each part
+            return self._header.size, self._sizes[1]
+        return PackedReader(self.compressor.writer_of(self._header.unpack_from(data)), self.shape, self.dtype)._sizes
+
     def read(self, array: Array) -> Payload:
         """Read a foreign Array.
 
@@ -125,6 +133,7 @@ class PackedReader:
         WireError
             In every other case; nothing larger than the announced length was allocated.
         """
+        array = _without_low_rank_frame(array)
         other = self._others.get(array.stype)
         payload = self._parse(array) if other is None else self.compressor.adopted(other._parse(array))
         self.compressor.check(payload)
@@ -140,15 +149,17 @@ class PackedReader:
             raise WireError(f"dtype must be {dtype_name(self.dtype)}, got {array.dtype[:32]!r}")
         if tuple(array.shape) != self.shape:
             raise WireError(f"shape must be {self.shape}, got {tuple(array.shape)[:8]}")
-        smallest, largest = self._sizes
+        current = version == compressor.version
+        smallest, largest = self._sizes if current else self._older_sizes(data)
         if not smallest <= len(data) <= largest:
-            wanted = f"{largest}" if compressor.exact_size else f"{smallest} to {largest}"
+            wanted = f"{largest}" if smallest == largest else f"{smallest} to {largest}"
             raise WireError(f"data must be {wanted} bytes, got {len(data)}")
         scalars = header.unpack_from(data)
         if header.pack(*scalars) != data[: header.size]:
             raise WireError("the header is not canonical")  # for example a boolean that is neither 0 nor 1
+        if current and (writer := compressor.writer_of(scalars)) is not compressor:
+            raise WireError(f"the compressor must be {compressor}, as configured, got {writer}")
         # A copy of the body would take longer than all the tests. Older versions are rewritten anyway.
-        current = version == compressor.version
         body = cast("bytes", memoryview(data)[header.size :]) if current else data[header.size :]
         payload = Payload(self.shape, self.dtype, scalars, body)
         if not current:
@@ -156,6 +167,28 @@ class PackedReader:
         if self._others and (sent_as := compressor.sent_as(payload)[0]) is not compressor:
             raise WireError(f"this payload must be sent as {sent_as.codec!r}")
         return payload
+
+
+def _without_low_rank_frame(array: Array) -> Array:
+    """Return an Array of ``low-rank+<codec>/1`` as the matrix or the vector that it frames; any other as it is.
+
+    That version's header has a fifth byte: 1 before the factors of a matrix, 0 before a payload of the inner codec.
+    """
+    if not (array.stype.startswith(_FRAMED) and array.stype.endswith("/1")):
+        return array
+    codec, kind = array.stype[len(_FRAMED) : -2], array.data[4:5]
+    if kind == b"\1":
+        return Array(array.dtype, tuple(array.shape), "robustcomp/low-rank/2", bytes(array.data[:4]) + array.data[5:])
+    inner = _class_named(codec.partition("+")[0])
+    if kind != b"\0" or inner is None or inner.wants_matrices:
+        raise WireError(f"{array.stype[:64]!r} must frame a matrix, or a vector of a known codec")
+    version = min((inner.version, *inner.older_versions))
+    return Array(array.dtype, tuple(array.shape), f"robustcomp/{codec}/{version}", bytes(array.data[5:]))
+
+
+def _class_named(name: str) -> type[Compressor] | None:
+    """Return a compressor of the registry, or one that this process has imported."""
+    return COMPRESSORS.get(name) or find_subclass(Compressor, name)  # type: ignore[type-abstract]
 
 
 def read_packed(array: Array, compressor: Compressor, shape: tuple[int, ...], dtype: torch.dtype) -> Payload:
@@ -177,10 +210,10 @@ def compressor_of(array: Array) -> Compressor:
     WireError
         If the Array is not packed, by a codec or version that is not known here, or with parameters that it cannot have.
     """
+    array = _without_low_rank_frame(array)
     parts = array.stype.split("/")
     names = parts[1].split("+") if len(parts) == 3 and parts[0] == "robustcomp" else []
-    # One that is not in the registry was imported to make the payload.
-    known = [cls for name in names if (cls := COMPRESSORS.get(name) or find_subclass(Compressor, name)) is not None]  # type: ignore[type-abstract]
+    known = [cls for name in names if (cls := _class_named(name)) is not None]
     if not known or len(known) != len(names) or parts[2] not in map(str, (known[0].version, *known[0].older_versions)):
         raise WireError(f"not a packed array of this version: stype {array.stype[:64]!r}")
     header = known[0].header_of(known[1:])

@@ -52,7 +52,7 @@ def parameters(function):
             if not is_ours(parent) or "**" not in str(inspect.signature(child)):
                 break
             for name, parameter in inspect.signature(parent).parameters.items():
-                if parameter.default is not Parameter.empty:
+                if name != "self" and not parameter.kind.name.startswith("VAR_"):
                     declared.setdefault(name, parameter.replace(kind=Parameter.KEYWORD_ONLY))
     words = []
     for parameter in sorted(declared.values(), key=lambda parameter: parameter.kind):

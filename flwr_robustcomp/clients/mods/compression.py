@@ -11,6 +11,7 @@ from flwr.clientapp.typing import ClientAppCallable
 from torch import Tensor
 
 from flwr_robustcomp import wire
+from flwr_robustcomp._compat.compressors import mod_aliases
 from flwr_robustcomp.clients.exchange import Exchange, TrainingMod
 from flwr_robustcomp.clients.mods.flower_privacy import check_mod_order, within_clip
 from flwr_robustcomp.clients.node import clipping_norm, is_training, partition_of, report_delta, round_of, seed_of
@@ -96,6 +97,7 @@ def compress_with_feedback(
     return payloads, dropped
 
 
+@mod_aliases
 class CompressionMod(TrainingMod):
     """Compress the update in a training reply; works with anybody's ``@app.train()`` unchanged.
 

@@ -31,6 +31,8 @@ def unnest(body: bytes, compressor: Compressor, shape: tuple[int, ...], dtype: t
         If the length is not one that the compressor writes for this shape and dtype, or the header is not canonical.
     """
     size = struct.calcsize(compressor.header)
+    if len(body) >= size:
+        compressor = compressor.writer_of(struct.unpack_from(compressor.header, body))
     largest = size + compressor.body_size_of(shape, dtype)
     if not (largest if compressor.exact_size else size) <= len(body) <= largest:
         raise WireError(

@@ -10,6 +10,7 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, RecordDict
 from torch import Tensor
 
 from flwr_robustcomp import wire
+from flwr_robustcomp._compat.strategies import receiver_aliases
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower import LOG, Metadata, addressed
 from flwr_robustcomp.flower.announced import Most
@@ -50,6 +51,7 @@ def with_round(message: Message, server_round: int, *, override: bool) -> Messag
     return addressed(RecordDict(records), message.metadata)
 
 
+@receiver_aliases
 class UpdateReceiver:
     """Remembers what a round asked for, and screens what comes back against it.
 

@@ -17,6 +17,7 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Message, RecordDict
 from torch import Tensor
 
 from flwr_robustcomp import wire
+from flwr_robustcomp._compat.strategies import request_aliases
 from flwr_robustcomp.compressors import Payload
 from flwr_robustcomp.compressors.coding.values import is_finite
 from flwr_robustcomp.errors import WireError
@@ -47,6 +48,7 @@ from flwr_robustcomp.strategies.report import Reason, Rejection
 __all__ = ["RoundRequest", "Screened", "screen"]
 
 
+@request_aliases
 @dataclass(frozen=True)
 class RoundRequest:
     """What the server asked for; everything that a reply is held against.

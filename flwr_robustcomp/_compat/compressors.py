@@ -1,0 +1,122 @@
+"""Compressors and their payloads as version 0.1.0 had them."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from flwr_robustcomp._compat.deprecation import Alias, Class, warn, with_members
+
+__all__ = ["adapt_underscored", "compressor_aliases", "delegates_vectors", "mod_aliases", "reads_unbucketed"]
+
+_OF_PAYLOADS = ("check", "decode", "norm", "norm_bounds", "sign_counts")
+
+
+def _check_shapes(self: Any, shapes: Sequence[Sequence[int]]) -> None:
+    warn("Compressor.check_shapes", "Packing.check")
+    for shape in shapes:
+        self.check_shape(shape)
+
+
+def _of_packing(name: str) -> Alias:
+    def assign(owner: Any, value: object) -> None:
+        owner.packing = dataclasses.replace(owner.packing, **{name: value})
+
+    return Alias(f"packing.{name}", lambda owner: getattr(owner.packing, name), assign)
+
+
+compressor_aliases = with_members(check_shapes=_check_shapes)
+mod_aliases = with_members(compressor=_of_packing("compressor"), granularity=_of_packing("granularity"))
+
+
+def adapt_underscored(cls: type) -> None:
+    """Let a compressor define, and call through ``super()``, ``_encode``, ``_decode`` and ``_encode_array``."""
+    names = ("encode", "decode", "encode_array")
+    if renamed := [name for name in names if f"_{name}" in vars(cls) and name not in vars(cls)]:
+        warn(f"{cls.__name__}._{renamed[0]}", "encode, decode and encode_array")
+        for name in renamed:
+            setattr(cls, name, vars(cls)[f"_{name}"])
+        for name in vars(cls).keys() & {*_OF_PAYLOADS, "accumulate", "inner_products", "decompress_rows"}:
+            setattr(cls, name, _with_bytes(vars(cls)[name]))
+    elif cls.__module__.startswith("flwr_robustcomp."):
+        for name in names:
+            setattr(cls, f"_{name}", getattr(cls, name))
+
+
+def _with_bytes(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Hand a method payloads whose bodies are bytes, not memoryviews."""
+
+    def copied(value: Any) -> Any:
+        if isinstance(value, list | tuple):
+            return [copied(entry) for entry in value]
+        is_view = isinstance(getattr(value, "body", None), memoryview)
+        return dataclasses.replace(value, body=bytes(value.body)) if is_view else value
+
+    return functools.wraps(method)(lambda *args, **options: method(*copied(args), **options))
+
+
+def _delegate(cls: type, names: Sequence[str], choose: Callable[[Any, Any], Any]) -> None:
+    """Let ``choose(compressor, first argument)`` name the compressor that runs these methods, and `accumulate`."""
+
+    def delegating(method: Callable[..., Any]) -> Callable[..., Any]:
+        parameter = method.__code__.co_varnames[1]
+
+        @functools.wraps(method)
+        def call(self: Any, *args: Any, **options: Any) -> Any:
+            chosen = choose(self, args[0] if args else options[parameter])
+            return method(self, *args, **options) if chosen is self else getattr(chosen, method.__name__)(*args, **options)
+
+        return call
+
+    add = vars(cls)["accumulate"]
+
+    @functools.wraps(add)
+    def accumulate(self: Any, out: Any, payloads: Sequence[Any], weights: Sequence[float]) -> None:
+        current = []
+        for index, payload in enumerate(payloads):
+            if (chosen := choose(self, payload)) is self:
+                current.append(index)
+            else:
+                chosen.accumulate(out, [payload], [weights[index]])
+        add(self, out, [payloads[index] for index in current], [weights[index] for index in current])
+
+    with_members(accumulate=accumulate, **{name: delegating(getattr(cls, name)) for name in names})(cls)
+
+
+def reads_unbucketed(*helpers: str) -> Callable[[Class], Class]:
+    """Let `QSGD` or `TernGrad` read what 0.1.0 sends under the same configuration; ``helpers`` also take a payload.
+
+    That version has no buckets, and its defaults are 16 levels and a contraction. No other parameters are accepted.
+    """
+
+    def decorate(cls: Class) -> Class:
+        names = (*_OF_PAYLOADS, "upgraded", *helpers)
+        _delegate(cls, names, lambda self, payload: self.writer_of(payload.scalars))
+        return with_members(writer_of=_writer_of)(cls)
+
+    return decorate
+
+
+def _writer_of(self: Any, scalars: Sequence[float]) -> Any:
+    if scalars[0] == self._word:
+        return self
+    unbucketed = dataclasses.replace(self, bucket=None)
+    writers = [unbucketed, dataclasses.replace(unbucketed, contraction=True)]
+    if getattr(self, "levels", None) == 32:
+        writers += [dataclasses.replace(writer, levels=16) for writer in writers]
+    return next((writer for writer in writers if writer._word == scalars[0]), self)
+
+
+def delegates_vectors(is_matrix: Callable[[Sequence[int]], bool]) -> Callable[[Class], Class]:
+    """Let ``LowRank(vectors=...)`` hand that compressor the arrays that are no matrices."""
+
+    def choose(self: Any, subject: Any) -> Any:
+        return self if self.vectors is None or is_matrix(getattr(subject, "shape", subject)) else self.vectors
+
+    def decorate(cls: Class) -> Class:
+        _delegate(cls, (*_OF_PAYLOADS, "compress", "sent_as", "check_shape", "body_size_of", "delta_of", "omega_of"), choose)
+        return with_members(plain=property(lambda self: self.vectors))(cls)
+
+    return decorate

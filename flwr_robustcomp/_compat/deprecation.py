@@ -1,0 +1,119 @@
+"""Building blocks of deprecated aliases."""
+
+from __future__ import annotations
+
+import inspect
+import pkgutil
+import warnings
+from collections.abc import Callable
+from types import FrameType
+from typing import Any, TypeVar
+
+__all__ = ["FORMER_MODULES", "Alias", "removed_names", "warn", "with_members"]
+
+Class = TypeVar("Class", bound=type)
+
+FORMER_MODULES = {
+    "simulations.batch": "simulations.engines.batch",
+    "simulations.compare": "simulations.comparison.compare",
+    "simulations.compressor_table": "simulations.comparison.compressor_table",
+    "simulations.cost": "simulations.records.cost",
+    "simulations.coverage": "simulations.scenario.coverage",
+    "simulations.figure4": "simulations.paper.figure4",
+    "simulations.figures": "simulations.paper.figures",
+    "simulations.grid": "simulations.engines.grid",
+    "simulations.in_process_grid": "simulations.engines.in_process_grid",
+    "simulations.parcel": "simulations.engines.parcel",
+    "simulations.plots": "simulations.comparison.plots",
+    "simulations.provenance": "simulations.records.provenance",
+    "simulations.ray_grid": "simulations.engines.ray_grid",
+    "simulations.ray_session": "simulations.engines.ray_session",
+    "simulations.record": "records.record",
+    "simulations.report.chart": "charts.series",
+    "simulations.run": "simulations.runs.run",
+    "simulations.setup": "simulations.scenario.setup",
+    "simulations.shard": "simulations.engines.shard",
+    "simulations.step_size": "simulations.paper.step_size",
+    "simulations.suite": "simulations.scenario.suite",
+    "simulations.summary": "simulations.comparison.summary",
+    "simulations.sweep": "simulations.runs.sweep",
+    "simulations.tensorboard": "records.tensorboard",
+    "strategies.evaluation": "strategies.replies.evaluation",
+    "strategies.flower_builtin": "strategies.flower.builtin",
+    "strategies.ledger": "strategies.nodes.ledger",
+    "strategies.metrics": "strategies.replies.metrics",
+    "strategies.receiver": "strategies.replies.receiver",
+    "strategies.reply_size": "strategies.replies.common",
+    "strategies.sampling": "strategies.nodes.sampling",
+    "strategies.screening": "strategies.replies.screening",
+}
+"""Module paths of version 0.1.0, and their successors."""
+
+_NAMES = {
+    "filters.base": {"chain": ("filters:chain", "filters.chain")},
+    "strategies.aggregation": {"weighted_sum": ("_compat.strategies:weighted_sum", "Round.sum")},
+}
+"""By released module and name: where it is now, and what replaces it."""
+
+
+def warn(old: str, new: str) -> None:
+    """Issue a `DeprecationWarning` at the first caller outside this package."""
+    frame, level = inspect.currentframe(), 1
+    while frame is not None and _package(frame) in ("flwr_robustcomp", "abc", "importlib", "pydantic"):
+        level += "importlib._bootstrap" not in frame.f_code.co_filename  # `warnings` does not count these
+        frame = frame.f_back
+    warnings.warn(f"{old} is deprecated: use {new}", DeprecationWarning, stacklevel=level)
+
+
+def _package(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__")).partition(".")[0]
+
+
+class Alias:
+    """A deprecated attribute. A user's subclass may still keep an attribute of its own under the name."""
+
+    name: str
+
+    def __init__(self, new: str, getter: Callable[[Any], Any], setter: Callable[[Any, Any], None] | None = None) -> None:
+        self._new, self._getter, self._setter = new, getter, setter
+
+    def __get__(self, instance: object, owner: type) -> Any:
+        if instance is None:
+            return self
+        if self.name in vars(instance):
+            return vars(instance)[self.name]
+        warn(f"{owner.__name__}.{self.name}", self._new)
+        return self._getter(instance)
+
+    def __set__(self, instance: object, value: Any) -> None:
+        if self._setter is None or not type(instance).__module__.startswith("flwr_robustcomp."):
+            vars(instance)[self.name] = value
+        else:
+            warn(f"{type(instance).__name__}.{self.name}", self._new)
+            self._setter(instance, value)
+
+
+def with_members(**members: object) -> Callable[[Class], Class]:
+    """Return a class decorator that adds methods and aliases, unseen by type checkers and the API pages."""
+
+    def add(cls: Class) -> Class:
+        for name, member in members.items():
+            if isinstance(member, Alias):
+                member.name = name
+            setattr(cls, name, member)
+        return cls
+
+    return add
+
+
+def removed_names(module: str) -> dict[str, Callable[[str], Any]]:
+    """Return what a released module's namespace needs to serve its removed names: a ``__getattr__``, or nothing."""
+
+    def find(name: str) -> Any:
+        if name not in _NAMES[module]:
+            raise AttributeError(f"module 'flwr_robustcomp.{module}' has no attribute {name!r}")
+        path, new = _NAMES[module][name]
+        warn(f"{module}.{name}", new)
+        return pkgutil.resolve_name(f"flwr_robustcomp.{path}")
+
+    return {"__getattr__": find} if module in _NAMES else {}

@@ -1,0 +1,135 @@
+"""Strategies as version 0.1.0 had them: ``aggregate_train`` screens, sums, and ends with ``conclude`` or ``skip``."""
+
+from __future__ import annotations
+
+import copy
+import functools
+import pkgutil
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, TypeVar, cast
+
+import torch
+from torch import Tensor
+
+from flwr_robustcomp import wire
+from flwr_robustcomp._compat.deprecation import Alias, warn, with_members
+from flwr_robustcomp.compressors import Compressor
+from flwr_robustcomp.packing import Packing
+from flwr_robustcomp.packing.layout import Layout
+from flwr_robustcomp.packing.spans import Span
+
+__all__ = [
+    "adapt_aggregate_train",
+    "byzfl_aliases",
+    "decompressed_aliases",
+    "receiver_aliases",
+    "request_aliases",
+    "robust_aliases",
+    "strategy_aliases",
+    "takes_compressor",
+    "weighted_sum",
+]
+
+Function = TypeVar("Function", bound=Callable[..., Any])
+
+
+def _strategies(path: str) -> Any:
+    """Import from `strategies` on use, because its modules import this one."""
+    return pkgutil.resolve_name(f"flwr_robustcomp.strategies.{path}")
+
+
+def weighted_sum(
+    updates: Sequence[Any], weights: Sequence[float], layout: Layout, spans: Sequence[Span], compressor: Compressor
+) -> Tensor:
+    """Return sum_i weights[i] Q(x_i), shape (d,). Each span now carries the compressor."""
+    total = torch.zeros(layout.dim, dtype=layout.working_dtype)
+    for index, span in enumerate(spans):
+        span.compressor.accumulate(total[span.start : span.stop], [update.payloads[index] for update in updates], weights)
+    return total
+
+
+def adapt_aggregate_train(cls: Any) -> None:
+    """Let a subclass that overrides ``aggregate_train`` do without `aggregate`."""
+
+    def aggregate(self: object, round_: object, state: object) -> Any:
+        if not getattr(inherited := super(cls, self).aggregate, "__isabstractmethod__", False):
+            return inherited(round_, state)  # ``cls`` is a mixin
+        raise NotImplementedError(f"{type(self).__name__} must define aggregate to call super().aggregate_train")
+
+    overrides = not cls.aggregate_train.__module__.startswith("flwr_robustcomp.")
+    if overrides and getattr(cls.aggregate, "__isabstractmethod__", False):
+        cls.aggregate = aggregate
+
+
+def _conclude(
+    self: Any, report: Any, screened: Any, model: Mapping[str, Tensor], kept: Sequence[Any], weights: Sequence[float]
+) -> Any:
+    warn("CompressedStrategy.conclude", "aggregate, which returns an Outcome")
+    self._close_stream()
+    aggregation, request = _strategies("core.next_model"), self.receiver.expected
+    if any(update.exact for update in screened.accepted):  # buffers that clients now send beside their update
+        buffers = aggregation.new_buffers(screened.accepted, request.layout, request.model)
+        model = {**model, **{slot.name: buffers[slot.name] for slot in request.layout.compressed if slot.name in buffers}}
+    model = {**model, **{name: model[source] for name, source in aggregation.agreed_ties(screened.accepted).items()}}
+    report = self.outgoing.traffic.account(replace(report, delta=aggregation.median_delta(kept)))
+    if not aggregation.is_finite_model(model, request.model):
+        return self._skip(report, screened, "the step overflows the model's dtype")
+    return wire.to_arrays(model), self._publish(report, screened)
+
+
+def _skip(self: Any, report: Any, screened: Any, why: str, *, quorum: bool = False) -> Any:
+    warn("CompressedStrategy.skip", "aggregate, which raises SkippedRound")
+    self._close_stream()
+    return self._skip(self.outgoing.traffic.account(report), screened, why, quorum=quorum)
+
+
+def _one_compressor(request: Any) -> Any:
+    """Return a compressor that reads the payloads of all spans; only `LowRank` had two."""
+    by_kind = {span.compressor.wants_matrices: span.compressor for span in request.spans}
+    if len(by_kind) == 1:
+        return request.spans[0].compressor
+    both = copy.copy(by_kind[True])
+    vars(both)["vectors"] = by_kind[False]
+    return both
+
+
+def takes_compressor(build_strategy: Function) -> Function:
+    """Let `build_strategy` take ``compressor`` and ``granularity`` in place of ``packing``."""
+
+    @functools.wraps(build_strategy)
+    def build(*args: Any, **options: Any) -> Any:
+        if "packing" not in options and "compressor" in options:
+            warn("build_strategy(compressor=, granularity=)", "packing=")
+            parts = [options.pop(name, None) for name in ("compressor", "granularity", "uncompressed")]
+            options["packing"] = Packing.of(*parts)
+        return build_strategy(*args, **options)
+
+    return cast("Function", build)
+
+
+strategy_aliases = with_members(conclude=_conclude, skip=_skip, account=Alias("history", lambda self: self.history))
+decompressed_aliases = with_members(account=Alias("history", lambda self: getattr(self.strategy, "account", self.history)))
+robust_aliases = with_members(
+    step_state=Alias("carried", lambda self: self.carried, lambda self, state: setattr(self, "carried", state))
+)
+byzfl_aliases = with_members(
+    centre=Alias(
+        "carried",
+        lambda self: self.carried.get("centre"),
+        lambda self, centre: setattr(self, "carried", {} if centre is None else {"centre": centre}),
+    ),
+    step=Alias(
+        "step_size",
+        lambda self: _strategies("Plain")(self.step_size),
+        lambda self, step: setattr(self, "step_size", step.step_size),
+    ),
+)
+request_aliases = with_members(compressor=Alias("the compressor of each span", _one_compressor))
+receiver_aliases = with_members(
+    layout=Alias("Round.layout", lambda self: self.expected.layout),
+    spans=Alias("Round.spans", lambda self: self.expected.spans),
+    compressor=Alias("packing.compressor", lambda self: self.packing.compressor),
+    granularity=Alias("packing.granularity", lambda self: self.packing.granularity),
+    uncompressed=Alias("packing.uncompressed", lambda self: self.packing.uncompressed),
+)

@@ -1,0 +1,52 @@
+"""Add a release to the compatibility tests: ``python tests/releases/add_release.py TAG``.
+
+Checks the tag or commit out into a temporary folder, where its own code writes ``TAG/surface.txt`` and ``TAG/stored.tar.xz``.
+"""
+
+import contextlib
+import os
+import subprocess
+import sys
+import tarfile
+import tempfile
+import zipfile
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+
+
+def add(release):
+    with tempfile.TemporaryDirectory() as folder:
+        archive, checkout = Path(folder, "release.zip"), Path(folder, "checkout").resolve()
+        subprocess.run(["git", "archive", "--output", archive, release], cwd=HERE.parents[1], check=True)
+        with zipfile.ZipFile(archive) as files:
+            files.extractall(checkout)
+        environment = {**os.environ, "PYTHONPATH": str(checkout), "FLWR_TELEMETRY_ENABLED": "0", "FLWR_LOG_LEVEL": "ERROR"}
+        subprocess.run([sys.executable, "-B", __file__, release, checkout], env=environment, check=True)
+    releases = (HERE / "releases.txt").read_text().split()
+    (HERE / "releases.txt").write_text("".join(f"{name}\n" for name in dict.fromkeys([*releases, release])))
+
+
+def record(release, checkout):
+    import stored
+    import surface
+
+    import flwr_robustcomp
+
+    assert Path(flwr_robustcomp.__file__).is_relative_to(checkout), "another copy of the package was imported"
+    (target := HERE / release).mkdir(exist_ok=True)
+    (target / "surface.txt").write_text(surface.snapshot(checkout), "utf-8")
+    with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
+        stored.write(checkout)
+        with tarfile.open(target / "stored.tar.xz", "w:xz") as archive:
+            archive.add(".", filter=lambda member: member.replace(mtime=0, uid=0, gid=0, uname="", gname="", deep=False))
+
+
+if __name__ == "__main__":
+    match sys.argv[1:]:
+        case [release]:
+            add(release)
+        case [release, checkout]:
+            record(release, Path(checkout))
+        case _:
+            sys.exit(__doc__)
