@@ -42,42 +42,35 @@ class Settings(ClientSettings):
     Attributes
     ----------
     compressor : Component
-        One of `COMPRESSORS` or `CHOICES`, or the import path of one's own, with its parameters; `Drive` by default, and `Sign`
-        with the strategy ``majority-vote``.
+        The uplink compressor; "sign" by default with ``majority-vote``.
     strategy : Component
-        One of `STRATEGIES`, or the import path of one's own, with its own parameters; `RobustCompressed` by default, so that
-        ``strategy.trim = 0.3`` alone expects more Byzantine nodes. ``trim = 0`` fits every
-        strategy: `flwr run --run-config` can override a key but not remove it, and may put one that does not trim in the place
-        of one that does.
+        The server's strategy. Every strategy accepts ``trim = 0``, because ``--run-config`` cannot remove a key.
     error_feedback : bool, optional
-        Whether clients keep and add what compression dropped. By default they do for a compressor that is a contraction and
-        not unbiased. Where a round samples at most a quarter of the nodes, ``drive`` takes its unbiased scale instead, unless
-        this or ``compressor.unbiased_scale`` is set.
+        Whether clients keep a residual. By default they do for biased contractions, except with ``drive`` when a round
+        samples at most a quarter of the nodes.
     granularity : {"model", "array"}
-        Whole-model or per-array compression.
+        Compress the whole "model" as one vector, or each "array".
     reply : {"weights", "update"}
-        What the training function replies with.
+        What training returns: "weights" or an "update".
     key : str, optional
-        Where the model's ArrayRecord is in messages, if it cannot be told from the others; see `CompressionMod`.
+        The key of the model's ArrayRecord, if it is ambiguous.
     partial : bool
-        Whether replies may hold some of the model's arrays only; see `CompressionMod`.
+        Whether replies may leave out arrays.
     uncompressed : str
-        Shell patterns of the arrays that travel as they are, joined by commas: run configs have no lists. By default those of
-        batch statistics.
+        Comma-separated shell patterns of the buffers that travel uncompressed.
     downlink : Component
-        How the model travels to the nodes, one of `DOWNLINKS` with its parameters.
+        How the model travels to the nodes.
     step : Component, optional
-        What the server does with the aggregate, one of `STEPS` with its parameters; a plain step by default. It belongs to
-        ``robust-compressed``; of Flower's strategies, ``fed-adam`` and its like have their own.
+        The server optimiser of ``robust-compressed``; a plain step by default.
     policy : dict
-        Parameters of `Policy`, as a table; 0 stands for None, which run configs do not have.
+        Quorum and quarantine (`Policy`); 0 means None.
     arrivals : dict
-        Parameters of `Arrivals`, as a table; a deadline or a straggler factor of 0 stands for None.
+        Deadlines and stragglers (`Arrivals`); 0 means None.
 
     Notes
     -----
     Keys may be written with dashes, as Flower's are, or with underscores. An app without the table gets the defaults on both
-    sides. They were chosen by measuring (docs/results.md, docs/adr/0030): one bit a coordinate, an accuracy
+    sides. They were chosen by measuring (docs/results.md): one bit a coordinate, an accuracy
     near that of dense `FedAvg`, and up to a fifth of the nodes Byzantine.
 
     Examples

@@ -4,7 +4,7 @@ A processor differs from another in what its kernels add first. Threads, torch's
 setting is a machine of its own. What steers BLAS itself is left as the machine has it.
 
 Each setting runs in processes of its own, because the libraries read it when they are loaded. The digests say which results are
-the same bit for bit under all settings, and which are not; for the latter docs/adr/0029-arithmetic.md has the tolerance.
+the same bit for bit under all settings, and which are not; the latter come from BLAS or LAPACK and agree to rounding.
 """
 
 from __future__ import annotations

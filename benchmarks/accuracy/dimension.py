@@ -1,6 +1,6 @@
 """How does the error that remains grow with the dimension d? By filter and by compressor, under attack.
 
-`python -m benchmarks.accuracy.dimension` prints the table of docs/theory-searched.md. Nodes estimate the mean of a
+`python -m benchmarks.accuracy.dimension` prints the table of error floors. Nodes estimate the mean of a
 skewed distribution with variance 1 in each coordinate: F(w) = E||w - z||^2 / 2, so that grad F(w) = w - E z. The threshold
 by norm meets the attack that was made for it, and the spectral filter the worse of that and its own.
 The runs are ordinary scenarios.

@@ -1,6 +1,6 @@
 """Is compression free, as remark 2 of the paper says? The error of a mean over more and more nodes, by compressor.
 
-`python -m benchmarks.accuracy.remark_2` prints the table of docs/theory-searched.md. Every node has n = 4 points of a skewed
+`python -m benchmarks.accuracy.remark_2` prints the table of error floors. Every node has n = 4 points of a skewed
 distribution, all nodes are honest, and F(w) = E||w - z||^2 / 2, so that grad F(w) = w - E z.
 """
 

@@ -68,7 +68,7 @@ def measure(quick: bool) -> Section:
             "NormThreshold, L1Sign: decoding the model, compressing 200 updates and aggregating them is part of the round and "
             "the same work on every engine.",
             "The paper's regression: the package's own scenario apps, gradients of 20 rows a node included. Our grids hand a "
-            "worker's nodes to the app as one batch (ADR 5), which stock Flower cannot.",
+            "worker's nodes to the app as one batch, which stock Flower cannot.",
         ],
     )
 

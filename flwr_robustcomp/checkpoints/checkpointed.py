@@ -60,7 +60,7 @@ class Checkpointed(Strategy):
     -----
     Saved are the model, the round, the state of the strategy and of the generator that samples nodes,
     the histories that `start` returns, and on this package's own grids the states of all nodes. In a
-    deployment nodes keep their states themselves; docs/checkpoints.md says for how long.
+    deployment nodes keep their states themselves; docs/operations.md#checkpoints says for how long.
 
     The global generators are never saved, and a resumed run reseeds them: privacy noise must not repeat.
 

@@ -119,7 +119,7 @@ def run(
     alarms = [record for record in records if record.get("alarm")]
     if alarms:
         rounds = ", ".join(str(record["round"]) for record in alarms[:8]) + (", ..." if len(alarms) > 8 else "")
-        say(f"ALARM in round {rounds}: {alarms[0]['alarm']} (docs/policy.md)")
+        say(f"ALARM in round {rounds}: {alarms[0]['alarm']} (docs/operations.md)")
     console.out.print(_rounds_table(metric, records))
     say(
         _traffic(volume(records)),

@@ -41,7 +41,7 @@ class Rotated(Compressor):
     Parameters
     ----------
     seed : int
-        Of the rotation, in [0, 2**64), equal on all nodes.
+        Rotation seed in [0, 2**64), equal on all nodes.
 
     Attributes
     ----------

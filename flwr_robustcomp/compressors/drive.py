@@ -48,7 +48,7 @@ class Drive(ScaledBlocks):
     unbiased_scale : bool
         The scale of DRIVE's unbiased form in place of the one of least error.
     seed : int
-        Of the rotation, in [0, 2**64), equal on all nodes.
+        Rotation seed in [0, 2**64), equal on all nodes.
 
     Notes
     -----

@@ -231,7 +231,7 @@ class Eden(ScaledBlocks):
     bits : int
         b, in [1, 8], for each coordinate. With one bit it is `Drive`.
     seed : int
-        Of the rotation, in [0, 2**64), equal on all nodes.
+        Rotation seed in [0, 2**64), equal on all nodes.
 
     Notes
     -----

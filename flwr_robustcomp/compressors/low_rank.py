@@ -166,7 +166,7 @@ class LowRank(Compressor):
         The r largest singular directions (k-PCA, section 3), r directions at random without bias (Wang et al. 2018), or a
         random subspace refined by ``iterations`` (Vogels et al. 2019), which is far cheaper than an SVD.
     iterations : int
-        Of "power", in [1, 255].
+        Power iterations, in [1, 255].
     vectors : Compressor, optional
         Deprecated: use `ByShape`.
 

@@ -66,10 +66,9 @@ class QSGD(Compressor):
 
     An unbiased Q that is divided by c has E||Q/c - x||^2 <= ((c - 1)^2 + omega) / c^2 ||x||^2, a contraction for c > (1 +
     omega) / 2, and best at 1 + omega. Here c = 1 + min(n/s^2, sqrt(n)/s) in each bucket, up to four times as far from 1 as it
-    need be. Sender and receiver agree on it, so it stays (docs/adr/0045-shrinkage.md).
+    need be. Sender and receiver agree on it, so it stays.
 
     Without buckets omega is about sqrt(d)/s, 12 for a small network and 16 levels: too much noise, or too short a step.
-    docs/adr/0023-buckets.md has what was measured.
 
     Wire: s, the forms and log2 B in one word and the norm of the first bucket in double precision; then the norms of the other
     buckets, and the symbols level + s: ceil(log2(2s + 1)) bits each, or entropy-coded where that is shorter. With buckets,

@@ -42,7 +42,7 @@ class RandomK(Sparsified):
     shared : bool
         Let all nodes of a round keep the same entries, which follow from ``seed`` and the round.
     seed : int
-        Of the shared choice, in [0, 2**64), equal on all nodes.
+        Seed of the shared mask, in [0, 2**64), equal on all nodes.
 
     Attributes
     ----------

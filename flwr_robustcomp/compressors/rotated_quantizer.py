@@ -35,7 +35,7 @@ class RotatedQuantizer(Rotated):
     contraction : bool
         Divide each block by 1 + omega. Without it Q is unbiased; with it Q is a contraction for every d and k.
     seed : int
-        Of the rotation, in [0, 2**64), equal on all nodes.
+        Rotation seed in [0, 2**64), equal on all nodes.
 
     Notes
     -----

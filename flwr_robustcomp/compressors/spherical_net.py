@@ -53,7 +53,7 @@ class SphericalNet(Compressor):
     bits : int
         Bits of an index, in [1, 12]: bits / block a coordinate, by default one half.
     seed : int
-        Of the net (`net_directions`), in [0, 2**64), equal on all nodes. The net itself is never sent.
+        Seed of the net (`net_directions`), in [0, 2**64), equal on all nodes. The net itself is never sent.
 
     Notes
     -----

@@ -178,9 +178,9 @@ def shared_replica(bits: int = 0, model_bits: int = 4, lag: float = 0.6, keep: i
     Parameters
     ----------
     bits : int
-        Of a coordinate of each change, in [1, 8]; 0 to choose between 1 and 2 in each round by ``lag``.
+        Bits per coordinate of a change, in [1, 8]; 0 to choose between 1 and 2 in each round by ``lag``.
     model_bits : int
-        Of a coordinate where the whole model is sent, in [1, 8]; 0 for the dense model.
+        Bits per coordinate of a whole model, in [1, 8]; 0 for the dense model.
     lag : float
         How far the replica may be behind the model, in lengths of the longest of the model's last ten steps.
     keep : int
@@ -201,7 +201,7 @@ def quantised_model(bits: int = 4) -> Downlink:
     Parameters
     ----------
     bits : int
-        Of a coordinate, in [1, 8].
+        Bits per coordinate, in [1, 8].
     """
     require(_is_count(bits, 1) and bits <= 8, "downlink.bits", bits, "an integer in [1, 8]")
     return Downlink(None, _quantiser(bits))

@@ -16,7 +16,7 @@ from flwr_robustcomp.filters.vectors import Matrix, Vectors
 __all__ = ["FACTOR", "Length", "length_limit", "overlong"]
 
 FACTOR = 100.0
-"""How many times the median norm a vector may be long: docs/filters.md has the largest ratio that honest nodes reached."""
+"""How many times the median norm a vector may be long: far above the spread of honest non-IID nodes."""
 
 
 @dataclass(frozen=True)

@@ -1,7 +1,7 @@
 """Every touch of Flower's internals, in one place, so that a Flower that changes them breaks one package and one test.
 
 Most of it serves our own grids: under `flwr run` and in a deployment Flower does this itself. Versions differ
-(docs/integration.md). What differs is found by its name or parameter, never by comparing version numbers.
+(docs/installation.md). What differs is found by its name or parameter, never by comparing version numbers.
 """
 
 from __future__ import annotations

@@ -75,11 +75,11 @@ class ByzFL(CompressedStrategy):
     trim : int or float
         ByzFL's f, for every rule that has one: a count, or a fraction in [0, 0.5) of the accepted replies, rounded up.
     step_size : float
-        gamma; 1 where clients reply with weights.
+        The server learning rate.
     length_screen : float or None
         Before any rule, drop what is longer than this many times the median norm (`filters.Length`). 0 or None switches it off.
     seed : int, optional
-        Of what rules draw (Bucketing, CAF, SMEA), anew each round. By default it is drawn in secret, and kept in checkpoints.
+        Seeds randomised rules. Secret and checkpointed by default.
     **options
         Those of `CompressedStrategy`, ``compressor`` among them. In reports ``kept`` are all that reached ByzFL, which does not
         tell whom it left out.

@@ -26,7 +26,7 @@ class SignMajorityVote(CompressedStrategy):
     compressor : Sign or Packing
         The one compressor whose payload is a vote.
     step_size : float
-        gamma.
+        The step of each coordinate.
     **options
         Those of `CompressedStrategy`.
 

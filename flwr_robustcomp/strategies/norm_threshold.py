@@ -42,14 +42,14 @@ class NormThreshold(CompressedStrategy):
     Parameters
     ----------
     trim : int or float
-        beta m as a count, or beta as a fraction in [0, 0.5) of the accepted replies, rounded up.
+        How many updates to drop: a count, or a fraction in [0, 0.5), rounded up.
     norm : {"compressed", "reported"}
         The norm to sort by. "compressed" needs a compressor of C_norm; "reported" needs
         ``CompressionMod(report_norm=norm_order)``, and sorts by the larger of both norms (`sort_norm.sort_norm`).
     norm_order : {1, 2, inf}
-        q.
+        The order of the norm: 1, 2 or inf.
     step_size : float
-        gamma; 1 where clients reply with weights, so that their own learning rate is the step.
+        The server learning rate; 1 if clients reply with weights.
     weighting : {"equal", "examples"}
         How kept updates are weighted. "examples" lets clients choose their own weight; see docs/threat-model.md.
     **options

@@ -62,7 +62,7 @@ from flwr_robustcomp.theory import Adversary
 __all__ = ["RECIPE", "RobustCompressed"]
 
 RECIPE = "loose-clipping+directions+spectral"
-"""The default filters: clip the longest updates, drop directions that stand out, drop what else stands out (docs/adr/0030)."""
+"""The default filters: clip the longest updates, drop directions that stand out, drop what else stands out."""
 
 _SCREEN = 5.0
 """The default length screen, in median norms."""
@@ -102,35 +102,28 @@ class RobustCompressed(CompressedStrategy):
         Updates are weighted by ``examples``; a node without gets the smallest declared size. Trusted nodes are never dropped
         or clipped.
     weighting : {"equal", "examples"}
-        "examples" believes the count that a node reports, unless the roster declares one. A node that lies can then take all
-        the weight.
+        "examples" uses reported sizes where the roster declares none. A Byzantine node can then take all the weight.
     filters : str or Filter or sequence of them
-        Applied one after the other. A name of `FILTERS`, or the import path of one's own, stands for that filter with this
-        strategy's ``trim``; names can be joined, as in ``"norm+spectral"``. A `Filter` without a trim of its own gets the
-        strategy's, as in ``[NormClipping(), Spectral(slack=5)]``. By default
-        "loose-clipping+directions+spectral", and "fl-trust" with a ``root``; empty for none.
+        Names or import paths joined by "+", or `Filter` objects, applied in order. They inherit ``trim`` unless they set it.
+        The default is `RECIPE`, or "fl-trust" with a ``root``; empty for none.
     rule : str or Rule
-        What becomes of the updates that the filters leave: a name of `RULES`, an import path, or a `Rule`. By default their
-        mean. A rule by coordinates expects ``trim`` Byzantine ones among them, whatever the filters have dropped. With
-        ``trim`` 0 a trimmed mean is the mean, and a warning says so.
+        How the kept updates are combined: "mean", "trimmed-mean", "median", an import path or a `Rule`.
     root : callable or TrustedRoot, optional
         ``root(server_round, arrays)`` trains on a small clean sample of the server's, and returns the new model, as clients do.
         For filters that look at it (``"fl-trust"``, ``"zeno"``): they withstand any number of Byzantine clients.
     step : ServerStep, optional
         What to do with the aggregate: `Plain` by default; `Momentum` and `Adam` have the semantics of FedAvgM and FedAdam.
     step_size : float
-        gamma of the default step; 1 where clients reply with weights. Not together with ``step``.
+        The server learning rate; 1 if clients reply with weights. Excludes ``step``.
     length_screen : float or None or "auto"
         Before any filter, drop what is longer than this many times the median norm (`filters.Length`). None or 0 for no screen.
         "auto" is 5, or 100 for two nodes, and no screen with ``trim`` 0.
     sketch : int, optional
         Estimate inner products from about this many coordinates, drawn anew each round, where the model has more.
     memory : float or None
-        In (0, 1): remember what each node sent, for filters that look at histories (`OverTime`, `FoolsGold`); how much of the
-        past a round leaves (`Memory`). None or 0 for none.
+        Decay per round, in (0, 1), of the node histories that `OverTime` and `FoolsGold` judge. None or 0 for none.
     seed : int, optional
-        Of the sketch, and of that of the memory. Who knows it knows where nobody looks. By default it is drawn in secret,
-        and kept in checkpoints; set it for simulations that are to be repeated.
+        Seeds the sketches. Secret and checkpointed by default; set it only for reproducible simulations.
     **options
         Those of `CompressedStrategy`, ``compressor`` among them.
 
@@ -143,7 +136,7 @@ class RobustCompressed(CompressedStrategy):
     Notes
     -----
     Cost beyond the sum: m (m - 1) / 2 inner products of packed vectors, and eigenvectors of an m x m matrix. What each filter
-    guarantees stands in its docstring and in docs/filters.md.
+    guarantees stands in its docstring and in docs/aggregation.md.
 
     *Too few replies.* A round with fewer replies than a filter needs for its count leaves the model as it is. Where ``trim`` is
     a share, filters work for as many Byzantine clients as they can with the replies that came, as long as one of them works
@@ -272,7 +265,7 @@ class RobustCompressed(CompressedStrategy):
 
         It holds with at most as many Byzantine nodes as the filters trim, none where that is zero, and if the length screen
         stops no honest update. With a sketch only the screen's bound is promised: inner products are then estimates.
-        It is the bound for equal weights; docs/roster.md has the one for unequal weights.
+        It is the bound for equal weights; docs/threat-model.md has the one for unequal weights.
 
         Raises
         ------
@@ -291,7 +284,7 @@ class RobustCompressed(CompressedStrategy):
     def outside_theory(self, layout: Layout, nodes: int, adversary: Adversary = "arbitrary") -> tuple[int, str] | None:
         """Return a logging level and a line on what is proved; None for the filter `Norm` and a mean, which are Algorithm 2."""
         if self.history.weighted:
-            return INFO, "no theorem covers unequal weights: the default filters bound lengths only (docs/roster.md)"
+            return INFO, "no theorem covers unequal weights: the default filters bound lengths only (docs/threat-model.md)"
         if [type(stage) for stage in self.filters] == [Norm] and isinstance(self.rule, Mean):
             return None
         return INFO, length_line(self.filters, self.rule, nodes, trim_of(self.trim, nodes), self.norm_bound(nodes))

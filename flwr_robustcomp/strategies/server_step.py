@@ -261,7 +261,7 @@ class DampedNewton(ServerStep):
 
     *No Byzantine client can stall it.* Backtracking asks for losses, and who reports a false one can shrink every step. This
     step looks at the aggregate alone, which a norm filter keeps as short as the longest honest direction. So the factor is at
-    least the one for that direction (docs/adr/0050).
+    least the one for that direction.
 
     Examples
     --------

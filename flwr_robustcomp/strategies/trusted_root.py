@@ -62,8 +62,7 @@ class TrustedRoot:
     *The share.* The aggregate is (1 - lambda) g + lambda x_0 with g what the filters make of the updates. With `FLTrust` g is
     at most ||x_0|| long, and <g, x_0> > 0. So the aggregate is at most ||x_0|| long, and its product with x_0 is at least
     lambda ||x_0||^2, whatever the clients send, before it is halved. Cao et al. 2021 have lambda = 0. Then Byzantine clients
-    who copy one honest node can fill the mean with it, and what only nodes without trust had seen is not learnt
-    (docs/adr/0036).
+    who copy one honest node can fill the mean with it, and what only nodes without trust had seen is not learnt.
 
     *The length.* The root is one trainer, and every step has about its length: where its training goes astray in a round, so
     does the model. With a ``loss`` the step is halved while it raises the loss on the sample, four times at most: the loss is

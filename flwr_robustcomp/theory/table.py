@@ -1,4 +1,4 @@
-"""The delta that each theorem asks for, as the table of docs/theory.md; `python -m flwr_robustcomp.theory.table` prints it."""
+"""The delta that each theorem asks for, as a table; `python -m flwr_robustcomp.theory.table` prints it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The live page: a few files, and the state of a run as JSON, served on this machine."""
+"""The live page: a few files, and the state of a run as JSON, served on this machine.
+
+Requests for a foreign host name are refused, or another site's script could read the page through the browser.
+"""
 
 from __future__ import annotations
 

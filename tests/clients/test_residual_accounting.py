@@ -1,4 +1,4 @@
-"""The books of error feedback over a run in which everything goes wrong (docs/adr/0004): nothing twice, nothing lost unseen."""
+"""The books of error feedback over a run in which everything goes wrong: nothing twice, nothing lost unseen."""
 
 from __future__ import annotations
 

@@ -99,7 +99,9 @@ def _older(path: Path) -> None:
 
 
 def _swapped(path: Path) -> None:
-    other = next(one for one in sorted(path.parent.glob("*.state")) if one.name.split("-")[3][:4] != path.name.split("-")[3][:4])
+    other = next(
+        one for one in sorted(path.parent.glob("*.state")) if one.name.split("-")[3][:4] != path.name.split("-")[3][:4]
+    )
     shutil.copyfile(other, path)
 
 
@@ -263,7 +265,7 @@ def test_a_setting_that_cannot_work_is_one_line(config: dict[str, Any], line: st
 
 
 def test_flower_reads_the_line_of_the_page() -> None:
-    page = (Path(__file__).parents[2] / "docs/how-to/large-models.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[2] / "docs/deployment.md").read_text(encoding="utf-8")
     line = next(line for line in page.splitlines() if line.startswith("flower-supernode"))
     option = shlex.split(line)[-1]
     assert state_folder(parse_config_args([option])) == Path("/var/lib/flower-state").absolute()

@@ -291,7 +291,7 @@ FACTORS = "0200" + "01" + "01" + "0000803f" + "00000000" * 2 + "0000803f" + "000
 
 
 def test_factors_are_read_from_golden_bytes() -> None:
-    # Written ones have signs and last bits of the processor's (docs/adr/0029).
+    # Written ones have signs and last bits of the processor's.
     compressor, data = LowRank(2, method="atomo"), bytes.fromhex(FACTORS)
     array = Array("float32", (3, 2), "robustcomp/low-rank/2", data)
     payload = wire.read_packed(array, compressor, (3, 2), torch.float32)

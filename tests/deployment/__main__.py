@@ -1,4 +1,4 @@
-"""`python -m tests.deployment`: play the deployment of docs/deployment.md; print its log and what crossed a socket."""
+"""`python -m tests.deployment`: run a deployment with faulty nodes; print its log and what crossed a socket."""
 
 from __future__ import annotations
 

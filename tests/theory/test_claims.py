@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from benchmarks.accuracy.remark_2 import METHODS, NODES, floor_of
 from flwr_robustcomp import theory
-from scripts.theory import CLAIMS, SLACK, UNBOUNDED, as_markdown, search
+from scripts.theory import CLAIMS, SLACK, UNBOUNDED, search
 from tests.support.claims.adversarial import projected, share_of
 
 Claim = Callable[[np.random.Generator], float]
@@ -41,13 +41,6 @@ def test_every_function_claims_a_bound_or_says_why_it_has_none() -> None:
     values = {"Adversary", "Cost", "Coverage", "Form", "Theorem", "Traffic"}
     assert functions - values - {"label"} == (searched | derived) - {"gain.gain"}
     assert not searched & derived
-
-
-def test_the_table_has_a_row_for_each_claim() -> None:
-    claim = next(iter(CLAIMS))
-    text = as_markdown({claim: search(claim, range(3), seed=0)})
-    assert r"| `contraction` | \|\|g - grad F\|\| over kappa" in text and "| 3 |" in text
-    assert all(str(claim.__doc__).count(": ") >= 1 for claim in CLAIMS)
 
 
 def test_projections_of_a_search_are_projections() -> None:

@@ -1,4 +1,4 @@
-"""In small, what docs/theory-searched.md says of the dimension."""
+"""In small, what benchmarks/accuracy/dimension.py shows of the dimension."""
 
 from __future__ import annotations
 

@@ -289,7 +289,7 @@ class CompressionMod(TrainingMod):
             content[wire.NORM_RECORD] = ConfigRecord({wire.norm_key(self.report_norm): norms[0]})
         if self.report_delta:
             report_delta(content, deltas[0])
-        # Last: had anything above raised, nothing would have been sent, and what a node keeps must stay (docs/adr/0004).
+        # Last: had anything above raised, nothing would have been sent, and what a node keeps must stay.
         if estimate is not None:
             estimate.keep(sent, server_round, content, context.state)
         if feedback:

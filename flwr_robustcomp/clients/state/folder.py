@@ -1,4 +1,9 @@
-"""The state folder: large client state lives in memory-mapped files, and `Context.state` names them."""
+"""The state folder: large client state lives in memory-mapped files, and `Context.state` names them.
+
+The outermost mod opens and closes the state, so no other mod knows about files. File names derive from the run, node, record
+and version, so a state cannot point outside the folder. The previous version stays because Flower saves the state only after
+the reply. A CRC-32 detects stale or damaged files, not forgery.
+"""
 
 from __future__ import annotations
 

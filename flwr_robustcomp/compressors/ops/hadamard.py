@@ -4,7 +4,7 @@ The vector is cut into blocks whose sizes are powers of two, the largest first a
 block x of B coordinates is R x = H (s * x) / sqrt(B), with s random signs (`randomness.random_signs`) and H the Sylvester-
 Hadamard matrix H_ij = (-1)^popcount(i & j). No block is padded, so no bit is sent for coordinates that are not there.
 
-*The order of the additions* is ours, and so are the last bits, on every processor (ADR 29): x is multiplied by a power of two,
+*The order of the additions* is ours, and so are the last bits, on every processor: x is multiplied by a power of two,
 then neighbours x_i and x_(i+1) become their sum and difference, then coordinates at distance 2, then 4, up to B / 2, and a root
 of two that is left comes last. Kernels and numpy both do that, in blocks that stay in a core's cache.
 """

@@ -75,7 +75,7 @@ COLUMNS = (
     "encode (copies)",
     "decode (copies)",
 )
-"""Of the table, in the terminal and in docs/compressors.md, which explains them."""
+"""Of the table, in the terminal and in benchmarks/results/compressors.md, which explains them."""
 
 
 def measure(dimension: int, advance: Callable[[], None] = lambda: None) -> list[Measured]:
@@ -154,12 +154,12 @@ def cells(row: Measured) -> tuple[str, ...]:
 
 
 def as_markdown(rows: list[Measured], dimension: int) -> str:
-    """Return the page that docs/compressors.md is."""
+    """Return the table and its legend as Markdown."""
     gradient = sum(tensor.numel() for tensor in _gradients(dimension).values())
     lines = [
         "# Compressors, measured",
         "",
-        "Written by `make compressors` (`robustcomp compressors --markdown docs/compressors.md`), not edited by hand. Bits",
+        "Written by `make compressors` (`robustcomp compressors --markdown FILE`), not edited by hand. Bits",
         "and deltas are the same everywhere up to rounding; speeds are those of one machine's one thread, that day.",
         "",
         f"One vector of d = {dimension:,} float32.",

@@ -95,7 +95,7 @@ def train_batch(messages: Sequence[Message], contexts: Sequence[Context]) -> lis
             return None
         replies += answered
         states += kept_by_each
-    # Only now: a batch that raises or gives up is asked again one by one, and no update may count twice (docs/adr/0004).
+    # Only now: a batch that raises or gives up is asked again one by one, and no update may count twice.
     for context, kept in zip(contexts, states, strict=True):
         context.state.update(kept)
     return replies

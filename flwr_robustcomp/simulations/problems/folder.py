@@ -41,7 +41,7 @@ def read_folder(folder: Path) -> Images:
 
     Notes
     -----
-    CIFAR-10's original files are pickles, and unpickling runs code: they are not read. docs/problems.md shows the few
+    CIFAR-10's original files are pickles, and unpickling runs code: they are not read. docs/simulation.md shows the few
     lines that turn them into an archive.
     """
     if not folder.is_dir():

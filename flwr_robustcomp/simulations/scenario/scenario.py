@@ -36,7 +36,7 @@ _YOUNGER = (
 class Scenario(BaseModel):
     """One run, complete: two equal scenarios give the same curve on every engine.
 
-    A name of a registry may also be the import path of a class of one's own, ``"package.module:Name"``; see docs/how-to/.
+    A name of a registry may also be the import path of a class of one's own, ``"package.module:Name"``; see docs/extending.md.
 
     A scenario is a value. Making or reading one checks what the fields themselves say, and imports, builds and downloads
     nothing: a record from somebody else is read like a file of one's own. `setup.check_components` says whether its parts can
@@ -54,7 +54,8 @@ class Scenario(BaseModel):
         One of `ATTACKS`, with ``start``, ``stop`` and ``fraction`` of its `Schedule`. With ``claimed_examples``,
         the attackers report that number of examples.
     adversary : {"restricted", "arbitrary"}
-        Whether attacks on the update come before the compressor (section 4) or after it (section 5); see docs/attacks.md.
+        Whether attacks on the update come before the compressor (section 4) or after it (section 5); see
+        docs/simulation.md#attacks.
     compressor : Component
         One of `COMPRESSORS`; by default "l1-sign", and "sign" with the strategy ``majority-vote``.
     error_feedback : bool or "auto"

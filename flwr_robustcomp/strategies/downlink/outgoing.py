@@ -1,4 +1,9 @@
-"""The messages of a round on their way out, and the replies on their way in: packed, counted, and sent again where need be."""
+"""The messages of a round on their way out, and the replies on their way in: packed, counted, and sent again where need be.
+
+This is not a Grid wrapper, because custom loops bring their own Grid. The first message to a node is already packed: asking
+first would cost a dense model, and an app that cannot unpack gets one in the same round. Arrays are packed separately, so
+that a node without state needs no description of the model.
+"""
 
 from __future__ import annotations
 

@@ -28,8 +28,7 @@ class ByzEF21(NodeVectors):
     Parameters
     ----------
     most_absent : int
-        How many estimates the server holds of nodes that had no part in the last round. A node that it has forgotten begins
-        with g_i = 0. Those that were absent longest go first.
+        How many estimates of absent nodes to keep. The oldest are dropped, and restart from zero.
     **options
         Those of `RobustCompressed`, which does the rest.
 
@@ -54,7 +53,7 @@ class ByzEF21(NodeVectors):
     *Both sides have the same bits, or begin anew.* Messages and replies name an estimate by its digest (`Estimate`). A reply
     counts on top of the server's estimate if it names that one, by itself if the node does not have it, and not at all if it
     names another, as a late one can. So a reply that was lost, late or rejected, a node that was restarted and a server that
-    resumed need no care. A node that lies about it spoils its own estimate alone (docs/adr/0053).
+    resumed need no care. A node that lies about it spoils its own estimate alone.
 
     *Cost.* m d numbers of the model's working precision on the server, in memory and in checkpoints, m being the nodes of a
     round and ``most_absent`` more. A round needs up to twice that for a while. Beyond ``memory_limit`` they lie in temporary

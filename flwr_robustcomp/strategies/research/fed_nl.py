@@ -34,9 +34,9 @@ class FedNL(ByzEF21):
     Parameters
     ----------
     curvature : float
-        lambda, positive: no eigenvalue counts as less. The loss should be at least so convex.
+        lambda > 0, a lower bound on the Hessian's eigenvalues.
     shift : float
-        c, at least 0. l is c times the median norm of what nodes have just changed their Hessians by.
+        c >= 0: eigenvalues are shifted by l, which is c times the median norm of the Hessians' changes.
     **options
         Those of `ByzEF21` but ``step``, ``root`` and ``memory``. ``filters`` and ``trim`` apply to gradients, and then once
         more to Hessians.
@@ -104,7 +104,7 @@ class FedNL(ByzEF21):
         changes = [
             vector_norm(vector[d:] - before[node][d:] if node in before else vector[d:], 2) for node, vector in now.items()
         ]
-        # Thresholds on the changes themselves would always drop the nodes that have most to tell (docs/adr/0057).
+        # Thresholds on the changes themselves would always drop the nodes that have most to tell.
         learnt = _dense(RobustCompressed.aggregate(self, _part(round_, now, d, round_.layout.dim), {}).step)
         direction = self._solved(learnt.reshape(d, d), _dense(outcome.step), changes)
         return replace(outcome, step=torch.cat([direction, torch.zeros_like(learnt)]))

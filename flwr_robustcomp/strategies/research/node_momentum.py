@@ -25,7 +25,7 @@ class NodeMomentum(NodeVectors):
     beta : float
         In [0, 1). With 0 a momentum is the node's last update; without ``most_absent`` that is `RobustCompressed`.
     most_absent : int
-        How many nodes that have no part in a round vote in it with the momentum that the server has of them. By default none.
+        How many absent nodes vote with their last momentum.
     **options
         Those of `RobustCompressed`, which does the rest.
 

@@ -120,10 +120,9 @@ class NodeVectors(RobustCompressed):
     most_absent : int
         How many vectors are held of nodes that had no part in the round; those that were absent longest go first.
     memory_limit : float or None
-        Gigabytes of memory that the vectors of nodes may take. If they need more, they lie in temporary files. None for no
-        limit.
+        Gigabytes of per-node vectors above which they move to temporary files.
     precision : {"full", "half"}
-        In which the vectors of nodes are kept: the model's working precision, or bfloat16, which takes 2 bytes for each number.
+        "half" stores per-node vectors in bfloat16.
     **options
         Those of `RobustCompressed`.
 

@@ -69,21 +69,18 @@ class Arrivals:
     Parameters
     ----------
     straggler_factor : float or None
-        Once more than half of the nodes have replied, the others have this many times as long as these took, and a minute at
-        least. A node that was late three times in a row is not waited for, until it replies in time again. None waits for slow
-        nodes and counts them, up to Flower's timeout.
+        Once most nodes have replied, a round may take this many times as long, and at least a minute. A node that is late
+        three times in a row is no longer waited for. None waits until Flower's timeout.
     deadline : float or None
-        Seconds after which a round goes on with the replies that have come; None for no such limit. The `Policy`'s
-        quorum, and what the strategy needs, hold as ever: with fewer replies the model stays as it is. In the first round nodes
-        may have to start: if none has replied by then, the deadline begins anew with the first reply.
+        Seconds after which a round proceeds with the replies so far. If the first round has none by then, it restarts with
+        the first reply.
     surplus : int or float
-        How many of the nodes that are asked need not reply: a count, or a share in [0, 0.5) of them, rounded down. The round
-        goes on once all others are accepted. Replies that have come by then count too.
+        How many sampled nodes need not reply: a count, or a fraction in [0, 0.5), rounded down.
     late : {"drop", "next"}
-        Whether a late reply is dropped, or stands in for its node in the next round, if the node is asked there and has not
-        replied to that round either. ``"next"`` needs a compressor that is the same in every round.
+        "drop" a late reply, or let it stand in for its node in the "next" round. That needs a compressor that is the same in
+        every round.
     memory_limit : float or None
-        Gigabytes of packed replies that a round keeps in memory; what comes beyond waits in a temporary file. None keeps all.
+        Gigabytes of packed replies to keep in memory; the rest wait in a temporary file.
 
     Notes
     -----

@@ -16,7 +16,7 @@ from flwr_robustcomp.simulations.comparison.compressor_table import COLUMNS, Mea
 from flwr_robustcomp.theory import CATALOGUE, label
 from flwr_robustcomp.theory.catalogue import Entry, entropy_of_values
 
-DOCS = Path(__file__).parents[3] / "docs" / "compressors.md"
+DOCS = Path(__file__).parents[3] / "benchmarks" / "results" / "compressors.md"
 
 
 @pytest.fixture(scope="module")
