@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from flwr_robustcomp.filters import Filter
     from flwr_robustcomp.packing import Packing
     from flwr_robustcomp.settings import Settings
+    from flwr_robustcomp.stock import configured_strategy
     from flwr_robustcomp.strategies import (
         Adam,
         Arrivals,
@@ -69,6 +70,7 @@ else:
         "strategies",
         "settings",
         "checkpoints",
+        "stock",
     )
 
 __all__ = [
@@ -113,6 +115,7 @@ __all__ = [
     "TrustedRoot",
     "WireError",
     "configured_mod",
+    "configured_strategy",
     "from_arrays",
     "old_client",
     "to_arrays",

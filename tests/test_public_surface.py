@@ -51,6 +51,7 @@ def test_the_public_face() -> None:
         "TrustedRoot",
         "WireError",
         "configured_mod",
+        "configured_strategy",
         "from_arrays",
         "old_client",
         "to_arrays",
