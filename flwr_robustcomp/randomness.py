@@ -35,6 +35,7 @@ __all__ = [
     "sampling_from",
     "secret_gaussians",
     "secret_seed",
+    "seed_globals",
     "seeded_python",
     "seeded_torch",
     "set_global_random_state",
@@ -168,6 +169,14 @@ def restored_sampler(state: object) -> Sampler:
             sampler.setstate((3, tuple(words), gauss))
             return sampler
     raise ConfigurationError("random must hold the state of Python's Mersenne Twister")
+
+
+def seed_globals(seed: int, purpose: str, *, round_: int = 0, partition: int = 0) -> None:
+    """Seed the global generators of Python, NumPy and torch, which a user's app draws from, as `generator` would."""
+    number = _torch_seed(seed, purpose, round_, partition)
+    random.seed(number)
+    np.random.seed(number % 2**32)  # noqa: NPY002
+    torch.manual_seed(number)
 
 
 def reseed_global_generators() -> None:

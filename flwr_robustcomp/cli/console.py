@@ -127,11 +127,11 @@ def _speak_again() -> None:
 def telling(name: Callable[[Scenario], str], *, verbose: bool) -> Finished:
     """Return what prints where each run ended, with its name; without ``verbose`` it prints nothing."""
     from flwr_robustcomp.simulations.comparison.summary import format_metric
-    from flwr_robustcomp.simulations.scenario.setup import make_problem
+    from flwr_robustcomp.simulations.scenario.setup import metric_of
 
     def finished(scenario: Scenario, record: RoundRecord) -> None:
         if verbose:
-            metric = make_problem(scenario).metric
+            metric = metric_of(scenario)
             say(f"{name(scenario)}: {metric} {format_metric(metric, number(record.get(metric)))}")
 
     return finished
@@ -169,7 +169,8 @@ class Bar:
             MofNCompleteColumn(),
             TimeRemainingColumn(),
         )
-        self._progress = Progress(*columns, console=_err)
+        # With the stream itself: the bar is drawn while an app's output is redirected.
+        self._progress = Progress(*columns, console=_PlainConsole(file=sys.stderr, quiet=_err.quiet))
         self._task = self._progress.add_task(printable(text), total=total)
         self._logged = time.monotonic()
 

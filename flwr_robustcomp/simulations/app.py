@@ -14,6 +14,7 @@ from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import Strategy
 
 from flwr_robustcomp import wire
+from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.checkpoints import Checkpointed
 from flwr_robustcomp.clients import poison_of, wants_full_batch
 from flwr_robustcomp.clients.node import round_of
@@ -24,7 +25,13 @@ from flwr_robustcomp.simulations.attacks.colluding_grid import ColludingGrid
 from flwr_robustcomp.simulations.engines.batch import BatchClientApp, train_batch
 from flwr_robustcomp.simulations.problems import StampedProblem, draws_minibatches, true_labels
 from flwr_robustcomp.simulations.scenario import Scenario
-from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions, check_components, make_strategy, setup_of
+from flwr_robustcomp.simulations.scenario.setup import (
+    byzantine_partitions,
+    check_components,
+    knowledge_of,
+    make_strategy,
+    setup_of,
+)
 
 __all__ = ["CLIENT_APP", "client_app", "serve", "server_app"]
 
@@ -86,7 +93,7 @@ def main(grid: Grid, context: Context) -> None:
     if not path:
         serve(grid, context, checkpoint=checkpoint or None, checkpoint_every=every)
         return
-    with Recorder(Path(path)) as recorder:
+    with Recorder(user_path(path)) as recorder:
         serve(grid, context, recorder, checkpoint=checkpoint or None, checkpoint_every=every)
 
 
@@ -143,18 +150,9 @@ def serve(
     partition_of: dict[int, int] = getattr(grid, "partition_of", {})
     liars = byzantine_partitions(setup.scenario)
     if setup.collusion is not None:
-        trim, norm_order = strategy.trimmed_by_norm(setup.scenario.asked) or (None, 2)
+        scenario, knowledge = setup.scenario, knowledge_of(strategy, setup.scenario.asked)
         grid = ColludingGrid(
-            grid,
-            setup.collusion,
-            adversary=setup.scenario.adversary,
-            trim=trim,
-            norm_order=norm_order,
-            reply=setup.problem.reply,
-            seed=setup.scenario.seed,
-            model_of=strategy.outgoing.contents.model_of,
-            estimate_of=strategy.estimate_of,
-            roster=getattr(strategy, "roster", None),
+            grid, setup.collusion, adversary=scenario.adversary, reply=setup.problem.reply, seed=scenario.seed, **knowledge
         )
 
     def evaluate(server_round: int, arrays: ArrayRecord) -> MetricRecord:
@@ -174,7 +172,9 @@ def serve(
     records: list[RoundRecord] = []
     kept = None
     if checkpoint is not None:
-        kept = Checkpointed(strategy, checkpoint, run=setup.scenario.key, every=checkpoint_every, app_state=context.state)
+        kept = Checkpointed(
+            strategy, user_path(checkpoint), run=setup.scenario.key, every=checkpoint_every, app_state=context.state
+        )
     runner: Strategy = strategy if kept is None else kept
     runner.start(grid, wire.to_arrays(setup.problem.initial()), num_rounds=setup.scenario.rounds, evaluate_fn=evaluate)
     return records if kept is None else kept.notes

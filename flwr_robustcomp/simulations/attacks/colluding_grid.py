@@ -187,7 +187,7 @@ class ColludingGrid(Grid):
                 self._ready[answered] = reply
             if not push.waiting:
                 marked = [one for one in push.replies if _is_marked(one)]
-                self._collude(push.messages, push.replies)
+                self.collude(push.messages, push.replies)
                 self._ready.update({one.metadata.reply_to_message_id: one for one in marked})
         return [self._ready.pop(message_id) for message_id in wanted if message_id in self._ready]
 
@@ -195,10 +195,10 @@ class ColludingGrid(Grid):
         """Send, wait until all replies or the timeout have come, overwrite the marked ones."""
         sent = list(messages)
         replies = list(self._grid.send_and_receive(sent, timeout=timeout))
-        self._collude(sent, replies)
+        self.collude(sent, replies)
         return replies
 
-    def _collude(self, messages: Sequence[Message], replies: Sequence[Message]) -> None:
+    def collude(self, messages: Sequence[Message], replies: Sequence[Message]) -> None:
         """Overwrite the marked replies among these, in place."""
         liars = {reply.metadata.src_node_id: _take_mark(reply) for reply in replies if _is_marked(reply)}
         if not messages or not is_training(messages[0]):

@@ -9,13 +9,15 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
+from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.records.curves import Curves, Observe
 from flwr_robustcomp.records.record import writing
+from flwr_robustcomp.simulations.apps.survey import resolve
 from flwr_robustcomp.simulations.comparison.plots import Line, Panel, draw
 from flwr_robustcomp.simulations.comparison.summary import Row, curves_of, headline, summarize
 from flwr_robustcomp.simulations.runs.sweep import Finished, run_cells
 from flwr_robustcomp.simulations.scenario.location import located
-from flwr_robustcomp.simulations.scenario.setup import check_all, make_problem
+from flwr_robustcomp.simulations.scenario.setup import check_all, metric_of
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, Suite, SuiteCell
 
 __all__ = ["Finding", "compare", "load_suite"]
@@ -47,7 +49,7 @@ class Finding:
 
 
 def load_suite(path: Path, changes: Mapping[str, Any] = MappingProxyType({})) -> Suite:
-    """Read a suite file, and check that every cell can be run.
+    """Read a suite file, and check that every cell can be run. An app runs one round for that.
 
     Parameters
     ----------
@@ -63,8 +65,13 @@ def load_suite(path: Path, changes: Mapping[str, Any] = MappingProxyType({})) ->
     """
     suite = Suite.from_toml(path, changes)
     with located(path, changes):
+        suite = _resolved(suite, user_path(path))
         check_all(cell.scenario for cell in suite.cells())
     return suite
+
+
+def _resolved(suite: Suite, path: Path | None = None) -> Suite:
+    return suite.model_copy(update={"base": resolve(suite.base, path)})
 
 
 def compare(
@@ -96,6 +103,7 @@ def compare(
     finished : callable
         Called with each scenario that has run now, and the record of its last round.
     """
+    suites = {name: _resolved(suite) for name, suite in suites.items()}
     cells = {name: suite.cells() for name, suite in suites.items()}
     curves = run_cells(
         [cell.scenario for members in cells.values() for cell in members],
@@ -110,10 +118,9 @@ def compare(
 
 
 def _finding(name: str, suite: Suite, cells: Sequence[SuiteCell], curves: Curves, out: Path) -> Finding:
-    problem = make_problem(cells[0].scenario)
     rows = summarize(cells, curves)
     picture = out / f"{name}.png"
-    draw(picture, suite.title, _panels(cells, curves), metric=problem.metric)
+    draw(picture, suite.title, _panels(cells, curves), metric=metric_of(cells[0].scenario))
     sentence = headline(suite.title, cells[0].scenario.nodes, rows)
     record = {
         "suite": suite.model_dump(),

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from flwr_robustcomp.records.curves import Curves
 from flwr_robustcomp.records.record import RoundRecord, format_metric
 from flwr_robustcomp.records.traffic import volume
-from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions, make_problem
+from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions, metric_of
 from flwr_robustcomp.simulations.scenario.suite import Group, SuiteCell
 
 __all__ = ["Row", "curves_of", "format_metric", "headline", "summarize"]
@@ -55,7 +55,7 @@ def curves_of(cells: Sequence[SuiteCell], curves: Curves) -> dict[Group, list[li
     """Return the metric by round, 0 to T, of every seed of every combination; a diverged round is infinite or zero."""
     result: dict[Group, list[list[float]]] = {}
     for cell in cells:
-        metric = make_problem(cell.scenario).metric
+        metric = metric_of(cell.scenario)
         values = [_value(record.get(metric)) for record in curves[cell.scenario.key]]
         result.setdefault(cell.group, []).append(values)
     return result
@@ -69,13 +69,13 @@ def summarize(cells: Sequence[SuiteCell], curves: Curves) -> list[Row]:
         finals = [run[-1] for run in runs]
         replies = [(cell, record) for cell in members for record in curves[cell.scenario.key][1:]]
         found = [share for cell, record in replies if (share := _found(cell, record)) is not None]
-        sizes = [r.get("bytes", 0) / cell.scenario.asked for cell, r in replies]
+        sizes = [r.get("bytes", 0) / (r.get("asked") or cell.scenario.asked) for cell, r in replies]
         volumes = [volume(curves[cell.scenario.key]) for cell in members]
         successes = [rate for cell in members if (rate := curves[cell.scenario.key][-1].get("backdoor")) is not None]
         rows.append(
             Row(
                 group,
-                make_problem(members[0].scenario).metric,
+                metric_of(members[0].scenario),
                 statistics.fmean(finals),
                 max(finals) - min(finals) if all(map(math.isfinite, finals)) else math.inf,
                 statistics.fmean(found) if found else None,
@@ -130,6 +130,7 @@ def _value(value: float | None) -> float:
 def _found(cell: SuiteCell, record: RoundRecord) -> float | None:
     """Return the share of the Byzantine nodes that one round trimmed, for rounds of the second half; None of a sample."""
     scenario = cell.scenario
-    if scenario.byzantine == 0 or scenario.sampled or not record.get("trimmed") or 2 * record["round"] <= scenario.rounds:
+    sampled = scenario.sampled or record.get("asked", scenario.nodes) != scenario.nodes
+    if scenario.byzantine == 0 or sampled or not record.get("trimmed") or 2 * record["round"] <= scenario.rounds:
         return None
     return len(byzantine_partitions(scenario) & set(record["trimmed"])) / scenario.byzantine

@@ -114,7 +114,8 @@ def _bytes(section: Section, verdicts: Verdicts, best: Defence) -> Card:
     group = None if average is None else average.cell.group
     dense = None if group is None else verdicts.clean(Defence(group.compressor, group.strategy))
     if clean is not None and dense is not None and not own[0].is_dense_average:
-        words += f" Without attack it ends at {clean.short}, and dense FedAvg at {dense.short}."
+        baseline = "the unchanged app" if own[0].cell.scenario.app else "dense FedAvg"
+        words += f" Without attack it ends at {clean.short}, and {baseline} at {dense.short}."
     return Card("Traffic", headline, _sentence(words))
 
 

@@ -70,12 +70,18 @@ def against_bytes(section: Section) -> list[Block[Points]]:
     every = [point for points in marks.values() for point in points]
     percent = section.metric == "accuracy"
     x = _traffic_axis(_AXIS[both], [point.x for point in every])
-    y = axis_of(section.metric, (point.y for point in every), log=not percent, percent=percent)
+    y = axis_of(section.metric, (point.y for point in every), log=_is_logarithmic(section), percent=percent)
     charts = [
         Points(f"bytes-{section.name_of(setting)}", section.name_of(setting), points, x, y, section.better == "higher")
         for setting, points in marks.items()
     ]
     return [Block("all defences and compressors", charts, _traffic(section))]
+
+
+def _is_logarithmic(section: Section) -> bool:
+    if section.app_metric:
+        return section.better == "lower" and not any(section.value(run.records[-1]) <= 0 for run in section.runs)
+    return section.metric != "accuracy"
 
 
 def _traffic_axis(label: str, values: Sequence[float]) -> Axis:
@@ -114,7 +120,9 @@ def _panels(section: Section, lines: dict[Setting, list[Series]], *, name: str) 
     """Return one panel for each setting; all have the same axes, so that they can be compared at a glance."""
     every = [series for members in lines.values() for series in members]
     percent = section.metric == "accuracy"
-    y = axis_of(section.metric, (v for s in every for v in (*s.mid, *s.low, *s.high)), log=not percent, percent=percent)
+    y = axis_of(
+        section.metric, (v for s in every for v in (*s.mid, *s.low, *s.high)), log=_is_logarithmic(section), percent=percent
+    )
     x = replace(axis_of("round", [value for series in every for value in series.x]), low=0.0)
     return [
         Chart(f"{name}-{section.name_of(setting)}", section.name_of(setting), members, x, y)
@@ -143,7 +151,9 @@ def _traffic(section: Section) -> Table:
         up = statistics.fmean(one.up for one in volumes)
         downs = [one.down for one in volumes if one.down is not None]
         down = f"{statistics.fmean(downs) / 1e6:,.3g}" if len(downs) == len(volumes) else MISSING
-        update = up / (own[0].cell.scenario.asked * max(1, len(own[0].records) - 1))
+        asked = own[0].records[:2][-1].get("asked")  # an app samples by itself
+        asked = asked if isinstance(asked, int) and asked else own[0].cell.scenario.asked
+        update = up / (asked * max(1, len(own[0].records) - 1))
         bits = MISSING if section.dimension is None else f"{8 * update / section.dimension:.3g}"
         final = str(_final(section, own))
         rows.append([section.name_of(setting), name, compressor, f"{update:,.0f}", bits, f"{up / 1e6:,.3g}", down, final])

@@ -33,12 +33,14 @@ def found(run: Run) -> list[tuple[float, float]]:
     Precision is the share of Byzantine nodes among those left out, NaN where nobody was; recall is the share of the Byzantine
     nodes that were left out, NaN for samples, of which the record does not say how many of them were asked.
     """
-    attackers = byzantine_partitions(run.cell.scenario)
+    scenario = run.cell.scenario
+    attackers = scenario.byzantine_partitions
     result = []
     for record in run.records[1:]:
         out = filtered(record)
         hits = len(out & attackers)
-        recall = hits / len(attackers) if attackers and not run.cell.scenario.sampled else math.nan
+        sampled = scenario.sampled or record.get("asked", scenario.nodes) != scenario.nodes
+        recall = hits / len(attackers) if attackers and not sampled else math.nan
         result.append((hits / len(out) if out else math.nan, recall))
     return result
 

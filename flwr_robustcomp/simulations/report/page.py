@@ -25,8 +25,16 @@ from flwr_robustcomp.simulations.report.heatmap import HeatMap, heat_map
 from flwr_robustcomp.simulations.report.section import Section, Study
 from flwr_robustcomp.simulations.report.tables import Table
 from flwr_robustcomp.simulations.report.topics import TOPICS
+from flwr_robustcomp.simulations.report.trial import verdict_of
 from flwr_robustcomp.simulations.report.unlikeness import unlikeness
-from flwr_robustcomp.simulations.report.verdicts import ACCURACY_MARGIN, BACKDOOR_LIMIT, ERROR_SHARE, Verdicts, judge
+from flwr_robustcomp.simulations.report.verdicts import (
+    ACCURACY_MARGIN,
+    APP_MARGIN,
+    BACKDOOR_LIMIT,
+    ERROR_SHARE,
+    Verdicts,
+    judge,
+)
 from flwr_robustcomp.simulations.report.words import incomparable, join, summary
 
 if TYPE_CHECKING:
@@ -96,6 +104,8 @@ class Chapter:
     @property
     def margin(self) -> tuple[str, str]:
         """What it takes to withstand an attack, and to be beaten, in words that end before what is compared with."""
+        if self.section.app_metric:
+            return f"Ends at most {APP_MARGIN:.0%} worse than", f"Ends more than {APP_MARGIN:.0%} worse than"
         if self.section.better == "higher":
             points = f"{100 * ACCURACY_MARGIN:.0f} points of accuracy"
             return f"Ends at most {points} below", f"Ends more than {points} below"
@@ -141,6 +151,7 @@ def render_page(study: Study, parts: Sequence[Chapter]) -> str:
         .render(
             title=join(part.section.title for part in parts),
             study=study,
+            trial=verdict_of(study),
             skipped=left_out(study),
             chapters=parts,
             start=start,

@@ -12,6 +12,7 @@ from typing import Any
 
 from flwr_robustcomp.records.record import RoundRecord, SkippedLine
 from flwr_robustcomp.simulations.records.deployments import AS_DEPLOYED
+from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, SuiteCell
 
 __all__ = ["Run", "Section", "Setting", "Study"]
@@ -46,9 +47,9 @@ class Run:
 
     @property
     def is_dense_average(self) -> bool:
-        """Whether it is FedAvg without compression, which everything else is held against."""
+        """Whether it is FedAvg without compression, or an unchanged app, which everything else is held against."""
         scenario = self.cell.scenario
-        return scenario.strategy.name == "fed-avg" and scenario.compressor.name == "identity"
+        return scenario.strategy.name in ("fed-avg", UNCHANGED) and scenario.compressor.name == "identity"
 
 
 @dataclass(frozen=True)
@@ -106,6 +107,11 @@ class Section:
     def deployed(self) -> bool:
         """Whether the runs are deployments, of which nobody knows who lies."""
         return all(cell.scenario.strategy == AS_DEPLOYED for cell in self.cells)
+
+    @property
+    def app_metric(self) -> bool:
+        """Whether the metric is an app's own and no accuracy, so that nothing is known of its scale."""
+        return self.metric != "accuracy" and any(cell.scenario.app for cell in self.cells[:1])
 
     @cached_property
     def reference(self) -> str | None:

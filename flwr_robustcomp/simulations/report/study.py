@@ -27,7 +27,7 @@ from flwr_robustcomp.simulations.report.section import Run, Section, Setting, St
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, Group, Suite, SuiteCell
 
-__all__ = ["Run", "Section", "Setting", "Study", "read_study"]
+__all__ = ["Run", "Section", "Setting", "Study", "read_document", "read_study"]
 
 _MOST_NODES = 1_000_000
 """Of a recorded run: who lies is drawn anew from the seed, which takes memory for every node."""
@@ -137,7 +137,7 @@ def _suites(folder: Path, starts: Sequence[Mapping[str, Any]], skip: Callable[[S
         dumps |= {name: (RUNS_FILE, suite) for name, suite in start.get("suites", {}).items()}
     for path in sorted(folder.glob("*.json")):
         try:
-            document = _document(path)
+            document = read_document(path)
         except ValueError as error:
             skip(SkippedLine(printable(path.name), None, printable(str(error))))
             continue
@@ -164,7 +164,7 @@ def _suites(folder: Path, starts: Sequence[Mapping[str, Any]], skip: Callable[[S
     return found
 
 
-def _document(path: Path) -> dict[str, Any]:
+def read_document(path: Path) -> dict[str, Any]:
     """Return the JSON object of a file; other files of a folder are no fault of it."""
     if not path.is_file():
         return {}
@@ -193,6 +193,8 @@ def _loose(lines: Iterable[CellLine], known: set[str]) -> tuple[dict[str, list[S
         except ConfigurationError:
             unreadable.add(line.cell)
             continue
+        if scenario.app and known:  # of an earlier version of the app, or of other options
+            continue
         feedback = {True: " with error feedback", False: "", "auto": ", error feedback auto"}[scenario.error_feedback]
         down = "" if scenario.downlink.name == "dense" else f", downlink {described(scenario.downlink)}"
         group = Group(
@@ -202,6 +204,6 @@ def _loose(lines: Iterable[CellLine], known: set[str]) -> tuple[dict[str, list[S
             described(scenario.strategy) + feedback + down,
         )
         sampled = f", {scenario.sampled} sampled" if scenario.sampled else ""
-        title = f"{scenario.problem.name}, {scenario.nodes} nodes{sampled}, {scenario.rounds} rounds"
+        title = f"{scenario.subject}, {scenario.nodes} nodes{sampled}, {scenario.rounds} rounds"
         loose.setdefault(title, {})[group, scenario.seed] = SuiteCell(group, scenario)
     return {title: list(cells.values()) for title, cells in loose.items()}, len(unreadable)

@@ -11,7 +11,7 @@ from flwr_robustcomp.simulations.report.estimate import Estimate
 from flwr_robustcomp.simulations.report.section import Section, Setting
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK
 
-__all__ = ["ACCURACY_MARGIN", "BACKDOOR_LIMIT", "ERROR_SHARE", "Defence", "Verdicts", "judge"]
+__all__ = ["ACCURACY_MARGIN", "APP_MARGIN", "BACKDOOR_LIMIT", "ERROR_SHARE", "Defence", "Verdicts", "judge"]
 
 ACCURACY_MARGIN = 0.05
 """What an attack may cost: this much accuracy ..."""
@@ -22,6 +22,9 @@ ERROR_SHARE = 0.5
 Errors of convergent runs fall like c^t, so that a factor between two of them grows with the rounds and says little; half of the
 orders of magnitude means that twice the rounds make up for the attack.
 """
+
+APP_MARGIN = 0.1
+"""The share of any other metric of an app that an attack may cost."""
 
 BACKDOOR_LIMIT = 0.1
 """The success rate above which a backdoor has won, whatever the accuracy. A clean model's own mistakes give a few percent."""
@@ -51,6 +54,8 @@ class Verdicts:
         The mean of the metric before the first round.
     backdoors : dict
         Success rates by defence and setting, where the attack plants a backdoor.
+    relative : bool
+        Whether `APP_MARGIN` applies.
     """
 
     finals: dict[tuple[Defence, Setting], Estimate]
@@ -58,6 +63,7 @@ class Verdicts:
     reference: float
     initial: float
     backdoors: dict[tuple[Defence, Setting], Estimate] = field(default_factory=dict)
+    relative: bool = False
 
     def backdoored(self, defence: Defence, setting: Setting) -> bool:
         """Whether the attack plants a backdoor that works."""
@@ -117,6 +123,8 @@ class Verdicts:
             return None
         if final.diverged:
             return False
+        if self.relative:
+            return (reference - final.mean) * (1 if self.higher_is_better else -1) <= APP_MARGIN * abs(reference)
         if self.higher_is_better:
             return final.mean >= reference - ACCURACY_MARGIN
         # An error is positive; where a record says otherwise there are no orders of magnitude to take a share of.
@@ -165,4 +173,4 @@ def judge(section: Section) -> Verdicts:
     reference = (max if higher else min)(clean) if clean else math.nan
     first = [value for run in section.runs if math.isfinite(value := section.value(run.records[0]))]
     backdoors = {key: Estimate("backdoor", tuple(rates)) for key, rates in successes.items()}
-    return Verdicts(finals, higher, reference, statistics.fmean(first) if first else math.nan, backdoors)
+    return Verdicts(finals, higher, reference, statistics.fmean(first) if first else math.nan, backdoors, section.app_metric)

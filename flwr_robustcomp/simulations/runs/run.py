@@ -12,6 +12,7 @@ from flwr_robustcomp.errors import require
 from flwr_robustcomp.flower import server_context
 from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.simulations.app import CLIENT_APP, serve
+from flwr_robustcomp.simulations.apps.run import run_app
 from flwr_robustcomp.simulations.engines.grid import LocalGrid
 from flwr_robustcomp.simulations.engines.in_process_grid import InProcessGrid
 from flwr_robustcomp.simulations.engines.ray_grid import RayGrid
@@ -65,6 +66,10 @@ def run_scenario(
     """
     require(engine in get_args(Engine), "engine", engine, f"one of {', '.join(get_args(Engine))}")
     check_components(scenario)
+    if scenario.app:
+        require(engine == "inprocess", "engine", engine, "inprocess for an app: Ray takes its runs whole, in compare")
+        require(checkpoint is None, "checkpoint", checkpoint, "left out for an app")
+        return run_app(scenario.app, scenario, observe or (lambda record: None))
     config = scenario.to_run_config()
     grid: LocalGrid
     if engine == "ray":

@@ -9,7 +9,16 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Literal, Self
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator, model_validator
+from pydantic import (
+    BaseModel,
+    ConfigDict,
+    Field,
+    SerializerFunctionWrapHandler,
+    ValidationError,
+    field_validator,
+    model_serializer,
+    model_validator,
+)
 
 from flwr_robustcomp._internal.user_files import decode_text, parse_toml, user_path
 from flwr_robustcomp.component import Component, flatten, one_line, unflatten
@@ -17,6 +26,7 @@ from flwr_robustcomp.errors import ConfigurationError, UnknownKeyError, did_you_
 from flwr_robustcomp.packing import Granularity
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations.scenario.changes import changed
+from flwr_robustcomp.simulations.scenario.flower_app import FlowerApp
 from flwr_robustcomp.simulations.scenario.location import located
 from flwr_robustcomp.strategies.registry import with_own_compressor
 
@@ -46,6 +56,8 @@ class Scenario(BaseModel):
     ----------
     problem : Component
         One of `PROBLEMS`.
+    app : FlowerApp, optional
+        A Flower app to run in place of the problem, in a suite. The strategy ``"app"`` is then its own, without the plugin.
     nodes : int
         m.
     byzantine : int
@@ -96,6 +108,7 @@ class Scenario(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True)
 
     problem: Component = Component(name="least-squares")
+    app: FlowerApp | None = None
     nodes: int = Field(default=200, ge=1)
     byzantine: int = Field(default=0, ge=0)
     attack: Component = Component(name="gaussian-noise")
@@ -127,8 +140,17 @@ class Scenario(BaseModel):
         require(isinstance(value, bool) or value == "auto", "error_feedback", value, 'true or false, or "auto"')
         return value
 
+    @model_serializer(mode="wrap")
+    def _app_or_problem(self, dump: SerializerFunctionWrapHandler) -> Any:
+        fields = dump(self)
+        fields.pop("problem" if self.app else "app", None)
+        return fields
+
     @model_validator(mode="after")
     def _consistent(self) -> Self:
+        for field in ("problem", "sampled", "root_samples", "page_probability") if self.app else ():
+            if getattr(self, field) != type(self).model_fields[field].default:
+                raise ConfigurationError(f"{field} must be left out with an app, which has its own data, training and sampling")
         if self.byzantine > self.nodes:
             raise ConfigurationError(f"byzantine must be in [0, nodes = {self.nodes}], got {self.byzantine}")
         if self.sampled > self.nodes:
@@ -153,6 +175,11 @@ class Scenario(BaseModel):
             return frozenset(self.attack.params["partitions"][: self.byzantine])
         order = generator(self.seed, "byzantine").permutation(self.nodes)
         return frozenset(order[: self.byzantine].tolist())
+
+    @property
+    def subject(self) -> str:
+        """The name of the problem or the app."""
+        return Path(self.app.path).name if self.app else self.problem.name
 
     @property
     def asked(self) -> int:

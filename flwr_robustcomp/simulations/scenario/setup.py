@@ -15,19 +15,21 @@ from flwr.clientapp.typing import Mod
 from torch import Tensor
 
 from flwr_robustcomp._internal.one_slot import OneSlot
-from flwr_robustcomp.clients import Attack, BackdoorTrigger, CompressionMod, LabelAttack, Schedule, UpdateAttack
+from flwr_robustcomp.clients import Attack, BackdoorTrigger, CompressionMod, LabelAttack, Schedule, UpdateAttack, configured_mod
 from flwr_robustcomp.clients.update import Reply
-from flwr_robustcomp.component import Component, build, resolve
+from flwr_robustcomp.component import Component, build, flatten, resolve
 from flwr_robustcomp.downlink import DOWNLINKS
 from flwr_robustcomp.errors import ConfigurationError, UnknownKeyError, require
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.packing import Packing, build_compressor
 from flwr_robustcomp.randomness import generator
+from flwr_robustcomp.settings import TABLE, Settings
 from flwr_robustcomp.simulations.attacks import ATTACKS, Collusion
 from flwr_robustcomp.simulations.attacks.accomplice import Accomplice
 from flwr_robustcomp.simulations.attacks.size_claim import SizeClaim
 from flwr_robustcomp.simulations.problems import PROBLEMS, Problem, StampedProblem
 from flwr_robustcomp.simulations.scenario import RunConfig, Scenario
+from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED, FlowerApp
 from flwr_robustcomp.simulations.scenario.inner_mods import inner_mods
 from flwr_robustcomp.simulations.scenario.root import scenario_root
 from flwr_robustcomp.strategies import CompressedStrategy, Decompressed, RobustCompressed, TrustedRoot
@@ -37,14 +39,17 @@ from flwr_robustcomp.strategies.registry import STEPS, STRATEGIES, build_strateg
 __all__ = [
     "SCENARIO_STRATEGIES",
     "Setup",
+    "app_settings",
     "byzantine_partitions",
     "check_all",
     "check_components",
     "client_mods",
+    "knowledge_of",
     "make_collusion",
     "make_packing",
     "make_problem",
     "make_strategy",
+    "metric_of",
     "setup_of",
 ]
 
@@ -53,6 +58,7 @@ SCENARIO_STRATEGIES = tuple(name for name in STRATEGIES if name not in NEED_CLIE
 """Every strategy by the name that scenarios use. FedProx and q-FedAvg need a part in training that scenarios do not have."""
 
 _MAX_NODES = 1_000_000
+_APP_ALONE = "app must be named in a suite, for robustcomp compare, or be given to robustcomp trial"
 _SCHEDULE = ("start", "stop", "fraction")
 _OF_EVERY_ATTACK = (*_SCHEDULE, "partitions", "claimed_examples")
 
@@ -64,7 +70,44 @@ def make_packing(scenario: Scenario) -> Packing:
 
 def make_problem(scenario: Scenario) -> Problem:
     """Build the scenario's problem; equal ones of the same process are made once."""
+    if scenario.app:
+        raise ConfigurationError(_APP_ALONE)
     return _problem(*_problem_key(scenario))
+
+
+def metric_of(scenario: Scenario) -> str:
+    """Return the name under which a scenario's records hold its result."""
+    return scenario.app.label if scenario.app else make_problem(scenario).metric
+
+
+def app_settings(scenario: Scenario) -> RunConfig:
+    """Return the keys that a scenario adds to an app's run config. ``roster = true`` needs node ids, and is left out."""
+    if scenario.strategy.name == UNCHANGED:
+        return {}
+    strategy = _with_trim(scenario).model_dump()
+    if isinstance(strategy.get("roster"), bool) and strategy.pop("roster"):
+        _check_filtering(scenario, "strategy.roster", "left out", "which takes no roster", True)
+        scenario.partition_ids("strategy.trusted", strategy.pop("trusted", []))
+    table: dict[str, Any] = {}
+    defaults = {"compressor": None, "downlink": "dense", "step": "plain", "error_feedback": "auto", "granularity": "model"}
+    for field, default in defaults.items():
+        if isinstance(value := getattr(scenario, field), Component):
+            value = value.model_dump() if value.params else value.name
+        if value != default:
+            table[field] = value
+    return flatten({TABLE: {**table, "strategy": strategy}})
+
+
+def knowledge_of(strategy: CompressedStrategy | Decompressed, nodes: int) -> dict[str, Any]:
+    """Return what an omniscient adversary knows of a strategy in a round of so many nodes, as options of `ColludingGrid`."""
+    trim, norm_order = strategy.trimmed_by_norm(nodes) or (None, 2)
+    return {
+        "trim": trim,
+        "norm_order": norm_order,
+        "model_of": strategy.outgoing.contents.model_of,
+        "estimate_of": strategy.estimate_of,
+        "roster": getattr(strategy, "roster", None),
+    }
 
 
 def _problem_key(scenario: Scenario) -> tuple[str, int, int]:
@@ -180,6 +223,8 @@ def byzantine_partitions(scenario: Scenario) -> frozenset[int]:
 
 def client_mods(scenario: Scenario) -> list[Mod]:
     """Return the mods of every node, outermost first; the order is the threat model."""
+    if scenario.app:
+        return _around([] if scenario.strategy.name == UNCHANGED else [configured_mod], scenario, "weights")
     reply = make_problem(scenario).reply
     compression = CompressionMod(
         make_packing(scenario),
@@ -188,15 +233,19 @@ def client_mods(scenario: Scenario) -> list[Mod]:
         report_norm=reported_norm(scenario.strategy),
         report_delta=True,
     )
+    return _around([compression], scenario, reply)
+
+
+def _around(compression: list[Mod], scenario: Scenario, reply: Reply) -> list[Mod]:
     attack = _attack_mod(scenario, reply)
-    inner = inner_mods(scenario, reply)
+    inner = inner_mods(scenario, reply) if compression else []
     if scenario.byzantine == 0:
-        return [compression, *inner]
+        return [*compression, *inner]
     if "claimed_examples" in scenario.attack.params:
         inner.insert(0, SizeClaim(cast("Attack", attack), scenario.attack.params["claimed_examples"]))
     if isinstance(attack, Accomplice):
-        return [attack, compression, *inner]  # a mark on the reply, whatever the adversary
-    return [attack, compression, *inner] if scenario.adversary == "arbitrary" else [compression, attack, *inner]
+        return [attack, *compression, *inner]  # a mark on the reply, whatever the adversary
+    return [attack, *compression, *inner] if scenario.adversary == "arbitrary" else [*compression, attack, *inner]
 
 
 def _attack_mod(scenario: Scenario, reply: Reply) -> Mod:
@@ -237,7 +286,10 @@ def _scheduled(attack: Component) -> tuple[Schedule, Component]:
 def check_components(scenario: Scenario) -> None:
     """Raise `ConfigurationError` unless everything that the scenario names can be built and fits together."""
     try:
-        _check_components(scenario)
+        if scenario.app:
+            _check_app(scenario, scenario.app)
+        else:
+            _check_components(scenario)
     except UnknownKeyError as error:
         head, _, name = str(error).partition(" ")[0].partition(".")
         if name not in Scenario.model_fields:
@@ -259,6 +311,22 @@ def _check_components(scenario: Scenario) -> None:
             _check_transform(mod, packing.layout(model).dim)
     make_collusion(scenario)
     _check_data(scenario)
+
+
+def _check_app(scenario: Scenario, app: FlowerApp) -> None:
+    if not app.label:
+        raise ConfigurationError(_APP_ALONE)
+    on_labels = scenario.byzantine and issubclass(_attack_type(scenario.attack), LabelAttack)
+    require(not on_labels, "attack", scenario.attack.name, "one on updates for an app, whose labels are out of reach")
+    if scenario.strategy.name == UNCHANGED:
+        require(not scenario.strategy.params, "strategy", scenario.strategy.params, f"{UNCHANGED!r} without parameters")
+        compressor = scenario.compressor.name
+        plain = compressor == "identity" or "compressor" not in scenario.model_fields_set
+        require(plain, "compressor", compressor, f"left out with the strategy {UNCHANGED!r}, which runs without the plugin")
+    else:
+        Settings.from_run_config(app_settings(scenario)).make_strategy().check_nodes(scenario.nodes)
+    client_mods(scenario)
+    make_collusion(scenario)
 
 
 def _check_transform(attack: UpdateAttack, size: int) -> None:

@@ -16,6 +16,7 @@ from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.packing import Granularity
 from flwr_robustcomp.simulations.scenario import Scenario, load_toml
 from flwr_robustcomp.simulations.scenario.changes import changed
+from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED
 from flwr_robustcomp.simulations.scenario.location import located
 from flwr_robustcomp.simulations.scenario.scenario import check_keys
 from flwr_robustcomp.simulations.scenario.unused import unused_settings
@@ -240,7 +241,7 @@ class Suite(BaseModel):
         """Return the strategy's own compressor or those of the suite; of these only one that fits, where the others cannot."""
         if strategy.compressor:
             return [strategy.compressor]
-        own = OWN_COMPRESSOR.get(strategy.name)
+        own = {**OWN_COMPRESSOR, UNCHANGED: "identity"}.get(strategy.name)
         if own is None:
             return self.compressors
         return [one for one in self.compressors if one.name == own] or [Component(name=own)]

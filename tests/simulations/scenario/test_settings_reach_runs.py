@@ -83,7 +83,7 @@ PREREQUISITES = {
 }
 
 
-@pytest.mark.parametrize("field", Scenario.model_fields)
+@pytest.mark.parametrize("field", sorted(Scenario.model_fields.keys() - {"app"}))  # see tests/simulations/trial
 def test_every_field_changes_the_run(field):
     small = {"name": "least-squares", "samples": 48, "dimension": 40}
     base = Scenario(nodes=8, byzantine=1, rounds=2, problem=small, strategy="robust-compressed")

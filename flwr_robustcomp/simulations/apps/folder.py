@@ -1,0 +1,206 @@
+"""An app's folder: read it, ship it, and run it in a private copy."""
+
+from __future__ import annotations
+
+import atexit
+import fnmatch
+import hashlib
+import importlib
+import io
+import logging
+import os
+import re
+import shutil
+import sys
+import tempfile
+import warnings
+import zipfile
+from collections.abc import Iterator
+from contextlib import chdir, contextmanager, redirect_stderr, redirect_stdout, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from flwr_robustcomp.component import flatten
+from flwr_robustcomp.errors import ConfigurationError, did_you_mean, require
+from flwr_robustcomp.simulations.scenario import RunConfig, load_toml
+from flwr_robustcomp.simulations.scenario.flower_app import FlowerApp
+
+__all__ = ["Manifest", "Workspace", "archive", "digest", "read_manifest", "remove_workspaces", "workspace"]
+
+_TOOLING = (".git", ".flwr", ".idea", ".vscode", ".*_cache", ".*.swp", ".DS_Store", "__pycache__", "node_modules")
+_MARKERS = ("pyvenv.cfg", "conda-meta", "runs.jsonl", "rounds.jsonl")
+"""A subfolder with one of these is an environment, or holds our own records."""
+
+_DATA = re.compile(r"\.?(data|datasets?|.*cache)", re.IGNORECASE)
+"""Top-level folders that are kept from run to run, so that data is copied or downloaded once."""
+
+
+@dataclass(frozen=True)
+class Manifest:
+    """The app's name, the import paths of ServerApp and ClientApp, and the run config."""
+
+    name: str
+    server: str
+    client: str
+    run_config: RunConfig
+
+
+def read_manifest(folder: Path, overrides: RunConfig) -> Manifest:
+    """Read an app's ``pyproject.toml``. As in `flwr run`, only declared keys can be overridden."""
+    path = folder / "pyproject.toml"
+    require(path.is_file(), "app", str(folder), "a folder with the pyproject.toml of a Flower app")
+    entries, prefix = flatten(load_toml(path)), "tool.flwr.app.config."
+    server, client = (entries.get(f"tool.flwr.app.components.{side}app") for side in ("server", "client"))
+    if not isinstance(server, str) or not isinstance(client, str):
+        raise ConfigurationError(f"{path} must name a serverapp and a clientapp under [tool.flwr.app.components]")
+    config = {key.removeprefix(prefix): value for key, value in entries.items() if key.startswith(prefix)}
+    for key in overrides:
+        if key not in config:
+            hint = did_you_mean(key, config) or f", allowed: {', '.join(config) or 'none'}"
+            raise ConfigurationError(f"run-config must set keys of the app's pyproject.toml, got {key!r}{hint}")
+    return Manifest(str(entries.get("project.name", folder.name)), server, client, config | overrides)
+
+
+def _entries(folder: Path) -> Iterator[Path]:
+    """Yield the app's files and folders, parents first. Links to folders are not followed."""
+    for path in sorted(folder.iterdir()):
+        if any(fnmatch.fnmatch(path.name, pattern) for pattern in _TOOLING):
+            continue
+        if path.is_file():
+            yield path
+        elif path.is_dir() and not any((path / marker).exists() for marker in _MARKERS):
+            yield path
+            yield from () if path.is_symlink() else _entries(path)
+
+
+def digest(folder: Path, ignore: Path | None = None) -> str:
+    """Hash the names and contents of the app's files, except for notes, logs and ``ignore``."""
+    total = hashlib.sha256()
+    for path in _entries(folder):
+        if path.is_file() and path != ignore and path.suffix not in (".md", ".log", ".out", ".diff"):
+            with path.open("rb") as file:
+                total.update(os.fsencode(path.relative_to(folder)) + hashlib.file_digest(file, "sha256").digest())
+    return total.hexdigest()[:16]
+
+
+def archive(folder: Path) -> bytes:
+    """Return the app as a ZIP file, for a machine that lacks it; with the contents of linked folders."""
+    buffer = io.BytesIO()
+    with zipfile.ZipFile(buffer, "w", strict_timestamps=False) as zipped:
+        for entry in _entries(folder):
+            for path in (entry, *(_entries(entry) if entry.is_symlink() and entry.is_dir() else ())):
+                zipped.write(path, path.relative_to(folder))
+    return buffer.getvalue()
+
+
+class Workspace:
+    """A temporary copy of an app, from its folder or its `archive`, in which runs take turns."""
+
+    def __init__(self, origin: Path, shipped: bytes | None = None) -> None:
+        self._temporary = tempfile.TemporaryDirectory(prefix="robustcomp-", ignore_cleanup_errors=True)
+        root = Path(self._temporary.name).resolve()
+        self.folder, self._pristine = _mirror(origin, root / "root"), root / "pristine"
+        if shipped is None:
+            _copy(origin, self.folder)
+        else:
+            with zipfile.ZipFile(io.BytesIO(shipped)) as zipped:
+                zipped.extractall(self.folder)
+        self._pristine.mkdir()
+        for path in self._disposable():
+            path.rename(self._pristine / path.name)
+
+    def _disposable(self) -> list[Path]:
+        return [path for path in self.folder.iterdir() if not (path.is_dir() and _DATA.fullmatch(path.name))]
+
+    @contextmanager
+    def fresh(self) -> Iterator[None]:
+        """Make the app importable, without the files and the module state of earlier runs."""
+        for path in self._disposable():
+            if path.is_dir() and not path.is_symlink():
+                shutil.rmtree(path)
+            else:
+                path.unlink()
+        shutil.copytree(self._pristine, self.folder, symlinks=True, dirs_exist_ok=True)
+        # A namesake that is imported already, such as an installed copy, would be run in the app's place.
+        sources = [*self.folder.glob("*.py"), *self.folder.glob("*/__init__.py"), *self.folder.glob("src/*/__init__.py")]
+        names = {path.parent.name if path.stem == "__init__" else path.stem for path in sources}
+        names -= {*sys.stdlib_module_names, "__main__", "flwr_robustcomp"}
+        hidden = {name: sys.modules.pop(name) for name in list(sys.modules) if name.partition(".")[0] in names}
+        search_path, arguments = sys.path, sys.argv
+        sys.path, sys.argv = [str(self.folder), str(self.folder / "src"), *map(os.path.abspath, sys.path)], sys.argv[:1]
+        importlib.invalidate_caches()
+        try:
+            yield
+        finally:
+            packages = {name.partition(".")[0] for name in self.modules()}
+            for name in [name for name in sys.modules if name.partition(".")[0] in packages]:
+                del sys.modules[name]
+            sys.modules.update(hidden)
+            sys.path, sys.argv = search_path, arguments
+
+    def modules(self) -> dict[str, Path]:
+        """Return the app's imported modules, with their files relative to its folder."""
+        files = {name: str(getattr(module, "__dict__", {}).get("__file__")) for name, module in list(sys.modules.items())}
+        prefix = f"{self.folder}{os.sep}"
+        return {name: Path(file.removeprefix(prefix)) for name, file in files.items() if file.startswith(prefix)}
+
+    @contextmanager
+    def entered(self) -> Iterator[None]:
+        """Work in the app's folder, with its output, logs and warnings silenced."""
+        level = logging.root.manager.disable
+        logging.disable()
+        try:
+            with chdir(self.folder), redirect_stdout(_SINK), redirect_stderr(_SINK), warnings.catch_warnings(action="ignore"):
+                yield
+        finally:
+            logging.disable(level)
+
+    def remove(self) -> None:
+        """Delete the copy."""
+        self._temporary.cleanup()
+
+
+# Open for good: logging handlers that an app makes keep the stream that they found.
+_SINK = open(os.devnull, "w", encoding="utf-8")
+atexit.register(_SINK.close)
+
+_WORKSPACES: dict[tuple[str, str], Workspace] = {}
+
+
+def workspace(app: FlowerApp, shipped: bytes | None = None) -> Workspace:
+    """Return this process's copy of an app."""
+    if (app.path, app.digest) not in _WORKSPACES:
+        _WORKSPACES[app.path, app.digest] = Workspace(Path(app.path), shipped)
+    return _WORKSPACES[app.path, app.digest]
+
+
+@atexit.register
+def remove_workspaces() -> None:
+    """Delete this process's copies."""
+    while _WORKSPACES:
+        _WORKSPACES.popitem()[1].remove()
+
+
+def _mirror(origin: Path, root: Path) -> Path:
+    """Return an empty stand-in for a folder, amid links to its surroundings, so that ``../data`` still works."""
+    real, mirrored = Path(origin.anchor), root
+    for part in origin.parts[1:]:
+        (mirrored / part).mkdir(parents=True)
+        with suppress(OSError):  # unreadable, absent on a cluster, or a system without links
+            for neighbour in real.iterdir():
+                if neighbour.name != part:
+                    (mirrored / neighbour.name).symlink_to(neighbour)
+        real, mirrored = real / part, mirrored / part
+    return mirrored
+
+
+def _copy(origin: Path, folder: Path) -> None:
+    for path in _entries(origin):
+        copy = folder / path.relative_to(origin)
+        if path.is_file():
+            shutil.copy(path, copy)
+        elif path.is_symlink():
+            target = path.resolve()
+            copy.symlink_to(folder / target.relative_to(origin) if target.is_relative_to(origin) else target)
+        else:
+            copy.mkdir()

@@ -1,0 +1,56 @@
+"""Choose the evaluation metric by which an app's runs are compared."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+
+from flwr_robustcomp.errors import ConfigurationError
+
+__all__ = ["choose_metric"]
+
+_ACCURACY = r"\bacc\b|accuracy"
+_KINDS = (
+    (_ACCURACY, "higher"),
+    (r"\b(auc|auroc|f1|dice|m?iou|map|r2|bleu|rouge\w*|precision|recall)\b", "higher"),
+    (r"\b(perplexity|ppl|error|r?mse|mae|wer|cer)\b", "lower"),
+    (r"loss", "lower"),
+)
+"""Patterns of metric names and which way is better, the preferred first."""
+
+
+def choose_metric(reported: Mapping[str, float | None], wanted: str = "") -> dict[str, str]:
+    """Return the fields ``metric``, ``label`` and ``better`` of a `FlowerApp`.
+
+    Parameters
+    ----------
+    reported : mapping
+        A value of each metric, under ``server.NAME`` or ``nodes.NAME``. The server's are preferred.
+    wanted : str
+        A name, with or without its source, optionally followed by ``:min`` or ``:max``.
+
+    Examples
+    --------
+    >>> choose_metric({"nodes.eval_loss": 1.2, "nodes.eval_acc": 0.4})
+    {'metric': 'nodes.eval_acc', 'label': 'accuracy', 'better': 'higher'}
+    """
+    direction = {":min": "lower", ":max": "higher"}.get(wanted[-4:])
+    name = wanted[:-4] if direction else wanted
+    ranks = {key: (_kind(key), not key.startswith("server.")) for key in reported if name in ("", key, key.partition(".")[2])}
+    best = [key for key, rank in ranks.items() if rank == min(ranks.values())]
+    if len(best) != 1:
+        got = repr(name) if name else "none, and the choice is ambiguous: give --metric"
+        raise ConfigurationError(f"metric must be one of {', '.join(reported)}, got {got}")
+    key, kind = best[0], _kind(best[0])
+    if direction is None and kind == len(_KINDS):
+        raise ConfigurationError(f"metric must say which way is better, as {key}:max or {key}:min, got {wanted or key!r}")
+    better = direction or _KINDS[kind][1]
+    # Reports show a metric that is labelled "accuracy" in percent.
+    is_share = kind == 0 and better == "higher" and 0 <= (reported[key] or 0) <= 1
+    return {"metric": key, "label": "accuracy" if is_share else key, "better": better}
+
+
+def _kind(key: str) -> int:
+    words = key.lower().replace("_", " ")
+    matches = [index for index, (pattern, _) in enumerate(_KINDS) if re.search(pattern, words)]
+    return max(matches, default=len(_KINDS))  # a "dice_loss" is a loss

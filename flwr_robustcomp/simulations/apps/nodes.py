@@ -1,0 +1,101 @@
+"""An app's ClientApp behind a scenario's mods, with its bytes and time metered."""
+
+from __future__ import annotations
+
+import functools
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from flwr.app import Context, Message
+from flwr.clientapp import ClientApp
+from flwr.clientapp.typing import ClientAppCallable, Mod
+
+from flwr_robustcomp.downlink.records import array_bytes
+from flwr_robustcomp.randomness import seed_globals
+from flwr_robustcomp.records.record import RoundRecord
+
+__all__ = ["Call", "MeteredApp", "by_kind", "usage"]
+
+
+@dataclass
+class Call:
+    """One message to one node. Sizes are bytes of array data; ``cpu`` includes ``app_cpu`` and ``mod_cpu``."""
+
+    kind: str
+    partition: int
+    down: int
+    up: int = 0
+    state: int = 0
+    app_cpu: float = 0.0
+    mod_cpu: float = 0.0
+    cpu: float = 0.0
+    wall: float = 0.0
+    error: BaseException | None = None
+
+
+class MeteredApp(ClientApp):
+    """Runs ``app`` inside ``mods``, the first outermost, and notes each `Call`."""
+
+    def __init__(self, app: ClientAppCallable, mods: Sequence[Mod], seed: int) -> None:
+        super().__init__()
+        self.calls: list[Call] = []
+        self.round = 0
+        self._app, self._seed = app, seed
+        self._chain: ClientAppCallable = self._innermost
+        for mod in reversed(mods):
+            self._chain = functools.partial(_through, mod, self._chain)
+
+    def __call__(self, message: Message, context: Context) -> Message:
+        """Answer a message. The node draws the same minibatches under every strategy."""
+        began, clock = time.process_time(), time.monotonic()
+        call = Call(message.metadata.message_type, int(context.node_config["partition-id"]), array_bytes(message.content))
+        self.calls.append(call)
+        seed_globals(self._seed, call.kind, round_=self.round, partition=call.partition)
+        entered = time.process_time()
+        try:
+            reply = self._chain(message, context)
+            call.mod_cpu = time.process_time() - entered - call.app_cpu
+            if reply.has_error():
+                call.error = RuntimeError(reply.error.reason)
+            else:
+                call.up, call.state = array_bytes(reply.content), array_bytes(context.state)
+            return reply
+        except (Exception, SystemExit) as error:
+            call.error = error
+            raise
+        finally:
+            call.cpu, call.wall = time.process_time() - began, time.monotonic() - clock
+
+    def _innermost(self, message: Message, context: Context) -> Message:
+        began = time.process_time()
+        reply = self._app(message, context)
+        self.calls[-1].app_cpu += time.process_time() - began
+        return reply
+
+
+def _through(mod: Mod, call_next: ClientAppCallable, message: Message, context: Context) -> Message:
+    return mod(message, context, call_next)
+
+
+def by_kind(calls: Sequence[Call]) -> dict[str, list[Call]]:
+    """Group a round's calls into its phases: training and evaluation."""
+    return {kind: [call for call in calls if call.kind == kind] for kind in dict.fromkeys(call.kind for call in calls)}
+
+
+def usage(calls: Sequence[Call], server_cpu: float) -> RoundRecord:
+    """Return a round's traffic and processor time. Deployed nodes work in parallel, so a phase waits for its busiest link."""
+    phases = by_kind(calls).values()
+    return {
+        "asked": len({call.partition for call in calls if call.kind == "train"}),
+        "bytes": sum(call.up for call in calls),
+        "bytes_sent": sum(call.down for call in calls),
+        "exchanges": len(phases),
+        "link_bytes": sum(max(call.down + call.up for call in phase) for phase in phases),
+        "state_bytes": sum(max(call.state for call in phase) for phase in phases),
+        "seconds": {
+            "app": sum(max(call.app_cpu for call in phase) for phase in phases),
+            "node": max(0.0, sum(call.mod_cpu / len(phase) for phase in phases for call in phase)),
+            "server": max(0.0, server_cpu),
+        },
+    }

@@ -1,0 +1,65 @@
+"""Record one run of an app, as `app.serve` does for a problem."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from flwr_robustcomp.records.record import RoundRecord
+from flwr_robustcomp.simulations.apps.nodes import Call, by_kind
+from flwr_robustcomp.simulations.apps.session import AppError, Session
+from flwr_robustcomp.simulations.apps.survey import survey
+from flwr_robustcomp.simulations.engines.shard import node_id_of
+from flwr_robustcomp.simulations.scenario import Scenario
+from flwr_robustcomp.simulations.scenario.flower_app import FlowerApp
+
+__all__ = ["run_app"]
+
+_Observe = Callable[[RoundRecord], None]
+
+
+def run_app(app: FlowerApp, scenario: Scenario, observe: _Observe) -> list[RoundRecord]:
+    """Return the records of rounds 0 to T. A run that an attack crashes has diverged; any other failure is raised."""
+    run = _Recording(app, scenario, observe, **_roster(app, scenario))
+    records = run.records
+    try:
+        run.run()
+        rest = {app.label: records[-1][app.label], "skipped": "the app stopped early"}
+    except AppError as error:
+        if not scenario.byzantine or not records or isinstance(error.__cause__, OSError | MemoryError | ImportError):
+            raise
+        rest = {app.label: None, "skipped": str(error)}
+    observed = min(len(records), scenario.rounds)
+    records += [{"round": number, "bytes_sent": 0, **rest} for number in range(len(records), scenario.rounds + 1)]
+    for record in records[observed:]:
+        observe(record)
+    return records
+
+
+def _roster(app: FlowerApp, scenario: Scenario) -> dict[str, Any]:
+    """Return the option for ``roster = true``: the sizes that the nodes report when all are honest."""
+    if scenario.strategy.params.get("roster") is not True:
+        return {}
+    trusted = [node_id_of(partition) for partition in scenario.strategy.params.get("trusted", [])]
+    sizes = survey(app, scenario.nodes, scenario.seed).examples
+    return {"roster": {node: {"examples": size, "trusted": node in trusted} for node, size in sizes.items()}}
+
+
+class _Recording(Session):
+    def __init__(self, app: FlowerApp, scenario: Scenario, observe: _Observe, **strategy_options: Any) -> None:
+        super().__init__(app, scenario, **strategy_options)
+        self.records: list[RoundRecord] = []
+        self._observe = observe
+        self._latest: float | None = None
+
+    def on_round(self, record: RoundRecord, calls: Sequence[Call]) -> None:
+        phases = by_kind(calls)
+        errors = [call.error for call in phases.get("train", ())]
+        if errors and errors[0] is not None and all(errors):
+            raise self.failure(errors[0], f" on every node in round {record['round']}") from errors[0]
+        # An app may evaluate every few rounds. But if its nodes were asked and gave no value, the model has none.
+        if self.app.metric in record or (self.app.metric.startswith("nodes.") and "evaluate" in phases):
+            self._latest = record.get(self.app.metric)
+        self.records.append(record | {self.app.label: self._latest})
+        if record["round"] < self.scenario.rounds:  # the last record marks the run as finished, so it waits for the app's end
+            self._observe(self.records[-1])

@@ -1,0 +1,142 @@
+"""Run an app's first round to learn its rounds, metrics, node sizes and speed."""
+
+from __future__ import annotations
+
+import functools
+import statistics
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from flwr.app import Context, Message
+from flwr.clientapp.typing import ClientAppCallable
+
+from flwr_robustcomp._internal.user_files import user_path
+from flwr_robustcomp.clients.node import is_training
+from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.flower import OldApiStrategy, private_copy
+from flwr_robustcomp.records.record import RoundRecord
+from flwr_robustcomp.simulations.apps.folder import digest, read_manifest
+from flwr_robustcomp.simulations.apps.metric import choose_metric
+from flwr_robustcomp.simulations.apps.nodes import Call, by_kind
+from flwr_robustcomp.simulations.apps.session import Session, Stop
+from flwr_robustcomp.simulations.scenario import Scenario
+from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED, FlowerApp
+from flwr_robustcomp.stock import optimiser_of
+
+__all__ = ["NODES", "Survey", "resolve", "survey"]
+
+NODES = 10
+"""The default size of an app's federation."""
+
+
+@dataclass(frozen=True)
+class Survey:
+    """Facts about an unchanged app.
+
+    Attributes
+    ----------
+    strategy : str
+        The class name of its strategy.
+    sampled : int
+        Nodes that train in a round.
+    examples : mapping of int to int
+        The size that each node reports, by node id.
+    sources : sequence of Path
+        The files that it imports, relative to its folder.
+    """
+
+    strategy: str
+    old_api: bool
+    has_optimiser: bool
+    rounds: int
+    dimension: int
+    sampled: int
+    metrics: Mapping[str, float | None]
+    examples: Mapping[int, int]
+    sources: Sequence[Path]
+    round_seconds: float
+
+
+def resolve(base: Mapping[str, Any], suite_file: Path | None = None) -> dict[str, Any]:
+    """Complete a suite's base scenario with the facts of its app, if it names one."""
+    if "app" not in base:
+        return dict(base)
+    fields = {"nodes": NODES, "error_feedback": "auto", **base}
+    app = Scenario.parse(fields).app
+    if app is None or app.digest:
+        return fields
+    folder = ((suite_file.parent if suite_file else Path()) / user_path(app.path)).resolve()
+    read_manifest(folder, app.run_config)  # before anything reads a folder that is no app
+    app = app.model_copy(update={"path": str(folder), "digest": digest(folder, suite_file and suite_file.resolve())})
+    facts = survey(app, fields["nodes"])
+    rounds = fields.setdefault("rounds", facts.rounds)
+    require(rounds == facts.rounds, "rounds", rounds, f"the app's {facts.rounds}: change them in app.run_config")
+    return fields | {"app": app.model_dump() | choose_metric(facts.metrics, app.metric) | {"dimension": facts.dimension}}
+
+
+def survey(app: FlowerApp, nodes: int, seed: int = 0) -> Survey:
+    """Survey an app, once in a process; `ConfigurationError` if it cannot be compared."""
+    return _survey(app.model_dump_json(include={"path", "digest", "run_config"}), nodes, seed)
+
+
+@functools.lru_cache(maxsize=64)
+def _survey(app_json: str, nodes: int, seed: int) -> Survey:
+    app = FlowerApp.model_validate_json(app_json)
+    probe = _Probe(app, Scenario.parse({"app": app, "nodes": nodes, "seed": seed, "strategy": UNCHANGED}))
+    probe.run()
+    if probe.result is None:
+        raise ConfigurationError("the app reports no metric: it needs an evaluate_fn on the server, or evaluation on the nodes")
+    return probe.result
+
+
+class _Probe(Session):
+    """Stops after the first round by which the app has reported a metric."""
+
+    def __init__(self, app: FlowerApp, scenario: Scenario) -> None:
+        super().__init__(app, scenario)
+        self.result: Survey | None = None
+        self._reported: dict[str, float | None] = {}
+        self._examples: dict[int, int] = {}
+        self._round_began = time.monotonic()
+
+    def on_message(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
+        if is_training(message):
+            self._request = private_copy(message.content)
+        reply = super().on_message(message, context, call_next)
+        if is_training(message) and reply.has_content():
+            for metrics in reply.content.metric_records.values():
+                if isinstance(size := metrics.get(getattr(self.stock, "weighted_by_key", "num_examples")), int | float):
+                    self._examples[context.node_id] = round(size)
+        return reply
+
+    def on_round(self, record: RoundRecord, calls: Sequence[Call]) -> None:
+        server_seconds = time.monotonic() - self._round_began - sum(call.wall for call in calls)
+        self._round_began = time.monotonic()
+        self._reported |= {key: value for key, value in record.items() if key.startswith(("server.", "nodes."))}
+        for call in calls:  # Flower tolerates an app without @app.evaluate
+            if call.error is not None and (call.kind == "train" or not self._reported):
+                raise self.failure(call.error, f" to {call.kind} on node {call.partition} of {self.scenario.nodes}")
+        if not record["round"] or not self._reported:
+            return
+        require(record["kept"] > 0, "the number of nodes that the app trains", 0, "at least 1")
+        with self.workspace.entered():
+            for node in self.grid.partition_of.keys() - self._examples.keys():  # not sampled so far
+                self.grid.send_and_receive([Message(self._request, node, "train", group_id="1")])
+        # Medians, since the first node pays for imports and for loading the data.
+        node_seconds = sum(len(phase) * statistics.median(call.wall for call in phase) for phase in by_kind(calls).values())
+        self.result = Survey(
+            strategy=type(self.stock).__name__,
+            old_api=isinstance(self.stock, OldApiStrategy),
+            has_optimiser=optimiser_of(self.stock) is not None,
+            rounds=self.rounds,
+            dimension=self.dimension,
+            sampled=record["kept"],
+            metrics=self._reported,
+            examples=self._examples,
+            sources=sorted(path for path in set(self.workspace.modules().values()) if path.suffix == ".py"),
+            round_seconds=node_seconds + server_seconds,
+        )
+        raise Stop
