@@ -47,7 +47,8 @@ def test_whole_numbers_settle_the_decimal_mark(tmp_path):
         ("n,n\n1,2\n", "one column 'n'"),
         ("a,n\n", "rows of data"),
         ("", "rows of data"),
-        ("PK\3\4\0", "workbook"),
+        ("PK\3\4\0", "truncated"),
+        ("\xd0\xcf\x11\xe0\0", "workbook"),
     ],
 )
 def test_a_bad_file_gets_its_cause(tmp_path, text, cause):

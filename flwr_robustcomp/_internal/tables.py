@@ -7,13 +7,13 @@ import functools
 import io
 import math
 import re
+import unicodedata
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from flwr_robustcomp._internal.files import open_regular
-from flwr_robustcomp._internal.user_files import decode_text, user_path
+from flwr_robustcomp._internal.user_files import decode_text, read_bytes, user_path
 from flwr_robustcomp.errors import ConfigurationError, did_you_mean, printable
 
 __all__ = ["Table", "column_key", "is_missing", "read_table", "read_text"]
@@ -46,6 +46,8 @@ class Table:
         Each row's line in the file, from 1.
     delimiter : str
         What separated the cells.
+    truncated : bool
+        Whether the file ends inside a row: the last has no line end, and fewer cells than every other.
     """
 
     path: Path
@@ -53,6 +55,7 @@ class Table:
     rows: Sequence[Sequence[str]]
     lines: Sequence[int]
     delimiter: str
+    truncated: bool = False
 
     def error(self, row: int, problem: str) -> ConfigurationError:
         """Return an error that names the file and the line of a row."""
@@ -123,7 +126,7 @@ def read_table(path: str | Path, *, header: bool | None = True, expect: Collecti
         If the file cannot be read, has no data, or has a row that does not fit the header.
     """
     path = user_path(path)
-    text = read_text(path)
+    text = unicodedata.normalize("NFC", read_text(path))  # or "é" from macOS and from Windows would be two classes
     if declared := re.match(r'"?sep=(.)"?(?=[\r\n])', text):  # Excel's own hint
         text = text[declared.end() :]
     delimiter = declared[1] if declared else _delimiter(text)
@@ -135,6 +138,7 @@ def read_table(path: str | Path, *, header: bool | None = True, expect: Collecti
         raise ConfigurationError(f"{path} must have rows of data, got none")
     top = rows[0][1]
     width = max(i for i, cell in enumerate(top, 1) if cell) if header else len(top)
+    truncated = not text.endswith("\n") and len(rows[-1][1]) < min((len(cells[:width]) for _, cells in rows[:-1]), default=0)
     for line, cells in rows:
         if any(cells[width:]):
             raise ConfigurationError(f"{path}, line {line}: a row must have at most {width} cells, got {len(cells)}")
@@ -143,23 +147,25 @@ def read_table(path: str | Path, *, header: bool | None = True, expect: Collecti
     used = [i for i in range(width) if not header or any(cells[i] for _, cells in rows)]
     body = [(line, cells) for line, cells in rows if not header or cells != top]  # joined files repeat the header
     columns = [top[i] if header else str(i + 1) for i in used]
-    return Table(path, columns, [[cells[i] for i in used] for _, cells in body], [line for line, _ in body], delimiter)
+    return Table(
+        path, columns, [[cells[i] for i in used] for _, cells in body], [line for line, _ in body], delimiter, truncated
+    )
 
 
 def read_text(path: Path) -> str:
-    """Return a text file in any encoding of `decode_text`; `ConfigurationError` otherwise."""
+    """Return a text file, compressed or not, in any encoding of `decode_text`; `ConfigurationError` otherwise."""
+    data = read_bytes(path)
     try:
-        with open_regular(path) as file:
-            return decode_text(file.read())
-    except OSError as error:
-        raise ConfigurationError(f"{path.absolute()} cannot be read: {error.strerror}") from error
+        return decode_text(data)
     except ValueError as error:
-        raise ConfigurationError(f"{path} must be text, got a workbook or other binary data: save it as CSV (UTF-8)") from error
+        raise ConfigurationError(
+            f"{path} must be text, got a workbook, an archive or other binary data: unpack it, or save it as CSV (UTF-8)"
+        ) from error
 
 
 def column_key(name: str) -> str:
     """Return a column's name in the form in which names are compared."""
-    return re.sub(r"[\s_-]", "", name).casefold()
+    return re.sub(r"[\s_-]", "", unicodedata.normalize("NFC", name)).casefold()
 
 
 def is_missing(cell: str) -> bool:

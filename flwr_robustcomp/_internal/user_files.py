@@ -1,17 +1,28 @@
-"""Paths, text and TOML as users write them."""
+"""Paths, compressed files, text and TOML as users write them."""
 
 from __future__ import annotations
 
 import codecs
 import contextlib
 import datetime
+import importlib
+import io
 import os
 import re
 import tomllib
+import zipfile
 from pathlib import Path
 from typing import Any
 
-__all__ = ["MAX_NESTING", "decode_text", "parse_toml", "user_path"]
+from flwr_robustcomp._internal.files import open_regular
+from flwr_robustcomp.errors import ConfigurationError
+
+__all__ = ["COMPRESSED", "MAX_NESTING", "decode_text", "parse_toml", "plain_name", "read_bytes", "user_path"]
+
+COMPRESSED = (".gz", ".bz2", ".xz", ".zip")
+
+_SIGNATURES = {"gzip": rb"\x1f\x8b", "bz2": rb"BZh\d1AY&SY", "lzma": rb"\xfd7zXZ"}
+"""By module, which is imported on demand: some builds of Python lack bz2 and lzma."""
 
 MAX_NESTING = 32
 """Levels of tables and lists in a configuration."""
@@ -23,6 +34,44 @@ _DEEP_KEY = re.compile(rf"(\.[\w\"'-]+){{{MAX_NESTING}}}")
 def user_path(path: str | os.PathLike[str]) -> Path:
     """Expand a leading ``~``. Unlike `Path.expanduser`, leave a name such as ``~draft.toml`` as it is."""
     return Path(os.path.expanduser(path))
+
+
+def plain_name(path: Path) -> Path:
+    """Return the path without the suffix of a compression."""
+    return path.with_suffix("") if path.suffix.lower() in COMPRESSED else path
+
+
+def read_bytes(path: Path) -> bytes:
+    """Read a file, and decompress it by its content: browsers unpack downloads without renaming them.
+
+    Raises
+    ------
+    ConfigurationError
+        If it is unreadable, truncated or damaged.
+    """
+    try:
+        with open_regular(path) as file:
+            data = file.read()
+    except OSError as error:
+        raise ConfigurationError(f"{path.absolute()} cannot be read: {error.strerror}") from error
+    try:
+        return _decompressed(data)
+    except (ImportError, MemoryError):
+        raise
+    except Exception as error:  # each format has errors of its own
+        raise ConfigurationError(f"{path} is truncated or damaged: {error}") from error
+
+
+def _decompressed(data: bytes) -> bytes:
+    for module, signature in _SIGNATURES.items():
+        if re.match(signature, data):
+            return bytes(importlib.import_module(module).decompress(data))
+    if data.startswith(b"PK\x03\x04"):
+        with zipfile.ZipFile(io.BytesIO(data)) as archive:
+            names = [name for name in archive.namelist() if not name.endswith("/") and not name.startswith("__MACOSX/")]
+            if len(names) == 1:
+                return archive.read(names[0])
+    return data
 
 
 def decode_text(data: bytes) -> str:

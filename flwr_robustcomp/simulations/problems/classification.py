@@ -142,6 +142,11 @@ class Classification:
             shares = sites.shares
         else:
             shares = _shares(self._images.train.labels, nodes, seed, spec, samples)
+        if self._images.flat and model in ("cnn", "resnet"):
+            raise ConfigurationError(
+                f"problem.model {model!r} needs images, got rows of {self._images.shape[2]} values, whose shape is ambiguous: "
+                "save them as (n, height, width, channels)"
+            )
         module = make_model(network, self._images.shape, self._images.classes, seed)
         self._initial = {name: tensor.detach().clone() for name, tensor in module.state_dict().items()}
         self._module = module.to(self._device)

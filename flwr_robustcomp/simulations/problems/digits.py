@@ -12,6 +12,7 @@ from flwr_robustcomp.clients.attacks.labels import with_trigger
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations.problems.base import FullBatch, Relabel, stamped
+from flwr_robustcomp.simulations.problems.limits import MAX_PARAMETERS, check_size
 from flwr_robustcomp.simulations.problems.root_sample import root_sample
 
 __all__ = ["Digits"]
@@ -44,6 +45,7 @@ class Digits(FullBatch):
 
     def __init__(self, nodes: int, seed: int, *, hidden: int = 64, test_share: float = 0.2) -> None:
         require(hidden >= 1, "problem.hidden", hidden, "at least 1")
+        check_size(f"problem.hidden = {hidden}", (64 + 1) * hidden + (hidden + 1) * _CLASSES, MAX_PARAMETERS, "parameters")
         require(0 < test_share < 1, "problem.test_share", test_share, "in (0, 1)")
         images, labels = _images()
         order = torch.from_numpy(generator(seed, "digits split").permutation(len(labels)))

@@ -1,104 +1,150 @@
-"""Images from a folder of the user's, without a network: MNIST's IDX files, gzipped or not, or one NumPy archive."""
+"""Image data sets from local files: IDX, a NumPy archive, or CIFAR-10's binary version."""
 
 from __future__ import annotations
 
-import gzip
+import io
+import math
+import re
+import tarfile
 import zipfile
 import zlib
+from collections import defaultdict
+from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
-import numpy.typing as npt
-import torch
-from torch import Tensor
 
-from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.simulations.problems.images import Images, Split
+from flwr_robustcomp._internal.user_files import plain_name, read_bytes
+from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.simulations.problems.arrays import images_from_arrays
+from flwr_robustcomp.simulations.problems.images import Images
 
 __all__ = ["EXPECTED", "read_folder"]
 
-EXPECTED = "MNIST's four IDX files (train-images-idx3-ubyte, ..., or .gz) or one .npz with x_train, y_train, x_test, y_test"
+EXPECTED = (
+    "MNIST's four IDX files (train-images-idx3-ubyte, ...), one .npz with x_train, y_train, x_test, y_test, "
+    "or cifar-10-binary.tar.gz"
+)
 """What a folder may hold, for error lines."""
 
-_KEYS = ("x_train", "y_train", "x_test", "y_test")
-_IDX_FILES = ("train-images-idx3-ubyte", "train-labels-idx1-ubyte", "t10k-images-idx3-ubyte", "t10k-labels-idx1-ubyte")
+_KEYS = {"x_train": "train_images", "y_train": "train_labels", "x_test": "test_images", "y_test": "test_labels"}
+"""The arrays by their names in Keras and in MedMNIST."""
+
+_IDX_NAME = re.compile(r"(.*)(train|t10k|test)-(images|labels)[-.]idx\d-ubyte")
 _UNSIGNED_BYTE = 0x08
 
+_CIFAR_FOLDER = "cifar-10-batches-bin"
+_CIFAR_BATCHES = (*(f"data_batch_{i}.bin" for i in range(1, 6)), "test_batch.bin")
+_CIFAR_RECORD = np.dtype([("label", np.uint8), ("pixels", np.uint8, (3, 32, 32))])
 
-def read_folder(folder: Path) -> Images:
+
+def read_folder(folder: Path, *, prefer_cifar: bool = False) -> Images:
     """Read the images of a folder.
 
     Parameters
     ----------
     folder : Path
-        With `EXPECTED` in it. Arrays of an archive are uint8, (n, height, width) or (n, height, width, channels); labels are
-        integers, shape (n,) or (n, 1). Those are the names and shapes of the archives that Keras keeps.
+        With `EXPECTED` in it, or the archive itself. See `images_from_arrays` for shapes and labels.
+    prefer_cifar : bool
+        Whether CIFAR-10 comes first in a folder with several formats; by default IDX files do.
 
     Raises
     ------
     ConfigurationError
-        If the folder holds neither, or a file is not what its name says.
+        If the folder holds no data set or several of one format, or a file is damaged.
 
     Notes
     -----
-    CIFAR-10's original files are pickles, and unpickling runs code: they are not read. docs/simulation.md shows the few
-    lines that turn them into an archive.
+    CIFAR-10's Python version is not read, because unpickling runs code.
     """
-    if not folder.is_dir():
+    if not folder.exists():
         raise ConfigurationError(f"data_dir must be a folder with {EXPECTED}, got {str(folder)!r}, which is none")
-    archives = sorted(folder.glob("*.npz"))
-    found = [next((p for p in (folder / name, folder / f"{name}.gz") if p.is_file()), None) for name in _IDX_FILES]
-    if all(found):
-        arrays = [_read_idx(path) for path in found if path is not None]
-    elif len(archives) == 1:
-        arrays = _read_npz(archives[0])
-    else:
-        listed = sorted(path.name for path in folder.iterdir())[:8]
-        raise ConfigurationError(f"data_dir must hold {EXPECTED}, got {str(folder)!r} with {listed}")
-    try:
-        return Images(_split(*arrays[:2]), _split(*arrays[2:]))
-    except ConfigurationError as error:
-        raise ConfigurationError(f"data_dir {str(folder)!r}: {error}") from error
+    readers = (_read_cifar, _read_npz, _read_idx) if prefer_cifar else (_read_idx, _read_npz, _read_cifar)
+    # torchvision keeps MNIST's files in "raw".
+    places = (folder / _CIFAR_FOLDER, folder) if prefer_cifar else (folder, folder / "raw", folder / _CIFAR_FOLDER)
+    for place in places:
+        # Without hidden files: macOS leaves a "._NAME" beside each file.
+        files = [path for path in (place, *sorted(place.glob("[!.]*"))) if path.is_file()]
+        for read in readers:
+            if images := read(files):
+                return images
+    listed = sorted(path.name for path in folder.glob("*"))[:8]
+    raise ConfigurationError(f"data_dir must hold {EXPECTED}, got {str(folder)!r} with {listed}")
 
 
-def _read_idx(path: Path) -> npt.NDArray[np.generic]:
+def _read_idx(files: Sequence[Path]) -> Images | None:
+    by_prefix: dict[str, dict[str, Path]] = defaultdict(dict)
+    for path in files:
+        if match := _IDX_NAME.fullmatch(plain_name(path).name):
+            prefix, split, content = match.groups()
+            by_prefix[prefix].setdefault(f"{split.replace('t10k', 'test')}_{content}", path)
+    complete = sorted(prefix for prefix, paths in by_prefix.items() if len(paths) == len(_KEYS))
+    if not complete:
+        return None
+    require(len(complete) == 1 or complete[0] == "", "data_dir", complete, "a folder with the IDX files of one data set")
+    return _images(files[0].parent, [_idx_array(by_prefix[complete[0]][key]) for key in _KEYS.values()])
+
+
+def _idx_array(path: Path) -> np.ndarray:
     """Read one IDX file: two zero bytes, type, number of axes, each axis as a big-endian int32, then the entries."""
-    try:
-        raw = path.read_bytes()
-        raw = gzip.decompress(raw) if path.suffix == ".gz" else raw
-    except (OSError, EOFError, zlib.error) as error:
-        raise ConfigurationError(f"data_dir: {path.name} must be readable, got {error}") from error
+    raw = read_bytes(path)
     axes = raw[3] if len(raw) >= 4 else 0
     start = 4 + 4 * axes
     if raw[:3] != bytes([0, 0, _UNSIGNED_BYTE]) or len(raw) < start:
-        raise ConfigurationError(
-            f"data_dir: {path.name} must be an IDX file of unsigned bytes, got a head of {raw[:4].hex()!r}"
-        )
-    shape = tuple(np.frombuffer(raw, ">i4", axes, 4).tolist())
+        raise ConfigurationError(f"{path} must be an IDX file of unsigned bytes, got a head of {raw[:4].hex()!r}")
+    shape = tuple(np.frombuffer(raw, ">u4", axes, 4).tolist())
     entries = np.frombuffer(raw, np.uint8, offset=start)
-    if min(shape, default=0) < 0 or len(entries) != np.prod(shape, dtype=object):
-        raise ConfigurationError(f"data_dir: {path.name} must hold the {shape} entries that it declares, got {len(entries)}")
+    if len(entries) != math.prod(shape):
+        raise ConfigurationError(f"{path} is truncated or damaged: it declares {shape} entries, and holds {len(entries)}")
     return entries.reshape(shape)
 
 
-def _read_npz(path: Path) -> list[npt.NDArray[np.generic]]:
+def _read_npz(files: Sequence[Path]) -> Images | None:
+    archives = [path for path in files if path.suffix.lower() == ".npz"]
+    if not archives:
+        return None
+    require(len(archives) == 1, "data_dir", [path.name for path in archives], "a folder with one .npz, or that file")
+    (path,) = archives
     try:
-        with np.load(path, allow_pickle=False) as archive:
-            return [archive[key] for key in _KEYS]
-    except (OSError, KeyError, ValueError, EOFError, zipfile.BadZipFile, zlib.error) as error:
-        raise ConfigurationError(f"data_dir: {path.name} must hold {', '.join(_KEYS)}, got: {error}") from error
+        with path.open("rb") as file, np.lib.npyio.NpzFile(file, allow_pickle=False) as archive:
+            names = {name.lower(): name for name in archive}
+            arrays = [archive[name] for key, alias in _KEYS.items() if (name := names.get(key, names.get(alias)))]
+            data_format = str(archive["data_format"]) if "data_format" in archive else None
+    except (OSError, ValueError, EOFError, zipfile.BadZipFile, zlib.error) as error:
+        if "allow_pickle" in str(error):
+            raise ConfigurationError(f"{path} holds pickled objects: save text labels as y.astype(str)") from error
+        raise ConfigurationError(f"{path} is truncated or unreadable: {error}") from error
+    require(len(arrays) == len(_KEYS), str(path), list(names.values()), f"an archive of {', '.join(_KEYS)}")
+    return _images(path, arrays, data_format)
 
 
-def _split(pixels: npt.NDArray[np.generic], labels: npt.NDArray[np.generic]) -> Split:
-    if pixels.dtype != np.uint8 or pixels.ndim not in (3, 4) or labels.dtype.kind not in "iu":
-        raise ConfigurationError(
-            "images must be uint8, (n, height, width) or (n, height, width, channels), with integer labels, "
-            f"got {pixels.dtype} {pixels.shape} and {labels.dtype}"
-        )
-    return Split(_channels_first(pixels), torch.from_numpy(labels.reshape(-1).astype(np.int64)))
+def _read_cifar(files: Sequence[Path]) -> Images | None:
+    by_name = {plain_name(path).name: path for path in files}
+    if source := by_name.get("cifar-10-binary.tar"):
+        batches = _untar(source)
+    elif by_name.keys() & _CIFAR_BATCHES:
+        source, batches = files[0].parent, {name: read_bytes(path) for name, path in by_name.items() if name in _CIFAR_BATCHES}
+    else:
+        return None
+    for name in _CIFAR_BATCHES:
+        if not batches.get(name) or len(batches[name]) % _CIFAR_RECORD.itemsize:
+            raise ConfigurationError(f"{source / name} is missing or truncated")
+    *parts, test = (np.frombuffer(batches[name], _CIFAR_RECORD) for name in _CIFAR_BATCHES)
+    train = np.concatenate(parts)
+    return _images(source, [train["pixels"], train["label"], test["pixels"], test["label"]])
 
 
-def _channels_first(pixels: npt.NDArray[np.generic]) -> Tensor:
-    """Return pixels, shape (n, channels, height, width), as a tensor of their own."""
-    images = pixels[..., None] if pixels.ndim == 3 else pixels  # (n, height, width, channels)
-    return torch.from_numpy(np.array(images.transpose(0, 3, 1, 2), order="C"))
+def _untar(path: Path) -> dict[str, bytes]:
+    try:
+        with tarfile.TarFile(fileobj=io.BytesIO(read_bytes(path))) as archive:
+            return {Path(member.name).name: file.read() for member in archive if (file := archive.extractfile(member))}
+    except tarfile.TarError as error:
+        raise ConfigurationError(f"{path} is truncated or damaged: {error}") from error
+
+
+def _images(source: Path, arrays: Sequence[np.ndarray], data_format: str | None = None) -> Images:
+    x_train, y_train, x_test, y_test = arrays
+    try:
+        return images_from_arrays(x_train, y_train, x_test, y_test, data_format)
+    except ConfigurationError as error:
+        raise ConfigurationError(f"{source}: {error}") from error

@@ -12,6 +12,7 @@ from torch import Tensor
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations.problems.base import Relabel
+from flwr_robustcomp.simulations.problems.limits import MAX_PARAMETERS, check_matrix, check_size
 from flwr_robustcomp.simulations.problems.second_order import Order, SecondOrder
 
 __all__ = ["IllConditioned"]
@@ -58,6 +59,8 @@ class IllConditioned(SecondOrder):
     ) -> None:
         super().__init__(training, damping, smoothness)
         require(dimension >= 1, "problem.dimension", dimension, "at least 1")
+        check_matrix(samples, dimension)
+        check_size(f"problem.dimension = {dimension}", dimension**2, MAX_PARAMETERS, "entries of a Hessian")
         require(1 <= condition < math.inf, "problem.condition", condition, "at least 1 and finite")
         divided = samples >= nodes and samples % nodes == 0
         require(divided, "problem.samples", samples, f"a positive multiple of nodes ({nodes})")
@@ -103,5 +106,6 @@ class IllConditioned(SecondOrder):
         return self._hessian_of(generator(self._seed, "root sample"), samples)
 
     def _hessian_of(self, rng: np.random.Generator, rows: int) -> Tensor:
+        check_matrix(rows, self.dimension)
         a = torch.from_numpy(rng.standard_normal((rows, len(self._solution)))) * self._variances.sqrt()
         return a.T @ a / rows

@@ -20,7 +20,7 @@ class Split:
     Attributes
     ----------
     pixels : Tensor, shape (n, channels, height, width), uint8
-        MNIST's 60,000 take 47 MB so, and four times that as float32. Rows of a table are float32 from the start.
+        MNIST's 60,000 take 47 MB so, and four times that as float32. Data other than bytes are float32 from the start.
     labels : Tensor, shape (n,), int64
         In [0, classes).
     """
@@ -47,11 +47,14 @@ class Images:
         At least one image each, all of one shape.
     white : float
         The pixel value that stands for 1: 255 for bytes, 16 for scikit-learn's digits.
+    flat : bool
+        Whether they came as rows whose height and width are unknown.
     """
 
     train: Split
     test: Split
     white: float = 255.0
+    flat: bool = False
 
     def __post_init__(self) -> None:
         for name, split in (("training", self.train), ("test", self.test)):
@@ -78,5 +81,5 @@ class Images:
         return channels, height, width
 
     def scaled(self, pixels: Tensor) -> Tensor:
-        """Return pixels as float32 in [0, 1]."""
+        """Return pixels as float32, with ``white`` at 1."""
         return pixels.to(torch.float32, copy=True).div_(self.white)

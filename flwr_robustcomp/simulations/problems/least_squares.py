@@ -11,6 +11,7 @@ from torch import Tensor
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations.problems.base import FullBatch, Relabel
+from flwr_robustcomp.simulations.problems.limits import check_matrix
 
 __all__ = ["LeastSquares"]
 
@@ -40,6 +41,7 @@ class LeastSquares(FullBatch):
 
     def __init__(self, nodes: int, seed: int, *, samples: int = 4000, dimension: int = 1000) -> None:
         require(dimension >= 1, "problem.dimension", dimension, "at least 1")
+        check_matrix(samples, dimension)
         require(
             samples >= nodes and samples % nodes == 0, "problem.samples", samples, f"a positive multiple of nodes ({nodes})"
         )
@@ -84,6 +86,7 @@ class LeastSquares(FullBatch):
         return self._rows(generator(self._seed, "root sample"), samples)
 
     def _rows(self, rng: np.random.Generator, count: int) -> tuple[np.ndarray, np.ndarray]:
+        check_matrix(count, self.dimension)
         a = rng.standard_normal((count, self.dimension))
         return a, a @ self._solution
 

@@ -11,6 +11,7 @@ from torch import nn
 
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.randomness import seeded_torch
+from flwr_robustcomp.simulations.problems.limits import MAX_PARAMETERS, check_size
 from flwr_robustcomp.simulations.problems.resnet import resnet
 
 __all__ = ["MODELS", "ModelSpec", "make_model"]
@@ -39,8 +40,9 @@ class ModelSpec:
     blocks: int = 3
 
     def __post_init__(self) -> None:
-        for name in ("hidden", "width", "blocks"):
-            require(getattr(self, name) >= 1, f"problem.{name}", getattr(self, name), "at least 1")
+        for name, limit in (("hidden", MAX_PARAMETERS), ("width", 100_000), ("blocks", 1000)):
+            value = getattr(self, name)
+            require(1 <= value <= limit, f"problem.{name}", value, f"at least 1 and at most {limit:,}")
 
 
 def make_model(spec: ModelSpec, shape: tuple[int, int, int], classes: int, seed: int) -> nn.Module:
@@ -51,6 +53,10 @@ def make_model(spec: ModelSpec, shape: tuple[int, int, int], classes: int, seed:
     ConfigurationError
         For an unknown name, a module that cannot be imported or made, or one whose logits do not fit the classes.
     """
+    if spec.name in MODELS:
+        with torch.device("meta"):  # shapes without memory
+            count = sum(parameter.numel() for parameter in MODELS[spec.name](spec, shape, classes).parameters())
+        check_size(f"problem.model = {spec.name!r}", count, MAX_PARAMETERS, "parameters")
     with seeded_torch(seed, "weights"):
         module = MODELS[spec.name](spec, shape, classes) if spec.name in MODELS else _imported(spec.name)
         try:

@@ -12,6 +12,7 @@ from torch.nn import functional
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations.problems.base import Relabel
+from flwr_robustcomp.simulations.problems.limits import check_matrix
 from flwr_robustcomp.simulations.problems.second_order import Order, SecondOrder
 
 __all__ = ["PhaseRetrieval"]
@@ -57,6 +58,7 @@ class PhaseRetrieval(SecondOrder):
     ) -> None:
         super().__init__(training, damping, smoothness)
         require(dimension >= 1, "problem.dimension", dimension, "at least 1")
+        check_matrix(samples, dimension)
         divided = samples >= nodes and samples % nodes == 0
         require(divided, "problem.samples", samples, f"a positive multiple of nodes ({nodes})")
         self._seed = seed
@@ -104,4 +106,5 @@ class PhaseRetrieval(SecondOrder):
         return self._rows_of(generator(self._seed, "phase retrieval rows", partition=partition), self._rows)
 
     def _rows_of(self, rng: np.random.Generator, rows: int) -> Tensor:
+        check_matrix(rows, self.dimension)
         return torch.from_numpy(rng.standard_normal((rows, self.dimension)))

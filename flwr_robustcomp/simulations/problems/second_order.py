@@ -15,6 +15,7 @@ from flwr_robustcomp.clients.second_order.newton import check_newton
 from flwr_robustcomp.clients.update import Reply
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.simulations.problems.base import Relabel
+from flwr_robustcomp.simulations.problems.limits import MAX_PARAMETERS, check_size
 from flwr_robustcomp.strategies.research.fed_nl import HESSIAN
 
 __all__ = ["Order", "SecondOrder"]
@@ -61,6 +62,8 @@ class SecondOrder(ABC):
 
     def initial(self) -> dict[str, Tensor]:
         """Return zero; with an array for Hessians, where nodes reply with theirs."""
+        if self.training != "gradient":
+            check_size(f"problem.training = {self.training!r}", self.dimension**2, MAX_PARAMETERS, "entries of a Hessian")
         w = torch.zeros(self.dimension, dtype=torch.float64)
         return {"w": w, HESSIAN: torch.zeros(len(w), len(w), dtype=w.dtype)} if self.training == "hessian" else {"w": w}
 

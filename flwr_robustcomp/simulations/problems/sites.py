@@ -13,6 +13,7 @@ import numpy.typing as npt
 import torch
 
 from flwr_robustcomp._internal.tables import Table, is_missing, read_table
+from flwr_robustcomp._internal.user_files import plain_name, user_path
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations.problems.images import Images, Split
@@ -74,8 +75,10 @@ def load_sites(path: str, seed: int, *, label: str, site: str | None = None, fea
     -----
     Numbers are standardised by the training rows of all sites, and a missing one becomes their mean. Text is one-hot coded.
     """
-    tables = [_read(file, file.stat().st_mtime_ns, label) for file in _files(Path(path).expanduser())]
-    site_of = [name for table in tables for name in (_filled(table, site) if site else [table.path.stem] * len(table.rows))]
+    tables = [_read(file, file.stat().st_mtime_ns, label) for file in _files(user_path(path))]
+    site_of = [
+        name for table in tables for name in (_filled(table, site) if site else [plain_name(table.path).stem] * len(table.rows))
+    ]
     names, owners = np.unique(site_of, return_inverse=True)
     rng = generator(seed, "held-out rows")
     held_out = np.zeros(len(owners), dtype=bool)
@@ -95,7 +98,10 @@ def load_sites(path: str, seed: int, *, label: str, site: str | None = None, fea
 def _files(path: Path) -> list[Path]:
     files = [path]
     if path.is_dir():  # without the lock files of Excel and the resource forks of macOS
-        files = [file for file in path.iterdir() if file.suffix.lower() in _SUFFIXES and not file.name.startswith((".", "~$"))]
+        visible = [file for file in path.iterdir() if not file.name.startswith((".", "~$"))]
+        # One file for each site: a.csv wins over the a.csv.gz that it was unpacked from.
+        by_name = {plain_name(file): file for file in sorted(visible, reverse=True)}
+        files = [file for name, file in by_name.items() if name.suffix.lower() in _SUFFIXES]
     allowed = f"a CSV file, or a folder of {', '.join(_SUFFIXES)} files"
     require(bool(files) and all(file.is_file() for file in files), "problem.data_dir", str(path), allowed)
     return sorted(files)
@@ -104,7 +110,10 @@ def _files(path: Path) -> list[Path]:
 @functools.lru_cache(maxsize=1)
 def _read(file: Path, modified: int, label: str) -> Table:
     """Read a file once for all seeds; ``modified`` only keys the cache."""
-    return read_table(file, header=None) if label.isdecimal() else read_table(file, expect=(label,))
+    table = read_table(file, header=None) if label.isdecimal() else read_table(file, expect=(label,))
+    if table.truncated:
+        raise table.error(-1, f"the file is truncated: its last row must have {len(table.columns)} cells")
+    return table
 
 
 def _feature_columns(tables: Sequence[Table], label: str, site: str | None, features: Sequence[str]) -> Sequence[str]:

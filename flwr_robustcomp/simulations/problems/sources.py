@@ -9,6 +9,7 @@ from pathlib import Path
 import numpy as np
 import torch
 
+from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.errors import ConfigurationError, require, require_one_of
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations.problems.folder import EXPECTED, read_folder
@@ -36,12 +37,12 @@ def load_images(data: str, data_dir: str | None = None) -> Images:
     """
     require_one_of(sorted(SOURCES), "problem.data", data)
     require(data_dir is None or data != "digits", "problem.data_dir", data_dir, "absent for digits, which need no files")
-    return _load(data, None if data_dir is None else str(Path(data_dir).expanduser().resolve()))
+    return _load(data, None if data_dir is None else str(user_path(data_dir).resolve()))
 
 
 @functools.lru_cache(maxsize=2)
 def _load(data: str, data_dir: str | None) -> Images:
-    return SOURCES[data]() if data_dir is None else read_folder(Path(data_dir))
+    return SOURCES[data]() if data_dir is None else read_folder(Path(data_dir), prefer_cifar=data == "cifar10")
 
 
 def _digits() -> Images:

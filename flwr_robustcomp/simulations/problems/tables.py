@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import functools
+import io
 from pathlib import Path
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from flwr_robustcomp._internal.user_files import COMPRESSED, decode_text, read_bytes, user_path
 from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.simulations.problems.limits import MAX_FEATURES, MAX_VALUES, check_size
 
 __all__ = ["PACKAGED", "load_table"]
 
@@ -24,7 +27,7 @@ def load_table(data: str, data_dir: str | None) -> tuple[Tensor, Tensor]:
     Parameters
     ----------
     data : str
-        One of `PACKAGED`; with a folder the name of a file in it, in LIBSVM's format, plain or ``.gz`` or ``.bz2``.
+        One of `PACKAGED`; with a folder the name of a file in it, in LIBSVM's format, plain or compressed.
     data_dir : str, optional
         The folder.
 
@@ -40,7 +43,7 @@ def load_table(data: str, data_dir: str | None) -> tuple[Tensor, Tensor]:
     ConfigurationError
         If there is no such table, it cannot be read, or it has other than two classes.
     """
-    values, targets = _packaged(data) if data_dir is None else _libsvm(Path(data_dir, data))
+    values, targets = _packaged(data) if data_dir is None else _libsvm(user_path(data_dir) / user_path(data))
     classes, labels = np.unique(targets, return_inverse=True)
     require(len(classes) == 2, f"classes of problem.data {data!r}", len(classes), "2")
     spread = values.std(axis=0)
@@ -64,9 +67,26 @@ def _packaged(data: str) -> tuple[np.ndarray, np.ndarray]:
 def _libsvm(path: Path) -> tuple[np.ndarray, np.ndarray]:
     from sklearn.datasets import load_svmlight_file  # noqa: PLC0415 (as above)
 
+    candidates = (Path(f"{path}{suffix}") for suffix in ("", ".txt", *COMPRESSED))
+    path = next(filter(Path.is_file, candidates), path)
+    allowed = "a readable LIBSVM file"
+    require(path.is_file(), "problem.data", str(path), allowed)
+    content = read_bytes(path)
     try:
-        values, targets = load_svmlight_file(str(path))
-    except (OSError, ValueError) as error:
+        content = decode_text(content).encode()
+        values, targets = load_svmlight_file(io.BytesIO(content))
+    except OverflowError as error:
+        raise ConfigurationError(f"{path} must give at most {MAX_FEATURES:,} features, got an index past 2**31") from error
+    except ValueError as error:
         why = " ".join(str(error).split())
-        raise ConfigurationError(f"problem.data must be a readable LIBSVM file, got {str(path)!r}: {why}") from error
-    return values.toarray().astype(np.float64), targets
+        raise ConfigurationError(f"problem.data must be {allowed}, got {str(path)!r}: {why}") from error
+    rows, features = values.shape
+    require(rows > 0, "problem.data", str(path), "a file with at least one example")
+    check_size(str(path), features, MAX_FEATURES, "features")
+    check_size(str(path), rows * features, MAX_VALUES, "values as a dense matrix")
+    dense = values.toarray()
+    finite = np.isfinite(dense).all(axis=1) & np.isfinite(targets)
+    if not finite.all():
+        lines = [number for number, line in enumerate(content.splitlines(), 1) if line.partition(b"#")[0].strip()]
+        raise ConfigurationError(f"{path}, line {lines[finite.argmin()]}: values must be finite, got NaN or infinity")
+    return dense, targets

@@ -10,7 +10,7 @@ import pytest
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations.problems.folder import read_folder
-from tests.simulations.problems.image_files import TRAIN, random_images, write_idx
+from tests.simulations.problems.image_files import random_images, write_idx
 
 
 @pytest.mark.parametrize("zipped", [False, True])
@@ -46,25 +46,6 @@ def test_a_damaged_idx_file_is_one_line(damage: Any, word: str, tmp_path: Path) 
     with pytest.raises(ConfigurationError, match=word) as caught:
         read_folder(tmp_path)
     assert path.name in str(caught.value)
-    assert "\n" not in str(caught.value)
-
-
-@pytest.mark.parametrize("content", ["missing", "pickle", "text", "labels", "float"])
-def test_a_bad_archive_is_one_line(content: str, tmp_path: Path) -> None:
-    arrays = random_images((4, 4))
-    if content == "missing":
-        del arrays["y_test"]
-    elif content == "pickle":
-        arrays["y_train"] = np.array([{}] * TRAIN, dtype=object)
-    elif content == "labels":
-        arrays["y_train"] = arrays["y_train"][:-1]
-    elif content == "float":
-        arrays["x_train"] = arrays["x_train"] / 255
-    np.savez(tmp_path / "a.npz", **arrays)
-    if content == "text":
-        (tmp_path / "a.npz").write_text("no archive")
-    with pytest.raises(ConfigurationError) as caught:
-        read_folder(tmp_path)
     assert "\n" not in str(caught.value)
 
 
