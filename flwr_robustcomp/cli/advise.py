@@ -27,6 +27,9 @@ from flwr_robustcomp.theory.coverage import Coverage
 
 __all__ = ["advise_command"]
 
+_MAX_FILTERED_NODES = 10_000
+"""Filters are tried on a Gram matrix of all nodes."""
+
 
 def advise_command(
     nodes: Annotated[int, typer.Option(help="m.")],
@@ -81,6 +84,8 @@ def _of_filters(advice: Advice, filters: str | None, rule: str) -> str | None:
     """Return what is proved of filters and a rule; None where the theorems are about them."""
     if filters is None and rule == "mean":
         return None
+    allowed = f"at most {_MAX_FILTERED_NODES:,} with --filters or --rule (the nodes of one round)"
+    require(advice.nodes <= _MAX_FILTERED_NODES, "nodes", advice.nodes, allowed)
     named = filters or ""
     asked = {what for one in named_filters(named, advice.trim) for what in one.looks_at}
     root = TrustedRoot(lambda server_round, arrays: arrays, lambda server_round, arrays: 0.0)

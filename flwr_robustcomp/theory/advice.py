@@ -22,6 +22,7 @@ Remedy = Literal["error feedback", "unbiased compressor"]
 """What makes the error of compression fall with the number of nodes."""
 
 _LARGEST_DIMENSION = 10**8
+_MAX_NODES = 10**9
 
 
 @dataclass(frozen=True)
@@ -112,7 +113,7 @@ def advise(
     compressor : Compressor
         Q.
     nodes, byzantine : int
-        m and alpha m.
+        m, at most 10^9, and alpha m.
     trim : int, optional
         beta m; by default ``byzantine``, the smallest that any theorem covers.
     dimension : int
@@ -131,6 +132,7 @@ def advise(
         For a value out of range.
     """
     require(nodes >= 1, "nodes", nodes, "at least 1")
+    require(nodes <= _MAX_NODES, "nodes", nodes, f"at most {_MAX_NODES:,}")
     require(0 <= 2 * byzantine < nodes, "byzantine", byzantine, f"in [0, nodes/2 = {nodes / 2:g})")
     trim = byzantine if trim is None else trim
     allowed = f"in [byzantine = {byzantine}, nodes/2 = {nodes / 2:g}): no theorem covers a trim of fewer than are Byzantine"

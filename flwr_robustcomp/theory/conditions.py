@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import bisect
 import math
 from typing import Literal, get_args
 
@@ -230,15 +231,14 @@ def largest_byzantine(
         As in `needed_delta`.
     """
     _check_nodes(nodes, trim or 0)
-    candidates = range(trim, -1, -1) if trim is not None else range((nodes - 1) // 2, -1, -1)
-    return next(
-        (
-            b
-            for b in candidates
-            if is_covered(delta, b / nodes, (b if trim is None else trim) / nodes, theorem=theorem, form=form, lambda0=lambda0)
-        ),
-        None,
-    )
+
+    def fails(byzantine: int) -> bool:
+        beta = (byzantine if trim is None else trim) / nodes
+        return not is_covered(delta, byzantine / nodes, beta, theorem=theorem, form=form, lambda0=lambda0)
+
+    # Every condition gets harder as alpha and beta grow.
+    covered = bisect.bisect_left(range((nodes + 1) // 2 if trim is None else trim + 1), True, key=fails)
+    return covered - 1 if covered else None
 
 
 def allowed_trims(
@@ -249,10 +249,11 @@ def allowed_trims(
     The smallest is ``byzantine`` itself: every condition asks for beta >= alpha, and gets harder as beta grows.
     """
     _check_nodes(nodes, byzantine)
-    stop = byzantine
-    while 2 * stop < nodes and is_covered(delta, byzantine / nodes, stop / nodes, theorem=theorem, form=form, lambda0=lambda0):
-        stop += 1
-    return range(byzantine, stop)
+
+    def fails(trim: int) -> bool:
+        return not is_covered(delta, byzantine / nodes, trim / nodes, theorem=theorem, form=form, lambda0=lambda0)
+
+    return range(byzantine, bisect.bisect_left(range((nodes + 1) // 2), True, lo=byzantine, key=fails))
 
 
 def _check(alpha: float, beta: float, theorem: int, form: str) -> None:
