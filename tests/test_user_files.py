@@ -1,10 +1,15 @@
 """Configuration files, paths and labels as users write them."""
 
+import io
+import sys
+
+import matplotlib
 import pytest
 
 from flwr_robustcomp.cli.assignments import toml_value
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.roster import load_roster
+from flwr_robustcomp.simulations.comparison.plots import draw
 from flwr_robustcomp.simulations.scenario import Scenario, load_toml
 
 SMALL = 'nodes = 4\nrounds = 1\nproblem = { name = "least-squares", samples = 8, dimension = 4 }\n'
@@ -57,6 +62,26 @@ def test_paths_and_warnings_are_printed_literally(main, tmp_path):
     assert all(text in done.stdout for text in ("res[v2]", "[red]a", "warning: attack 'sign-flip'"))
     assert "[red]a" in done.stderr
     assert r"\x1b[31m\nx" in main("run", "[red]a.toml", "--set", "\x1b[31m\nx=1").stderr
+
+
+def test_compare_takes_a_tilde_any_label_and_a_legacy_code_page(main, home, monkeypatch):
+    strategies = r'strategies = [{ name = "fed-avg", label = "[/x] :smile: λ \u001b[31m" }]'
+    (home / "a.toml").write_text(f'title = "T"\n{strategies}\n[base]\n{SMALL}attack = "zero"', encoding="utf-8")
+    output = io.BytesIO()
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "stdout", stream := io.TextIOWrapper(output, "cp1252"))
+        assert main("compare", "~/a.toml", "--out=~/res[v2]", "--jobs=1").returncode == 0
+    stream.flush()
+    assert output.getvalue().count(rb"[/x] :smile: \u03bb \x1b[31m") == 2  # table and sentence
+    assert b"warning: a: attack 'zero'" in output.getvalue()
+    assert (home / "res[v2]" / "a.png").exists()
+
+
+def test_a_plot_shows_labels_literally(tmp_path):
+    text = r"_ours ($\bm{x}$, $5%$, \$)"
+    with matplotlib.rc_context({"svg.fonttype": "none"}):
+        draw(tmp_path / "a.svg", text, [(text, [(text, [[2.0, 1.0]])])], metric=text)
+    assert (tmp_path / "a.svg").read_text(encoding="utf-8").count(f">{text}</text>") == 4
 
 
 def test_progress_is_logged_where_there_is_no_terminal(main, tmp_path, monkeypatch):

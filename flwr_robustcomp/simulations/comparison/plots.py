@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.errors import ConfigurationError, printable
 
 __all__ = ["Line", "Panel", "draw"]
 
@@ -80,18 +80,18 @@ def draw(
             if len(runs) > 1:
                 low, high = [min(column) for column in columns], [max(column) for column in columns]
                 axis.fill_between(rounds, low, high, color=look["color"], alpha=0.15, linewidth=0)
-        axis.set_title(name, fontsize=10)
+        axis.set_title(_literal(name), fontsize=10)
         axis.set_xlabel("round")
         axis.xaxis.get_major_locator().set_params(integer=True)
         axis.grid(visible=True, which="major", alpha=0.3)
     positive = [mean for mean in shown if mean > 0]
     if metric != "accuracy" and positive:  # where every run diverged there is nothing to lay a logarithmic axis out for
         _logarithmic(axes[0], min(positive), max(positive))
-    axes[0].set_ylabel(_LABELS.get(metric, metric))
-    figure.suptitle(title, fontsize=12)
+    axes[0].set_ylabel(_literal(_LABELS.get(metric, metric)))
+    figure.suptitle(_literal(title), fontsize=12)
     figure.legend(
         handles.values(),
-        handles.keys(),
+        [_literal(label) for label in handles],
         title=_said([runs for _, lines in panels for _, runs in lines]),
         loc="outside lower center",
         ncols=math.ceil(len(handles) / math.ceil(len(handles) / 3)),  # rows of equal length, three names at most
@@ -100,9 +100,14 @@ def draw(
     )
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        figure.savefig(path)
+        figure.savefig(path, bbox_inches="tight")  # a legend of long labels is wider than the figure
     except OSError as error:
         raise ConfigurationError(f"out must be a writable folder, got {str(path.parent)!r}: {error.strerror}") from error
+
+
+def _literal(text: str) -> str:
+    """Return text that matplotlib draws as it is, and does not parse as mathematics."""
+    return "\n".join(printable(line) for line in text.split("\n")).replace("$", r"\$")
 
 
 def _look(look: tuple[int, int], place: int, length: int) -> dict[str, Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import re
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -37,10 +38,10 @@ def file_name(*parts: str) -> str:
 def export_tables(chapters: Sequence[Chapter], folder: Path, ending: Literal["csv", "tex"]) -> list[Path]:
     """Write every table to ``SUITE-TABLE.csv`` or ``.tex``; return the files."""
     write: Callable[[Table], str] = Table.csv if ending == "csv" else Table.latex
-    paths = []
+    paths: list[Path] = []
     for chapter in chapters:
         for table in chapter.tables:
-            path = folder / f"{file_name(chapter.section.name, table.name)}.{ending}"
+            path = _unused(folder / f"{file_name(chapter.section.name, table.name)}.{ending}", paths)
             _save(path, write(table).encode())
             paths.append(path)
     return paths
@@ -48,17 +49,23 @@ def export_tables(chapters: Sequence[Chapter], folder: Path, ending: Literal["cs
 
 def export_figures(chapters: Sequence[Chapter], folder: Path, ending: Format) -> list[Path]:
     """Save the heat map and every chart to ``SUITE-CHART.ENDING``, in the colours of paper; return the files."""
-    paths = []
+    paths: list[Path] = []
     for chapter in chapters:
         name = chapter.section.name
         drawings = {"heat-map": charts.drawing(heat_chart(chapter.heat), width=240 + 90 * len(chapter.heat.columns))}
         panels = [panel for blocks in chapter.blocks.values() for block in blocks for panel in block.charts]
         drawings |= {panel.name: charts.drawing(charts.specification(panel)) for panel in panels}
         for title, svg in drawings.items():
-            path = folder / f"{file_name(name, title)}.{ending}"
+            path = _unused(folder / f"{file_name(name, title)}.{ending}", paths)
             _save(path, _picture(svg, ending))
             paths.append(path)
     return paths
+
+
+def _unused(path: Path, written: Sequence[Path]) -> Path:
+    """Add a number to a path that was written already: names that differ only outside ASCII have one `file_name`."""
+    numbered = (path.with_stem(f"{path.stem}-{number}") for number in itertools.count(2))
+    return next(candidate for candidate in itertools.chain([path], numbered) if candidate not in written)
 
 
 def _picture(svg: str, ending: Format) -> bytes:

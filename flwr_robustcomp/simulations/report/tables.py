@@ -5,13 +5,30 @@ from __future__ import annotations
 import csv
 import io
 import re
+import unicodedata
 from collections.abc import Sequence
 from dataclasses import dataclass
+
+from flwr_robustcomp.errors import printable
 
 __all__ = ["MISSING", "Table"]
 
 MISSING = "\N{EN DASH}"
 """What stands in a cell that has no value."""
+
+_FORMULA = re.compile(r"\s*[=+\-@]")
+_SIGNED_FIGURE = re.compile(r"[+-]\d[\d.,]*(e[+-]\d+)?[\d.\s±%]*")
+
+_GREEK = (
+    "alpha beta gamma delta epsilon zeta eta theta iota kappa lambda mu nu xi pi rho sigma tau upsilon phi chi psi omega "
+    "Gamma Delta Theta Lambda Xi Pi Sigma Upsilon Phi Psi Omega"
+)
+
+
+def _greek_letter(name: str) -> str:
+    spelling = name.upper().replace("LAMBDA", "LAMDA")
+    return unicodedata.lookup(f"GREEK {'SMALL' if name.islower() else 'CAPITAL'} LETTER {spelling}")
+
 
 _LATEX = {
     "\\": r"\textbackslash{}",
@@ -26,9 +43,15 @@ _LATEX = {
     "^": r"\textasciicircum{}",
     "±": r"$\pm$",
     "\N{MULTIPLICATION SIGN}": r"$\times$",
-    "δ": r"$\delta$",
-    "\N{GREEK SMALL LETTER ALPHA}": r"$\alpha$",
-    "β": r"$\beta$",
+    "≤": r"$\leq$",
+    "≥": r"$\geq$",
+    "<": r"\textless{}",
+    ">": r"\textgreater{}",
+    "|": r"\textbar{}",
+    "`": r"\textasciigrave{}",
+    "[": "{[}",  # at the start of a row, these two would be arguments of the \\ before it
+    "*": "{*}",
+    **{_greek_letter(name): rf"$\{name}$" for name in _GREEK.split()},
     MISSING: "--",
     "\u202f": r"\,",
 }
@@ -59,9 +82,9 @@ class Table:
     labels: int = 1
 
     def csv(self) -> str:
-        """Return the table as CSV (RFC 4180), the header first."""
+        """Return the table as CSV (RFC 4180), the header first; an apostrophe keeps text from being run as a formula."""
         out = io.StringIO(newline="")
-        csv.writer(out).writerows([self.header, *([cell.replace("\u202f", " ") for cell in row] for row in self.rows)])
+        csv.writer(out).writerows(map(_csv_cell, row) for row in (self.header, *self.rows))
         return out.getvalue()
 
     def latex(self) -> str:
@@ -84,9 +107,15 @@ class Table:
         return "\n".join(lines) + "\n"
 
 
+def _csv_cell(text: str) -> str:
+    text = text.replace("\u202f", " ")
+    return f"'{text}" if _FORMULA.match(text) and not _SIGNED_FIGURE.fullmatch(text) else text
+
+
 def _row(cells: Sequence[str]) -> str:
     return " & ".join(map(_escaped, cells)) + r" \\"
 
 
 def _escaped(text: str) -> str:
-    return "".join(_LATEX.get(character, character) for character in text)
+    line = printable(re.sub(r"[\t\r\n]+", " ", text), len(text))
+    return "".join(_LATEX.get(character, character) for character in line)
