@@ -25,6 +25,7 @@ class _Command(NamedTuple):
 
 
 _COMMANDS = {
+    "trial": _Command("trial:trial_command", "Measure what the plugin does for your own Flower app.", "my-app --nodes 5"),
     "demo": _Command("demo:demo_command", "Compare four strategies under attack, with an HTML report.", ""),
     "new": _Command("new:new_command", "Write a Flower app that uses the plugin.", "my-app --framework numpy"),
     "run": _Command("run:run", "Simulate one scenario.", "examples/scenario.toml --set rounds=20"),

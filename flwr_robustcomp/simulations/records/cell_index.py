@@ -32,6 +32,11 @@ def cell_lines(scenarios: Iterable[Scenario], resumed: Mapping[str, Scenario] | 
     models: dict[str, dict[str, Tensor]] = {}
     for asked in scenarios:
         scenario = (resumed or {}).get(asked.key, asked)
+        line: RoundRecord = {"format": FORMAT, "cell": asked.key, "scenario": asked.model_dump()}
+        line["settings"] = resolved(scenario)
+        if app := scenario.app:
+            yield {**line, "problem": {"metric": app.label, "better": app.better, "dimension": app.dimension or None}}
+            continue
         # The cells of a comparison share problems but for the seed, which changes none of the facts.
         name = json.dumps([scenario.problem.model_dump(), scenario.nodes], sort_keys=True)
         if name not in facts:
@@ -41,10 +46,7 @@ def cell_lines(scenarios: Iterable[Scenario], resumed: Mapping[str, Scenario] | 
             facts[name] = {"metric": problem.metric, "better": problem.better, "dimension": dimension}
         packing = make_packing(scenario)
         yield {
-            "format": FORMAT,
-            "cell": asked.key,
-            "scenario": asked.model_dump(),
-            "settings": resolved(scenario),
+            **line,
             "problem": facts[name],
             "guaranteed_delta": delta_of_spans(packing.spans(packing.layout(models[name]))),
             "projects": all(compressor.projects for compressor in packing.compressors),
@@ -70,5 +72,5 @@ def in_words(fields: dict[str, Any]) -> str:
     except ConfigurationError:
         return "a scenario that this version cannot read"
     attack = f"{one.byzantine} x {described(one.attack)}" if one.byzantine else "no attack"
-    parts = (one.problem.name, f"{one.nodes} nodes", attack, described(one.compressor), described(one.strategy))
+    parts = (one.subject, f"{one.nodes} nodes", attack, described(one.compressor), described(one.strategy))
     return printable(f"{', '.join(parts)}, {one.rounds} rounds, seed {one.seed}")

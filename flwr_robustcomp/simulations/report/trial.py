@@ -119,12 +119,11 @@ def _tolerance(reference: Estimate) -> float:
 
 
 def _choose(recipes: Sequence[_Outcome], stock: _Outcome) -> _Outcome:
-    """Put quality first, then the worst attack, then bytes."""
+    """Put quality first, then the worst attack, then bytes. If none keeps the quality, weigh the first two equally."""
     score, tolerance = stock.score, _tolerance(stock.clean)
     level = [recipe for recipe in recipes if score(recipe.clean) >= score(stock.clean) - tolerance]
     if not level:
-        top = max(score(recipe.clean) for recipe in recipes)
-        level = [recipe for recipe in recipes if score(recipe.clean) >= top - tolerance]
+        return max(recipes, key=lambda recipe: (score(recipe.clean) + score(recipe.worst), score(recipe.clean)))
     safest = max(score(recipe.worst) for recipe in level)
     safe = [recipe for recipe in level if score(recipe.worst) >= safest - 2 * tolerance]
     return min(safe, key=lambda recipe: recipe.up + recipe.down)
@@ -143,7 +142,9 @@ def _quality(best: _Outcome, stock: _Outcome) -> Card:
     if best.clean.diverged or stock.clean.diverged:
         return Card("Quality", "diverged", words, "beaten")
     gain, hidden = best.score(best.clean) - stock.score(stock.clean), _hidden(best.clean, stock.clean)
-    size = f"{100 * abs(gain):.1f} points" if best.clean.metric == "accuracy" else _rounded(abs(gain))
+    size = f"{100 * abs(gain):.1f} points"
+    if best.clean.metric != "accuracy":
+        size = f"{abs(gain / stock.clean.mean):.1%}" if stock.clean.mean else _rounded(abs(gain))
     if len(best.runs) == 1:
         words += " One seed cannot tell this from chance."
     elif hidden and gain:

@@ -10,6 +10,7 @@ from typing import Any
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.records.curves import ROUNDS_FILE, Curves, Observe, read_cells, read_curves
 from flwr_robustcomp.records.record import Recorder, RecordError, RoundRecord, SkippedLine
+from flwr_robustcomp.simulations.apps.folder import archive, remove_workspaces, workspace
 from flwr_robustcomp.simulations.engines.ray_session import gpu_share, ray_session
 from flwr_robustcomp.simulations.records.cell_index import CELLS_FILE, cell_lines
 from flwr_robustcomp.simulations.records.cost import COSTS_FILE, Meter
@@ -25,6 +26,7 @@ Finished = Callable[[Scenario, RoundRecord], None]
 
 _FLUSH_SECONDS = 0.3
 _POLL_SECONDS = 0.2
+_CLOSE_SECONDS = 10.0
 
 
 class SweepError(RuntimeError):
@@ -147,13 +149,19 @@ def _run_here(todo: dict[str, Scenario], keep: Keep, charge: Charge) -> dict[str
 class _CellWorker:
     """Runs cells on a Ray worker and sends their records home a few times a second."""
 
-    def __init__(self, queue: Any) -> None:
+    def __init__(self, queue: Any, apps: dict[str, bytes]) -> None:
         import torch  # noqa: PLC0415 (in the worker)
 
         torch.set_num_threads(1)
-        self._queue = queue
+        self._queue, self._apps = queue, apps
+
+    def close(self) -> None:
+        remove_workspaces()
 
     def run(self, key: str, config: dict[str, Any]) -> dict[str, Any]:
+        scenario = Scenario.parse(config)
+        if scenario.app:
+            workspace(scenario.app, self._apps.get(scenario.app.path))
         batch: list[RoundRecord] = []
         meter = Meter()
         sent = time.monotonic()
@@ -169,7 +177,7 @@ class _CellWorker:
 
         try:
             with quiet_flower():
-                run_scenario(Scenario.parse(config), observe=observe)
+                run_scenario(scenario, observe=observe)
         finally:  # a cell that fails keeps the rounds before it did
             self._queue.put((key, batch))
         return meter.cost()
@@ -182,8 +190,11 @@ def _run_on_ray(todo: dict[str, Scenario], keep: Keep, charge: Charge, jobs: int
         from ray.util.queue import Empty, Queue  # noqa: PLC0415 (Ray is an extra)
 
         queue = Queue(actor_options={"num_cpus": 0})
+        folders = {scenario.app.path for scenario in todo.values() if scenario.app}
+        on_cluster = ray_address is not None or len(ray.nodes()) > 1
+        apps = ray.put({folder: archive(Path(folder)) for folder in folders if on_cluster})
         cell_worker = ray.remote(num_cpus=1, num_gpus=gpu_share(ray, jobs))(_CellWorker)
-        idle = [cell_worker.remote(queue) for _ in range(jobs)]
+        idle = [cell_worker.remote(queue, apps) for _ in range(jobs)]
         waiting = list(todo.items())
         running: dict[Any, tuple[str, Any]] = {}
         while waiting or running:
@@ -206,6 +217,8 @@ def _run_on_ray(todo: dict[str, Scenario], keep: Keep, charge: Charge, jobs: int
                 except ray.exceptions.RayError as error:
                     cause = getattr(error, "cause", None)  # what the cell raised, where it lives on
                     failures[key] = f"{type(cause).__name__}: {cause}" if cause is not None else str(error)
-                    idle.append(cell_worker.remote(queue))
+                    idle.append(cell_worker.remote(queue, apps))
+        if folders:  # Ray kills its workers, which would leave their copies of an app behind
+            ray.wait([worker.close.remote() for worker in idle], num_returns=len(idle), timeout=_CLOSE_SECONDS)
         queue.shutdown()
     return failures

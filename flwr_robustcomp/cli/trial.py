@@ -1,0 +1,120 @@
+"""`robustcomp trial`: the plugin on an unchanged Flower app."""
+
+from __future__ import annotations
+
+import importlib.util
+import math
+import shlex
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+from rich.table import Column, Table
+from rich.text import Text
+
+from flwr_robustcomp._internal.files import replace_file
+from flwr_robustcomp.cli import console
+from flwr_robustcomp.cli.console import Bar, cores, interruptible, say
+from flwr_robustcomp.cli.origin import requirement
+from flwr_robustcomp.errors import require
+
+if TYPE_CHECKING:
+    from flwr_robustcomp.simulations.report.trial import Verdict
+    from flwr_robustcomp.simulations.trial.plan import Trial
+
+__all__ = ["trial_command"]
+
+_WORTH_RAY = 60.0
+"""Seconds of work below which starting Ray and its workers costs more than it gains."""
+
+
+def trial_command(
+    path: Annotated[Path, typer.Argument(help="Folder of a Flower app with a stock strategy. It is left untouched.")],
+    nodes: Annotated[int, typer.Option(help="Simulated nodes; a fifth of them attack.")] = 10,
+    out: Annotated[Path | None, typer.Option(help="Folder for report, diffs and record; by default out/NAME-trial.")] = None,
+    metric: Annotated[str, typer.Option(help="Evaluation metric to compare: NAME, NAME:max or NAME:min.")] = "",
+    run_config: Annotated[list[str] | None, typer.Option("--run-config", "-c", help="Overrides, as in flwr run.")] = None,
+    seeds: Annotated[int, typer.Option(help="Runs of each combination.")] = 3,
+    jobs: Annotated[int | None, typer.Option(help="Runs at a time; one for each core, unless the trial is short.")] = None,
+    ray_address: Annotated[str | None, typer.Option(help="HOST:PORT of an existing Ray cluster, or auto.")] = None,
+) -> None:
+    """Measure what your own Flower app gains and loses with the plugin, and print the diff that adds it."""
+    from flwr_robustcomp.flower.apps import parse_run_config
+    from flwr_robustcomp.simulations.comparison.compare import compare
+    from flwr_robustcomp.simulations.records.provenance import note_start
+    from flwr_robustcomp.simulations.report import report
+    from flwr_robustcomp.simulations.report.study import read_study
+    from flwr_robustcomp.simulations.report.trial import NOTES_FILE, SUITE, verdict_of
+    from flwr_robustcomp.simulations.runs.sweep import SweepError, run_cells
+    from flwr_robustcomp.simulations.trial.plan import plan
+
+    require(jobs is None or jobs >= 1, "jobs", jobs, "at least 1")
+    folder = path.resolve()
+    out = out or (folder.parent if Path("out").resolve().is_relative_to(folder) else Path("out")) / f"{folder.name}-trial"
+    require(out.resolve() != folder, "out", str(out), "another folder than the app's")
+    app = {"path": str(folder), "metric": metric, "run_config": parse_run_config(run_config or [])}
+    say(f"Running the first round of {folder.name} as it is ...")
+    trial = plan(app, nodes, seeds)
+    failure = None
+    with interruptible(out):
+        note_start(out, sys.argv[1:], {SUITE: trial.suite})
+        jobs = _announce(trial, out, jobs)
+        notes = trial.notes(requirement())
+        replace_file(out / NOTES_FILE, notes.model_dump_json(indent=1).encode())
+        for recipe, diff in notes.diffs.items():
+            replace_file(out / f"{recipe}.diff", diff.encode())
+        with Bar("trial", trial.suite.size * trial.facts.rounds) as bar:
+            # Alone and first: an app that fails late by itself fails once.
+            run_cells([trial.suite.cells()[0].scenario], out, advance=bar.advance)
+            bar.advance(-trial.facts.rounds)  # `compare` counts that run again
+            try:
+                compare({SUITE: trial.suite}, out, jobs=jobs, ray_address=ray_address, advance=bar.advance)
+            except SweepError as error:
+                failure = error
+    if verdict := verdict_of(read_study(out)):
+        _print_verdict(verdict)
+        if verdict.diff:
+            overrides = [word for text in run_config or () for word in ("--run-config", text)]
+            apply = ["patch", "-p1", "-d", str(path), "-i", str(out.resolve() / f"{verdict.recipe}.diff")]
+            run = ["flwr", "run", str(path), "--stream", "--federation-config", f"num-supernodes={nodes}", *overrides]
+            say("", f"Apply:  {shlex.join(apply)}", f"Run:    {shlex.join(run)}")
+    say(f"Report: {report(out)[0]}")
+    if failure:
+        raise failure
+
+
+def _announce(trial: Trial, out: Path, jobs: int | None) -> int:
+    """Say what will run and for how long; return the number of runs at a time."""
+    from flwr_robustcomp.records.curves import read_curves
+    from flwr_robustcomp.simulations.report.trial import duration
+
+    facts, recorded = trial.facts, read_curves(out)
+    left = sum(len(recorded.get(cell.scenario.key, ())) <= facts.rounds for cell in trial.suite.cells())
+    run_seconds = facts.rounds * facts.round_seconds
+    jobs = jobs or (cores() if left * run_seconds > _WORTH_RAY and importlib.util.find_spec("ray") else 1)
+    say(f"{facts.strategy}, {facts.dimension:,} parameters, {facts.rounds} rounds, judged by {trial.app.metric}.")
+    if left:
+        estimate = duration(math.ceil((1 + math.ceil((left - 1) / jobs)) * run_seconds))
+        say(f"{left} of {trial.suite.size} runs to go, {jobs} at a time: about {estimate}. Ctrl-C keeps finished runs.")
+    return jobs
+
+
+def _print_verdict(verdict: Verdict) -> None:
+    """Print the diff first, so that the verdict is what stays on the screen."""
+    if verdict.diff:
+        typer.echo()
+        for line in verdict.diff.removesuffix("\n").split("\n"):  # not through rich, which would expand tabs
+            typer.secho(line, fg={"+": "green", "-": "red"}.get(line[:1]))
+    first, *others = verdict.table.header
+    columns = (Column(name.replace(" ", "\n"), justify="right", no_wrap=name != others[-1], overflow="fold") for name in others)
+    table = Table(Column(first, no_wrap=True), *columns, box=None, pad_edge=False)
+    for row in verdict.table.rows:
+        table.add_row(*map(Text, row), style="bold" if row[0] == verdict.recipe else None)
+    findings = Table.grid(Column(no_wrap=True), Column(), padding=(0, 2))
+    for card in verdict.findings:
+        findings.add_row(card.label, Text.assemble((f"{card.headline}. ", "bold"), card.words))
+    for part in ("", table, Text(verdict.table.caption, "dim"), "", Text(verdict.headline, "bold"), "", findings):
+        console.out.print(part)
+    if verdict.caveat:
+        say("", f"{verdict.caveat}")

@@ -1,0 +1,35 @@
+"""`robustcomp trial`, and apps in `robustcomp compare`."""
+
+from flwr_robustcomp.records.curves import read_curves
+from tests.command_line import caller
+from tests.simulations.trial.tiny_app import write_app
+
+
+def contents(folder):
+    return {path: path.is_file() and path.read_bytes() for path in folder.rglob("*")}
+
+
+def test_a_trial_from_inside_the_app_leaves_it_untouched(tmp_path, monkeypatch, capsys):
+    folder, out = write_app(tmp_path), tmp_path / "tiny-trial"
+    before = contents(folder)
+    result = caller(folder, monkeypatch, capsys)("trial", ".", "--nodes", "5", "--seeds", "1", "--run-config", "rounds=2")
+    assert result.returncode == 0, result.stderr
+    assert contents(folder) == before
+    assert [len(curve) for curve in read_curves(out).values()] == [3] * 20
+    assert any(diff.read_text() in result.stdout for diff in out.glob("*.diff"))
+    assert "training\n" not in result.stdout
+    assert "configured_strategy" in (out / "report.html").read_text("utf-8")
+
+
+def test_a_suite_resumes_until_its_app_changes(tmp_path, monkeypatch, capsys):
+    folder, main = write_app(tmp_path), caller(tmp_path, monkeypatch, capsys)
+
+    def recorded_runs(strategies):
+        (folder / "suite.toml").write_text(f'title = "T"\nstrategies = {strategies}\nbase.app = "."')
+        assert main("compare", "tiny/suite.toml", "--out", "tiny/out", "--jobs", "1").returncode == 0
+        return len((folder / "out/costs.jsonl").read_text().splitlines())
+
+    assert recorded_runs(["app"]) == 1
+    assert recorded_runs(["app", "fed-median"]) == 2
+    write_app(tmp_path, {"0.3": "0.4"})
+    assert recorded_runs(["app"]) == 3
