@@ -24,6 +24,7 @@ from flwr_robustcomp.records.round_record import simulated_record
 from flwr_robustcomp.simulations.attacks.colluding_grid import ColludingGrid
 from flwr_robustcomp.simulations.engines.batch import BatchClientApp, train_batch
 from flwr_robustcomp.simulations.problems import StampedProblem, draws_minibatches, true_labels
+from flwr_robustcomp.simulations.records.resolved import resolved
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import (
     byzantine_partitions,
@@ -116,6 +117,7 @@ def serve(
     *,
     checkpoint: str | Path | None = None,
     checkpoint_every: int = 1,
+    run: str | None = None,
 ) -> list[RoundRecord]:
     """Run a scenario on a grid.
 
@@ -131,6 +133,8 @@ def serve(
         Folder to go on from and to keep the run in, ``context.state`` included.
     checkpoint_every : int
         Rounds between checkpoints. The last round always leaves one.
+    run : str, optional
+        The scenario's key before `as_checkpointed`, if the caller has applied that.
 
     Returns
     -------
@@ -172,8 +176,9 @@ def serve(
     records: list[RoundRecord] = []
     kept = None
     if checkpoint is not None:
+        key, settings = (run, resolved(setup.scenario)) if run else (setup.scenario.key, None)
         kept = Checkpointed(
-            strategy, user_path(checkpoint), run=setup.scenario.key, every=checkpoint_every, app_state=context.state
+            strategy, user_path(checkpoint), run=key, settings=settings, every=checkpoint_every, app_state=context.state
         )
     runner: Strategy = strategy if kept is None else kept
     runner.start(grid, wire.to_arrays(setup.problem.initial()), num_rounds=setup.scenario.rounds, evaluate_fn=evaluate)

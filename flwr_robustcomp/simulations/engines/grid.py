@@ -91,9 +91,9 @@ class LocalGrid(Grid):
         """
         return False
 
-    @abstractmethod
     def _pull(self, wanted: list[str] | None) -> list[Message]:
         """Return those replies to these messages, or to all, that have come, each once."""
+        raise NotImplementedError(f"{type(self).__name__} must define pull_messages or _pull")
 
     @abstractmethod
     def close(self) -> None:

@@ -16,6 +16,7 @@ from flwr_robustcomp.simulations.apps.run import run_app
 from flwr_robustcomp.simulations.engines.grid import LocalGrid
 from flwr_robustcomp.simulations.engines.in_process_grid import InProcessGrid
 from flwr_robustcomp.simulations.engines.ray_grid import RayGrid
+from flwr_robustcomp.simulations.records.resolved import as_checkpointed
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import check_components
 
@@ -65,6 +66,7 @@ def run_scenario(
         holds the run of another scenario, or another run is at work there.
     """
     require(engine in get_args(Engine), "engine", engine, f"one of {', '.join(get_args(Engine))}")
+    key, scenario = scenario.key, as_checkpointed(scenario, checkpoint, log=True)
     check_components(scenario)
     if scenario.app:
         require(engine == "inprocess", "engine", engine, "inprocess for an app: Ray takes its runs whole, in compare")
@@ -78,7 +80,7 @@ def run_scenario(
         grid = InProcessGrid(CLIENT_APP, scenario.nodes, run_config=config)
     with grid:
         context = server_context(grid.run.run_id, grid.run_config)
-        return serve(grid, context, observe, checkpoint=checkpoint, checkpoint_every=checkpoint_every)
+        return serve(grid, context, observe, checkpoint=checkpoint, checkpoint_every=checkpoint_every, run=key)
 
 
 @contextmanager
