@@ -70,7 +70,7 @@ class TernGrad(Compressor):
     s ||x||_1 / ||x||^2 <= (a^2 + a b) / (a^2 + b^2 / (n - 1)), largest at b = a (sqrt(n) - 1), where it is (1 + sqrt(n))/2 =
     1 + omega. So E||Q(x) - x||^2 <= omega ||x||^2, and dividing by 1 + omega gives a contraction with delta = 2 / (1 + sqrt(n))
     in expectation, as for `QSGD`. One trit leaves omega above 1 for every n > 9: the unbiased form, the default, guarantees no
-    contraction, and error feedback on it has no theorem. It trained all the same;
+    contraction, and error feedback on it has no theorem.
     `contraction=True` is the form with the guarantee.
 
     *Clipping.* Wen et al. clip at c standard deviations. For a mean near zero, as gradients have, that is the root mean square;
