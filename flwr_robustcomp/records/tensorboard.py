@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -64,7 +66,7 @@ def tensorboard(folder: Path | None, names: Mapping[str, str]) -> Iterator[Obser
 
     def write(key: str, record: RoundRecord) -> None:
         if key not in writers:
-            writers[key] = make(str(folder / names.get(key, key)))
+            writers[key] = make(str(folder / _folder_name(names.get(key, key))))
         for tag, value in scalars(record):
             writers[key].add_scalar(tag, value, record["round"])
 
@@ -73,6 +75,11 @@ def tensorboard(folder: Path | None, names: Mapping[str, str]) -> Iterator[Obser
     finally:
         for writer in writers.values():
             writer.close()
+
+
+def _folder_name(run: str) -> str:
+    """Replace what Windows forbids in a path, such as the colon of an import path."""
+    return re.sub(r'[<>:"|?*\\\x00-\x1f]|[. ](?=/|$)', "_", run) if sys.platform == "win32" else run
 
 
 def summary_writer() -> Callable[[str], Any]:

@@ -70,3 +70,13 @@ def test_the_real_package_writes_its_files(tmp_path: Path) -> None:
     with tensorboard(tmp_path, {"cell": "name"}) as write:
         write("cell", {"round": 0, "error": 1.0})
     assert list((tmp_path / "name").glob("events.out.tfevents.*"))
+
+
+def test_run_names_fit_windows(tmp_path, monkeypatch):
+    from unittest import mock
+
+    monkeypatch.setattr("flwr_robustcomp.records.tensorboard.sys", mock.Mock(platform="win32"))
+    with mock.patch("flwr_robustcomp.records.tensorboard.summary_writer") as writer:
+        with tensorboard(tmp_path, {"key": "rules:Peel./seed 0"}) as write:
+            write("key", {"round": 0})
+    writer().assert_called_once_with(str(tmp_path / "rules_Peel_/seed 0"))
