@@ -14,10 +14,14 @@ RELEASES = (HERE / "releases.txt").read_text().split()
 # Since the last release. Each has an upgrade step in the changelog.
 CHANGED_DEFAULTS = ("the default of whole is None, was False", "the default of length_screen is 'auto', was 5.0")
 
+# These take their former arguments too, which no single signature can show; test_deprecated_aliases.py calls them.
+ADAPTED = {"caecbb0": ("call .settings:build_strategy ", "call .theory:Coverage ")}
+
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_the_surface_of_a_release_still_resolves(release):
     breaks = surface.breaks((HERE / release / "surface.txt").read_text("utf-8"))
+    breaks = [line for line in breaks if not line.startswith(ADAPTED.get(release, ()))]
     if release != RELEASES[-1]:  # the last release's defaults hold
         breaks = [line for line in breaks if " the default of " not in line or " is gone, " in line]
     assert not "\n".join(line for line in breaks if not line.endswith(CHANGED_DEFAULTS))

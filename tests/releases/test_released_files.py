@@ -1,0 +1,114 @@
+"""Checkpoints, records and state folders of each release open whole, and resume with the settings that they began with."""
+
+from pathlib import Path
+
+import pytest
+
+from flwr_robustcomp import Checkpointed, ConfigurationError
+from flwr_robustcomp.checkpoints.snapshot import read_snapshot
+from flwr_robustcomp.observers import Recorder
+from flwr_robustcomp.records.curves import read_cells, read_curves
+from flwr_robustcomp.simulations import Scenario, run_scenario
+from flwr_robustcomp.simulations.report.study import read_study
+from flwr_robustcomp.simulations.runs.sweep import run_cells
+from flwr_robustcomp.simulations.scenario.suite import Suite
+from tests.releases import stored
+
+RELEASES = (Path(__file__).parent / "releases.txt").read_text().split()
+with_deployments = pytest.mark.parametrize("release", RELEASES[1:], indirect=True)
+
+SCENARIO = Scenario.parse(stored.BASE | {"compressor": "qsgd", "rounds": 1})
+
+
+def edit(path, old, new):
+    assert old in path.read_text()
+    path.write_text(path.read_text().replace(old, new, 1))
+
+
+def test_checkpoints_resume_on_their_curve_even_after_a_second_stop(release, tmp_path):
+    for name, case in release.scenarios.items():
+        scenario, folder, seen = Scenario.parse(case["fields"]), tmp_path / "checkpoints" / name, []
+        stored.run_until(scenario, folder, 3)
+        records = run_scenario(scenario, checkpoint=folder, observe=seen.append)
+        assert [record["round"] for record in seen] == [4], name
+        assert stored.curve(records) == pytest.approx(case["curve"], rel=1e-5), name
+
+
+def test_an_app_is_told_which_settings_differ_from_its_checkpoint(release, tmp_path, caplog):
+    def resume(table, rounds, **settings):
+        caplog.clear()
+        folder = tmp_path / "app-checkpoint"
+        _, reports = stored.federate(table, rounds=rounds, wrap=lambda inner: Checkpointed(inner, folder, settings=settings))
+        assert [report.round_ for report in reports] == [rounds]
+        return caplog.text
+
+    table = stored.FEDERATIONS["qsgd"]
+    assert ("compressor.levels = 16 (now 32)" in resume(table, 2, lr=0.1)) == (release.name == "caecbb0")
+    assert "(now " not in resume(table, 3, lr=0.1)
+    log = resume(table.replace("trim = 1", "trim = 0"), 4, lr=0.2)
+    assert "strategy.trim = 1 (now 0)" in log and "app.lr = 0.1 (now 0.2)" in log
+    assert "seed" not in read_snapshot(tmp_path / "app-checkpoint/checkpoint.npz").settings["strategy"]
+
+
+@pytest.mark.parametrize("lost_rounds", [0, 2, 5], ids=["finished", "stopped", "not begun"])
+def test_a_comparison_ends_as_it_would_have(release, tmp_path, caplog, lost_rounds):
+    out = tmp_path / "comparison"
+    whole, lines = read_curves(out), (out / "rounds.jsonl").read_text().splitlines(keepends=True)
+    (out / "rounds.jsonl").write_text("".join(lines[: len(lines) - lost_rounds]))
+    for _ in range(2):
+        curves = run_cells([cell.scenario for cell in Suite.from_toml(tmp_path / "suite.toml").cells()], out)
+        assert [stored.curve(curves[key]) for key in whole] == [pytest.approx(stored.curve(run)) for run in whole.values()]
+    assert ("compressor.bucket = 0 (now 512)" in caplog.text) == (release.name == "caecbb0")
+    assert "mixes" not in caplog.text
+    study = read_study(out)
+    assert not study.skipped and [len(section.runs) for section in study.sections] == [2]
+
+
+def test_further_seeds_take_the_stored_defaults(tmp_path):
+    run_cells([SCENARIO], tmp_path)
+    edit(tmp_path / "cells.jsonl", '"levels": 32', '"levels": 2')
+    (resumed,) = run_cells([SCENARIO.varied(seed=1)], tmp_path).values()
+    explicit = run_scenario(SCENARIO.varied(seed=1, compressor={"name": "qsgd", "levels": 2}))
+    assert stored.curve(resumed) == stored.curve(explicit)
+
+
+def test_a_folder_that_already_mixes_defaults_says_so(tmp_path, caplog):
+    cells = [SCENARIO, SCENARIO.varied(seed=1)]
+    run_cells(cells, tmp_path)
+    edit(tmp_path / "cells.jsonl", '"levels": 32', '"levels": 2')
+    run_cells(cells, tmp_path)
+    assert "mixes" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "message"),
+    [('"format": 1', '"format": 2', "at most 1, got 2"), ('"qsgd", "levels"', '"module:Name", "levels"', "import path")],
+)
+def test_a_folder_that_cannot_be_resumed_is_left_alone(tmp_path, old, new, message):
+    run_cells([SCENARIO], tmp_path)
+    edit(tmp_path / "cells.jsonl", old, new)
+    before = {path: path.read_bytes() for path in tmp_path.iterdir()}
+    with pytest.raises(ConfigurationError, match=message):
+        run_cells([SCENARIO.varied(seed=1)], tmp_path)
+    assert {path: path.read_bytes() for path in tmp_path.iterdir()} == before
+
+
+@with_deployments
+def test_a_deployment_record_is_read_and_extended(release, tmp_path):
+    stored.federate("", on_round=Recorder(out := tmp_path / "deployment"))
+    assert [[record["accuracy"] for record in run] for run in read_curves(out).values()] == [[0.0, 0.1, 0.2]] * 2
+    assert read_cells(out)[-1].format == 1
+    assert not read_study(out).skipped
+
+
+@with_deployments
+def test_a_state_folder_keeps_its_residual_and_gets_a_format(release, tmp_path):
+    folder, state = tmp_path / "state", stored.from_text(release.state["context"])
+    reply = stored.answer_with_folder(folder, state, 2)
+    assert reply["arrays"] == stored.from_text(release.state["reply"])["arrays"]
+
+    (folder / "robustcomp.format-1").rename(folder / "robustcomp.format-2")
+    before = sorted(folder.iterdir())
+    with pytest.raises(ConfigurationError, match="format"):
+        stored.answer_with_folder(folder, state, 3)
+    assert sorted(folder.iterdir()) == before

@@ -1,0 +1,90 @@
+"""The changelog's upgrade steps give the former behaviour. Steps that are ordinary options are tested with their subject."""
+
+import tomllib
+from pathlib import Path
+
+import pytest
+import torch
+from flwr.app import ConfigRecord
+
+from flwr_robustcomp import Drive, Identity, LowRank, RobustCompressed, wire
+from flwr_robustcomp.simulations import InProcessGrid, Scenario, run_scenario
+from tests.releases import stored
+
+
+@pytest.mark.parametrize(
+    ("release", "name", "step"),
+    [
+        ("caecbb0", "qsgd", 'compressor = { name = "qsgd", levels = 16, contraction = true, bucket = 0 }'),
+        ("caecbb0", "tern-grad", 'compressor = { name = "tern-grad", contraction = true, bucket = 0 }'),
+        ("caecbb0", "signs-of-zeros", 'compressor = { name = "l1-sign", plus_zero = true }'),
+        ("caecbb0", "default-trim", 'strategy = { trim = 0, filters = "spectral", length_screen = 0 }'),
+        ("6b03885", "drive-of-zeros", 'compressor = { name = "non-zeros", values = "drive" }'),
+        ("6b03885", "no-trim", "strategy.length_screen = 5"),
+    ],
+    indirect=["release"],
+)
+def test_an_upgrade_step_of_the_changelog_gives_the_former_curve(release, name, step):
+    assert f"`{step}`" in (Path(__file__).parents[2] / "CHANGELOG.md").read_text("utf-8")
+    fields, former = release.scenarios[name]["fields"], pytest.approx(release.scenarios[name]["curve"], rel=1e-5)
+    changes = tomllib.loads(step)
+    changes["strategy"] = fields["strategy"] | changes.get("strategy", {})
+    assert stored.curve(run_scenario(Scenario.parse(fields))) != former
+    assert stored.curve(run_scenario(Scenario.parse(fields | changes))) == former
+
+
+@pytest.mark.parametrize("release", ["caecbb0"], indirect=True)
+def test_error_feedback_off_gives_the_former_model(release):
+    table = 'compressor = { name = "l1-sign", plus_zero = true }\nstrategy = "norm-threshold"\n'
+    former = pytest.approx(release.federations["l1-sign"]["model"], abs=1e-4)
+    assert stored.federate(table)[0] != former
+    assert stored.federate(table + "error_feedback = false")[0] == former
+
+
+def sent_arrays(table, **options):
+    """Return each node's packed model of the first round."""
+    sent = {}
+
+    def tape(message, context, call_next):
+        reply = call_next(message, context)
+        sent[context.node_config["partition-id"]] = reply.content["arrays"][wire.MODEL_ARRAY]
+        return reply
+
+    stored.federate(table, tape, rounds=1, **options)
+    return sent
+
+
+@pytest.mark.parametrize("release", ["6b03885"], indirect=True)
+def test_clients_with_the_drive_steps_send_what_an_old_server_reads(release):
+    replies = release.federations["default"]["replies"]
+    former = {node: stored.from_text(texts[0])["arrays"][wire.MODEL_ARRAY] for node, texts in enumerate(replies)}
+    assert sent_arrays("") != former
+    assert sent_arrays('compressor = { name = "non-zeros", values = "drive" }') == former
+
+
+def test_error_feedback_on_keeps_the_scale_where_few_nodes_are_sampled():
+    usual, few = sent_arrays(""), {"fraction_train": 0.2, "min_train_nodes": 1}
+    assert all(array != usual[node] for node, array in sent_arrays("strategy.trim = 0", **few).items())
+    ((node, array),) = sent_arrays("strategy.trim = 0\nerror_feedback = true", **few).items()
+    assert array == usual[node]
+
+
+def test_min_train_nodes_keeps_a_round_at_five():
+    assert len(sent_arrays("", fraction_train=0.6)) == 3
+    assert len(sent_arrays("", fraction_train=0.6, min_train_nodes=5)) == 5
+
+
+@pytest.mark.parametrize("options", [{}, {"whole": False}])
+def test_begin_streams_replies_on_request(options):
+    strategy = RobustCompressed(compressor=Drive())
+    with InProcessGrid(stored.client_app(), 5) as nodes:
+        grid = strategy.begin(nodes, **options)
+        replies = grid.send_and_receive(strategy.configure_train(1, stored.initial_model(), ConfigRecord(), grid))
+        assert isinstance(replies, list) == (not options)
+        assert strategy.aggregate_train(1, replies)[0]
+
+
+def test_low_rank_passes_vectors_through_identity():
+    with pytest.deprecated_call():
+        q = LowRank(2, vectors=Identity())
+    assert q.decompress(q.compress(torch.arange(3.0))).tolist() == [0, 1, 2]
