@@ -73,7 +73,7 @@ validation:
 
 nav:  # docs/site/hooks.py makes index.md from the README, and copies the changelog
   - Home: index.md
-  - Get started: [installation.md, tutorial.md, integration.md]
+  - Get started: [installation.md, trial.md, tutorial.md, integration.md]
   - Choose a recipe: [compression.md, aggregation.md, privacy.md, settings.md]
   - Run a federation: [deployment.md, operations.md, troubleshooting.md, changelog.md]
   - Check the claims: [results.md, performance.md, threat-model.md, theory.md]

@@ -35,8 +35,9 @@ _ITEM = re.compile(r"^(\w[\w, ]*?)(?: : [^\n]*)?\n((?:(?: {4}[^\n]*)?\n?)+)", re
 def _parameters(factory: Callable[..., Any], parameters: Iterable[inspect.Parameter] | None = None, **instead: Any) -> Rows:
     """Yield name, default and meaning of each parameter; ``instead`` has defaults that differ from the constructor's."""
     meanings = descriptions(factory)
-    for one in parameters_of(factory) if parameters is None else parameters:
-        yield f"`{one.name}`", _toml(instead.get(one.name, _default(factory, one))), meanings[one.name]
+    for item in parameters_of(factory) if parameters is None else parameters:
+        if not meanings[item.name].startswith("Deprecated"):
+            yield f"`{item.name}`", _toml(instead.get(item.name, _default(factory, item))), meanings[item.name]
 
 
 def _members(registry: Mapping[str, Callable[..., Any]], settable_of: Callable[[str], Any] = lambda name: None) -> Rows:
@@ -54,7 +55,7 @@ def _keys() -> Rows:
 
 def _flower_strategies() -> Rows:
     for name, cls in FLOWER_STRATEGIES.items():
-        yield f"`{name}`", ", ".join(f"`{one.name}` ({_toml(_default(cls, one))})" for one in settable(name))
+        yield f"`{name}`", ", ".join(f"`{item.name}` ({_toml(_default(cls, item))})" for item in settable(name))
 
 
 def _added(name: str) -> list[inspect.Parameter]:
@@ -96,9 +97,9 @@ def _table(head: tuple[str, ...], rows: Callable[[], Rows]) -> str:
 def _default(factory: Callable[..., Any], parameter: inspect.Parameter) -> Any:
     """Return the default of a parameter, that of a dataclass's factory included."""
     if dataclasses.is_dataclass(factory):
-        for one in dataclasses.fields(factory):
-            if one.name == parameter.name and one.default_factory is not dataclasses.MISSING:
-                return one.default_factory()
+        for item in dataclasses.fields(factory):
+            if item.name == parameter.name and item.default_factory is not dataclasses.MISSING:
+                return item.default_factory()
     return parameter.default
 
 
@@ -122,8 +123,8 @@ def _toml(value: Any) -> str:
 def descriptions(factory: Callable[..., Any]) -> dict[str, str]:
     """Return what the docstring of a class and those of its bases say of each parameter, in one line of Markdown each."""
     meanings: dict[str, str] = {}
-    for one in reversed(factory.__mro__ if isinstance(factory, type) else (factory,)):
-        for section in _SECTION.findall(inspect.cleandoc(one.__doc__ or "")):
+    for item in reversed(factory.__mro__ if isinstance(factory, type) else (factory,)):
+        for section in _SECTION.findall(inspect.cleandoc(item.__doc__ or "")):
             for names, text in _ITEM.findall(section + "\n"):
                 meanings |= dict.fromkeys(names.split(", "), _cell(text))
     return meanings
