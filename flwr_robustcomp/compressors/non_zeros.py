@@ -419,6 +419,14 @@ class NonZeros(AsValues):
                 rows[i, columns] = row
         return rows
 
+    def subtract(self, rows: Tensor, payloads: Sequence[Payload]) -> None:
+        """Subtract in place; with sparse ``values``, at the kept entries only."""
+        if isinstance(self.values, Sparsified):
+            for row, (positions, values) in zip(rows, map(self._entries, payloads), strict=True):
+                row[torch.tensor(positions)] -= torch.tensor(values)
+        else:
+            super().subtract(rows, payloads)
+
     def encode_array(self, array: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
         """Pack the support and the entries on it."""
         flat = array.reshape(-1)
@@ -429,7 +437,7 @@ class NonZeros(AsValues):
         support = write_support(mask, self._arrays(tuple(array.shape)))
         if not count:
             return (len(support), *no_scalars(self.values)), support
-        inner = self._fitted(count, d).compress(flat[torch.from_numpy(mask)], rng)
+        inner = self._fitted(count, d).compress(torch.from_numpy(as_numpy(flat)[mask]).to(flat.dtype), rng)
         return (len(support), *inner.scalars), support + inner.body
 
     def encode(self, flat: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:

@@ -40,6 +40,18 @@ def test_zeros_stay_zero(compressor: Compressor, dtype: torch.dtype, seed: int, 
     assert not bool(q.decompress(q.compress(x, draws))[x == 0].any())
 
 
+@vectors_only
+def test_the_residual_is_what_decoding_leaves(compressor):
+    q = _keeping_every_zero(compressor)
+    for dtype, zeros in itertools.product(DTYPE_LIST, [slice(0), slice(0, None, 3), slice(None)]):
+        x = gaussian(64, dtype)
+        x[zeros] = 0
+        payload = q.compress(x, np.random.default_rng(0))
+        wide = x.to(torch.promote_types(dtype, torch.float32))
+        q.subtract(residual := wide[None].clone(), [payload])
+        assert torch.equal(residual[0], wide - q.decompress(payload))
+
+
 def _keeping_every_zero(compressor):
     return NonZeros(compressor) if isinstance(compressor, Drive) else keeping_zeros(compressor)
 

@@ -65,7 +65,7 @@ def write_support(mask: Mask, shapes: Sequence[Shape]) -> bytes:
     if not some:
         return head
     sides = [_sides(part) for part in some]
-    left = np.concatenate([part[np.ix_(*side)].reshape(-1) for part, side in zip(some, sides, strict=True)])
+    left = np.concatenate([part[_block(*side)].reshape(-1) for part, side in zip(some, sides, strict=True)])
     lengths = _lengths(sides)
     holed = _holed(left, lengths)
     within = np.repeat(holed, lengths)
@@ -172,7 +172,7 @@ def _fill(some: Sequence[Mask], rest: _Reader) -> None:
         raise WireError(f"holed rows must be those with more than one exception in {_HOLED} entries")
     stops = np.cumsum([int(rows.sum()) * int(columns.sum()) for rows, columns in sides])
     for part, (rows, columns), values in zip(some, sides, np.split(left, stops[:-1]), strict=True):
-        part[np.ix_(rows, columns)] = values.reshape(int(rows.sum()), int(columns.sum()))
+        part[_block(rows, columns)] = values.reshape(int(rows.sum()), int(columns.sum()))
         matrix_sides = _sides(part)
         if (
             part.all()
@@ -281,6 +281,11 @@ def _sides(part: Mask) -> tuple[Mask, Mask]:
     if n == 1:
         return np.ones(1, np.bool_), np.ones(c, np.bool_)
     return np.asarray(part.any(axis=1)), np.asarray(part.any(axis=0))
+
+
+def _block(rows: Mask, columns: Mask) -> tuple[npt.NDArray[np.intp | np.bool_], ...]:
+    """Return the index of these rows and columns. Whole rows are copied at once; `np.ix_` visits each entry."""
+    return (rows,) if columns.all() else np.ix_(rows, columns)
 
 
 def _split(bits: Mask, some: Sequence[Mask]) -> list[tuple[Mask, Mask]]:
