@@ -35,7 +35,7 @@ class Spectral(Filter):
         In (1, inf), 1.5 by default: once a direction stood out kappa-fold, vectors are dropped until
         lambda_1 <= resume_slack lambda_{t+2}, or kappa lambda_{t+2} if that is less.
     calm : float, optional
-        The old name of ``resume_slack``. Deprecated; the next release removes it.
+        The old name of ``resume_slack``. Deprecated.
 
     Notes
     -----
@@ -180,7 +180,7 @@ class Spectral(Filter):
 
 
 def _warn_of_calm() -> None:
-    message = "calm of Spectral is now resume_slack; the next release removes the old name"
+    message = "calm of Spectral is now resume_slack"
     warnings.warn(message, DeprecationWarning, stacklevel=3)
 
 
