@@ -48,6 +48,7 @@ def run(
     from flwr_robustcomp.simulations.records.cell_index import CELLS_FILE, cell_lines, check_folder, in_words
     from flwr_robustcomp.simulations.records.cost import COSTS_FILE, Meter
     from flwr_robustcomp.simulations.records.provenance import note_start
+    from flwr_robustcomp.simulations.records.resolved import as_checkpointed
     from flwr_robustcomp.simulations.runs.run import Engine, run_scenario
     from flwr_robustcomp.simulations.scenario import Scenario
     from flwr_robustcomp.simulations.scenario.location import located
@@ -83,7 +84,7 @@ def run(
     ):
         note_start(out, sys.argv[1:])
         seen = 0
-        for line in cell_lines([config]):
+        for line in cell_lines([config], {config.key: as_checkpointed(config, checkpoint)}):
             index(line)
         meter = Meter()
 

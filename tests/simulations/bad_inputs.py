@@ -27,7 +27,7 @@ BAD: dict[str, tuple[str, tuple[str, ...]]] = {
     ),
     "empty": ("# nothing yet\n", ("scenario.toml", "which is empty")),
     "a-suite": ('title = "T"\n[[strategies]]\nname = "fed-avg"', ("this is a suite", "robustcomp compare")),
-    "text-for-a-number": (COMMON + 'rounds = "3"', ("scenario.toml:4: rounds", "integer", "'3'")),
+    "text-for-a-number": (COMMON + 'rounds = "three"', ("scenario.toml:4: rounds", "integer", "'three'")),
     "half-byzantine": (
         COMMON.replace("byzantine = 2", "byzantine = 5") + 'strategy = { name = "norm-threshold", trim = "byzantine" }',
         ("byzantine must be below half of the 10 nodes", "'byzantine'", "got 5"),

@@ -20,6 +20,7 @@ from pydantic import (
     model_validator,
 )
 
+from flwr_robustcomp._compat.arguments import coerced
 from flwr_robustcomp._internal.user_files import decode_text, parse_toml, user_path
 from flwr_robustcomp.component import Component, flatten, one_line, unflatten
 from flwr_robustcomp.errors import ConfigurationError, UnknownKeyError, did_you_mean, require
@@ -132,7 +133,7 @@ class Scenario(BaseModel):
     @model_validator(mode="before")
     @classmethod
     def _compressor_of_the_strategy(cls, fields: Any) -> Any:
-        return with_own_compressor(fields)
+        return with_own_compressor(coerced(fields))
 
     @field_validator("error_feedback", mode="before")
     @classmethod

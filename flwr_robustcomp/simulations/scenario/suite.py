@@ -11,6 +11,7 @@ from typing import Any, Literal, Self
 
 from pydantic import BaseModel, ConfigDict, Field, StrictInt, ValidationError, model_validator
 
+from flwr_robustcomp._compat.arguments import coerced
 from flwr_robustcomp.component import Component, one_line
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.packing import Granularity
@@ -141,7 +142,7 @@ class Suite(BaseModel):
     @model_validator(mode="before")
     @classmethod
     def _axes_of_the_base(cls, data: Any) -> Any:
-        return _with_axes(data)
+        return _with_axes(coerced(data))
 
     @classmethod
     def from_toml(cls, path: str | Path, changes: Mapping[str, Any] = MappingProxyType({})) -> Self:
