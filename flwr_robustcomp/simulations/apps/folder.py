@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import fnmatch
+import gc
 import hashlib
 import importlib
 import io
@@ -13,6 +14,7 @@ import re
 import shutil
 import sys
 import tempfile
+import time
 import warnings
 import zipfile
 from collections.abc import Iterator
@@ -27,6 +29,7 @@ from flwr_robustcomp.simulations.scenario.flower_app import FlowerApp
 
 __all__ = ["Manifest", "Workspace", "archive", "digest", "read_manifest", "remove_workspaces", "workspace"]
 
+_COLLECT_SECONDS = 3.0
 _TOOLING = (".git", ".flwr", ".idea", ".vscode", ".*_cache", ".*.swp", ".DS_Store", "__pycache__", "node_modules")
 _MARKERS = ("pyvenv.cfg", "conda-meta", "runs.jsonl", "rounds.jsonl")
 """A subfolder with one of these is an environment, or holds our own records."""
@@ -106,6 +109,7 @@ class Workspace:
             with zipfile.ZipFile(io.BytesIO(shipped)) as zipped:
                 zipped.extractall(self.folder)
         self._pristine.mkdir()
+        self._collected_at = time.process_time()
         for path in self._disposable():
             path.rename(self._pristine / path.name)
 
@@ -115,6 +119,9 @@ class Workspace:
     @contextmanager
     def fresh(self) -> Iterator[None]:
         """Make the app importable, without the files and the module state of earlier runs."""
+        if time.process_time() - self._collected_at > _COLLECT_SECONDS:
+            gc.collect()  # dropped modules are reference cycles, and may hold whole models and data sets
+            self._collected_at = time.process_time()
         for path in self._disposable():
             if path.is_dir() and not path.is_symlink():
                 shutil.rmtree(path)

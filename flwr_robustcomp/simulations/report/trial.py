@@ -13,6 +13,7 @@ from pydantic import BaseModel, Field
 from flwr_robustcomp.records.traffic import volume
 from flwr_robustcomp.simulations.report.cards import Card
 from flwr_robustcomp.simulations.report.estimate import Estimate
+from flwr_robustcomp.simulations.report.filtering import filtered
 from flwr_robustcomp.simulations.report.link_time import Saving, cpu_seconds, saving
 from flwr_robustcomp.simulations.report.section import Run, Section, Study
 from flwr_robustcomp.simulations.report.study import read_document
@@ -58,7 +59,7 @@ class _Outcome:
         self.up = statistics.fmean(volume(run.records).up for run in self.runs)
         self.down = statistics.fmean(volume(run.records).down or 0 for run in self.runs)
         rounds = [record for run in self.runs for record in run.records]
-        self.trimmed = Counter(node for record in rounds for node in record.get("trimmed", ()))
+        self.trimmed = Counter(node for record in rounds for node in filtered(record))
         self.updates = max(1, self.trimmed.total() + sum(record.get("kept") or 0 for record in rounds))
 
     def score(self, final: Estimate) -> float:
@@ -163,7 +164,8 @@ def _defence(best: _Outcome, stock: _Outcome) -> Card:
 
 def _traffic(best: _Outcome, stock: _Outcome) -> Card:
     factor = (stock.up + stock.down) / max(1, best.up + best.down)
-    words = f"Up {_size(best.up)} instead of {_size(stock.up)}, down {_size(best.down)} instead of {_size(stock.down)}."
+    down = "as before" if best.down == stock.down else f"instead of {_size(stock.down)}"
+    words = f"Up {_size(best.up)} instead of {_size(stock.up)}, down {_size(best.down)} {down}."
     if factor <= 1:
         return Card("Bytes", "no saving", words, "beaten")
     return Card("Bytes", f"{factor:.1f} times fewer", words, "holds")
@@ -181,15 +183,15 @@ def _processor(best: _Outcome, stock: _Outcome, notes: Notes) -> Card:
 def _trimmed(best: _Outcome) -> Card:
     if not best.trimmed:
         return Card("Honest nodes", "none trimmed", f"All {best.updates:,} updates counted without attack.", "holds")
-    nodes = ", ".join(f"{count} of node {node}" for node, count in best.trimmed.most_common(3))
-    words = f"Without attack, {best.trimmed.total():,} of {best.updates:,} updates were dropped; {nodes}."
+    nodes = ", ".join(f"{count} from node {node}" for node, count in best.trimmed.most_common(3))
+    words = f"Without attack, {best.trimmed.total():,} of {best.updates:,} updates were trimmed or rejected, including {nodes}."
     return Card("Honest nodes", f"{len(best.trimmed)} trimmed at times", words)
 
 
 def _timing(trade: Saving) -> Card:
     gains = {speed: trade.seconds(speed) for speed in (_SLOW_LINK, _FAST_LINK)}
     ends = [f"{duration(gain)} {'sooner' if gain > 0 else 'later'} at {speed} Mbit/s" for speed, gain in gains.items()]
-    words = f"At equal rounds, a deployed run ends an estimated {' and '.join(ends)} per node."
+    words = f"At equal rounds, a deployed run ends an estimated {' and '.join(ends)}."
     return Card("Saves time", _links(trade), words, "holds" if trade.break_even >= _SLOW_LINK else "beaten")
 
 

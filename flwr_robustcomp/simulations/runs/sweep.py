@@ -111,7 +111,7 @@ def run_cells(
             else:
                 failures = _run_on_ray(todo, keep, charge, min(jobs, len(todo)), ray_address)
         if failures:
-            raise SweepError("; ".join(f"cell {key}: {' '.join(why.split())}" for key, why in failures.items()))
+            raise SweepError(_in_one_line(failures))
         torn: list[SkippedLine] = []
         known = read_curves(out, torn.append)
         for key in todo:
@@ -119,6 +119,16 @@ def run_cells(
                 why = f", for example {torn[-1]}" if torn else ""
                 raise SweepError(f"cell {key}: its record does not read back whole: {len(torn)} lines are skipped{why}")
     return {key: known[key][: cell.rounds + 1] for key, cell in cells.items()}
+
+
+def _in_one_line(failures: dict[str, str]) -> str:
+    """Give each cause once, with its cells."""
+    by_cause: dict[str, list[str]] = {}
+    for key, cause in failures.items():
+        by_cause.setdefault(" ".join(cause.split()), []).append(key)
+    return "; ".join(
+        f"cell {first}{f' and {len(others)} more' if others else ''}: {cause}" for cause, (first, *others) in by_cause.items()
+    )
 
 
 Keep = Callable[[str, list[RoundRecord]], None]

@@ -20,8 +20,8 @@ from flwr_robustcomp.simulations.trial.diff import app_diff
 
 __all__ = ["Trial", "plan"]
 
-_ATTACKS = [{"name": "scaling", "factor": -10.0}, {"name": "sign-flip"}, {"name": "little-is-enough", "z": 1.5}]
-"""A long update, one of honest length, and a collusion. The default z would be zero in a small federation."""
+_ATTACKS = [{"name": "scaling", "factor": -4.0}, {"name": "sign-flip"}, {"name": "little-is-enough", "z": 1.5}]
+"""A long update that passes the length screen, one of honest length, and a collusion (few nodes have a default z of 0)."""
 
 _UNEQUAL = (
     'Your nodes differ in size. `flwr run` has no fixed node ids for a roster, so the diff sets weighting = "examples", '
@@ -85,15 +85,17 @@ def plan(app: dict[str, Any], nodes: int, seeds: int) -> Trial:
 def _recipes(facts: Survey) -> list[dict[str, Any]]:
     default = {"name": "robust-compressed"}
     packed = {**default, "roster": True, "downlink": "dense" if facts.old_api else "replica"}
-    sparse = {**packed, "compressor": {"name": "top-k", "ratio": 0.018, "values": "eden"}}
-    if facts.sampled >= 5:
-        sparse["filters"] = "multi-krum"
+    sparse = {**packed, "compressor": {"name": "top-k", "ratio": 0.025, "values": "eden"}}
+    unbiased = {**packed, "compressor": {"name": "drive", "unbiased_scale": True}}
+    if facts.sampled >= 5:  # as Krum needs; it also works where honest updates are nearly orthogonal
+        sparse["filters"], unbiased["filters"] = "multi-krum", "norm-clipping+multi-krum"
     # NormThreshold has no server optimiser; the filter "norm" is the same rule.
     threshold = {**default, "filters": "norm"} if facts.has_optimiser else {"name": "norm-threshold"}
     return [
         {"label": f"your {facts.strategy}", "name": UNCHANGED},
         {"label": "default", **default},
         {"label": "roster" if facts.old_api else "roster+downlink", **packed},
+        {"label": "unbiased", **unbiased},
         {"label": "sparse", **sparse},
         {"label": "norm-threshold", **threshold, "trim": 0.2, "compressor": "l1-sign"},
     ]
