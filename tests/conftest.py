@@ -8,6 +8,8 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
+gc.disable()  # until the tests are collected: imports leave little garbage, and looking for it takes seconds
+
 # Before flwr is imported, which reads them.
 os.environ.update(
     {
@@ -27,6 +29,7 @@ from hypothesis import HealthCheck, settings  # noqa: E402
 
 from flwr_robustcomp.flower import assume_identity  # noqa: E402
 from tests.command_line import Main, caller  # noqa: E402
+from tests.support.effort import EXHAUSTIVE, MARKERS, left_out  # noqa: E402
 
 torch.set_num_threads(1)
 settings.register_profile(
@@ -52,16 +55,26 @@ def main(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Capture
     return caller(tmp_path, monkeypatch, capsys)
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    for marker in MARKERS:
+        config.addinivalue_line("markers", marker)
+
+
 @pytest.hookimpl(wrapper=True)  # before xdist, which reads the groups in the same hook
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> Iterator[None]:
-    """Tests that start processes stay with one worker, one after the other; the rest spreads over the others."""
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Iterator[None]:
+    """Sample large products. Keep the tests that start processes on one worker, one after the other."""
+    if not EXHAUSTIVE:
+        dropped = left_out(items)
+        config.hook.pytest_deselected(items=list(dropped))
+        items[:] = [item for item in items if item not in dropped]
     for item in items:
         if item.get_closest_marker("processes"):
             item.add_marker(pytest.mark.xdist_group("processes"))
     return (yield)
 
 
-def pytest_collection_finish() -> None:
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtestloop() -> None:
     """Keep what was collected out of the garbage collector's way: Bulyan and q-FedAvg of Flower call it for every reply."""
-    gc.collect()
     gc.freeze()
+    gc.enable()

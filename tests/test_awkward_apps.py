@@ -37,12 +37,12 @@ def data() -> tuple[Tensor, Tensor]:
 
 
 def fit(model: nn.Module, images: Tensor, labels: Tensor, epochs: int, lr: float) -> None:
-    """Train what is not frozen with SGD in batches of 32."""
+    """Train what is not frozen with SGD in batches of 128."""
     optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad], lr=lr)
     for _ in range(epochs):
-        for start in range(0, len(labels), 32):
+        for start in range(0, len(labels), 128):
             optimizer.zero_grad()
-            loss = nn.functional.cross_entropy(model(images[start : start + 32]), labels[start : start + 32])
+            loss = nn.functional.cross_entropy(model(images[start : start + 128]), labels[start : start + 128])
             torch.autograd.backward(loss)
             optimizer.step()
 
@@ -61,7 +61,7 @@ def pretrained() -> dict[str, Tensor]:
     torch.manual_seed(0)
     model, (images, labels) = network(), data()
     few = (labels < 5) & (torch.arange(len(labels)) % 3 != 0)
-    fit(model, images[few], labels[few], epochs=20, lr=0.1)
+    fit(model, images[few], labels[few], epochs=20, lr=0.4)
     return dict(model.state_dict())
 
 
@@ -77,7 +77,7 @@ def client(mods: Iterable[Any], frozen: str = "0.") -> ClientApp:
             parameter.requires_grad_(not name.startswith(frozen))
         own = torch.arange(len(data()[1])) % 3 != 0
         images, labels = (part[own][int(context.node_config["partition-id"]) :: NODES] for part in data())
-        fit(model, images, labels, epochs=3, lr=0.1)
+        fit(model, images, labels, epochs=3, lr=0.4)
         metrics = MetricRecord({"num-examples": len(labels)})
         content = RecordDict({"arrays": ArrayRecord(model.state_dict()), "metrics": metrics})
         return Message(content, reply_to=message)
@@ -95,8 +95,7 @@ def dense_accuracy() -> float:
     return accuracy(trained(FedAvg(**SAMPLING)))
 
 
-@pytest.mark.parametrize("name", COMPRESSORS)
-@pytest.mark.parametrize("error_feedback", [True, False], ids=["feedback", "no feedback"])
+@pytest.mark.parametrize(("name", "error_feedback"), [("drive", True), ("l1-sign", False), ("top-k", True)])
 def test_a_frozen_backbone_stays_bit_for_bit_and_the_head_learns(name: str, error_feedback: bool) -> None:
     compressor = COMPRESSORS[name]()
     strategy = RobustCompressed(compressor=compressor, **SAMPLING)

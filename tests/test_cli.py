@@ -272,10 +272,10 @@ def test_compressors_prints_the_table_and_writes_it(main: Main, tmp_path: Path, 
     assert "robustcomp: error: markdown must be a writable file" in done.stderr and "Traceback" not in done.stderr
 
 
-@pytest.mark.processes
-def test_run_prints_the_curve_and_records_it(robustcomp: Run, tmp_path: Path) -> None:
+def test_run_prints_the_curve_and_records_it(main: Main, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(console, "out", Console(width=200))
     path = _write(tmp_path / "mine.toml", SCENARIO)
-    done = robustcomp("run", path, cwd=tmp_path)
+    done = main("run", path)
     assert done.returncode == 0, done.stderr
     scenario = Scenario.from_toml(path)
     curves = read_curves(tmp_path / "out" / "mine")
@@ -293,10 +293,10 @@ def test_run_prints_the_curve_and_records_it(robustcomp: Run, tmp_path: Path) ->
     assert "Traceback" not in done.stderr
 
 
-@pytest.mark.processes
-def test_compare_prints_tables_and_draws(robustcomp: Run, main: Main, tmp_path: Path) -> None:
+def test_compare_prints_tables_and_draws(main: Main, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(console, "out", Console(width=200))
     path = _write(tmp_path / "tiny.toml", SUITE)
-    done = robustcomp("compare", path, "--out", "here", "--jobs", "1", cwd=tmp_path)
+    done = main("compare", path, "--out", "here", "--jobs", "1")
     assert done.returncode == 0, done.stderr
     suite = Suite.from_toml(path)
     assert read_curves(tmp_path / "here") == {cell.scenario.key: run_scenario(cell.scenario) for cell in suite.cells()}

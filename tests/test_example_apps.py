@@ -92,6 +92,7 @@ def test_a_file_in_one_folder_alone_is_found(tmp_path: Path) -> None:
         changed_lines(replace(app, robust=tmp_path))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_doubles_pass_through_flwr_run(tmp_path: Path) -> None:
     app = BY_NAME["NumPy"]

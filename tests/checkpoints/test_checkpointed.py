@@ -75,6 +75,7 @@ CASES: dict[str, tuple[Callable[[], Strategy], Compressor]] = {name: (make, Q) f
 }
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("stop_at", [1, 4, 6])
 @pytest.mark.parametrize(("make", "compressor"), CASES.values(), ids=CASES)
 def test_a_stopped_run_goes_on_to_the_same_end(

@@ -29,6 +29,7 @@ from flwr_robustcomp.strategies import Momentum
 from flwr_robustcomp.strategies.flower.stateful import stateful
 from tests.checkpoints.damage import JSON, MANIFEST, places, replaced, rewrite, rewritten
 from tests.checkpoints.kit import APP, NODES, SAMPLING, START, Stopped, play
+from tests.support.effort import effort
 
 Q = QSGD(levels=2)
 
@@ -116,7 +117,7 @@ def test_every_truncation_is_refused(tmp_path: Path) -> None:
             read_snapshot(path)
 
 
-@settings(deadline=None, max_examples=150)
+@settings(deadline=None, max_examples=effort(40, 150))
 @given(data=st.data())
 def test_any_other_manifest_is_a_checkpoint_or_refused_with_nothing_changed(data: st.DataObject) -> None:
     manifest = json.loads(zipfile.ZipFile(io.BytesIO(_kept()[CHECKPOINT_FILE])).read(MANIFEST))

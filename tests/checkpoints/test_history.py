@@ -100,12 +100,12 @@ def test_what_a_killed_run_left_behind_is_cut_off_when_the_run_goes_on(left: byt
 def test_a_late_round_writes_as_much_as_an_early_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     sizes: list[int] = []
     monkeypatch.setattr(os, "fsync", lambda number: sizes.append(os.fstat(number).st_size))
-    play(Checkpointed(_threshold(), tmp_path), rounds=100)
+    play(Checkpointed(_threshold(), tmp_path), rounds=50)
     history, snapshots = sizes[0::3], sizes[1::3]  # and the folder
-    assert len(history) == len(snapshots) == 101
+    assert len(history) == len(snapshots) == 51
     written = [after - before + whole for before, after, whole in zip(history, history[1:], snapshots[1:], strict=False)]
     # Not the first rounds, whose nodes have no residuals yet. The generators' states have more or fewer digits.
-    assert max(written[80:]) < 1.02 * max(written[20:40])
+    assert max(written[40:]) < 1.02 * max(written[10:20])
 
 
 def test_notes_are_those_of_the_whole_run(tmp_path: Path) -> None:

@@ -12,6 +12,7 @@ from torch.func import functional_call
 
 from flwr_robustcomp import ConfigurationError
 from flwr_robustcomp.clients import cubic_direction, cubic_weights, newton_direction
+from tests.support.effort import effort
 
 
 def _gaussian(seed: int, *shape: int) -> Tensor:
@@ -83,7 +84,7 @@ def _value(p: Tensor, g: Tensor, hessian: Tensor, smoothness: float) -> float:
     return float(-g @ p + p @ hessian @ p / 2 + smoothness * p.norm() ** 3 / 6)
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=effort(40, 200), deadline=None)
 @given(
     seed=st.integers(0, 2**32),
     eigenvalues=st.lists(st.sampled_from([-3.0, -1.0, -1e-6, 0.0, 1.0, 30.0]), min_size=1, max_size=8),

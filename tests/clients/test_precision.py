@@ -31,6 +31,7 @@ def _sent(reply: Message, granularity: str) -> torch.Tensor:
     return torch.cat([compressor.decompress(payload).flatten().double() for compressor, payload in packed])
 
 
+@pytest.mark.pairwise
 @pytest.mark.parametrize("compressor", [Identity(), L1Sign(), TopK(k=2), RandomK(k=3), QSGD(2)], ids=repr)
 @pytest.mark.parametrize("granularity", NAMES)
 @pytest.mark.parametrize("dtype", DTYPE_LIST, ids=str)
@@ -54,7 +55,7 @@ def test_sent_plus_residual_is_exact_in_working_precision(dtype: torch.dtype, gr
 @pytest.mark.parametrize("granularity", NAMES)
 def test_an_attack_knows_dense_from_packed(granularity: Any, compressor: Compressor, order: str, dtype: torch.dtype) -> None:
     if order == "arbitrary" and granularity == "array" and isinstance(compressor, Identity) and dtype == torch.bfloat16:
-        return  # the one case in which the two look alike; see `update_attack._packed_names`
+        pytest.skip("the one case in which dense and packed look alike")
     mod = CompressionMod(compressor, granularity=granularity)
     step = {"weight": torch.ones(3, 4).to(dtype), "bias": -torch.ones(5).to(dtype), "running_mean": torch.ones(2).to(dtype)}
     mods: list[Any] = [mod, SignFlip()] if order == "restricted" else [SignFlip(), mod]

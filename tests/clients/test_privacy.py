@@ -30,6 +30,7 @@ from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.packing.layout import Layout, Slot
 from flwr_robustcomp.packing.spans import Span, compress_spans, decompress_spans
 from tests.apps import app, gaussian_model, node, request
+from tests.support.effort import effort
 from tests.support.parts.compressors import SAMPLES
 
 MODEL = gaussian_model(0)
@@ -69,7 +70,7 @@ def sent(x: torch.Tensor, spans: list[Span], seed: int) -> float:
 
 @pytest.mark.parametrize("compressor", COMPRESSORS, ids=repr)
 def test_what_is_sent_is_no_longer_than_the_clip(compressor: Compressor) -> None:
-    @settings(max_examples=20)
+    @settings(max_examples=effort(5, 20))
     @given(
         granularity=st.sampled_from(["model", "array"]),
         clip=st.floats(1e-3, 1e3),

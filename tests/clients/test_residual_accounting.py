@@ -22,6 +22,7 @@ from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.runs.run import quiet_flower
 from tests.apps import app, node, request
+from tests.support.effort import effort
 
 NODES, ROUNDS, D = 6, 5, 9
 START = {"w": torch.zeros(D, dtype=torch.float64)}
@@ -107,7 +108,7 @@ _TABLES = st.lists(st.lists(st.sampled_from(FATES), min_size=NODES, max_size=NOD
 
 @pytest.mark.parametrize("compressor", [TopK(k=2), L1Sign(), QSGD(levels=2)], ids=repr)
 @given(fates=_TABLES)
-@settings(max_examples=15)
+@settings(max_examples=effort(6, 15))
 def test_every_update_is_sent_once_or_still_in_a_residual(compressor: Compressor, fates: Fates) -> None:
     books = _Books(fates, compressor)
     models = [START]

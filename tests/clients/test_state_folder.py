@@ -34,6 +34,7 @@ from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import ByzEF21, CompressedStrategy, RobustCompressed
 from tests.apps import Model, app, gaussian_model
 from tests.clients.test_incoming import Server, message
+from tests.support.effort import effort
 
 D = 200
 VECTORS = ["robustcomp.residual", "robustcomp.momentum", ARRAYS]
@@ -75,7 +76,7 @@ def kept_bytes(state: RecordDict) -> int:
     return sum(len(array.data) for record in state.array_records.values() for array in record.values())
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=effort(15, 30), deadline=None)
 @given(events=st.lists(st.tuples(st.sampled_from(["train", "evaluate"]), st.booleans(), st.booleans()), max_size=8))
 def test_replies_are_the_same_whenever_the_process_ends(events: list[tuple[str, bool, bool]]) -> None:
     with folders() as folder:
@@ -105,6 +106,7 @@ def _swapped(path: Path) -> None:
     shutil.copyfile(other, path)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("vector", VECTORS)
 @pytest.mark.parametrize(
     "spoil",
@@ -216,6 +218,7 @@ def test_records_of_the_app_stay_where_they_are_and_no_name_leaves_the_folder(tm
     assert all(path.stat().st_mode & 0o077 == 0 for path in folder.iterdir()), "what a node keeps is private"
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize(
     ("make", "mods"),
     [

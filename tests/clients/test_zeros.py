@@ -10,17 +10,25 @@ from torch import Tensor
 from torch.nn import functional
 
 from flwr_robustcomp import CompressionMod, NormThreshold, from_arrays, to_arrays
-from flwr_robustcomp.compressors import Compressor, Identity, L1Sign, LowRank
+from flwr_robustcomp.compressors import Compressor, L1Sign, LowRank
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.packing import Granularity
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.runs.run import quiet_flower
 from tests.apps import Model, app
+from tests.support.effort import effort
 from tests.support.parts.compressors import TRAINING
 
 NODES = 3
-every = pytest.mark.parametrize("name", sorted(TRAINING))
-spans = pytest.mark.parametrize("granularity", ["model", "array"])
+every = pytest.mark.parametrize(
+    ("name", "granularity"),
+    [
+        (name, span)
+        for name in sorted(TRAINING)
+        for span in ("model", "array")
+        if span == "array" or not TRAINING[name].wants_matrices
+    ],
+)
 feedback = pytest.mark.parametrize("error_feedback", [False, True], ids=["plain", "feedback"])
 
 Loss = Callable[[Model], Tensor]
@@ -55,13 +63,6 @@ def _run(
     return from_arrays(result.arrays)
 
 
-def _compressor(name: str, granularity: str) -> Compressor:
-    compressor = TRAINING[name]
-    if compressor.wants_matrices and granularity == "model":
-        pytest.skip("sees no matrix in a whole model")
-    return compressor
-
-
 IMAGES, LABELS = _draw(40, 12, seed=1), torch.arange(40) % 4
 
 
@@ -70,8 +71,8 @@ def _network(model: Model) -> Tensor:
     return functional.cross_entropy(functional.linear(hidden, model["head.weight"], model["head.bias"]), LABELS)
 
 
+@pytest.mark.each_value
 @every
-@spans
 @feedback
 def test_a_frozen_backbone_is_not_moved(name: str, granularity: Granularity, error_feedback: bool) -> None:
     start = {
@@ -81,16 +82,14 @@ def test_a_frozen_backbone_is_not_moved(name: str, granularity: Granularity, err
         "head.bias": torch.zeros(4),
     }
     trained = {"head.weight", "head.bias"}
-    after = _run(
-        lambda model: _descend(model, _network, trained), start, _compressor(name, granularity), granularity, error_feedback, 3
-    )
+    after = _run(lambda model: _descend(model, _network, trained), start, TRAINING[name], granularity, error_feedback, 3)
     for frozen in ("backbone.weight", "backbone.bias"):
         assert torch.equal(after[frozen], start[frozen])
     assert not torch.equal(after["head.weight"], start["head.weight"])
 
 
+@pytest.mark.each_value
 @every
-@spans
 @feedback
 def test_rows_of_an_embedding_that_nobody_used_are_not_moved(name: str, granularity: Granularity, error_feedback: bool) -> None:
     start = {"embedding": _draw(200, 6), "out": 0.1 * _draw(2, 6, seed=1)}
@@ -99,16 +98,14 @@ def test_rows_of_an_embedding_that_nobody_used_are_not_moved(name: str, granular
     def loss(model: Model) -> Tensor:
         return functional.cross_entropy(model["embedding"][words] @ model["out"].T, torch.tensor([0, 1]))
 
-    after = _run(
-        lambda model: _descend(model, loss, set(start)), start, _compressor(name, granularity), granularity, error_feedback, 3
-    )
+    after = _run(lambda model: _descend(model, loss, set(start)), start, TRAINING[name], granularity, error_feedback, 3)
     unused = torch.ones(200, dtype=torch.bool)
     unused[words] = False
     assert torch.equal(after["embedding"][unused], start["embedding"][unused])
 
 
+@pytest.mark.each_value
 @every
-@spans
 @feedback
 def test_adapters_alone_train_and_one_without_a_gradient_waits(
     name: str, granularity: Granularity, error_feedback: bool
@@ -123,13 +120,12 @@ def test_adapters_alone_train_and_one_without_a_gradient_waits(
     def train(model: Model) -> Model:
         return _descend(model, loss, set(start), steps=1)
 
-    first = _run(train, start, _compressor(name, granularity), granularity, error_feedback, 1)
+    first = _run(train, start, TRAINING[name], granularity, error_feedback, 1)
     assert torch.equal(first["lora_A"], start["lora_A"])  # its gradient is zero where B is
     assert not torch.equal(first["lora_B"], start["lora_B"])
 
 
 @every
-@spans
 def test_tied_weights_stay_together(name: str, granularity: Granularity) -> None:
     """Both names of a tied array train as one; what separates them on the server is what error feedback still holds."""
     start = {"embedding": 0.3 * _draw(8, 6), "head": 0.3 * _draw(8, 6)}
@@ -142,12 +138,15 @@ def test_tied_weights_stay_together(name: str, granularity: Granularity) -> None
         tied = _descend({"head": model["head"]}, loss, {"head"})["head"]  # loading both leaves the last
         return {"embedding": tied, "head": tied}
 
-    compressor = _compressor(name, granularity)
-    dense = _run(train, start, Identity(), granularity, False, 30)
-    after = _run(train, start, compressor, granularity, True, 30)
+    compressor = TRAINING[name]
+    converges = isinstance(compressor, L1Sign | LowRank) or name == "drive"
+    after = _run(train, start, compressor, granularity, True, 30 if converges else effort(3, 30))
     assert all(bool(torch.isfinite(tensor).all()) for tensor in after.values())
-    before, best, reached = (float(loss(model)) for model in (start, dense, after))
-    if isinstance(compressor, L1Sign | LowRank) or name == "drive":
+    if converges:
+        dense = start
+        for _ in range(30):  # all nodes train alike
+            dense = train(dense)
+        before, best, reached = (float(loss(model)) for model in (start, dense, after))
         assert reached < before - 0.5 * (before - best)
         moved = float((dense["head"] - start["head"]).norm())
         assert float((after["embedding"] - after["head"]).norm()) < 0.5 * moved

@@ -12,6 +12,9 @@ from flwr_robustcomp.compressors import DTYPES
 from tests.support.parts.compressors import SAMPLES
 
 ALL = [compressor for samples in SAMPLES.values() for compressor in samples]
+PACKINGS = [
+    (q, granularity) for q in ALL for granularity in ("model", "array") if granularity == "array" or not q.wants_matrices
+]
 DTYPE_LIST = list(DTYPES.values())
 
 SUMMED_UNROUNDED = ("drive", "eden", "low-rank", "non-zeros", "rotated-quantizer", "spherical-net")

@@ -7,16 +7,18 @@ import pytest
 from flwr_robustcomp.compressors import QSGD, Compressor, L1Sign, RandomK, RotatedQuantizer, Sign, TopK
 from flwr_robustcomp.testing import COMPRESSOR_PROMISES
 from tests.compressors.samples import ALL
+from tests.support.effort import effort
+from tests.support.parts.compressors import SAMPLES
 
 PROMISES = {one.name: one for one in COMPRESSOR_PROMISES}
-FEW = 20
-"""Inputs for each of many configurations: what they share is tried more than a thousand times."""
+KEPT = [(name, q) for name in sorted(PROMISES.keys() - {"unbiased"}) for q in ALL if PROMISES[name].concerns(q)]
 
 
-@pytest.mark.parametrize("compressor", ALL, ids=repr)
-@pytest.mark.parametrize("promise", sorted(PROMISES.keys() - {"unbiased"}))
+@pytest.mark.parametrize(("promise", "compressor"), KEPT, ids=str)
 def test_every_compressor_keeps_every_promise(promise: str, compressor: Compressor) -> None:
-    PROMISES[promise].search(compressor, FEW)
+    # Further configurations of a compressor share most of their code with the first.
+    first = compressor is SAMPLES[compressor.name][0]
+    PROMISES[promise].search(compressor, effort(15 if first else 5, 40))
 
 
 UNBIASED = [
@@ -31,7 +33,7 @@ UNBIASED = [
 @pytest.mark.parametrize(("compressor", "draws"), UNBIASED, ids=repr)
 def test_the_mean_of_an_unbiased_compressor_is_the_vector(compressor: Compressor, draws: int) -> None:
     assert compressor.unbiased
-    PROMISES["unbiased"].check(compressor, draws)
+    PROMISES["unbiased"].check(compressor, effort(500, draws))
 
 
 def test_some_compressors_project_and_some_do_not() -> None:

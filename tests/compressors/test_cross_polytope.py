@@ -13,17 +13,18 @@ from flwr_robustcomp.compressors import CrossPolytope
 from flwr_robustcomp.compressors.coding.bits import pack_uints
 from flwr_robustcomp.errors import ConfigurationError, WireError
 from tests.compressors.samples import gaussian, rng
+from tests.support.effort import effort
 
 
 @pytest.mark.parametrize("repetitions", [1, 7])
 def test_it_is_unbiased_with_exactly_its_variance(repetitions: int) -> None:
     x, q = gaussian(12, torch.float64), CrossPolytope(repetitions, contraction=False)
-    draws = torch.stack([q.decompress(q.compress(x, rng(seed))) for seed in range(6000)])
+    draws = torch.stack([q.decompress(q.compress(x, rng(seed))) for seed in range(effort(1500, 6000))])
     assert q.unbiased
-    assert bool(((draws.mean(dim=0) - x).abs() <= 4 * draws.std(dim=0) / math.sqrt(6000)).all())
+    assert bool(((draws.mean(dim=0) - x).abs() <= 4 * draws.std(dim=0) / math.sqrt(len(draws))).all())
     squares = (draws - x).square().sum(dim=1)
     exact = float(x.abs().sum() ** 2 - x.square().sum()) / repetitions
-    assert float(squares.mean()) == pytest.approx(exact, abs=4 * float(squares.std()) / math.sqrt(6000))
+    assert float(squares.mean()) == pytest.approx(exact, abs=4 * float(squares.std()) / math.sqrt(len(draws)))
     assert exact <= q.omega(12) * float(x.square().sum())
 
 

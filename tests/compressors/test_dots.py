@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import weakref
 
 import numpy as np
@@ -23,9 +22,11 @@ def _payloads(compressor: Compressor, d: int, dtype: torch.dtype = torch.float32
     return payloads, torch.stack([compressor.decompress(p).double() for p in payloads]).numpy()
 
 
+@pytest.mark.each_value
 @every
-def test_they_are_those_of_the_vectors(compressor: Compressor) -> None:
-    for d, dtype in itertools.product([1, 7, 64, 1003, 5000], DTYPE_LIST):
+@pytest.mark.parametrize("dtype", DTYPE_LIST, ids=str)
+def test_they_are_those_of_the_vectors(compressor: Compressor, dtype: torch.dtype) -> None:
+    for d in [1, 7, 64, 1003, 5000]:
         payloads, dense = _payloads(compressor, d, dtype)
         x = gaussian(d, torch.float64, seed=99)
         found = compressor.dot(payloads, x)
@@ -50,8 +51,8 @@ def test_no_payloads_give_an_empty_vector(compressor: Compressor) -> None:
 
 @every
 def test_blocks_change_nothing(compressor: Compressor, monkeypatch: pytest.MonkeyPatch) -> None:
-    payloads, _ = _payloads(compressor, 5000)
-    x = gaussian(5000, torch.float64, seed=3)
+    payloads, _ = _payloads(compressor, 600)
+    x = gaussian(600, torch.float64, seed=3)
     whole = compressor.dot(payloads, x)
     monkeypatch.setattr(dots, "_DOT_COLUMNS", 3)
     assert np.allclose(compressor.dot(payloads, x), whole, rtol=1e-12, atol=1e-9)

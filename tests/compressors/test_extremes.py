@@ -13,11 +13,25 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.compressors import QSGD, Compressor, Eden, Identity, L1Sign, LowRank, RandomK, Sign, TopK, working_dtype
+from flwr_robustcomp.compressors import (
+    QSGD,
+    Compressor,
+    CrossPolytope,
+    Eden,
+    Identity,
+    L1Sign,
+    LowRank,
+    RandomK,
+    Sign,
+    SphericalNet,
+    TopK,
+    working_dtype,
+)
 from flwr_robustcomp.compressors.coding.bits import pack_uints, unpack_uints
 from flwr_robustcomp.compressors.coding.values import values_from_bytes, values_to_bytes
 from flwr_robustcomp.errors import WireError
 from tests.compressors.samples import ALL, DTYPE_LIST, SUMMED_UNROUNDED, gaussian, rng
+from tests.support.effort import effort
 
 every = pytest.mark.parametrize("compressor", ALL, ids=repr)
 
@@ -47,8 +61,8 @@ def test_qsgd_stays_unbiased_whatever_the_norm(norm: float, bucket: int | None) 
     if bucket is None or norm > 1e-38:  # a norm that travels in float32 is rounded up, far up where it is subnormal
         assert unit == pytest.approx(float(x.double().norm()), rel=1e-6)
     assert unit >= float(x.double().norm())
-    draws = torch.stack([torch.from_numpy(_levels(q, x, seed)) for seed in range(2000)]).double()
-    error = 5 * draws.std(dim=0) / math.sqrt(2000) + 1e-9
+    draws = torch.stack([torch.from_numpy(_levels(q, x, seed)) for seed in range(effort(500, 2000))]).double()
+    error = 5 * draws.std(dim=0) / math.sqrt(len(draws)) + 1e-9
     assert bool(((draws.mean(dim=0) - x.double() * (4 / unit)).abs() <= error).all())
 
 
@@ -57,6 +71,7 @@ def _levels(q: QSGD, x: torch.Tensor, seed: int) -> np.ndarray:
     return unpack_uints(body, x.numel(), (2 * q.levels).bit_length()).astype(np.int64) - q.levels
 
 
+@pytest.mark.each_value
 @every
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64], ids=str)
 def test_long_rows_are_summed_as_long_vectors_are(compressor: Compressor, dtype: torch.dtype) -> None:
@@ -80,6 +95,7 @@ def test_accumulate_loses_no_more_than_its_accumulator(compressor: Compressor) -
         assert float((out.double() - terms.sum(dim=0)).abs().max()) <= bound + 1e-300
 
 
+@pytest.mark.each_value
 @every
 @pytest.mark.parametrize(
     ("rows", "named"),
@@ -123,18 +139,19 @@ def test_an_accepted_payload_is_q_of_what_it_decodes_to(compressor: Compressor, 
         assert wire.pack(again, compressor).data == bytes(data)
 
 
-@every
+def _ends_in_padding(compressor: Compressor) -> bool:
+    """Whether 41 entries leave spare bits at the end of the body. The contract covers the other layouts."""
+    whole_bytes = isinstance(compressor, Identity | LowRank) or compressor in (Eden(bits=8), CrossPolytope(40), SphericalNet())
+    return compressor.exact_size and not whole_bytes and not hasattr(compressor, "kept")
+
+
+@pytest.mark.parametrize("compressor", [q for q in ALL if _ends_in_padding(q)], ids=repr)
 @pytest.mark.parametrize("dtype", DTYPE_LIST, ids=str)
 def test_unused_bits_are_zero(compressor: Compressor, dtype: torch.dtype) -> None:
     payload = compressor.compress(gaussian(41, dtype), rng())
-    if isinstance(compressor, Identity | LowRank) or compressor == Eden(bits=8) or not payload.body:
-        return  # whole entries only
-    if not compressor.exact_size or hasattr(compressor, "kept"):
-        return  # bits do not end with the body; any change must be refused or be another payload, see the contract
     body = bytearray(payload.body)
+    assert not body[-1] & 0x80
     body[-1] |= 0x80
-    if bytes(body) == payload.body:
-        return  # every bit is used
     with pytest.raises(WireError, match="padding bits must be zero"):
         compressor.check(replace(payload, body=bytes(body)))
 

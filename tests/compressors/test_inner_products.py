@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 from typing import Any
 
 import numpy as np
@@ -22,9 +21,11 @@ def _payloads(compressor: Compressor, d: int, dtype: torch.dtype = torch.float32
     return payloads, torch.stack([compressor.decompress(p).double() for p in payloads]).numpy()
 
 
+@pytest.mark.each_value
 @every
-def test_they_are_those_of_the_vectors(compressor: Compressor) -> None:
-    for d, dtype in itertools.product([1, 64, 1003], DTYPE_LIST):
+@pytest.mark.parametrize("dtype", DTYPE_LIST, ids=str)
+def test_they_are_those_of_the_vectors(compressor: Compressor, dtype: torch.dtype) -> None:
+    for d in [1, 64, 1003]:
         payloads, dense = _payloads(compressor, d, dtype)
         gram = compressor.inner_products(payloads)
         lengths = np.linalg.norm(dense, axis=1)
@@ -55,6 +56,7 @@ def test_blocks_of_rows_change_nothing(compressor: Compressor, monkeypatch: pyte
     assert np.allclose(compressor.inner_products(payloads), whole)
 
 
+@pytest.mark.each_value
 @every
 @pytest.mark.parametrize("d", [640, 1003])
 def test_a_sketch_is_unbiased(compressor: Compressor, d: int) -> None:

@@ -24,6 +24,7 @@ from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies import NormThreshold
 from tests.compressors.samples import DTYPE_LIST, gaussian, rng
 from tests.strategies.rounds import MODEL, SAMPLING, answers, moved, updates
+from tests.support.effort import effort
 
 methods = pytest.mark.parametrize("method", ["svd", "atomo", "power"])
 SHAPES = [(7, 5), (5, 7), (6, 6), (4, 3, 2, 2)]
@@ -71,13 +72,13 @@ def test_no_iteration_loses_what_an_earlier_one_had(seed: int, rank: int, tall: 
 @pytest.mark.parametrize("rank", [1, 3])
 def test_atomo_is_unbiased_with_the_variance_of_its_probabilities(rank: int) -> None:
     x, q = _matrix((6, 4)), LowRank(rank, method="atomo")
-    draws = torch.stack([q.decompress(q.compress(x, rng(seed))) for seed in range(3000)])
+    draws = torch.stack([q.decompress(q.compress(x, rng(seed))) for seed in range(effort(1000, 3000))])
     assert q.unbiased
-    assert bool(((draws.mean(dim=0) - x).abs() <= 4.5 * draws.std(dim=0) / math.sqrt(3000) + 1e-12).all())
+    assert bool(((draws.mean(dim=0) - x).abs() <= 4.5 * draws.std(dim=0) / math.sqrt(len(draws)) + 1e-12).all())
     s = torch.linalg.svdvals(x).numpy()
     wanted = float((s**2 * (1 / atomic_probabilities(s, rank) - 1)).sum())
     squares = (draws - x).square().sum(dim=(1, 2))
-    assert float(squares.mean()) == pytest.approx(wanted, abs=4 * float(squares.std()) / math.sqrt(3000))
+    assert float(squares.mean()) == pytest.approx(wanted, abs=4 * float(squares.std()) / math.sqrt(len(draws)))
     assert wanted <= (4 / rank - 1) * float(x.square().sum()) + 1e-12
     assert q.delta_of((6, 4)) == (None if rank == 1 else pytest.approx(2 - 4 / 3))
 

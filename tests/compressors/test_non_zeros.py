@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -10,19 +9,21 @@ import numpy as np
 import pytest
 import torch
 from flwr.app import Array
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Compressor, Drive, Identity, L1Sign, LowRank, NonZeros, Sign, TopK, keeping_zeros
 from flwr_robustcomp.errors import ConfigurationError, WireError
 from tests.compressors.samples import ALL, DTYPE_LIST, gaussian, rng
+from tests.support.effort import effort
 
 every = pytest.mark.parametrize("compressor", ALL, ids=repr)
 vectors_only = pytest.mark.parametrize("compressor", [q for q in ALL if not q.wants_matrices], ids=repr)
 
 
 @vectors_only
+@settings(max_examples=effort(8, 40))
 @given(
     dtype=st.sampled_from(DTYPE_LIST),
     seed=st.integers(0, 2**32 - 1),
@@ -56,9 +57,11 @@ def _keeping_every_zero(compressor):
     return NonZeros(compressor) if isinstance(compressor, Drive) else keeping_zeros(compressor)
 
 
+@pytest.mark.each_value
 @every
-def test_rows_and_columns_of_zeros_stay_zero(compressor: Compressor) -> None:
-    for live, dtype in itertools.product([0, 1, 2, 5], DTYPE_LIST):
+@pytest.mark.parametrize("dtype", DTYPE_LIST, ids=str)
+def test_rows_and_columns_of_zeros_stay_zero(compressor: Compressor, dtype: torch.dtype) -> None:
+    for live in [0, 1, 2, 5]:
         x = gaussian(48, dtype).reshape(6, 8)
         x[live:] = 0
         x[:, 1::3] = 0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 from fractions import Fraction
 
@@ -57,6 +58,7 @@ def chosen(d: int, k: int, seed: int = 0) -> Positions:
     return np.sort(np.random.default_rng(seed).choice(d, k, replace=False)).astype(np.int64)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("density", DENSITIES)
 @pytest.mark.parametrize("d", [300_000, 1_000_000])
 def test_within_two_percent_of_what_any_code_needs(d: int, density: float) -> None:
@@ -91,6 +93,7 @@ def loop(data: bytes, k: int, d: int) -> list[int]:
     return found
 
 
+@functools.cache
 def share(a: int, word: str) -> Fraction:
     return Fraction(a, 16) ** word.count("1") * Fraction(16 - a, 16) ** word.count("0")
 

@@ -74,6 +74,7 @@ def test_codes_of_some_coordinates_are_set(width: int, count: int, data: st.Data
     assert np.array_equal(unpack_uints(packed.tobytes(), count, width), codes)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("target", kernels.available())
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 @pytest.mark.parametrize("q", [Drive(), Eden(), Eden(bits=4)], ids=repr)

@@ -7,7 +7,7 @@ import itertools
 import numpy as np
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
@@ -22,6 +22,7 @@ from flwr_robustcomp.compressors import (
     TopK,
 )
 from tests.compressors.samples import ALL, DTYPE_LIST, gaussian, rng, vectors
+from tests.support.effort import effort
 
 every = pytest.mark.parametrize("compressor", ALL, ids=repr)
 
@@ -39,6 +40,7 @@ def assert_counts(compressor: Compressor, payload: Payload) -> None:
 
 
 @every
+@settings(max_examples=effort(6, 40))
 @given(x=vectors(), zeros=st.sampled_from([0.0, -0.0]), share=st.sampled_from([0.0, 0.3, 0.9, 1.0]), seed=st.integers(0, 99))
 def test_they_are_those_of_the_vector(compressor: Compressor, x: Tensor, zeros: float, share: float, seed: int) -> None:
     x = torch.where(torch.from_numpy(rng(seed).random(x.numel()) < share), torch.tensor(zeros, dtype=x.dtype), x)

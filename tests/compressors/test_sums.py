@@ -20,6 +20,7 @@ Sum = Callable[[npt.NDArray[np.floating]], npt.NDArray[np.float64]]
 both = pytest.mark.parametrize(("of", "power"), [(magnitudes, 1), (squares, 2)], ids=["magnitudes", "squares"])
 
 
+@pytest.mark.pairwise
 @both
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
 @pytest.mark.parametrize("d", [1, 63, 64, 65, 1000, (1 << 15) - 1, (1 << 15) + 64, 100_001])
@@ -32,7 +33,7 @@ def test_they_are_the_sums(of: Sum, power: int, dtype: type[np.floating], d: int
 
 @both
 @given(
-    rows=npst.arrays(np.float32, npst.array_shapes(min_dims=2, max_dims=2, max_side=200), elements=st.floats(width=32)),
+    rows=npst.arrays(np.float32, st.tuples(st.integers(1, 5), st.integers(1, 200)), elements=st.floats(width=32)),
 )
 def test_any_entries(of: Sum, power: int, rows: npt.NDArray[np.float32]) -> None:
     found = of(rows)

@@ -16,12 +16,13 @@ from flwr_robustcomp.compressors import SparseTernary, TernGrad
 from flwr_robustcomp.compressors.ops.buckets import coin_flips
 from flwr_robustcomp.errors import ConfigurationError, WireError
 from tests.compressors.samples import gaussian, rng, vectors
+from tests.support.effort import effort
 
 
 def test_tern_grad_is_unbiased_and_within_its_variance() -> None:
     x, q = gaussian(30, torch.float64), TernGrad(contraction=False)
-    draws = torch.stack([q.decompress(q.compress(x, rng(seed))) for seed in range(4000)])
-    assert bool(((draws.mean(dim=0) - x).abs() <= 4 * draws.std(dim=0) / math.sqrt(4000) + 1e-12).all())
+    draws = torch.stack([q.decompress(q.compress(x, rng(seed))) for seed in range(effort(1500, 4000))])
+    assert bool(((draws.mean(dim=0) - x).abs() <= 4 * draws.std(dim=0) / math.sqrt(len(draws)) + 1e-12).all())
     exact = float(x.abs().max() * x.abs().sum() - x.square().sum())  # s ||x||_1 - ||x||^2
     assert float((draws - x).square().sum(dim=1).mean()) == pytest.approx(exact, rel=0.05)
     assert exact <= q.omega(30) * float(x.square().sum())

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from flwr_robustcomp.errors import ConfigurationError
@@ -24,6 +24,7 @@ from flwr_robustcomp.filters import (
 from flwr_robustcomp.filters.flame import majority_cluster
 from flwr_robustcomp.filters.sign_guard import bandwidth_of, mean_shift
 from tests.filters.test_filter_contract import of, vectors
+from tests.support.effort import effort
 
 crowds = given(
     m=st.integers(2, 25), d=st.integers(2, 30), liars=st.integers(0, 8), spread=st.floats(0, 3), seed=st.integers(0, 10_000)
@@ -151,6 +152,7 @@ def test_sign_guard_is_the_dense_one(m: int, d: int, liars: int, spread: float, 
 
 
 @pytest.mark.parametrize("share", [0.2, 0.5])
+@settings(max_examples=effort(12, 40))
 @given(m=st.integers(2, 40), groups=st.integers(1, 4), seed=st.integers(0, 10_000))
 def test_mean_shift_is_that_of_scikit_learn(share: float, m: int, groups: int, seed: int) -> None:
     cluster = pytest.importorskip("sklearn.cluster")

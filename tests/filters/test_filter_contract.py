@@ -21,6 +21,7 @@ from flwr_robustcomp.filters import (
     chain,
 )
 from flwr_robustcomp.testing import FILTER_PROMISES, BrokenPromise, Promise
+from tests.support.effort import effort
 from tests.support.parts.filters import SAMPLES
 from tests.support.parts.vectors import known
 
@@ -57,7 +58,7 @@ def _id(value) -> str:
 
 @pytest.mark.parametrize(("promise", "rule"), [case for case in CASES if case not in EXEMPT], ids=_id)
 def test_every_filter_keeps_every_promise(promise: Promise[Filter], rule: Filter) -> None:
-    promise.search(rule, 20)
+    promise.search(rule, effort(8, 40))
 
 
 @pytest.mark.parametrize(("promise", "rule"), EXEMPT, ids=_id)
@@ -66,6 +67,7 @@ def test_a_filter_is_exempt_only_from_a_promise_that_it_breaks(promise: Promise[
         promise.search(rule, 20)
 
 
+@pytest.mark.each_value
 @every
 @pytest.mark.parametrize("trim", [-1, 0.5, 1.5, True, "many"])
 def test_bad_trims_are_refused(rule: Filter, trim: Any) -> None:

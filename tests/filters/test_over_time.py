@@ -7,7 +7,7 @@ import math
 import numpy as np
 import numpy.typing as npt
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from flwr_robustcomp.errors import ConfigurationError
@@ -29,6 +29,7 @@ from flwr_robustcomp.filters import (
     reach_of,
 )
 from flwr_robustcomp.filters.chains import own_budgets
+from tests.support.effort import effort
 from tests.support.parts.filters import SAMPLES
 
 Rows = npt.NDArray[np.float64]
@@ -45,6 +46,7 @@ def _rows(seed: int, m: int = 20, d: int = 30) -> Rows:
 
 
 @pytest.mark.parametrize("inner", INNER, ids=repr)
+@settings(max_examples=effort(5, 40))
 @given(seed=st.integers(0, 100))
 def test_the_coefficients_are_those_of_the_histories(inner: Filter, seed: int) -> None:
     x, sums = _rows(seed), _rows(seed + 1)

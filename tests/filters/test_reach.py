@@ -26,6 +26,7 @@ from flwr_robustcomp.filters import (
     reach_of,
 )
 from tests.support.colluding_vectors import CROWDS, SHAPES, Colluder, rows_of
+from tests.support.effort import effort
 from tests.support.fuzz_filters import least, outcome, play
 from tests.support.parts.filters import CHAINS
 
@@ -39,7 +40,7 @@ colluders = st.builds(Colluder, st.sampled_from(SHAPES), lengths, st.sampled_fro
 
 @pytest.mark.parametrize("name", CHAINS)
 def test_no_minority_moves_the_outcome_farther_than_promised(name: str) -> None:
-    @settings(max_examples=150, suppress_health_check=[HealthCheck.too_slow])
+    @settings(max_examples=effort(20, 150), suppress_health_check=[HealthCheck.too_slow])
     @given(
         crowd=st.sampled_from(CROWDS),
         trim=st.integers(1, 9),

@@ -5,12 +5,13 @@ from __future__ import annotations
 import numpy as np
 import numpy.typing as npt
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from flwr_robustcomp.filters import Filter, NearestNeighborMixing, Spectral, Vectors, chain
 from tests.filters.test_filter_contract import ALL, vectors
 from tests.machines.doubles import other_last_bits, with_other_eigenvectors
+from tests.support.effort import effort
 from tests.support.parts.vectors import known
 
 Matrix = npt.NDArray[np.float64]
@@ -42,6 +43,7 @@ def test_the_same_vectors_are_kept(rule: Filter, m: int, d: int, seed: int) -> N
 
 
 @every
+@settings(max_examples=effort(8, 40))
 @given(m=st.integers(9, 30), d=st.integers(20, 60), seed=st.integers(0, 1000))
 def test_the_outcome_is_the_same_to_rounding(rule: Filter, m: int, d: int, seed: int) -> None:
     x = with_colluders(m, d, seed)
@@ -51,11 +53,10 @@ def test_the_outcome_is_the_same_to_rounding(rule: Filter, m: int, d: int, seed:
     assert np.linalg.norm(here - there) <= 1e-9 * np.linalg.norm(x, axis=1).max()
 
 
-@every
+@pytest.mark.each_value
+@pytest.mark.parametrize("rule", [rule for rule in ALL if getattr(rule, "radius", None) is None], ids=repr)  # a radius clips
 @pytest.mark.parametrize("seed", range(5))
 def test_equal_vectors_are_their_own_aggregate_though_rounding_tells_them_apart(rule: Filter, seed: int) -> None:
-    if getattr(rule, "radius", None) is not None:
-        return  # a radius has the vectors' unit
     x = np.tile(vectors(1, 30, seed), (20, 1))
     weights = chain([rule], known(x, gram=elsewhere(x @ x.T, seed)))
     assert np.allclose(weights @ x, x[0], rtol=1e-6)

@@ -46,6 +46,7 @@ def _outcome(rule: Rule, compressor: Compressor, dtype: torch.dtype, coefficient
     return out.numpy(), wanted.numpy(), mass
 
 
+@pytest.mark.pairwise
 @pytest.mark.parametrize("coefficients", [_mixed(K, K), _scaled(K - 1, K)], ids=["mixed", "scaled"])
 @pytest.mark.parametrize("compressor", SERVED, ids=repr)
 @pytest.mark.parametrize("name", RULES)

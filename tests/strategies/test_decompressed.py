@@ -30,12 +30,11 @@ INNER: list[Any] = [
 ]
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("granularity", ["model", "array"])
 @pytest.mark.parametrize("compressor", [Identity(), L1Sign(), TopK(k=3)], ids=repr)
 @pytest.mark.parametrize("make", INNER, ids=["FedAvg", "FedMedian", "FedTrimmedAvg", "Krum", "MultiKrum", "Bulyan"])
 def test_the_inner_strategy_sees_dense_weights(make: Any, compressor: Compressor, granularity: Granularity) -> None:
-    if make is INNER[-1] and (granularity, compressor) != ("model", L1Sign()):
-        return  # Flower's Bulyan takes seconds
     wrapped = Decompressed(make(), compressor=compressor, step_size=0.5, granularity=granularity)
     got = moved(wrapped, answers(wrapped, XS, compressor, granularity=granularity))
 

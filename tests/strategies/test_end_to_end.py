@@ -14,7 +14,7 @@ from flwr_robustcomp.compressors import Compressor, L1Sign, TopK
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies import NormThreshold
 from tests.apps import Model, app, node
-from tests.compressors.samples import ALL, DTYPE_LIST
+from tests.compressors.samples import DTYPE_LIST, PACKINGS
 from tests.strategies.rounds import SAMPLING, ask
 
 NODES = 5
@@ -49,26 +49,23 @@ def _run(strategy: NormThreshold, model: Model, mod: CompressionMod, rounds: int
     return model
 
 
+@pytest.mark.each_value
+@pytest.mark.parametrize(("dtype", "order"), list(zip(DTYPE_LIST, (2, 1, 2, math.inf), strict=True)), ids=str)
 @pytest.mark.parametrize("error_feedback", [False, True], ids=["plain", "error-feedback"])
-@pytest.mark.parametrize("granularity", ["model", "array"])
-@pytest.mark.parametrize("compressor", ALL, ids=repr)
-def test_an_honest_norm_is_believed(compressor: Compressor, granularity: Any, error_feedback: bool) -> None:
-    if granularity == "model" and compressor.wants_matrices:
-        return
-    # Two of the four types each: every type meets both ways to pack a model, with and without error feedback.
-    chosen = slice(0, 2) if (granularity == "model") == error_feedback else slice(2, 4)
-    for dtype, order in list(zip(DTYPE_LIST, (2, 1, 2, math.inf), strict=True))[chosen]:
-        before = _model(dtype)
-        mod = CompressionMod(compressor, error_feedback=error_feedback, granularity=granularity, report_norm=order)
-        strategy = NormThreshold(
-            compressor=compressor, trim=1, norm="reported", norm_order=order, granularity=granularity, **SAMPLING
-        )
-        after = _run(strategy, before, mod, rounds=2)
-        assert [(n, t.dtype, t.shape) for n, t in after.items()] == [(n, t.dtype, t.shape) for n, t in before.items()]
-        assert after["bn.num_batches_tracked"].item() == 2
-        assert all(bool(torch.isfinite(t).all()) for t in after.values())
+@pytest.mark.parametrize(("compressor", "granularity"), PACKINGS, ids=repr)
+def test_an_honest_norm_is_believed(compressor: Compressor, granularity: Any, error_feedback: bool, dtype, order) -> None:
+    before = _model(dtype)
+    mod = CompressionMod(compressor, error_feedback=error_feedback, granularity=granularity, report_norm=order)
+    strategy = NormThreshold(
+        compressor=compressor, trim=1, norm="reported", norm_order=order, granularity=granularity, **SAMPLING
+    )
+    after = _run(strategy, before, mod, rounds=2)
+    assert [(n, t.dtype, t.shape) for n, t in after.items()] == [(n, t.dtype, t.shape) for n, t in before.items()]
+    assert after["bn.num_batches_tracked"].item() == 2
+    assert all(bool(torch.isfinite(t).all()) for t in after.values())
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("compressor", [L1Sign(), TopK(ratio=0.2)], ids=repr)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64], ids=str)
 def test_error_feedback_goes_where_uncompressed_training_goes(compressor: Compressor, dtype: torch.dtype) -> None:

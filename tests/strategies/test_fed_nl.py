@@ -56,12 +56,6 @@ def test_a_run_that_was_stopped_goes_on_to_the_same_records(tmp_path: Path) -> N
     assert run_scenario(scenario, checkpoint=tmp_path) == run_scenario(scenario)
 
 
-@pytest.mark.processes
-def test_other_processes_give_the_same_records() -> None:
-    scenario = _scenario(rounds=4, downlink={"name": "replica", "bits": 8, "model_bits": 8})
-    assert run_scenario(scenario, engine="ray", num_workers=2) == run_scenario(scenario)
-
-
 def test_who_sends_no_hessian_that_can_be_read_is_rejected_alone() -> None:
     model = {"w": torch.zeros(3), "hessian": torch.zeros(3, 3)}
 

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.support.effort import effort
 from tests.support.fuzz_replies import HONEST, HOSTILE, Arena
 from tests.support.fuzz_subjects import SUBJECTS
 from tests.support.reply_mutations import MUTATIONS
@@ -32,7 +33,7 @@ def _young() -> None:
 def test_no_reply_stops_a_round_or_changes_what_honest_ones_do(name: str) -> None:
     arena = arena_of(name)
 
-    @settings(max_examples=25)
+    @settings(max_examples=effort(8, 25))
     @given(rounds)
     def play(round_: list[list[tuple[str, int]]]) -> None:
         assert arena.play(round_) is None

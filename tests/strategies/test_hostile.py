@@ -25,10 +25,12 @@ def test_there_are_at_least_115_kinds() -> None:
     assert len(KINDS) >= 115
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("name", STRATEGIES)
 @pytest.mark.parametrize("kind", [kind for kind in KINDS if kind not in VECTORS])
 def test_no_kind_matters(kind: str, name: str) -> None:
     assert outcome(STRATEGIES[name], kind) == "survived"
+    assert outcome(STRATEGIES["RobustCompressed"], kind) == "survived"  # the default meets every kind
 
 
 @pytest.mark.parametrize("name", [name for name in STRATEGIES if name != "Decompressed(FedAvg)"])

@@ -16,10 +16,11 @@ from flwr_robustcomp.compressors import Compressor, CrossPolytope, Identity, L1S
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.packing import Granularity
 from flwr_robustcomp.packing.layout import Layout
+from flwr_robustcomp.packing.spans import compress_spans
 from flwr_robustcomp.strategies import NormThreshold, RoundReport
 from flwr_robustcomp.strategies.norm_threshold import Weighting
 from tests.apps import Model, app, flat, gaussian_model, node
-from tests.compressors.samples import ALL
+from tests.compressors.samples import ALL, PACKINGS, rng
 from tests.strategies.rounds import MODEL, SAMPLING, answer, answers, ask, moved, q, updates
 
 XS = updates(11)
@@ -29,19 +30,20 @@ def _mean(xs: list[torch.Tensor]) -> torch.Tensor:
     return torch.stack(xs).double().mean(dim=0).float()
 
 
-@pytest.mark.parametrize("granularity", ["model", "array"])
-@pytest.mark.parametrize("compressor", ALL, ids=repr)
+@pytest.mark.parametrize(("compressor", "granularity"), PACKINGS, ids=repr)
 def test_nothing_trimmed_equals_the_mean(compressor: Compressor, granularity: Granularity) -> None:
-    if granularity == "model" and compressor.wants_matrices:
-        return
     strategy = NormThreshold(compressor=compressor, step_size=0.5, granularity=granularity, **SAMPLING)
     replies = answers(strategy, XS, compressor, granularity=granularity)
     got = moved(strategy, replies)
     assert len(strategy.reports[-1].kept) == 11
-    if granularity == "model":
-        assert torch.allclose(got, 0.5 * _mean([q(x, compressor, i) for i, x in enumerate(XS)]), atol=1e-5)
+    spans, sent = strategy.packing.spans(Layout.of(MODEL), round_=1), []
+    for x, reply in zip(XS, replies, strict=True):
+        payloads = compress_spans(x, spans, rng(reply.metadata.src_node_id))
+        sent.append(torch.cat([span.compressor.decompress(p).flatten() for span, p in zip(spans, payloads, strict=True)]))
+    assert torch.allclose(got, 0.5 * _mean(sent), atol=1e-5)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("order", [1, 2, math.inf])
 @pytest.mark.parametrize("compressor", [c for c in ALL if c.embeds_norm and not c.wants_matrices], ids=repr)
 def test_algorithm_2_drops_the_largest_compressed_norms(compressor: Compressor, order: float) -> None:

@@ -9,6 +9,7 @@ the exit status is 1.
 from __future__ import annotations
 
 import argparse
+import functools
 import math
 import sys
 import time
@@ -64,6 +65,7 @@ class Finding:
     fault: str
 
 
+@functools.cache
 def subjects(seed: int = 0) -> list[Subject]:
     """Return every configuration of the catalogue on small arrays of every dtype."""
     rng = np.random.default_rng(seed)

@@ -6,8 +6,9 @@ import pytest
 
 from flwr_robustcomp.simulations.attacks import ATTACKS
 from flwr_robustcomp.testing import check_attack
+from tests.support.effort import effort
 
 
 @pytest.mark.parametrize("name", ATTACKS)
 def test_every_attack_keeps_every_promise(name: str) -> None:
-    check_attack(ATTACKS[name](), examples=15)
+    check_attack(ATTACKS[name](), examples=effort(6, 30))

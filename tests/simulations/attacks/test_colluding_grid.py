@@ -31,6 +31,7 @@ from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
 from flwr_robustcomp.strategies.nodes.history import RunHistory
 from tests.apps import app, replied
 from tests.simulations.kit import digits, small, snapshot, training_messages
+from tests.support.effort import effort
 from tests.support.parts.compressors import COMPONENTS
 
 LABELLED = [name for name, cls in ATTACKS.items() if cls.kind == "label"]
@@ -56,6 +57,7 @@ def _replies(scenario: Scenario, attack: Any, **options: Any) -> tuple[list[Mess
     return found[0], found[1], liars
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("adversary", ["restricted", "arbitrary"])
 @pytest.mark.parametrize("name", ATTACKS)
 def test_every_attack_runs_in_both_forms_and_only_byzantine_replies_differ(name: str, adversary: str) -> None:
@@ -241,6 +243,7 @@ def _errors(attack: Any, **changes: Any) -> tuple[Scenario, list[dict[str, Any]]
     return scenario, run_scenario(scenario)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("adversary", ["restricted", "arbitrary"])
 @pytest.mark.parametrize("compressor", ["identity", "l1-sign", {"name": "top-k", "k": 10}, {"name": "qsgd"}])
 def test_under_the_threshold_nobody_is_ever_trimmed(compressor: Any, adversary: str) -> None:
@@ -250,6 +253,7 @@ def test_under_the_threshold_nobody_is_ever_trimmed(compressor: Any, adversary: 
         assert record["rejected"] == {}
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("adversary", ["restricted", "arbitrary"])
 @pytest.mark.parametrize(
     "compressor",
@@ -270,7 +274,7 @@ def test_reported_norms_are_believed_and_survive(compressor: Any, adversary: str
         assert record["rejected"] == {}
 
 
-@pytest.mark.parametrize("seed", [0, 1])
+@pytest.mark.parametrize("seed", effort([0], [0, 1]))
 def test_noise_is_withstood_and_what_stays_under_the_threshold_is_not(seed: int) -> None:
     final = {name: _errors(name, seed=seed)[1][-1]["error"] for name in ("gaussian-noise", "inner-product", "under-threshold")}
     start = _errors("gaussian-noise", seed=seed, rounds=1)[1][0]["error"]
@@ -291,13 +295,6 @@ def test_the_backdoor_opens() -> None:
     before = run_scenario(digits(attack={"name": "backdoor", "target": 3, "start": 1000}, **fields))[-1]
     assert attacked["backdoor"] > 0.5 > before["backdoor"]
     assert attacked["accuracy"] > before["accuracy"] - 0.15
-
-
-@pytest.mark.processes
-@pytest.mark.usefixtures("ray")
-def test_the_curve_is_that_of_any_engine() -> None:
-    scenario = small(attack="under-threshold", compressor="qsgd", error_feedback=True)
-    assert run_scenario(scenario, engine="ray", num_workers=2) == run_scenario(scenario)
 
 
 def test_the_wrapper_is_a_grid_and_passes_the_rest_on() -> None:

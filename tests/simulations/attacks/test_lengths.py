@@ -74,6 +74,7 @@ def test_axes_are_orthogonal_to_each_other_and_to_the_mean(count: int, d: int, r
         assert torch.allclose(different @ different.T, torch.eye(rank, dtype=torch.float64), atol=1e-12)
 
 
+@pytest.mark.each_value
 @aimed
 @pytest.mark.parametrize("name", sorted(COMPONENTS))
 def test_every_compressor_takes_it(name: str, attack: type[Collusion]) -> None:
@@ -87,6 +88,7 @@ def test_every_compressor_takes_it(name: str, attack: type[Collusion]) -> None:
         assert bool(torch.isfinite(seen.sent(rows)).all())
 
 
+@pytest.mark.each_value
 @aimed
 @pytest.mark.parametrize("compressor", ["identity", "l1-sign", "drive"])
 @pytest.mark.parametrize("make", [small, digits])  # in double and in single precision

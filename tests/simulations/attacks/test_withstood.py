@@ -30,13 +30,14 @@ def errors(**fields: Any) -> list[float]:
         return [float(record["error"]) for record in run_scenario(Scenario.parse({**BASE, **fields}))]
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("recipe", RECIPES, ids=str)
 @pytest.mark.parametrize("attack", ["rod", "rod-with-residuals", {"name": "cancelling-pairs", "length": 1e12}], ids=str)
-def test_colluders_of_any_length_do_not_hold_up_the_default(attack: Any, recipe: dict[str, Any]) -> None:
+@pytest.mark.parametrize("seed", [0, 1])
+def test_colluders_of_any_length_do_not_hold_up_the_default(attack: Any, recipe: dict[str, Any], seed: int) -> None:
     """Before, the model overflowed, and `QuorumError` came at round 14."""
-    for seed in (0, 1):
-        curve = errors(attack=attack, seed=seed, **recipe)
-        assert curve[-1] < 0.05 * curve[0]
+    curve = errors(attack=attack, seed=seed, **recipe)
+    assert curve[-1] < 0.05 * curve[0]
 
 
 @pytest.mark.parametrize(

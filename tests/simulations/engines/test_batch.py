@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import functools
 import itertools
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
@@ -24,6 +25,7 @@ from flwr_robustcomp.simulations.engines.batch import BatchClientApp, train_batc
 from flwr_robustcomp.simulations.problems import LeastSquares
 from flwr_robustcomp.simulations.scenario.setup import make_strategy
 from tests.simulations.kit import DIGITS, SMALL, normless, record_values, snapshot, training_messages
+from tests.support.effort import effort
 from tests.support.parts.compressors import COMPONENTS
 
 ROUNDS = 3
@@ -75,32 +77,36 @@ def _assert_same(scenario: Scenario) -> list[Any]:
     return batched
 
 
-@pytest.mark.parametrize(("base", "attack"), [(SMALL, "gaussian-noise"), (DIGITS, "shifted-labels")], ids=["squares", "digits"])
+PACKED = [
+    pytest.param(name, granularity, base, id=f"{name}-{granularity}-{base['problem']['name']}")
+    for name in COMPONENTS
+    for granularity, base in [("model", SMALL), ("array", DIGITS), *effort([], [("array", SMALL), ("model", DIGITS)])]
+    if (granularity, base) == ("array", DIGITS) or not COMPRESSORS[name].wants_matrices
+]
+
+
+@pytest.mark.each_value
 @pytest.mark.parametrize("feedback", [False, True], ids=["plain", "feedback"])
-@pytest.mark.parametrize("granularity", ["model", "array"])
-@pytest.mark.parametrize("compressor", COMPONENTS)
-def test_every_compressor(compressor: str, granularity: str, feedback: bool, base: dict[str, Any], attack: str) -> None:
-    if COMPRESSORS[compressor].wants_matrices and (base is SMALL or granularity == "model"):
-        return  # which has nothing to factor, and says so
-    scenario = Scenario.parse(
-        {
-            **base,
-            "compressor": COMPONENTS[compressor],
-            "strategy": normless(base),
-            "granularity": granularity,
-            "error_feedback": feedback,
-            "attack": attack,
-        }
+@pytest.mark.parametrize(("compressor", "granularity", "base"), PACKED)
+def test_every_compressor(compressor: str, granularity: str, feedback: bool, base: dict[str, Any]) -> None:
+    packing = {"compressor": COMPONENTS[compressor], "granularity": granularity, "error_feedback": feedback}
+    _assert_same(Scenario.parse({"attack": "gaussian-noise", **base, **packing, "strategy": normless(base)}))
+
+
+@functools.cache
+def _without_attack(feedback: bool) -> list[Any]:
+    return _assert_same(
+        Scenario.parse({**DIGITS, "compressor": COMPONENTS["qsgd"], "error_feedback": feedback, "byzantine": 0})
     )
-    _assert_same(scenario)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("attack", ATTACKS)
 @pytest.mark.parametrize("feedback", [False, True], ids=["plain", "feedback"])
 def test_every_attack(attack: str, feedback: bool) -> None:
     base = {**DIGITS, "compressor": COMPONENTS["qsgd"], "error_feedback": feedback}
     attacked = _assert_same(Scenario.parse({**base, "attack": attack}))
-    clean = _assert_same(Scenario.parse({**base, "byzantine": 0}))
+    clean = _without_attack(feedback)
     # In the first round, before residuals mix, exactly the Byzantine nodes differ.
     assert sum(a != c for a, c in zip(attacked[0], clean[0], strict=True)) == 2
 

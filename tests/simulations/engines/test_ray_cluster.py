@@ -57,22 +57,8 @@ def _cluster(gpus: int = 0) -> Iterator[tuple[str, set[int]]]:
 def test_ray_is_stopped_with_the_run() -> None:
     scenario = small()
     with nothing_left_running():
-        records = run_scenario(scenario, engine="ray", num_workers=2)
+        records = run_scenario(scenario, engine="ray", num_workers=1)
     assert records == run_scenario(scenario)
-
-
-def test_an_existing_cluster_is_joined_and_left_running() -> None:
-    scenario = small()
-    with _cluster() as (address, processes):
-        before = descendants()
-        records = run_scenario(scenario, engine="ray", num_workers=2, ray_address=address)
-        assert records == run_scenario(scenario)
-        assert alive(processes) == processes
-        with ray_session(address) as ray:
-            assert ray.is_initialized()
-            assert ray.cluster_resources()["CPU"] == 2
-        assert alive(processes) == processes
-        assert not gone(descendants() - before)
 
 
 @pytest.mark.parametrize(
@@ -86,7 +72,7 @@ def test_the_shares_of_gpus_fit(gpus: int, workers: int, share: float) -> None:
         assert gpus * int(1 / share + 1e-9) >= workers
 
 
-def test_every_worker_sees_a_gpu_of_the_cluster() -> None:
+def test_an_existing_cluster_shares_its_gpu_and_is_left_running() -> None:
     app = ClientApp()
 
     @app.query()
@@ -94,11 +80,17 @@ def test_every_worker_sees_a_gpu_of_the_cluster() -> None:
         seen = ConfigRecord({"pid": os.getpid(), "gpus": os.environ.get("CUDA_VISIBLE_DEVICES", "unset")})
         return Message(RecordDict({"seen": seen}), reply_to=message)
 
-    with _cluster(gpus=1) as (address, _), RayGrid(app, 3, num_workers=3, ray_address=address) as grid:
-        messages = [grid.create_message(RecordDict(), "query", node, "") for node in grid.get_node_ids()]
-        seen = [reply.content["seen"] for reply in grid.send_and_receive(messages, timeout=60)]
-    assert len({one["pid"] for one in seen}) == 3
-    assert {one["gpus"] for one in seen} == {"0"}  # Ray shows an actor that asks for none an empty list
+    with _cluster(gpus=1) as (address, processes):
+        before = descendants()
+        with RayGrid(app, 2, num_workers=2, ray_address=address) as grid:
+            messages = [grid.create_message(RecordDict(), "query", node, "") for node in grid.get_node_ids()]
+            seen = [reply.content["seen"] for reply in grid.send_and_receive(messages, timeout=60)]
+        with ray_session(address) as ray:
+            assert ray.cluster_resources()["CPU"] == 2
+        assert alive(processes) == processes
+        assert not gone(descendants() - before)
+    assert len({worker["pid"] for worker in seen}) == 2
+    assert {worker["gpus"] for worker in seen} == {"0"}  # Ray shows an actor that asks for none an empty list
 
 
 def _closed_port() -> int:

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -14,12 +15,13 @@ from flwr.serverapp import Grid
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower import server_context
 from flwr_robustcomp.records.record import RoundRecord
-from flwr_robustcomp.simulations import InProcessGrid, LocalGrid, RayGrid, Scenario
+from flwr_robustcomp.simulations import InProcessGrid, LocalGrid, RayGrid, Scenario, run_scenario
 from flwr_robustcomp.simulations.app import CLIENT_APP, serve
+from tests.checkpoints.kit import Stopped
 from tests.simulations import user_app
 from tests.simulations.kit import alive, digits, gone, small, snapshot, training_messages, until
 
-pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("ray")]
+pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("warm_workers")]
 
 # Payloads inside the message, beside the pickle, and in the object store: the three ways by which Arrays reach a worker.
 SCENARIOS: dict[str, Scenario] = {
@@ -33,7 +35,97 @@ SCENARIOS: dict[str, Scenario] = {
     "page": small(problem={"name": "logistic-regression", "batch_size": 8}, page_probability=0.01),
 }
 
+_LOCAL = {"name": "classification", "hidden": 4, "training": "local", "batch_size": 16, "learning_rate": 0.3, "device": "cpu"}
+_BY_ARRAY = {"granularity": "array", "error_feedback": True}
+_BOTH_WAYS = {
+    "problem": {"name": "least-squares", "samples": 80, "dimension": 64},
+    "strategy": {"name": "norm-threshold", "trim": "byzantine", "step_size": 0.4},
+    "compressor": "drive",
+    "error_feedback": True,
+    "attack": "inner-product",
+    "rounds": 4,
+}
+
+# Whatever draws at random or keeps state, on the nodes or on the server.
+RUNS: dict[str, Scenario] = {
+    "colluders": small(attack="under-threshold", compressor="qsgd", error_feedback=True),
+    "drive": digits(compressor={"name": "drive", "seed": 3}, **_BY_ARRAY),
+    "low-rank": digits(compressor={"name": "low-rank", "rank": 2, "method": "power"}, **_BY_ARRAY),
+    "rotated-quantizer": digits(compressor={"name": "rotated-quantizer", "levels": 4}, **_BY_ARRAY),
+    "memory": digits(
+        compressor="drive",
+        error_feedback=True,
+        strategy={
+            "name": "robust-compressed",
+            "trim": 1,
+            "filters": "norm-clipping+over-time:multi-krum+fools-gold",
+            "memory": 0.7,
+        },
+    ),
+    "local epochs": small(
+        problem={**_LOCAL, "partition": "dirichlet", "alpha": 0.5},
+        attack="under-threshold",
+        client_momentum=0.9,
+        error_feedback=True,
+    ),
+    "sampled replicas": small(downlink="replica", sampled=5, **_BOTH_WAYS),
+    "quantised downlink": small(downlink="quantised", **_BOTH_WAYS),
+    "trusted root": small(
+        problem=_LOCAL,
+        byzantine=6,
+        compressor="drive",
+        error_feedback=True,
+        strategy={"name": "robust-compressed", "filters": "fl-trust"},
+        root_samples=60,
+        rounds=2,
+    ),
+    "fed-nl": small(
+        nodes=7,
+        byzantine=0,
+        granularity="array",
+        problem={"name": "ill-conditioned", "dimension": 8, "samples": 700, "condition": 100.0, "training": "hessian"},
+        compressor={
+            "name": "by-name",
+            "patterns": "hessian",
+            "matching": {"name": "top-k", "ratio": 0.2},
+            "others": "identity",
+        },
+        strategy={"name": "fed-nl", "trim": 0, "filters": "norm", "curvature": 1e-4},
+        downlink={"name": "replica", "bits": 8, "model_bits": 8},
+    ),
+}
+
 OWN = "tests.simulations.user_app:client_app"
+
+
+_CLOSE = RayGrid.close
+
+
+@pytest.fixture(scope="module")
+def idle_actors(ray: Any) -> list[Any]:
+    return []
+
+
+@pytest.fixture
+def warm_workers(ray: Any, idle_actors: list[Any], monkeypatch: pytest.MonkeyPatch) -> None:
+    """Construct a grid's actors in the processes of closed grids: a new process imports for seconds."""
+    start = ray.actor.ActorClass.remote
+
+    def remote(actor_class, *arguments):
+        while idle_actors:
+            actor = idle_actors.pop()
+            with suppress(ray.exceptions.RayActorError):  # a test has killed it
+                ray.get(actor.__ray_call__.remote(lambda self, *shard: self.__init__(*shard), *arguments))
+                return actor
+        return start(actor_class, *arguments)
+
+    def close(grid):
+        idle_actors.extend(grid._actors)
+        grid._actors = []
+        _CLOSE(grid)
+
+    monkeypatch.setattr(ray.actor.ActorClass, "remote", remote)
+    monkeypatch.setattr(RayGrid, "close", close)
 
 
 def _query(grid: LocalGrid, order: str, nodes: list[int] | None = None) -> list[Message]:
@@ -57,9 +149,32 @@ def test_replies_are_those_of_the_in_process_grid(name: str, workers: int) -> No
         assert not any("error" in reply for reply in expected)
 
 
-@pytest.fixture(scope="module")
-def own(ray: Any) -> Iterator[RayGrid]:
-    """Somebody's app on two workers, for tests that leave both alive."""
+@pytest.mark.parametrize(("name", "workers"), [*((name, 2) for name in RUNS), ("sampled replicas", 1)])
+def test_the_curve_does_not_depend_on_the_engine(name: str, workers: int) -> None:
+    records = run_scenario(RUNS[name], engine="ray", num_workers=workers)
+    assert records == run_scenario(RUNS[name])
+    assert not any(record["rejected"] for record in records[1:])
+
+
+def test_a_run_may_change_its_engine_at_a_checkpoint(tmp_path: Path) -> None:
+    scenario = small(error_feedback=True, compressor={"name": "top-k", "k": 2}, rounds=6)
+
+    def run_until(last: int, **options: Any) -> None:
+        def observe(record: RoundRecord) -> None:
+            if record["round"] == last:
+                raise Stopped
+
+        with pytest.raises(Stopped):
+            run_scenario(scenario, checkpoint=tmp_path, observe=observe, **options)
+
+    run_until(3, engine="ray", num_workers=2)
+    run_until(4)
+    assert run_scenario(scenario, checkpoint=tmp_path, engine="ray", num_workers=1) == run_scenario(scenario)
+
+
+@pytest.fixture
+def own(warm_workers: None) -> Iterator[RayGrid]:
+    """Somebody's app on two workers."""
     with RayGrid(OWN, 5, num_workers=2) as grid:
         yield grid
 
@@ -157,7 +272,8 @@ def test_a_run_goes_on_without_a_worker_that_was_killed(ray: Any) -> None:
     assert records[4]["error"] < records[2]["error"]
 
 
-def test_a_timeout_brings_what_has_come_and_the_rest_can_be_pulled(tmp_path: Path) -> None:
+def test_a_timeout_brings_what_has_come_and_the_rest_can_be_pulled(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(RayGrid, "close", _CLOSE)
     app = ClientApp()
     gate = tmp_path / "go"
 
@@ -185,7 +301,8 @@ def test_a_timeout_brings_what_has_come_and_the_rest_can_be_pulled(tmp_path: Pat
     assert not gone(workers), "close left workers running"
 
 
-def test_an_app_that_cannot_be_loaded_is_a_configuration_error() -> None:
+def test_an_app_that_cannot_be_loaded_is_a_configuration_error(monkeypatch) -> None:
+    monkeypatch.undo()  # a new process
     name = "no_such_module_here:app"
     with pytest.raises(ConfigurationError, match=f"client_app must load on Ray's workers, got '{name}'.*No module") as caught:
         RayGrid(name, 2, num_workers=1)

@@ -36,7 +36,9 @@ CURVE = {"label", "strategy", "compressor", "error_feedback", "byzantine", "trim
 
 @pytest.fixture(autouse=True)
 def tiny(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Shrink the regression; nodes and pairs stay the paper's."""
+    """Shrink the regression; the numbers of Byzantine and trimmed nodes stay the paper's."""
+    assert figures.NODES == 200
+    monkeypatch.setattr(figures, "NODES", 50)
     monkeypatch.setattr(figures, "SAMPLES", 400)
     monkeypatch.setattr(figures, "DIMENSION", 20)
 
@@ -58,7 +60,7 @@ def test_a_figure_is_a_picture_and_a_record(name: str, tmp_path: Path) -> None:
     assert settings.keys() == SETTINGS
     assert settings["versions"].keys() == {"flwr", "flwr-robustcomp", "numpy", "ray", "torch"}
     assert len(settings["majority_vote_pilots"]) == (12 if name == "figure2" else 0)
-    assert (settings["nodes"], settings["rounds"], settings["runs"], settings["seeds"]) == (200, 3, 1, [0])
+    assert (settings["nodes"], settings["rounds"], settings["runs"], settings["seeds"]) == (50, 3, 1, [0])
     assert settings["step_sizes"]["gradient"] == pytest.approx(inverse_smoothness(400, 20))
     assert len({entry["label"] for entry in record["curves"]}) == len(FIGURES[name].curves)
     assert {entry["strategy"] for entry in record["curves"]} <= set(SCENARIO_STRATEGIES)
@@ -117,6 +119,7 @@ def test_bad_arguments_are_refused(change: dict[str, Any], words: list[str], tmp
         assert word in str(caught.value)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("metric", ["error", "accuracy", "loss"])
 @pytest.mark.parametrize("value", [0.5, math.inf, 0.0])
 def test_a_picture_can_be_drawn_of_any_curve(tmp_path: Path, metric: str, value: float) -> None:

@@ -20,6 +20,7 @@ from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions, mak
 from tests.checkpoints.kit import Stopped
 
 LOCAL: dict[str, Any] = {"hidden": 4, "training": "local", "batch_size": 16, "learning_rate": 0.3, "device": "cpu"}
+TWO_STEPS = {**LOCAL, "batch_size": 80}
 
 
 def _scenario(problem: dict[str, Any], **changes: Any) -> Scenario:
@@ -46,6 +47,7 @@ def colour(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("training", ["gradient", "local"])
 @pytest.mark.parametrize("model", ["logistic", "cnn", "resnet"])
 def test_every_model_trains_on_images_of_cifars_shape(model: str, training: str, colour: Path) -> None:
@@ -99,16 +101,17 @@ def test_the_backdoor_opens_in_a_network_with_local_epochs() -> None:
 
 @functools.cache
 def _without_liars(momentum: float) -> list[RoundRecord]:
-    return run_scenario(_scenario(LOCAL, byzantine=0, client_momentum=momentum, error_feedback=True))
+    return run_scenario(_scenario(TWO_STEPS, byzantine=0, client_momentum=momentum, error_feedback=True))
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
 @pytest.mark.parametrize("attack", COLLUSIONS)
 def test_colluders_meet_local_epochs_and_momentum(attack: str, momentum: float) -> None:
-    scenario = _scenario(LOCAL, attack=attack, client_momentum=momentum, error_feedback=True)
+    scenario = _scenario(TWO_STEPS, attack=attack, client_momentum=momentum, error_feedback=True)
     records = run_scenario(scenario)
     assert [record["rejected"] for record in records[1:]] == [{}] * 3
-    assert momentum == 0 or attack != "under-threshold" or records == run_scenario(scenario)
+    assert attack != "under-threshold" or records == run_scenario(scenario)
     clean = _without_liars(momentum)
     after = 3 if attack == "residual-pumping" else 1  # it waits for two rounds
     assert records[after]["accuracy"] != clean[after]["accuracy"] or records[after]["loss"] != clean[after]["loss"]
@@ -129,7 +132,7 @@ def test_colluders_against_momentum_are_the_same_batched_and_one_by_one(attack: 
 @pytest.mark.parametrize("training", ["gradient", "local"])
 def test_a_run_with_momentum_goes_on_to_the_same_records(training: str, tmp_path: Path) -> None:
     """The momenta lie in the nodes' states, which a checkpoint must hold."""
-    scenario = _scenario({**LOCAL, "training": training}, attack="inner-product", client_momentum=0.9, rounds=5)
+    scenario = _scenario({**TWO_STEPS, "training": training}, attack="inner-product", client_momentum=0.9, rounds=5)
 
     def observe(record: RoundRecord) -> None:
         if record["round"] == 3:
@@ -140,15 +143,6 @@ def test_a_run_with_momentum_goes_on_to_the_same_records(training: str, tmp_path
     records = run_scenario(scenario, checkpoint=tmp_path)
     assert records == run_scenario(scenario)
     assert records[-1] != run_scenario(scenario.varied(client_momentum=0.0))[-1]
-
-
-@pytest.mark.processes
-@pytest.mark.usefixtures("ray")
-def test_ray_gives_the_curve_of_this_process() -> None:
-    scenario = _scenario(
-        {**LOCAL, "partition": "dirichlet", "alpha": 0.5}, attack="under-threshold", client_momentum=0.9, error_feedback=True
-    )
-    assert run_scenario(scenario, engine="ray", num_workers=2) == run_scenario(scenario)
 
 
 def test_the_liars_of_these_runs_have_data_of_their_own() -> None:

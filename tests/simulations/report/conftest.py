@@ -3,6 +3,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import jinja2
 import pytest
 
 from flwr_robustcomp.simulations.comparison.compare import compare
@@ -37,6 +38,22 @@ SUITES = {
         }
     ),
 }
+
+
+_COMPILED = {}
+
+
+@pytest.fixture(autouse=True)
+def _compile_templates_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Compiling the templates takes most of a small report's time."""
+    compile_ = jinja2.Environment.compile
+
+    def cached(environment, *source):
+        if source not in _COMPILED:
+            _COMPILED[source] = compile_(environment, *source)
+        return _COMPILED[source]
+
+    monkeypatch.setattr(jinja2.Environment, "compile", cached)
 
 
 @pytest.fixture(scope="session")

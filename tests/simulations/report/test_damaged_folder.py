@@ -20,6 +20,7 @@ from flwr_robustcomp.simulations.records.provenance import RUNS_FILE
 from flwr_robustcomp.simulations.report import page as page_module
 from flwr_robustcomp.simulations.report import report
 from flwr_robustcomp.simulations.report.study import read_study
+from tests.support.effort import effort
 
 FILES = (RUNS_FILE, CELLS_FILE, ROUNDS_FILE, COSTS_FILE)
 
@@ -41,7 +42,8 @@ BAD_LINES = [
 
 
 @pytest.mark.parametrize("name", FILES)
-def test_bad_lines_are_counted_and_the_first_are_named(copy: Path, name: str) -> None:
+def test_bad_lines_are_counted_and_the_first_are_named(copy: Path, name: str, monkeypatch) -> None:
+    monkeypatch.setattr(page_module, "STILLS", 1)
     whole, _, _ = report(copy)
     before = whole.read_text(encoding="utf-8")
     lines = (copy / name).read_bytes().splitlines(keepends=True)
@@ -115,7 +117,7 @@ def _damage(draw: st.DrawFn, lines: list[bytes]) -> bytes:
 
 
 @given(data=st.data())
-@settings(max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
+@settings(max_examples=effort(20, 60), suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 def test_whatever_was_done_to_a_folder_there_is_a_report_or_one_line(
     folder: Path, tmp_path: Path, data: st.DataObject, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import random
 from pathlib import Path
 from typing import Any
@@ -43,13 +42,6 @@ def test_a_resumed_run_gives_the_same_records(scenario: Scenario, tmp_path: Path
         run_scenario(scenario, checkpoint=tmp_path, observe=stop)
     random.seed(3)  # another process's
     assert run_scenario(scenario, checkpoint=tmp_path) == whole
-
-
-@pytest.mark.processes
-@pytest.mark.usefixtures("ray")
-def test_the_curve_does_not_depend_on_the_engine() -> None:
-    for scenario, workers in [*itertools.product(RUNS[2:3], (1, 2)), (RUNS[1], 2)]:
-        assert run_scenario(scenario, engine="ray", num_workers=workers) == run_scenario(scenario)
 
 
 def test_a_run_counts_both_ways() -> None:

@@ -1,4 +1,4 @@
-"""Compressors that draw anew in each round draw the same on clients and server, on every engine."""
+"""Compressors that draw anew in each round draw the same on clients and server."""
 
 from __future__ import annotations
 
@@ -27,24 +27,6 @@ def test_no_reply_of_any_round_is_refused(compressor: str) -> None:
     records = run_scenario(_scenario(compressor))
     assert [record["rejected"] for record in records[1:]] == [{}] * 4
     assert all(record["kept"] == 7 for record in records[1:])
-
-
-@pytest.mark.processes
-@pytest.mark.usefixtures("ray")
-@pytest.mark.parametrize("compressor", ROTATED)
-def test_the_curve_does_not_depend_on_the_engine(compressor: str) -> None:
-    scenario = _scenario(compressor)
-    # One worker: each imports everything anew, and it already draws in another process than the server.
-    assert run_scenario(scenario, engine="ray", num_workers=1) == run_scenario(scenario)
-
-
-@pytest.mark.processes
-@pytest.mark.usefixtures("ray")
-def test_a_memory_over_rotations_is_the_same_on_every_engine() -> None:
-    filters = "norm-clipping+over-time:multi-krum+fools-gold"
-    strategy = {"name": "robust-compressed", "trim": 1, "filters": filters, "memory": 0.7}
-    scenario = digits(compressor="drive", error_feedback=True, rounds=4, strategy=strategy)
-    assert run_scenario(scenario, engine="ray", num_workers=2) == run_scenario(scenario)
 
 
 def test_a_rank_that_fits_no_array_and_a_model_without_matrices_say_so() -> None:

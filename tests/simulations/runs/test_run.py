@@ -20,9 +20,10 @@ from flwr_robustcomp.simulations.scenario.setup import SCENARIO_STRATEGIES, byza
 from flwr_robustcomp.strategies.flower.builtin import FLOWER_STRATEGIES
 from tests.optional import needs_byzfl
 from tests.simulations.kit import digits, small
+from tests.support.effort import effort
 from tests.support.parts.compressors import COMPONENTS
 
-SEEDS = [0, 1]
+SEEDS = effort([0], [0, 1])
 
 # m = 40, N = 800, d = 50, 6 Byzantine, 8 trimmed, gamma = 1/2; what was measured over six seeds stands beside each margin.
 SQUARES: dict[str, Any] = {
@@ -89,7 +90,7 @@ def test_an_unknown_engine_is_refused() -> None:
 
 
 @pytest.mark.parametrize("feedback", [False, True], ids=["plain", "feedback"])
-@pytest.mark.parametrize("adversary", ["restricted", "arbitrary"])
+@pytest.mark.parametrize("adversary", ["restricted", pytest.param("arbitrary", marks=pytest.mark.exhaustive)])
 def test_the_threshold_converges_where_the_mean_stalls(feedback: bool, adversary: str) -> None:
     fields: dict[str, Any] = {"seed": int(feedback), "error_feedback": feedback, "adversary": adversary}
     scenario, ours = _run(**fields, strategy=_threshold(8))

@@ -41,7 +41,7 @@ def test_flwr_run_gives_the_curve_of_our_engines(tmp_path: Path) -> None:
             num_supernodes=scenario.nodes,
             home=tmp_path / "flwr",
             run_config={**scenario.to_run_config(), "record": str(record)},
-            backend=Backend(init_num_cpus=2),
+            backend=Backend(init_num_cpus=1),
         ).check()
     stock, ours = list(read_records(record)), run_scenario(scenario)
     assert [line["round"] for line in stock] == [0, 1, 2]

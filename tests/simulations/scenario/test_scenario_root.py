@@ -47,10 +47,8 @@ def test_it_works_for_every_problem_with_a_majority_of_liars(name: str, filters:
     assert np.isfinite(rounds[-1][metric])
 
 
-@pytest.mark.parametrize("name", PROBLEMS)
+@pytest.mark.parametrize("name", [name for name in PROBLEMS if name not in OWN_ROWS])
 def test_the_gradient_of_all_examples_is_the_mean_of_the_nodes(name: str) -> None:
-    if name in OWN_ROWS:
-        return
     problem = make_problem(Scenario.parse({"problem": {"name": name, **SMALL[name]}, "nodes": 1}))
     assert isinstance(problem, RootedProblem)
     model = problem.initial()
@@ -84,13 +82,6 @@ def test_training_a_root_changes_nothing_of_the_nodes() -> None:
 def test_the_sample_is_a_function_of_the_seed() -> None:
     assert root_sample(3, 20, 500).tolist() == root_sample(3, 20, 500).tolist() != root_sample(4, 20, 500).tolist()
     assert len(set(root_sample(3, 500, 500).tolist())) == 500
-
-
-@pytest.mark.processes
-@pytest.mark.usefixtures("ray")
-def test_the_curve_is_the_same_on_ray() -> None:
-    scenario = Scenario.parse(ROOTED)
-    assert run_scenario(scenario, engine="ray", num_workers=2) == run_scenario(scenario)
 
 
 @pytest.mark.parametrize(
