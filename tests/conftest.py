@@ -29,14 +29,14 @@ from hypothesis import HealthCheck, settings  # noqa: E402
 
 from flwr_robustcomp.flower import assume_identity  # noqa: E402
 from tests.command_line import Main, caller  # noqa: E402
-from tests.support.effort import EXHAUSTIVE, MARKERS, left_out  # noqa: E402
+from tests.support.effort import EXHAUSTIVE, MARKERS, effort, left_out  # noqa: E402
 
 torch.set_num_threads(1)
 settings.register_profile(
     "tests",
     deadline=None,
     derandomize=True,
-    max_examples=40,
+    max_examples=effort(20, 100),
     database=None,
     suppress_health_check=[HealthCheck.too_slow],
 )
@@ -47,6 +47,13 @@ settings.load_profile("tests")
 def _identity() -> None:
     """Messages may be made in every test, as inside Flower's runners."""
     assume_identity(1)
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _short_collections() -> None:
+    """Keep what earlier tests imported out of the garbage collector's way: Flower's Bulyan and q-FedAvg call it per reply."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture
@@ -75,6 +82,5 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtestloop() -> None:
-    """Keep what was collected out of the garbage collector's way: Bulyan and q-FedAvg of Flower call it for every reply."""
     gc.freeze()
     gc.enable()

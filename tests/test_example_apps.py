@@ -61,7 +61,7 @@ def test_it_learns_plain_and_robust(app: App, capsys: pytest.CaptureFixture[str]
     assert max(packed) < min(dense) / 8
 
 
-@pytest.mark.parametrize("name", ["NumPy", "scikit-learn"])
+@pytest.mark.parametrize("name", ["NumPy", pytest.param("scikit-learn", marks=pytest.mark.exhaustive)])
 def test_a_node_that_attacks_ruins_the_plain_one_only(name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     app = BY_NAME[name]
     plain, _ = outcome(with_attacker(app, app.plain, tmp_path / "plain"), app, capsys)

@@ -26,6 +26,7 @@ from flwr_robustcomp import (
 from flwr_robustcomp.randomness import seeded_python
 from flwr_robustcomp.simulations import InProcessGrid
 from tests import old_apps
+from tests.support.effort import effort
 
 NORM_NAMES = {
     "pytorch": ("bn.weight", "bn.bias", "bn.running_mean", "bn.running_var"),
@@ -170,7 +171,7 @@ def run(app, strategy, compressor=None):
     return result, received
 
 
-@pytest.mark.parametrize("seed", range(15))
+@pytest.mark.parametrize("seed", range(effort(7, 15)))
 def test_without_compression_model_and_metrics_equal_fedavgs(seed):
     app = generate(seed)
     expected, _ = run(app, strategy_of(app, FedAvg))
@@ -192,7 +193,7 @@ def test_without_compression_model_and_metrics_equal_fedavgs(seed):
                 assert ours == {name: pytest.approx(x, abs=1e-5) for name, x in getattr(expected, kind)[server_round].items()}
 
 
-@pytest.mark.parametrize("seed", range(100, 120))
+@pytest.mark.parametrize("seed", range(100, effort(109, 120)))
 def test_the_default_recipe_keeps_statistics_constants_and_ties(seed):
     app = generate(seed)
     options = {"compressor": Drive(), "downlink": (None, Downlink(), Downlink(replica=None))[seed % 3]}

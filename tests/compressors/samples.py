@@ -9,11 +9,16 @@ from hypothesis.extra import numpy as npst
 from torch import Tensor
 
 from flwr_robustcomp.compressors import DTYPES
+from tests.support.effort import effort
 from tests.support.parts.compressors import SAMPLES
 
 ALL = [compressor for samples in SAMPLES.values() for compressor in samples]
+
+SOME = effort([q for q in ALL if q is SAMPLES[q.name][0] or q is SAMPLES[q.name][-1]], ALL)
+"""Up to two configurations of each, for tests of the layers above the compressors."""
+
 PACKINGS = [
-    (q, granularity) for q in ALL for granularity in ("model", "array") if granularity == "array" or not q.wants_matrices
+    (q, granularity) for q in SOME for granularity in ("model", "array") if granularity == "array" or not q.wants_matrices
 ]
 DTYPE_LIST = list(DTYPES.values())
 

@@ -27,6 +27,7 @@ from flwr_robustcomp.strategies import Arrivals, ByzEF21
 from flwr_robustcomp.strategies.streaming.grid import LateReply
 from tests.apps import Model, app, gaussian_model
 from tests.strategies.rounds import MODEL, SAMPLING, answer, answers, ask, moved, updates
+from tests.support.effort import effort
 
 NODES = 3
 
@@ -92,9 +93,10 @@ EVENTS = st.lists(
 LOSSY = [L1Sign(), Drive(), TopK(k=3), RandomK(k=3, shared=True), RandomK(k=3, unbiased=True)]
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("precision", ["full", "half"])
 @pytest.mark.parametrize("compressor", LOSSY, ids=str)
-@settings(max_examples=25)
+@settings(max_examples=effort(15, 25))
 @given(events=EVENTS)
 def test_whatever_gets_lost_both_sides_have_the_same_bits_or_begin_anew(
     compressor: Compressor, precision: str, events: list[Any]

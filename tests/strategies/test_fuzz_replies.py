@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import gc
 from dataclasses import replace
 
 import pytest
@@ -21,19 +20,12 @@ rounds = st.lists(st.lists(steps, max_size=5), min_size=HOSTILE, max_size=HOSTIL
 arena_of = functools.cache(Arena)
 
 
-@pytest.fixture(scope="module", autouse=True)
-def _young() -> None:
-    """Keep what earlier tests left out of the garbage collector's way: Flower's Bulyan calls it for every reply."""
-    gc.collect()
-    gc.freeze()
-
-
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")  # numpy's, from Flower's strategies on large numbers
 @pytest.mark.parametrize("name", SUBJECTS)
 def test_no_reply_stops_a_round_or_changes_what_honest_ones_do(name: str) -> None:
     arena = arena_of(name)
 
-    @settings(max_examples=effort(8, 25))
+    @settings(max_examples=effort(6, 25))
     @given(rounds)
     def play(round_: list[list[tuple[str, int]]]) -> None:
         assert arena.play(round_) is None

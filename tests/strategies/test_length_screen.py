@@ -20,6 +20,7 @@ from flwr_robustcomp.strategies import ByzFL, NormThreshold, RobustCompressed
 from flwr_robustcomp.strategies.policy import Policy
 from tests.optional import needs_byzfl
 from tests.strategies.rounds import SAMPLING, answers, q
+from tests.support.effort import effort
 from tests.support.parts.filters import options_of
 
 SCREENED = sorted(name for name, rule in FILTERS.items() if not rule.trusts_root)
@@ -41,7 +42,7 @@ def round_of(strategy: Any, compressor: Compressor, scale: float, lengths: list[
 
 @pytest.mark.parametrize("filters", [*SCREENED, "nearest-neighbor-mixing+geometric-median", "norm+norm-clipping"])
 def test_no_update_beyond_the_screen_moves_the_model(filters: str) -> None:
-    @settings(max_examples=20)
+    @settings(max_examples=effort(6, 20))
     @given(
         compressor=st.sampled_from([Identity(), L1Sign(), TopK(ratio=0.2)]),
         exponent=st.integers(-300, 300),

@@ -20,6 +20,7 @@ from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import Arrivals, NormThreshold, Reason, Rejection, RobustCompressed
 from tests.apps import app, minus
 from tests.strategies.rounds import MODEL, SAMPLING, answer, answers, updates
+from tests.support.effort import effort
 
 ROUNDS = 14
 """Longer than the policy's patience, and than the time until a node is in quarantine."""
@@ -46,6 +47,7 @@ def _skipped(nodes: int, spoilt: int, trim: int | float, fault: str) -> list[str
     return [report.skipped for report in strategy.reports if report.skipped is not None]
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("fault", ["garbage", "error"])
 @pytest.mark.parametrize(("nodes", "spoilt"), [(3, 1), (5, 1), (6, 1), (7, 1), (7, 2), (8, 2), (10, 2)])
 def test_a_share_goes_on_with_the_replies_that_came(nodes: int, spoilt: int, fault: str) -> None:
@@ -147,7 +149,7 @@ def test_weakened_filters_are_a_warning_once(caplog: pytest.LogCaptureFixture) -
 
 
 @pytest.mark.parametrize("trim", [4, 0.2], ids=["count", "share"])
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=effort(15, 30), deadline=None)
 @given(
     names=st.sampled_from(
         ["sign-guard+spectral", "sign-guard+multi-krum", "length+directions", "flame+norm", "sign-guard+flame"]

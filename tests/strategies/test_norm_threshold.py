@@ -20,7 +20,7 @@ from flwr_robustcomp.packing.spans import compress_spans
 from flwr_robustcomp.strategies import NormThreshold, RoundReport
 from flwr_robustcomp.strategies.norm_threshold import Weighting
 from tests.apps import Model, app, flat, gaussian_model, node
-from tests.compressors.samples import ALL, PACKINGS, rng
+from tests.compressors.samples import PACKINGS, SOME, rng
 from tests.strategies.rounds import MODEL, SAMPLING, answer, answers, ask, moved, q, updates
 
 XS = updates(11)
@@ -45,7 +45,7 @@ def test_nothing_trimmed_equals_the_mean(compressor: Compressor, granularity: Gr
 
 @pytest.mark.each_value
 @pytest.mark.parametrize("order", [1, 2, math.inf])
-@pytest.mark.parametrize("compressor", [c for c in ALL if c.embeds_norm and not c.wants_matrices], ids=repr)
+@pytest.mark.parametrize("compressor", [c for c in SOME if c.embeds_norm and not c.wants_matrices], ids=repr)
 def test_algorithm_2_drops_the_largest_compressed_norms(compressor: Compressor, order: float) -> None:
     strategy = NormThreshold(compressor=compressor, trim=3, norm_order=order, **SAMPLING)
     dense = [q(x, compressor, i) for i, x in enumerate(XS)]

@@ -16,7 +16,7 @@ from flwr_robustcomp.strategies import Policy, RobustCompressed
 from flwr_robustcomp.strategies.core import filtering as rule_checks
 from flwr_robustcomp.strategies.server_step import Momentum
 from tests.apps import gaussian_model
-from tests.compressors.samples import ALL, gaussian
+from tests.compressors.samples import SOME, gaussian
 from tests.strategies.rounds import SAMPLING, answer, answers, ask, moved, q, root_of, updates
 from tests.support.parts.filters import options_of
 from tests.support.parts.vectors import known
@@ -75,7 +75,7 @@ def test_a_chain_that_leaves_too_few_in_every_round_is_refused_before_the_run(fi
     RobustCompressed(compressor=L1Sign(), trim=2, filters="directions+spectral").check_nodes(7)  # one budget
 
 
-@pytest.mark.parametrize("compressor", [c for c in ALL if not c.wants_matrices], ids=repr)
+@pytest.mark.parametrize("compressor", [c for c in SOME if not c.wants_matrices], ids=repr)
 def test_every_compressor_can_be_filtered_by_inner_products(compressor: Compressor) -> None:
     strategy = RobustCompressed(compressor=compressor, trim=2, filters="multi-krum", **SAMPLING)
     dense = np.stack([q(x, compressor, i).double().numpy() for i, x in enumerate(XS)])
@@ -176,6 +176,7 @@ def test_a_sketch_of_more_than_the_model_is_the_whole() -> None:
     assert torch.equal(moved(whole, answers(whole, XS, L1Sign())), moved(sketched, answers(sketched, XS, L1Sign())))
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("compressor", [L1Sign(), TernGrad(), SparseTernary(k=5)], ids=repr)
 @pytest.mark.parametrize("filters", ["spectral", "multi-krum", "geometric-median", "nearest-neighbor-mixing+centred-clipping"])
 @pytest.mark.parametrize("scale", [1e150, 1e200, 1e300])

@@ -18,7 +18,8 @@ from flwr_robustcomp.errors import ConfigurationError, WireError
 from flwr_robustcomp.filters.base import check_trim, trim_of
 from flwr_robustcomp.filters.norm import shortest
 from flwr_robustcomp.strategies.replies.sort_norm import combine_norms, sort_norm
-from tests.compressors.samples import ALL, gaussian, rng
+from tests.compressors.samples import SOME, gaussian, rng
+from tests.support.effort import effort
 from tests.support.forged_payloads import Upward, forge
 
 norm_lists = st.lists(st.floats(0, 1e6), min_size=1, max_size=30)
@@ -79,7 +80,7 @@ def test_norms_that_overflow_together_are_infinite_and_trimmed_first(order: floa
 
 # -- what an update is sorted by ------------------------------------------------------------------------------------------
 
-EMBEDDING = [compressor for compressor in ALL if compressor.embeds_norm]
+EMBEDDING = [compressor for compressor in SOME if compressor.embeds_norm]
 
 
 def _shape(compressor: Compressor) -> tuple[int, ...]:
@@ -108,7 +109,7 @@ def _foreign(compressor: Compressor, data: st.DataObject) -> Payload:
 
 
 @pytest.mark.parametrize("compressor", EMBEDDING, ids=repr)
-@settings(max_examples=20)
+@settings(max_examples=effort(10, 20))
 @given(data=st.data(), share=st.floats(0, 2), order=st.sampled_from(NORM_ORDERS))
 def test_no_report_makes_a_payload_sort_below_its_own_length(
     compressor: Compressor, data: st.DataObject, share: float, order: float

@@ -8,6 +8,7 @@ from flwr_robustcomp import ConfigurationError, Identity, RobustCompressed
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.packing.layout import Layout
 from tests.strategies.rounds import MODEL, answer, ask, moved
+from tests.support.effort import effort
 
 D = Layout.of(MODEL).dim
 FIRST = 1000  # the node id of partition 0
@@ -165,4 +166,5 @@ def check_guarantee(seed):
 
 
 def test_no_counterexample_to_the_guarantee_by_weight():
-    assert sum(map(check_guarantee, range(300))) > 250
+    cases = effort(90, 300)
+    assert sum(map(check_guarantee, range(cases))) > cases * 5 / 6

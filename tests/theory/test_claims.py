@@ -14,13 +14,12 @@ from benchmarks.accuracy.remark_2 import METHODS, NODES, floor_of
 from flwr_robustcomp import theory
 from scripts.theory import CLAIMS, SLACK, UNBOUNDED, search
 from tests.support.claims.adversarial import projected, share_of
-from tests.support.effort import effort
 
 Claim = Callable[[np.random.Generator], float]
 
 
 @pytest.mark.parametrize("claim", CLAIMS, ids=lambda claim: claim.__name__)
-@settings(max_examples=effort(5, 15))
+@settings(max_examples=15)
 @given(seed=st.integers(0, 2**32 - 1))
 def test_no_adversary_gets_more_than_is_promised(claim: Claim, seed: int) -> None:
     assert claim(np.random.default_rng(seed)) <= 1 + SLACK

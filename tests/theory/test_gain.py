@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from benchmarks.accuracy.gains import table
@@ -31,6 +31,7 @@ from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.theory import CATALOGUE, label
 from flwr_robustcomp.theory.gain import SortRule, gain, typical_length
 from tests.compressors.samples import ALL, gaussian
+from tests.support.effort import effort
 from tests.support.forged_payloads import Upward, forge, longest
 
 RULES: list[SortRule] = ["reported", "larger", "compressed"]
@@ -73,6 +74,7 @@ def _longest_forged(compressor: Compressor, shape: tuple[int, ...]) -> float:
 
 
 @pytest.mark.parametrize("compressor", [c for c in ALL if not isinstance(getattr(c, "values", c), RotatedQuantizer)], ids=repr)
+@settings(max_examples=effort(8, 40))
 @given(seed=st.integers(0, 2**32 - 1), power=st.sampled_from([1, 5, 15]), upward=st.booleans())
 def test_no_other_payload_is_longer_than_the_forged_one(compressor: Compressor, seed: int, power: int, upward: bool) -> None:
     shape = (8, 9) if compressor.wants_matrices else (72,)

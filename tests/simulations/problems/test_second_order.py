@@ -71,7 +71,7 @@ def test_libsvm_files_come_from_a_folder(tmp_path: Path) -> None:
         LogisticRegression(2, 0, data="a9a")
 
 
-@pytest.mark.parametrize("attack", ["shifted-labels", "sign-flip"])
+@pytest.mark.parametrize("attack", ["shifted-labels", pytest.param("sign-flip", marks=pytest.mark.exhaustive)])
 def test_comrade_reaches_in_few_rounds_what_gradients_do_not(attack: str) -> None:
     problem = {"name": "logistic-regression", "regularization": 0.03, "replicated": True}
     scenario = Scenario.parse(
@@ -90,7 +90,7 @@ def test_comrade_reaches_in_few_rounds_what_gradients_do_not(attack: str) -> Non
     assert newton < 1e-6 < 1e-3 < gradient
 
 
-@pytest.mark.parametrize("attack", ["sign-flip", "gaussian-noise"])
+@pytest.mark.parametrize("attack", ["sign-flip", pytest.param("gaussian-noise", marks=pytest.mark.exhaustive)])
 def test_only_cubic_steps_leave_a_point_without_gradient(attack: str) -> None:
     def errors(training: str) -> list[float]:
         scenario = {

@@ -16,7 +16,7 @@ from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.simulations import InProcessGrid, Scenario, run_scenario, run_server_app
 from flwr_robustcomp.simulations.app import CLIENT_APP, server_app
 from flwr_robustcomp.simulations.runs.run import Engine, quiet_flower
-from flwr_robustcomp.simulations.scenario.setup import SCENARIO_STRATEGIES, byzantine_partitions, check_components
+from flwr_robustcomp.simulations.scenario.setup import SCENARIO_STRATEGIES, byzantine_partitions
 from flwr_robustcomp.strategies.flower.builtin import FLOWER_STRATEGIES
 from tests.optional import needs_byzfl
 from tests.simulations.kit import digits, small
@@ -111,6 +111,7 @@ def test_algorithm_1_runs_with_plain_signs(seed: int) -> None:
     assert [record["kept"] for record in records[1:]] == [32] * 60
 
 
+@pytest.mark.exhaustive
 def test_wrong_labels_on_digits_are_found_and_trimmed() -> None:
     fields = {
         "problem": {"name": "digits", "hidden": 32},
@@ -162,8 +163,15 @@ def test_the_server_app_refuses_a_scenario_that_cannot_be_run_before_it_asks_a_n
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.parametrize("compressor", COMPONENTS)
-@pytest.mark.parametrize("strategy", [pytest.param(n, marks=needs_byzfl) if n == "byzfl" else n for n in SCENARIO_STRATEGIES])
+@pytest.mark.parametrize(
+    ("strategy", "compressor"),
+    [
+        pytest.param(strategy, compressor, marks=[needs_byzfl] if strategy == "byzfl" else [])
+        for strategy in SCENARIO_STRATEGIES
+        # Flower's own get dense updates: with one compressor they see what they see with all.
+        for compressor in (["l1-sign"] if strategy in FLOWER_STRATEGIES and strategy != "fed-avg" else COMPONENTS)
+    ],
+)
 def test_strategies_and_compressors_fit_or_say_why_not(strategy: str, compressor: str) -> None:
     trims = {"norm-threshold": 3, "byz-ef21": 0, "fed-nl": 0, "node-momentum": 0, "robust-compressed": 0}
     params = {"trim": trims[strategy]} if strategy in trims else {}
@@ -178,9 +186,6 @@ def test_strategies_and_compressors_fit_or_say_why_not(strategy: str, compressor
         assert "\n" not in str(caught.value)
         return
     scenario = small(**fields)
-    if strategy in FLOWER_STRATEGIES and strategy != "fed-avg" and compressor != "l1-sign":
-        check_components(scenario)  # Flower's own get dense updates: with one compressor they see what they see with all
-        return
     records = run_scenario(scenario)
     assert (records[1]["kept"], records[1]["rejected"]) == (10 - trims.get(strategy, 0), {})
     assert np.isfinite(records[1]["error"])

@@ -80,6 +80,7 @@ def test_equal_cells_run_once(tmp_path: Path, runs: Runs) -> None:
     assert sum(done) == 6
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("torn", ["", '{"cell": "', '{"cell": "x", "round": 0, "error": 3'])
 @pytest.mark.parametrize("kept", [0, 1, 3])
 def test_an_incomplete_cell_is_run_again(tmp_path: Path, runs: Runs, kept: int, torn: str) -> None:

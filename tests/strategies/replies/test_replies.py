@@ -43,6 +43,7 @@ def test_what_has_no_sender_counts_as_the_strangers(name: str, kind: str) -> Non
     assert strategy.ledger.standings[STRANGERS].rejections == {Reason.UNREADABLE: 1}
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("kind", HOSTILE)
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_no_kind_ends_an_evaluation(name: str, kind: str) -> None:
@@ -139,6 +140,7 @@ def test_a_rejections_detail_is_one_short_printable_line(detail: str, reason: Re
     assert shown == Rejection(2, reason, shown).detail
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("kind", HOSTILE)
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_no_reply_writes_on_the_terminal(name: str, kind: str, caplog: pytest.LogCaptureFixture) -> None:
@@ -181,6 +183,7 @@ def _counting(record: ArrayRecord | ConfigRecord | MetricRecord, entries: dict[s
     return found
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("make", [ConfigRecord, MetricRecord, ArrayRecord])
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_of_a_million_entries_a_small_part_is_looked_at(name: str, make: Any) -> None:

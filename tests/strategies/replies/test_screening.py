@@ -28,6 +28,7 @@ def _strategy(kind: str) -> NormThreshold | Decompressed:
     return Decompressed(FedMedian(**SAMPLING), compressor=L1Sign())
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("name", HOSTILE)
 @pytest.mark.parametrize("kind", ["norm-threshold", "decompressed"])
 def test_a_hostile_reply_is_rejected_and_changes_nothing(name: str, kind: str) -> None:

@@ -96,6 +96,7 @@ def _told(values: list[Any], like: torch.Tensor) -> tuple[torch.Tensor, torch.Te
     return from_arrays(arrays)["x"], like
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize(
     "dtype",
     [

@@ -17,6 +17,7 @@ from flwr_robustcomp.compressors import Compressor, Drive, L1Sign, Sign, TopK
 from flwr_robustcomp.strategies import CompressedStrategy, Decompressed, NormThreshold, RobustCompressed, SignMajorityVote
 from flwr_robustcomp.strategies.streaming.stream import Stream
 from tests.strategies.rounds import SAMPLING, answers, updates
+from tests.support.effort import effort
 
 NODES = 9
 XS = updates(NODES)
@@ -70,7 +71,7 @@ def _bytes(arrays: ArrayRecord | None) -> Any:
 
 @pytest.mark.parametrize("name", MAKE)
 @given(data=st.data(), fates=st.lists(st.sampled_from(FATES), min_size=NODES, max_size=NODES))
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=effort(10, 40), deadline=None)
 def test_neither_the_order_of_arrival_nor_a_limit_of_memory_changes_anything(
     name: str, data: st.DataObject, fates: list[str]
 ) -> None:

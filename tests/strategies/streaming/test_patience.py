@@ -16,6 +16,7 @@ from flwr_robustcomp.strategies import NormThreshold, RoundReport
 from tests.apps import app
 from tests.strategies.rounds import MODEL, SAMPLING
 from tests.strategies.streaming.slow_grid import Clock, Delay, SlowGrid
+from tests.support.effort import effort
 
 POLLS = 1.05
 """Looking for replies lengthens a round by a twentieth at most."""
@@ -37,7 +38,7 @@ def _rounds(
     liars=st.lists(st.sampled_from([0.0, 1.0, 50.0, math.inf]), max_size=12),
     unit=st.sampled_from([0.1, 1.0, 60.0]),
 )
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=effort(30, 150), deadline=None)
 def test_a_minority_can_neither_hold_up_a_round_nor_shut_anybody_out(
     honest: list[float], liars: list[float], unit: float
 ) -> None:
@@ -77,7 +78,7 @@ class NoQueue(SlowGrid):
     seconds=st.lists(st.sampled_from([10.0, 10.0, 30.0, 70.0, 600.0]), min_size=1, max_size=13),
     arrivals=st.sampled_from([None, Arrivals(surplus=1), Arrivals(deadline=60.0), Arrivals(deadline=60.0, late="next")]),
 )
-@settings(max_examples=25, deadline=None, derandomize=True)
+@settings(max_examples=effort(12, 25), deadline=None, derandomize=True)
 def test_no_work_is_queued_on_a_busy_node(seconds, arrivals):
     with pytest.MonkeyPatch.context() as patch:
         reports = _rounds(
