@@ -38,9 +38,17 @@ NIGHTLY = "nightly"
 EXTRAS = "byzfl,data,simulation,test"
 
 TOUCHES = (
-    *("tests/flower", "tests/test_public_surface.py", "tests/test_quickstart.py", "tests/test_readme.py"),
-    *("tests/test_settings.py", "tests/test_wire.py", "tests/clients", "tests/checkpoints", "tests/strategies"),
-    *("tests/simulations/engines/test_in_process_grid.py", "tests/test_cli_install.py", "tests/compressors/test_entropy.py"),
+    "tests/checkpoints",
+    "tests/cli/test_cli_install.py",
+    "tests/clients",
+    "tests/compressors/coding/test_entropy.py",
+    "tests/flower",
+    "tests/integration/test_quickstart.py",
+    "tests/simulations/engines/test_in_process_grid.py",
+    "tests/strategies",
+    "tests/test_public_surface.py",
+    "tests/test_settings.py",
+    "tests/wire/test_wire.py",
 )
 """The tests that go through Flower's messages, grids, strategies and apps, and through the other dependencies."""
 
@@ -141,7 +149,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 0
     tests = _touching() if options.touches else ["tests"]
     failed = _pytest(python, *_SPREAD, "-m", "not processes and not deployment", *tests)
-    quickstart = _pytest(python, "-m", "processes", "-k", "quickstart-robust", "tests/test_quickstart.py")
+    quickstart = _pytest(python, "-m", "processes", "-k", "quickstart-robust", "tests/integration/test_quickstart.py")
     for what, status in (("tests", failed), ("flwr run on examples/quickstart-robust", quickstart)):
         print(f"Flower {version}, {what}: {'failed' if status else 'passed'}")
     return 1 if failed or quickstart else 0

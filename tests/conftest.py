@@ -28,7 +28,7 @@ import torch  # noqa: E402
 from hypothesis import HealthCheck, settings  # noqa: E402
 
 from flwr_robustcomp.flower import assume_identity  # noqa: E402
-from tests.command_line import Main, caller  # noqa: E402
+from tests.support.command_line import Main, caller  # noqa: E402
 from tests.support.effort import EXHAUSTIVE, MARKERS, effort, left_out  # noqa: E402
 
 torch.set_num_threads(1)

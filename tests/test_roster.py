@@ -7,7 +7,7 @@ from flwr_robustcomp import ConfigurationError, Identity, RobustCompressed, Sett
 from flwr_robustcomp.cli import app
 from flwr_robustcomp.observers import Recorder
 from flwr_robustcomp.roster import Site, load_roster
-from tests.strategies.test_weighting import FIRST, SIZES, similar, step_of
+from tests.strategies.core.test_weighting import FIRST, SIZES, similar, step_of
 
 ID = 18446744073709551557
 

@@ -31,8 +31,8 @@ from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import Adam, Momentum
 from flwr_robustcomp.strategies.flower.builtin import FLOWER_STRATEGIES, NEED_CLIENTS
 from flwr_robustcomp.wire import MODEL_ARRAY, stype_of
-from tests.apps import app, gaussian_model, node, replied, request
-from tests.optional import needs_byzfl
+from tests.support.apps import app, gaussian_model, node, replied, request
+from tests.support.optional import needs_byzfl
 
 GOOD: dict[str, Any] = {
     "learning-rate": 0.1,

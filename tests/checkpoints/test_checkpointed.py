@@ -33,7 +33,7 @@ from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import Adam, ByzEF21, ByzFL, Momentum
 from tests.checkpoints.kit import APP, NODES, SAMPLING, START, Stopped, client_app, play, told
-from tests.optional import HAS_BYZFL
+from tests.support.optional import HAS_BYZFL
 from tests.support.parts.strategies import installed
 
 Q = QSGD(levels=2)

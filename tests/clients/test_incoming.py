@@ -15,7 +15,7 @@ from flwr_robustcomp.downlink import Form
 from flwr_robustcomp.downlink.records import HEADER, HELD, RESEND, Header, Held, Resend, change_record, snapshot_record
 from flwr_robustcomp.downlink.replica import Replica, change_to
 from flwr_robustcomp.flower import addressed, envelope
-from tests.apps import Model, gaussian_model, node
+from tests.support.apps import Model, gaussian_model, node
 
 MODEL = {"weight": torch.linspace(-1, 1, 900).reshape(30, 30), "bias": torch.ones(3), "count": torch.tensor(5)}
 

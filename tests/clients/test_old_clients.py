@@ -24,8 +24,8 @@ from flwr_robustcomp.flower import addressed, envelope
 from flwr_robustcomp.old_api import FIT_CONFIG, FIT_METRICS, FIT_MODEL, FIT_REPLY
 from flwr_robustcomp.packing.spans import DELTA_METRIC
 from flwr_robustcomp.strategies import NormThreshold
-from tests.apps import Model, app, node, replied, request
-from tests.old_apps import MODEL, NDArrays, client_app, in_old_api
+from tests.support.apps import Model, app, node, replied, request
+from tests.support.old_apps import MODEL, NDArrays, client_app, in_old_api
 
 STEP = [np.linspace(-2, 3, 12, dtype=np.float32).reshape(3, 4), np.full(4, 0.25, dtype=np.float32)]
 NAMED = {str(i): torch.from_numpy(array) for i, array in enumerate(MODEL)}

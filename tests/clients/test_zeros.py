@@ -15,7 +15,7 @@ from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.packing import Granularity
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.runs.run import quiet_flower
-from tests.apps import Model, app
+from tests.support.apps import Model, app
 from tests.support.effort import effort
 from tests.support.parts.compressors import TRAINING
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from tests.deployment.deployment import Deployment, Node, Run, wait_for
 from tests.deployment.relay import Relay, Traffic
-from tests.quickstart import ROBUST
+from tests.support.quickstart import ROBUST
 
 __all__ = ["COORDINATES", "ROUNDS", "Played", "Stories", "app_folder", "play"]
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from tests.deployment.deployment import Deployment, Node, wait_for
 from tests.deployment.relay import Traffic
-from tests.quickstart import ROBUST
+from tests.support.quickstart import ROBUST
 
 __all__ = ["PACKED", "ROLES", "ROUNDS", "Outcome", "play"]
 

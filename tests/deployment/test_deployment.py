@@ -10,8 +10,8 @@ import pytest
 from flwr_robustcomp import Policy
 from tests.deployment.relay import RECORD_OVERHEAD
 from tests.deployment.scenario import COORDINATES, PACKED, ROLES, ROUNDS, Outcome, play
-from tests.quickstart import ROBUST, run_in_process
 from tests.simulations.kit import nothing_left_running
+from tests.support.quickstart import ROBUST, run_in_process
 
 pytestmark = pytest.mark.deployment
 

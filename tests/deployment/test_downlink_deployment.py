@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from tests.deployment.downlink_scenario import ASLEEP, COORDINATES, NAMES, ROUNDS, Stories, app_folder, play
-from tests.quickstart import run_in_process
 from tests.simulations.kit import nothing_left_running
+from tests.support.quickstart import run_in_process
 
 pytestmark = pytest.mark.deployment
 

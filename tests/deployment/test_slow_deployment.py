@@ -13,8 +13,8 @@ import pytest
 
 from tests.deployment.deployment import Deployment, wait_for
 from tests.deployment.downlink_scenario import Played
-from tests.quickstart import ROBUST
 from tests.simulations.kit import nothing_left_running
+from tests.support.quickstart import ROBUST
 
 pytestmark = pytest.mark.deployment
 

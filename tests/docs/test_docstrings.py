@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import flwr_robustcomp
-from tests.optional import has_package_of
+from tests.support.optional import has_package_of
 
 PACKAGES = ("clients", "compressors", "filters", "observers", "strategies")
 PUBLIC = ("flwr_robustcomp", *(f"flwr_robustcomp.{name}" for name in PACKAGES))

@@ -16,10 +16,10 @@ from flwr_robustcomp.component import flatten
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.suite import Suite
-from tests.apps import app, gaussian_model
 from tests.docs.blocks import PAGES, ROOT, Block, blocks_of
 from tests.docs.commands import agrees, check, lines, run
-from tests.test_quickstart import difference
+from tests.integration.test_quickstart import difference
+from tests.support.apps import app, gaussian_model
 
 COMMANDS_RUN = {"docs/tutorial.md", "docs/operations.md", "docs/extending.md"}
 """Pages whose `robustcomp` commands are run, in a folder that holds the files that their blocks name."""

@@ -20,8 +20,8 @@ from flwr_robustcomp.flower.announced import Most, announced
 from flwr_robustcomp.flower.grids import PassingGrid
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies.streaming.grid import Downloads, Overdue
-from tests.apps import app
 from tests.flower.superlink import Superlink
+from tests.support.apps import app
 
 PAUSE = 0.1
 """Seconds between two tries of Flower's for a missing object. It gives up after 500 of them, later than these tests do."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.optional import HAS_BYZFL
+from tests.support.optional import HAS_BYZFL
 
 COMMON = 'nodes = 10\nbyzantine = 2\nproblem = { name = "least-squares", samples = 80, dimension = 12 }\n'
 HONEST = COMMON.replace("byzantine = 2", "byzantine = 0")

@@ -20,7 +20,7 @@ from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.packing.spans import compress_spans
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import TrustedRoot
-from tests.apps import Model, gaussian_model
+from tests.support.apps import Model, gaussian_model
 
 MODEL = gaussian_model(0)
 

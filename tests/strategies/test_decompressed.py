@@ -16,8 +16,8 @@ from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.packing import Granularity, Packing
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies import Decompressed
-from tests.apps import flat, gaussian_model
 from tests.strategies.rounds import MODEL, SAMPLING, answer, answers, ask, moved, q, updates
+from tests.support.apps import flat, gaussian_model
 
 XS = updates(9)
 INNER: list[Any] = [

@@ -13,9 +13,9 @@ from flwr_robustcomp.clients import CompressionMod
 from flwr_robustcomp.compressors import Compressor, L1Sign, TopK
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies import NormThreshold
-from tests.apps import Model, app, node
 from tests.compressors.samples import DTYPE_LIST, PACKINGS
 from tests.strategies.rounds import SAMPLING, ask
+from tests.support.apps import Model, app, node
 
 NODES = 5
 

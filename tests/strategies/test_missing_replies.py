@@ -18,8 +18,8 @@ from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import Arrivals, NormThreshold, Reason, Rejection, RobustCompressed
-from tests.apps import app, minus
 from tests.strategies.rounds import MODEL, SAMPLING, answer, answers, updates
+from tests.support.apps import app, minus
 from tests.support.effort import effort
 
 ROUNDS = 14

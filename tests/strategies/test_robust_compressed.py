@@ -15,9 +15,9 @@ from flwr_robustcomp.filters import FILTERS, Filter, NormClipping, Spectral, Vec
 from flwr_robustcomp.strategies import Policy, RobustCompressed
 from flwr_robustcomp.strategies.core import filtering as rule_checks
 from flwr_robustcomp.strategies.server_step import Momentum
-from tests.apps import gaussian_model
 from tests.compressors.samples import SOME, gaussian
 from tests.strategies.rounds import SAMPLING, answer, answers, ask, moved, q, root_of, updates
+from tests.support.apps import gaussian_model
 from tests.support.parts.filters import options_of
 from tests.support.parts.vectors import known
 

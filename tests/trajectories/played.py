@@ -14,7 +14,7 @@ from torch import Tensor
 from flwr_robustcomp import from_arrays, to_arrays
 from flwr_robustcomp.clients.node import partition_of
 from flwr_robustcomp.simulations import InProcessGrid
-from tests.apps import Model
+from tests.support.apps import Model
 from tests.trajectories.problem import NODES
 
 Train = Callable[[int, Model, Message], Model]

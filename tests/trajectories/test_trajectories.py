@@ -19,7 +19,7 @@ from flwr_robustcomp import CompressionMod, LowRank, Packing, RandomK, TopK
 from flwr_robustcomp.clients import PAGE, ClientMomentum, wants_full_batch
 from flwr_robustcomp.clients.node import round_of
 from flwr_robustcomp.strategies import ByzEF21, FedNL, NodeMomentum
-from tests.apps import Model
+from tests.support.apps import Model
 from tests.trajectories.played import distances, played
 from tests.trajectories.problem import EACH, NODES, gradient, hessian, minimum, rows
 

@@ -29,8 +29,8 @@ from flwr_robustcomp.simulations.runs.run import quiet_flower
 from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions, check_components, make_strategy
 from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
 from flwr_robustcomp.strategies.nodes.history import RunHistory
-from tests.apps import app, replied
 from tests.simulations.kit import digits, small, snapshot, training_messages
+from tests.support.apps import app, replied
 from tests.support.effort import effort
 from tests.support.parts.compressors import COMPONENTS
 

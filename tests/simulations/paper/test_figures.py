@@ -15,7 +15,7 @@ from flwr_robustcomp.simulations.paper import figures
 from flwr_robustcomp.simulations.paper.figures import FIGURES, PAIRS, reproduce
 from flwr_robustcomp.simulations.paper.step_size import inverse_smoothness
 from flwr_robustcomp.simulations.scenario.setup import SCENARIO_STRATEGIES
-from tests.command_line import Main
+from tests.support.command_line import Main
 
 SETTINGS = {
     "nodes",

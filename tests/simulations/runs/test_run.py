@@ -18,9 +18,9 @@ from flwr_robustcomp.simulations.app import CLIENT_APP, server_app
 from flwr_robustcomp.simulations.runs.run import Engine, quiet_flower
 from flwr_robustcomp.simulations.scenario.setup import SCENARIO_STRATEGIES, byzantine_partitions
 from flwr_robustcomp.strategies.flower.builtin import FLOWER_STRATEGIES
-from tests.optional import needs_byzfl
 from tests.simulations.kit import digits, small
 from tests.support.effort import effort
+from tests.support.optional import needs_byzfl
 from tests.support.parts.compressors import COMPONENTS
 
 SEEDS = effort([0], [0, 1])

@@ -1,8 +1,8 @@
 """`robustcomp trial`, and apps in `robustcomp compare`."""
 
 from flwr_robustcomp.records.curves import read_curves
-from tests.command_line import caller
 from tests.simulations.trial.tiny_app import write_app
+from tests.support.command_line import caller
 
 
 def contents(folder):

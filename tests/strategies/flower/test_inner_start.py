@@ -20,7 +20,7 @@ from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies.flower.builtin import attributes
 from flwr_robustcomp.strategies.flower.stateful import stateful
 from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD
-from tests.apps import app, gaussian_model
+from tests.support.apps import app, gaussian_model
 
 MODEL = gaussian_model(0)
 

@@ -27,7 +27,6 @@ from flwr_robustcomp.compressors import Compressor, Drive, Identity, L1Sign, Top
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.strategies.old_api.decompressed_fit import DecompressedFit
 from flwr_robustcomp.strategies.old_api.strategy import OldStrategy
-from tests.old_apps import MODEL, Client, client_app, parameters, run
 from tests.strategies.old_api.old_rounds import (
     HOSTILE,
     OURS,
@@ -41,6 +40,7 @@ from tests.strategies.old_api.old_rounds import (
     packing,
     wrapped,
 )
+from tests.support.old_apps import MODEL, Client, client_app, parameters, run
 
 INNER: dict[str, Callable[[], Strategy]] = {
     "FedAvg": lambda: FedAvg(**options()),

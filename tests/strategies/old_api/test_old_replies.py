@@ -17,7 +17,6 @@ from flwr_robustcomp.errors import ConfigurationError, QuorumError
 from flwr_robustcomp.strategies import NormThreshold, Policy
 from flwr_robustcomp.strategies.old_api.decompressed_fit import DecompressedFit
 from flwr_robustcomp.strategies.old_api.strategy import OldStrategy
-from tests.old_apps import MODEL, client_app, parameters, run
 from tests.strategies.old_api.old_rounds import (
     HOSTILE,
     OK,
@@ -33,6 +32,7 @@ from tests.strategies.old_api.old_rounds import (
     told,
     wrapped,
 )
+from tests.support.old_apps import MODEL, client_app, parameters, run
 
 
 class NodeLess(Proxy):

@@ -17,8 +17,8 @@ from flwr_robustcomp.compressors import L1Sign
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import NormThreshold
 from flwr_robustcomp.strategies.old_api.strategy import OldStrategy
-from tests.old_apps import MODEL, client_app, in_old_api, parameters, run
 from tests.strategies.old_api.old_rounds import OURS, evaluated, manager, told
+from tests.support.old_apps import MODEL, client_app, in_old_api, parameters, run
 
 
 @pytest.mark.parametrize("make", OURS.values(), ids=OURS)

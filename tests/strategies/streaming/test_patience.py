@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 from flwr_robustcomp import Arrivals, CompressionMod, to_arrays
 from flwr_robustcomp.compressors import Identity
 from flwr_robustcomp.strategies import NormThreshold, RoundReport
-from tests.apps import app
 from tests.strategies.rounds import MODEL, SAMPLING
 from tests.strategies.streaming.slow_grid import Clock, Delay, SlowGrid
+from tests.support.apps import app
 from tests.support.effort import effort
 
 POLLS = 1.05

@@ -13,8 +13,8 @@ from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower.grids import PassingGrid
 from flwr_robustcomp.observers import Board
 from flwr_robustcomp.simulations import InProcessGrid
-from tests.apps import app
 from tests.strategies.streaming.slow_grid import SlowGrid
+from tests.support.apps import app
 
 MODEL = to_arrays({"w": torch.randn(3000, generator=torch.Generator().manual_seed(0))})
 APP = app(lambda w: {"w": w["w"] / 2}, [CompressionMod(L1Sign())])
