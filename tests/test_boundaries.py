@@ -39,7 +39,7 @@ READS_BYTES = {
         *("compressors/coding/bits.py", "compressors/coding/entropy.py", "compressors/coding/ternary.py"),
         *("compressors/coding/levels.py", "compressors/_rotated.py", "compressors/coding/positions.py"),
     },
-    "torch.frombuffer": {"compressors/coding/values.py"},
+    "torch.frombuffer": {"compressors/coding/values.py", "strategies/research/node_vectors.py"},
     "np.load": {_FOLDER},
     "torch.load": set(),
     "pickle.load": set(),

@@ -16,6 +16,7 @@ from flwr_robustcomp._internal.files import replace_file
 from flwr_robustcomp.compressors.coding import entropy
 from flwr_robustcomp.observers import MLflow
 from flwr_robustcomp.simulations import InProcessGrid
+from flwr_robustcomp.strategies.research.node_vectors import VectorMemory
 
 
 @pytest.mark.parametrize(
@@ -49,6 +50,15 @@ def test_a_federation_runs_without_constriction_and_the_default_needs_no_substit
         strategy.start(grid, ArrayRecord({"w": torch.zeros(60, 128)}), num_rounds=3)
     assert [len(report.kept) + len(report.trimmed) for report in strategy.reports] == [5, 5, 5]
     assert warning.called == (codec != "default")
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_vectors_go_to_disk_without_reopening_a_temporary_file(dtype):
+    memory, vector = VectorMemory(0), torch.arange(100, dtype=dtype)
+    memory.expect(1, vector.nbytes, "vectors")
+    with mock.patch.object(sys, "platform", "win32"), mock.patch("torch.from_file", side_effect=RuntimeError("in use")):
+        mapped = memory.put(vector)
+    assert mapped is not vector and torch.equal(mapped, vector)
 
 
 def test_a_file_is_replaced_once_another_program_has_closed_it(tmp_path, monkeypatch):

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+import mmap
+import sys
 import tempfile
 from abc import abstractmethod
 from collections.abc import Mapping
@@ -100,6 +102,8 @@ def _mapped(vector: Tensor) -> Tensor:
         rest = values_in_bytes(vector)
         while rest:  # a system writes two gigabytes at a time
             rest = rest[file.write(rest) :]
+        if sys.platform == "win32":  # cannot open a temporary file a second time; it is deleted with its last mapping
+            return torch.frombuffer(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY), dtype=vector.dtype)
         # Torch closes its file once it is mapped. Python's mmap keeps it open, and a process may open about a thousand.
         return torch.from_file(file.name, shared=False, size=vector.numel(), dtype=vector.dtype)
 
