@@ -76,7 +76,7 @@ def _shell(block):
     printed = ""
     for words in lines(block.text):
         check(words)
-        if words[0] == "robustcomp" and block.page in COMMANDS_RUN:
+        if words[0] == "robustcomp" and block.page in COMMANDS_RUN and words[1] != "report":  # slow, and tested elsewhere
             printed += run(words)
     return printed
 
