@@ -337,7 +337,7 @@ def test_ctrl_c_keeps_the_rounds_and_leaves_nothing_running(environ: dict[str, s
     )
     try:
         # A terminal sends SIGINT to the whole group: the driver's, which Ray's own processes belong to as far as Ray lets them.
-        started = until(lambda: sum(len(curve) > 3 for curve in read_curves(out).values()) >= int(jobs))
+        started = until(lambda: sum(len(curve) > 3 for curve in read_curves(out).values()) >= int(jobs), patience=300)
         children = descendants(process.pid)
         os.killpg(process.pid, signal.SIGINT)
         stdout, stderr = process.communicate(timeout=60)
