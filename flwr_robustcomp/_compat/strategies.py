@@ -57,7 +57,7 @@ def adapt_aggregate_train(cls: Any) -> None:
             return inherited(round_, state)  # ``cls`` is a mixin
         raise NotImplementedError(f"{type(self).__name__} must define aggregate to call super().aggregate_train")
 
-    overrides = not cls.aggregate_train.__module__.startswith("flwr_robustcomp.")
+    overrides = not str(cls.aggregate_train.__module__).startswith("flwr_robustcomp.")
     if overrides and getattr(cls.aggregate, "__isabstractmethod__", False):
         cls.aggregate = aggregate
 

@@ -227,7 +227,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         super().__init_subclass__(**options)
         adapt_aggregate_train(cls)
         for name in ("configure_train", "configure_evaluate"):
-            if not (method := getattr(cls, name)).__module__.startswith("flwr_robustcomp."):
+            if not str((method := getattr(cls, name)).__module__).startswith("flwr_robustcomp."):
                 setattr(cls, name, _tracking(method, training=name == "configure_train"))
 
     def __init__(
