@@ -13,6 +13,7 @@ _FIRST: dict[str, dict[str, Any]] = {
     "byzfl": {"length_screen": 0, "seed": 0},
     "l1-sign": {"plus_zero": True},
     "qsgd": {"levels": 16, "contraction": True, "bucket": 0},
+    "random-k": {"legacy_draws": True},
     "robust-compressed": {"trim": 0, "filters": "spectral", "length_screen": 0, "seed": 0},
     "sign": {"plus_zero": True},
     "tern-grad": {"contraction": True, "bucket": 0},

@@ -49,7 +49,7 @@ def _as_json(value: object) -> Any:
     if isinstance(value, tuple | list):
         return [_as_json(entry) for entry in value]
     if dataclasses.is_dataclass(value):
-        names = ["name", *(field.name for field in dataclasses.fields(value) if field.repr)]
+        names = ["name", *(field.name for field in dataclasses.fields(value) if field.repr or not is_user_code(value))]
         return {name: _as_json(getattr(value, name)) for name in names if hasattr(value, name)}
     return "set"
 

@@ -43,6 +43,8 @@ class RandomK(Sparsified):
         Let all nodes of a round keep the same entries, which follow from ``seed`` and the round.
     seed : int
         Seed of the shared mask, in [0, 2**64), equal on all nodes.
+    legacy_draws : bool
+        Draw the positions of version 0.1.0, to repeat its runs. They have the same distribution.
 
     Attributes
     ----------
@@ -73,6 +75,7 @@ class RandomK(Sparsified):
     unbiased: bool = False
     shared: bool = False
     seed: int = 0
+    legacy_draws: bool = field(default=False, repr=False)
     round_: int = field(default=0, init=False)
 
     name: ClassVar[str] = "random-k"
@@ -101,6 +104,7 @@ class RandomK(Sparsified):
         check_sparsity(type(self).__name__, self.k, self.ratio)
         require(isinstance(self.seed, int) and 0 <= self.seed < 2**64, "seed", self.seed, "an integer in [0, 2**64)")
         require(self.shared or self.seed == 0, "seed", self.seed, "0 unless the choice is shared")
+        require(not (self.shared and self.legacy_draws), "legacy_draws", True, "false where the choice is shared")
 
     def for_round(self, round_: int) -> Self:
         """Return this compressor with the shared choice of a round."""
@@ -171,8 +175,9 @@ class RandomK(Sparsified):
         if not self.shared:
             seed = int(cast(np.random.Generator, rng).integers(0, 2**64, dtype=np.uint64))
         k = self.kept(flat.numel())
-        positions = torch.from_numpy(drawn_positions(seed, k, flat.numel()))
-        return (k, int(self.unbiased), seed), values_to_bytes(flat[positions])
+        draw, form = (distinct_positions, _BY_KEYS) if self.legacy_draws else (drawn_positions, 0)
+        positions = torch.from_numpy(draw(seed, k, flat.numel()))
+        return (k, form | self.unbiased, seed), values_to_bytes(flat[positions])
 
     @property
     def _shared_seed(self) -> int:

@@ -75,6 +75,7 @@ SCENARIOS = {
     "momentum": {"client_momentum": 0.9, "error_feedback": True, "compressor": {"name": "top-k", "k": 4}},
     "qsgd": {"compressor": "qsgd"},
     "tern-grad": {"compressor": "tern-grad"},
+    "random-k": {"compressor": {"name": "random-k", "k": 4}},
     "filters": {"strategy": {**_ROBUST, "trim": 2}},
     "default-trim": {"strategy": _ROBUST, "attack": "scaling"},
     "no-trim": {"strategy": {**_ROBUST, "trim": 0}, "attack": "scaling"},

@@ -17,6 +17,7 @@ from tests.releases import stored
     [
         ("caecbb0", "qsgd", 'compressor = { name = "qsgd", levels = 16, contraction = true, bucket = 0 }'),
         ("caecbb0", "tern-grad", 'compressor = { name = "tern-grad", contraction = true, bucket = 0 }'),
+        ("caecbb0", "random-k", "compressor.legacy_draws = true"),
         ("caecbb0", "signs-of-zeros", 'compressor = { name = "l1-sign", plus_zero = true }'),
         ("caecbb0", "default-trim", 'strategy = { trim = 0, filters = "spectral", length_screen = 0 }'),
         ("6b03885", "drive-of-zeros", 'compressor = { name = "non-zeros", values = "drive" }'),
@@ -27,8 +28,7 @@ from tests.releases import stored
 def test_an_upgrade_step_of_the_changelog_gives_the_former_curve(release, name, step):
     assert f"`{step}`" in (Path(__file__).parents[2] / "CHANGELOG.md").read_text("utf-8")
     fields, former = release.scenarios[name]["fields"], pytest.approx(release.scenarios[name]["curve"], rel=1e-5)
-    changes = tomllib.loads(step)
-    changes["strategy"] = fields["strategy"] | changes.get("strategy", {})
+    changes = {field: table if "name" in table else fields[field] | table for field, table in tomllib.loads(step).items()}
     assert stored.curve(run_scenario(Scenario.parse(fields))) != former
     assert stored.curve(run_scenario(Scenario.parse(fields | changes))) == former
 
