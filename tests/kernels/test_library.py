@@ -5,12 +5,15 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import weakref
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 
 from flwr_robustcomp import ConfigurationError, kernels
+from flwr_robustcomp.compressors.ops.sparse import accumulate_entries
 from flwr_robustcomp.kernels import build, library
 
 
@@ -59,3 +62,13 @@ def test_parts_cover_every_coordinate_once(size: int, threads: int, monkeypatch:
 
     kernels.in_parts(work, size, steps=1 << 40)
     assert seen == [1] * size
+
+
+def test_a_sparse_sum_keeps_its_arrays_alive_while_the_kernel_reads_them(monkeypatch):
+    alive = []
+    monkeypatch.setattr(kernels, "address", weakref.ref)
+    monkeypatch.setattr(
+        kernels, "kernel", lambda name: lambda *args: alive.extend(a() is not None for a in args if callable(a))
+    )
+    accumulate_entries(torch.zeros(4), [(np.array([1]), np.array([2.0]))], [0.5])
+    assert alive == [True] * 4

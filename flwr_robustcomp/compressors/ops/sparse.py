@@ -187,5 +187,5 @@ def accumulate_entries(out: Tensor, entries: Iterable[Entries], weights: Sequenc
         if add is None:
             target[positions] += weight * values
         else:
-            place, value, by = kernels.address(positions), kernels.address(values), kernels.address(np.array([weight]))
-            add(kernels.address(target), place, value, positions.size, by)
+            factor = np.array([weight])  # named, so that it outlives the call
+            add(*map(kernels.address, (target, positions, values)), positions.size, kernels.address(factor))
