@@ -85,6 +85,9 @@ docs: $(DOCS_READY) ## Build the documentation site into out/site; it is read wi
 	@$(BIN)/python -m mkdocs build --strict --site-dir $(abspath $(OUT))/site
 	@echo "site: $(OUT)/site/index.html"
 
+docs-serve: $(DOCS_READY) ## Show the documentation site on localhost:8000 while you write
+	@$(BIN)/python -m mkdocs serve
+
 docs-release: $(DOCS_READY) ## Add the documentation of this version to the branch gh-pages, beside that of older ones; pushes nothing
 	@PATH="$(CURDIR)/$(BIN):$$PATH" mike deploy --update-aliases "$$(sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)" latest
 	@PATH="$(CURDIR)/$(BIN):$$PATH" mike set-default latest
