@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 import numpy as np
 import numpy.typing as npt
 
-__all__ = ["Weights", "counted_shares", "explained_lengths", "relative_sizes"]
+__all__ = ["Weights", "counted_shares", "explained_lengths", "relative_sizes", "weight_budget"]
 
 _Floats = npt.NDArray[np.float64]
 _Indices = npt.NDArray[np.intp]
@@ -16,6 +17,9 @@ _ROUNDING = 1e-9
 _EXPONENTS = np.linspace(0, 1, 101)
 _HONEST_SPREAD = 0.4
 """Of log lengths: an update 1.5 times off the fit begins to count as an outlier."""
+
+_NEARLY_EVEN = 1.25
+"""The largest ratio of a size to the mean in a split that counts as even."""
 
 _WIDEST = 2.0**20
 """The largest ratio of a size to the median that explains length; it keeps products of rescaled updates finite."""
@@ -67,6 +71,17 @@ class Weights:
         """
         survived = np.where(self.trusted, 1.0, counted_shares(rows))
         return (survived * self.shares / (self.shares[survived > 0].sum() or 1.0))[None, :], survived
+
+
+def weight_budget(fraction: float, sizes: Iterable[float]) -> float:
+    """Return the share of a federation's weight that a trim of this fraction of its nodes stands for.
+
+    In a nearly even split it covers the largest nodes too. Otherwise one example above the mean would exempt one node of five
+    from all filters.
+    """
+    positive = [size for size in sizes if size]
+    excess = max(positive) * len(positive) / sum(positive) if positive else 1.0
+    return fraction * excess if excess <= _NEARLY_EVEN and fraction * excess < 0.5 else fraction
 
 
 def counted_shares(rows: _Floats) -> _Floats:

@@ -24,6 +24,7 @@ from flwr_robustcomp.filters import Beside, Bounds, Filter, Matrix, Norm, Vector
 from flwr_robustcomp.filters.base import check_trim, trim_of
 from flwr_robustcomp.filters.chains import own_budgets
 from flwr_robustcomp.filters.vectors import specimen
+from flwr_robustcomp.filters.weights import weight_budget
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.randomness import secret_seed
@@ -337,7 +338,7 @@ class RobustCompressed(CompressedStrategy):
     def _check_coverage(self, sizes: Mapping[int, float], m: int) -> None:
         if self._trims and m >= FEWEST_DEFENDED:
             trim = max(trim_of(trim, m) for trim in self._trims)
-            self._warn("uncovered", uncovered_warning(sizes, self.roster, trim / m))
+            self._warn("uncovered", uncovered_warning(sizes, self.roster, weight_budget(trim / m, sizes.values())))
 
     def _warn(self, topic: str, warning: str | None) -> None:
         """Log the first warning on a topic."""

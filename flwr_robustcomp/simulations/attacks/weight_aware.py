@@ -12,7 +12,7 @@ from torch import Tensor
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import Beside, Matrix, Vectors
 from flwr_robustcomp.filters.chains import chain_as_left
-from flwr_robustcomp.filters.weights import Weights, explained_lengths
+from flwr_robustcomp.filters.weights import Weights, explained_lengths, weight_budget
 from flwr_robustcomp.simulations.attacks.base import Seen
 from flwr_robustcomp.simulations.attacks.search import Unseen, believed_trim, gram_of
 
@@ -48,7 +48,7 @@ class WeightAware(Unseen):
         honest, h = seen.honest, len(seen.honest)
         sizes = np.maximum(np.array(seen.sizes or [1] * seen.m, dtype=np.float64), 1.0)
         shares = sizes / sizes.sum()
-        budget = believed_trim(seen, self.trim) / seen.m * max(1.0, seen.total_size / sizes.sum())
+        budget = weight_budget(believed_trim(seen, self.trim) / seen.m, sizes) * max(1.0, seen.total_size / sizes.sum())
         weights = Weights(shares, np.array(seen.trusted or [False] * seen.m), budget)
         norms = _lengths(torch.cat([honest, seen.own])).flatten().double().numpy()
         scales = explained_lengths(norms, sizes)

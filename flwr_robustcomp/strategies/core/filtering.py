@@ -20,7 +20,7 @@ from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.filters.chains import Walk, walk
 from flwr_robustcomp.filters.length import length_limit, overlong
 from flwr_robustcomp.filters.vectors import centred, specimen
-from flwr_robustcomp.filters.weights import Weights, explained_lengths, relative_sizes
+from flwr_robustcomp.filters.weights import Weights, explained_lengths, relative_sizes, weight_budget
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.packing import Packing
 from flwr_robustcomp.roster import Roster
@@ -140,7 +140,7 @@ class WeightedUpdates:
             return cls(round_.nodes, norms, np.ones_like(norms), None)
         scales = explained_lengths(np.minimum(norms, LONGEST), sizes) if rescale else np.ones_like(norms)
         shares = np.maximum(sizes / sizes.sum(), np.finfo(float).tiny)
-        budget = trim / len(round_) * sum(federation.values()) / float(sizes.sum())
+        budget = weight_budget(trim / len(round_), federation.values()) * sum(federation.values()) / float(sizes.sum())
         return cls(round_.nodes, norms, scales, Weights(shares, trusted, budget))
 
     @property

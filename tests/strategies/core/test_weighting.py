@@ -6,6 +6,7 @@ import torch
 
 from flwr_robustcomp import ConfigurationError, Identity, RobustCompressed
 from flwr_robustcomp.filters.base import trim_of
+from flwr_robustcomp.filters.weights import weight_budget
 from flwr_robustcomp.packing.layout import Layout
 from tests.strategies.rounds import MODEL, answer, ask, moved
 from tests.support.effort import effort
@@ -142,7 +143,7 @@ def check_guarantee(seed):
     rng = np.random.default_rng(seed)
     m = int(rng.integers(3, 13))
     sizes = np.ceil(rng.lognormal(5, rng.uniform(0.1, 2), m)).astype(int)
-    shares, budget = sizes / sizes.sum(), trim_of(0.2, m) / m
+    shares, budget = sizes / sizes.sum(), weight_budget(trim_of(0.2, m) / m, sizes)
     byzantine = []
     for node in np.argsort(sizes) if seed % 2 else rng.permutation(m):
         if 2 * (len(byzantine) + 1) < m and shares[[*byzantine, node]].sum() <= budget:
@@ -168,3 +169,12 @@ def check_guarantee(seed):
 def test_no_counterexample_to_the_guarantee_by_weight():
     cases = effort(90, 300)
     assert sum(map(check_guarantee, range(cases))) > cases * 5 / 6
+
+
+@pytest.mark.parametrize("sizes", [[288, 288, 287, 287, 287], [115, 100, 100, 95, 90]])
+def test_a_nearly_even_split_is_defended_at_its_largest_node_too(sizes):
+    rows = 1 + 0.1 * np.random.default_rng(0).standard_normal((5, D))
+    rows[0] *= -4
+    even, uneven = (step_of(strategy_of(declared), rows).mean() for declared in ([100] * 5, sizes))
+    assert even > 0.4
+    assert uneven == pytest.approx(even, abs=0.1)
