@@ -37,6 +37,8 @@ def test_links_paths_and_names_of_a_page(page):
     assert [link for link in links if not resolves(link, ROOT / page)] == []
     paths = re.findall(rf"`((?:{'|'.join(FOLDERS)})/[\w./-]+|\w+/[\w/]+\.py)`", text)
     assert [path for path in paths if not (ROOT / path).exists() and not (PACKAGE / path).exists()] == []
+    for target in re.findall(r"`make ([\w-]+)", text):
+        assert f"\n{target}:" in read(ROOT / "Makefile"), target
     modules = [ROOT / name.replace(".", "/") for name in re.findall(r"python -m (\w+\.[\w.]+)", read(ROOT / page))]
     assert [path for path in modules if not path.is_dir() and not path.with_suffix(".py").exists()] == []
     for name in re.findall(r"`(\w+\.[\w.]+)(?<!\.py)`", text):
