@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import shlex
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -86,7 +87,7 @@ def compare_command(
             console.out.print(table)
     for finding in findings:
         say("", finding.sentence, f"  picture: {finding.picture}")
-    say("", f"Every round of every run: {out / ROUNDS_FILE}")
+    say("", f"For an HTML report: robustcomp report {shlex.quote(str(out))}", f"Every round of every run: {out / ROUNDS_FILE}")
 
 
 def _say_what_would_run(cells: Mapping[str, Sequence[SuiteCell]], out: Path) -> None:

@@ -148,14 +148,15 @@ def number(value: float | None) -> float:
 
 
 @contextmanager
-def interruptible(folder: Path) -> Iterator[None]:
+def interruptible(folder: Path, *, resumes: bool = False) -> Iterator[None]:
     """Turn Ctrl-C into one line that says where the rounds recorded so far are."""
     from flwr_robustcomp.records.curves import ROUNDS_FILE
 
     try:
         yield
     except KeyboardInterrupt:
-        fail(f"interrupted; the rounds so far are in {folder / ROUNDS_FILE}", INTERRUPTED)
+        hint = "; the same command resumes" if resumes else ""
+        fail(f"interrupted; the rounds so far are in {folder / ROUNDS_FILE}{hint}", INTERRUPTED)
 
 
 class Bar:

@@ -6,6 +6,7 @@ import importlib.util
 import math
 import shlex
 import sys
+import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -21,7 +22,6 @@ from flwr_robustcomp.errors import require
 
 if TYPE_CHECKING:
     from flwr_robustcomp.simulations.report.trial import Verdict
-    from flwr_robustcomp.simulations.trial.plan import Trial
 
 __all__ = ["trial_command"]
 
@@ -41,6 +41,7 @@ def trial_command(
 ) -> None:
     """Measure what your own Flower app gains and loses with the plugin, and print the diff that adds it."""
     from flwr_robustcomp.flower.apps import parse_run_config
+    from flwr_robustcomp.records.curves import read_curves
     from flwr_robustcomp.simulations.comparison.compare import compare
     from flwr_robustcomp.simulations.records.provenance import note_start
     from flwr_robustcomp.simulations.report import report
@@ -57,19 +58,25 @@ def trial_command(
     say(f"Running the first round of {folder.name} as it is ...")
     trial = plan(app, nodes, seeds)
     failure = None
-    with interruptible(out):
+    with interruptible(out, resumes=True):
         note_start(out, sys.argv[1:], {SUITE: trial.suite})
-        jobs = _announce(trial, out, jobs)
+        facts, recorded = trial.facts, read_curves(out)
+        left = [cell.scenario for cell in trial.suite.cells() if len(recorded.get(cell.scenario.key, ())) <= facts.rounds]
+        say(f"{facts.strategy}, {facts.dimension:,} parameters, judged by {trial.app.metric} after round {facts.rounds}.")
+        parallel = _announce(len(left), facts.rounds * facts.round_seconds, jobs, "round")
         notes = trial.notes(requirement())
         replace_file(out / NOTES_FILE, notes.model_dump_json(indent=1).encode())
         for recipe, diff in notes.diffs.items():
             replace_file(out / f"{recipe}.diff", diff.encode())
-        with Bar("trial", trial.suite.size * trial.facts.rounds) as bar:
-            # Alone and first: an app that fails late by itself fails once.
-            run_cells([trial.suite.cells()[0].scenario], out, advance=bar.advance)
-            bar.advance(-trial.facts.rounds)  # `compare` counts that run again
+        if left and left[0] == trial.suite.cells()[0].scenario:
+            # The app as it is, alone: if it fails late, it fails once. And a whole run shows the cost of its set-up.
+            began = time.monotonic()
+            with Bar("first run", facts.rounds) as bar:
+                run_cells(left[:1], out, advance=bar.advance)
+            parallel = _announce(len(left) - 1, time.monotonic() - began, jobs, "run")
+        with Bar("trial", trial.suite.size * facts.rounds) as bar:
             try:
-                compare({SUITE: trial.suite}, out, jobs=jobs, ray_address=ray_address, advance=bar.advance)
+                compare({SUITE: trial.suite}, out, jobs=parallel, ray_address=ray_address, advance=bar.advance)
             except SweepError as error:
                 failure = error
     if verdict := verdict_of(read_study(out)):
@@ -84,19 +91,14 @@ def trial_command(
         raise failure
 
 
-def _announce(trial: Trial, out: Path, jobs: int | None) -> int:
-    """Say what will run and for how long; return the number of runs at a time."""
-    from flwr_robustcomp.records.curves import read_curves
+def _announce(runs: int, run_seconds: float, jobs: int | None, basis: str) -> int:
+    """Estimate the duration of the remaining runs; return how many go at a time."""
     from flwr_robustcomp.simulations.report.trial import duration
 
-    facts, recorded = trial.facts, read_curves(out)
-    left = sum(len(recorded.get(cell.scenario.key, ())) <= facts.rounds for cell in trial.suite.cells())
-    run_seconds = facts.rounds * facts.round_seconds
-    jobs = jobs or (cores() if left * run_seconds > _WORTH_RAY and importlib.util.find_spec("ray") else 1)
-    say(f"{facts.strategy}, {facts.dimension:,} parameters, {facts.rounds} rounds, judged by {trial.app.metric}.")
-    if left:
-        estimate = duration(math.ceil((1 + math.ceil((left - 1) / jobs)) * run_seconds))
-        say(f"{left} of {trial.suite.size} runs to go, {jobs} at a time: about {estimate}. Ctrl-C keeps finished runs.")
+    jobs = jobs or (cores() if runs * run_seconds > _WORTH_RAY and importlib.util.find_spec("ray") else 1)
+    if runs:
+        estimate = duration(math.ceil(math.ceil(runs / jobs) * run_seconds))
+        say(f"Runs to go: {runs}, {jobs} at a time. About {estimate}, judging by the first {basis}.")
     return jobs
 
 
@@ -106,15 +108,17 @@ def _print_verdict(verdict: Verdict) -> None:
         typer.echo()
         for line in verdict.diff.removesuffix("\n").split("\n"):  # not through rich, which would expand tabs
             typer.secho(line, fg={"+": "green", "-": "red"}.get(line[:1]))
-    first, *others = verdict.table.header
-    columns = (Column(name.replace(" ", "\n"), justify="right", no_wrap=name != others[-1], overflow="fold") for name in others)
-    table = Table(Column(first, no_wrap=True), *columns, box=None, pad_edge=False)
-    for row in verdict.table.rows:
-        table.add_row(*map(Text, row), style="bold" if row[0] == verdict.recipe else None)
+    for source in verdict.tables:
+        first, *others = source.header
+        columns = (Column(name, justify="right", overflow="fold") for name in others)
+        table = Table(Column(first, no_wrap=True), *columns, box=None, pad_edge=False)
+        for row in source.rows:
+            table.add_row(*row, style="bold" if row[0] == verdict.recipe else None)
+        console.out.print(f"\n{source.caption}", table)
     findings = Table.grid(Column(no_wrap=True), Column(), padding=(0, 2))
     for card in verdict.findings:
         findings.add_row(card.label, Text.assemble((f"{card.headline}. ", "bold"), card.words))
-    for part in ("", table, Text(verdict.table.caption, "dim"), "", Text(verdict.headline, "bold"), "", findings):
+    for part in ("", Text(verdict.headline, "bold"), "", findings):
         console.out.print(part)
     if verdict.caveat:
         say("", f"{verdict.caveat}")

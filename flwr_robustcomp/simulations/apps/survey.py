@@ -21,7 +21,7 @@ from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.simulations.apps.folder import digest, read_manifest
 from flwr_robustcomp.simulations.apps.metric import choose_metric
 from flwr_robustcomp.simulations.apps.nodes import Call, by_kind
-from flwr_robustcomp.simulations.apps.session import Session, Stop
+from flwr_robustcomp.simulations.apps.session import AppError, Session, Stop
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED, FlowerApp
 from flwr_robustcomp.stock import optimiser_of
@@ -116,9 +116,13 @@ class _Probe(Session):
         server_seconds = time.monotonic() - self._round_began - sum(call.wall for call in calls)
         self._round_began = time.monotonic()
         self._reported |= {key: value for key, value in record.items() if key.startswith(("server.", "nodes."))}
-        for call in calls:  # Flower tolerates an app without @app.evaluate
+        for call in sorted(calls, key=lambda call: call.partition):  # Flower tolerates an app without @app.evaluate
             if call.error is not None and (call.kind == "train" or not self._reported):
-                raise self.failure(call.error, f" to {call.kind} on node {call.partition} of {self.scenario.nodes}")
+                failure = self.failure(call.error, f" to {call.kind} on node {call.partition} of {self.scenario.nodes}")
+                working = [other.partition for other in calls if other.kind == call.kind and other.error is None]
+                if working and max(working) < call.partition:
+                    raise AppError(f"{failure}; lower nodes work, so try --nodes {max(working) + 1}")
+                raise failure
         if not record["round"] or not self._reported:
             return
         require(record["kept"] > 0, "the number of nodes that the app trains", 0, "at least 1")

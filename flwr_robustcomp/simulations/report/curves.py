@@ -151,9 +151,7 @@ def _traffic(section: Section) -> Table:
         up = statistics.fmean(one.up for one in volumes)
         downs = [one.down for one in volumes if one.down is not None]
         down = f"{statistics.fmean(downs) / 1e6:,.3g}" if len(downs) == len(volumes) else MISSING
-        asked = own[0].records[:2][-1].get("asked")  # an app samples by itself
-        asked = asked if isinstance(asked, int) and asked else own[0].cell.scenario.asked
-        update = up / (asked * max(1, len(own[0].records) - 1))
+        update = up / (own[0].asked * max(1, len(own[0].records) - 1))
         bits = MISSING if section.dimension is None else f"{8 * update / section.dimension:.3g}"
         final = str(_final(section, own))
         rows.append([section.name_of(setting), name, compressor, f"{update:,.0f}", bits, f"{up / 1e6:,.3g}", down, final])

@@ -7,12 +7,13 @@ message, are the same with and without the plugin, and cancel.
 from __future__ import annotations
 
 import math
+import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass
 
 from flwr_robustcomp.records.record import RoundRecord
 
-__all__ = ["Saving", "cpu_seconds", "saving"]
+__all__ = ["Saving", "cpu_seconds", "saving", "total"]
 
 
 @dataclass(frozen=True)
@@ -43,15 +44,18 @@ class Saving:
 
 def saving(stock: Sequence[RoundRecord], plugin: Sequence[RoundRecord], import_seconds: float) -> Saving:
     """Compare two runs of an app. A SuperNode starts a process for each message, which imports the plugin anew."""
-    fewer_bytes = _total(stock, "link_bytes") - _total(plugin, "link_bytes")
-    added = cpu_seconds(plugin) - cpu_seconds(stock) + import_seconds * _total(plugin, "exchanges")
+    fewer_bytes = total(stock, "link_bytes") - total(plugin, "link_bytes")
+    rounds = sum("seconds" in record for record in plugin)
+    added = rounds * (cpu_seconds(plugin) - cpu_seconds(stock)) + import_seconds * total(plugin, "exchanges")
     return Saving(8 * fewer_bytes / 1e6, added)
 
 
 def cpu_seconds(records: Sequence[RoundRecord], parts: Sequence[str] = ("node", "server")) -> float:
-    """Return a run's processor time; by default that of one node's mods and of the strategy."""
-    return math.fsum(record.get("seconds", {}).get(part) or 0 for record in records for part in parts)
+    """Return the processor time of the median round, which leaves out warm-up; by default of a node's mods and the strategy."""
+    rounds = [math.fsum(record["seconds"].get(part) or 0 for part in parts) for record in records if "seconds" in record]
+    return statistics.median_low(rounds or [0.0])
 
 
-def _total(records: Sequence[RoundRecord], field: str) -> float:
+def total(records: Sequence[RoundRecord], field: str) -> float:
+    """Sum a field over the rounds."""
     return math.fsum(value for record in records if isinstance(value := record.get(field), int | float))

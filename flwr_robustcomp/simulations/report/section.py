@@ -46,6 +46,12 @@ class Run:
     projects: bool | None = None
 
     @property
+    def asked(self) -> int:
+        """The nodes that a round asks. An app samples by itself, so its records say."""
+        recorded = self.records[:2][-1].get("asked")
+        return recorded if isinstance(recorded, int) and recorded > 0 else self.cell.scenario.asked
+
+    @property
     def is_dense_average(self) -> bool:
         """Whether it is FedAvg without compression, or an unchanged app, which everything else is held against."""
         scenario = self.cell.scenario

@@ -6,7 +6,7 @@ import math
 import statistics
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from pydantic import BaseModel, Field
 
@@ -14,10 +14,11 @@ from flwr_robustcomp.records.traffic import volume
 from flwr_robustcomp.simulations.report.cards import Card
 from flwr_robustcomp.simulations.report.estimate import Estimate
 from flwr_robustcomp.simulations.report.filtering import filtered
-from flwr_robustcomp.simulations.report.link_time import Saving, cpu_seconds, saving
+from flwr_robustcomp.simulations.report.link_time import Saving, cpu_seconds, saving, total
 from flwr_robustcomp.simulations.report.section import Run, Section, Study
 from flwr_robustcomp.simulations.report.study import read_document
 from flwr_robustcomp.simulations.report.tables import Table
+from flwr_robustcomp.simulations.report.words import join
 from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED
 from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK
 
@@ -37,12 +38,12 @@ class Notes(BaseModel):
 
 @dataclass(frozen=True)
 class Verdict:
-    """The conclusion, the findings and the diff for the best recipe, and a table of all."""
+    """The conclusion, the findings and the diff for the best recipe, and tables of all."""
 
     recipe: str
     headline: str
     findings: Sequence[Card]
-    table: Table
+    tables: Sequence[Table]
     diff: str
     caveat: str
 
@@ -55,7 +56,7 @@ class _Outcome:
         self._sign = 1 if section.better == "higher" else -1
         finals = {attack: _final(section, section.of(strategy=name, attack=attack)) for _, attack in section.settings}
         self.clean = finals.pop(NO_ATTACK)
-        self.attack, self.worst = min(finals.items(), key=lambda item: self.score(item[1]))
+        self.attacked, self.worst = finals, min(finals.values(), key=self.score)
         self.up = statistics.fmean(volume(run.records).up for run in self.runs)
         self.down = statistics.fmean(volume(run.records).down or 0 for run in self.runs)
         rounds = [record for run in self.runs for record in run.records]
@@ -67,8 +68,8 @@ class _Outcome:
         return -math.inf if final.diverged else self._sign * final.mean
 
     def cpu(self, *parts: str) -> float:
-        """Return seconds a round; the median seed's, because a process's first run warms it up."""
-        return statistics.median(cpu_seconds(run.records, parts) / run.cell.scenario.rounds for run in self.runs)
+        """Return the seconds of the median round."""
+        return cpu_seconds([record for run in self.runs for record in run.records], parts)
 
     def saving(self, stock: _Outcome, import_seconds: float) -> Saving:
         pairs = zip(stock.runs, self.runs, strict=False)
@@ -94,12 +95,14 @@ def verdict_of(study: Study) -> Verdict | None:
     best = _choose(recipes, stock)
     trade = best.saving(stock, notes.import_seconds)
     quality, defence, timing = _quality(best, stock), _defence(best, stock), _timing(trade)
+    if best is not recipes[0] and (default := _quality(recipes[0], stock)).verdict != "holds":
+        quality = replace(quality, words=f'{quality.words} "{recipes[0].name}": {default.headline}.')
     findings = [quality, defence, _traffic(best, stock), _processor(best, stock, notes), _trimmed(best), timing]
     headline = _headline(best.name, quality, defence, trade)
     if not _learns(section, stock):
         headline = f"No verdict: the unchanged app's {section.metric} does not improve. Give it more rounds with --run-config."
-    table = _table(section, stock, recipes, notes)
-    return Verdict(best.name, headline, findings, table, notes.diffs.get(best.name, ""), notes.caveats.get(best.name, ""))
+    tables = [_results(section, stock, recipes), _costs(stock, recipes, notes)]
+    return Verdict(best.name, headline, findings, tables, notes.diffs.get(best.name, ""), notes.caveats.get(best.name, ""))
 
 
 def _final(section: Section, runs: Sequence[Run]) -> Estimate:
@@ -154,12 +157,26 @@ def _quality(best: _Outcome, stock: _Outcome) -> Card:
     return Card("Quality", f"{size} {'better' if gain > 0 else 'worse'}" if gain else "the same", words, colour)
 
 
+def _attacks_lost(best: _Outcome, stock: _Outcome) -> list[str]:
+    """Return the attacks that cost a recipe more than twice the tolerance."""
+    floor = best.score(best.clean) - 2 * _tolerance(stock.clean)
+    return [attack for attack, final in best.attacked.items() if final.diverged or best.score(final) < floor]
+
+
 def _defence(best: _Outcome, stock: _Outcome) -> Card:
-    words = f"That is under {best.attack}. The worst for {stock.name}: {_shown(stock.worst)}, under {stock.attack}."
-    helps = best.score(best.worst) > stock.score(stock.worst) + 2 * _tolerance(stock.clean)
-    if helps and len(best.runs) > 1 and _hidden(best.worst, stock.worst):
-        helps, words = False, f"{words} The seeds' spread hides the difference."
-    return Card("Under attack", f"{_shown(best.worst)} at worst", words, "holds" if helps else "beaten")
+    margin, lost = 2 * _tolerance(stock.clean), _attacks_lost(best, stock)
+    by_result: dict[str, list[str]] = {}
+    for attack, final in best.attacked.items():
+        gain = best.score(final) - stock.score(stock.attacked[attack])
+        result = "better" if gain > margin else "worse" if gain < -margin else "level"
+        if result != "level" and len(best.runs) > 1 and _hidden(final, stock.attacked[attack]):
+            result += ", within the seeds' spread,"
+        by_result.setdefault(result, []).append(attack)
+    words = f"Against {stock.name}: {'; '.join(f'{result} under {join(names)}' for result, names in by_result.items())}."
+    if lost:
+        words = f"It does not hold under {join(lost)}. {words}"
+    colour = "beaten" if "better" not in by_result else "none" if lost or "worse" in by_result else "holds"
+    return Card("Under attack", f"{_shown(best.worst)} at worst", words, colour)
 
 
 def _traffic(best: _Outcome, stock: _Outcome) -> Card:
@@ -173,11 +190,12 @@ def _traffic(best: _Outcome, stock: _Outcome) -> Card:
 
 def _processor(best: _Outcome, stock: _Outcome, notes: Notes) -> Card:
     node, server = (best.cpu(part) - stock.cpu(part) for part in ("node", "server"))
+    imports = notes.import_seconds * total(best.runs[0].records, "exchanges") / best.runs[0].cell.scenario.rounds
     words = (
-        f"{_signed(node)} on a node, whose own work takes {duration(stock.cpu('app'))}, and {_signed(server)} on the server. "
-        f"A SuperNode also imports the plugin for each message: {_signed(notes.import_seconds)}."
+        f"{_signed(imports)} because a SuperNode imports the plugin for each message, {_signed(node)} for compression, "
+        f"and {_signed(server)} on the server. A node's own work takes {duration(stock.cpu('app'))}."
     )
-    return Card("Processor time", f"{_signed(node + server)} a round", words)
+    return Card("Processor time", f"{_signed(imports + node + server)} a round", words)
 
 
 def _trimmed(best: _Outcome) -> Card:
@@ -192,39 +210,50 @@ def _timing(trade: Saving) -> Card:
     gains = {speed: trade.seconds(speed) for speed in (_SLOW_LINK, _FAST_LINK)}
     ends = [f"{duration(gain)} {'sooner' if gain > 0 else 'later'} at {speed} Mbit/s" for speed, gain in gains.items()]
     words = f"At equal rounds, a deployed run ends an estimated {' and '.join(ends)}."
-    return Card("Saves time", _links(trade), words, "holds" if trade.break_even >= _SLOW_LINK else "beaten")
+    if gains[_SLOW_LINK] <= 0:
+        words += f" It saves time {_links(trade)}."
+    return Card(
+        "Run time",
+        f"shorter {_links(trade)}" if gains[_SLOW_LINK] > 0 else f"longer at {_SLOW_LINK} Mbit/s",
+        words,
+        "holds" if trade.break_even >= _SLOW_LINK else "beaten",
+    )
 
 
 def _headline(recipe: str, quality: Card, defence: Card, trade: Saving) -> str:
-    defends, faster = defence.verdict == "holds", trade.break_even >= _SLOW_LINK
+    defends, faster = defence.verdict != "beaten", trade.break_even >= _SLOW_LINK
     if quality.verdict == "beaten":
         unless = " unless you expect attackers" if defends else ""
         return f'The plugin does not pay at this number of rounds{unless}: its best recipe, "{recipe}", loses quality.'
     if quality.verdict == "none":
         return f'Undecided: the best recipe, "{recipe}", ends {quality.headline}, which may be chance. Try more --seeds.'
+    timing = f"saves time {_links(trade)}" if faster else f"makes a run slower at {_SLOW_LINK} Mbit/s or more"
     if not defends and not faster:
-        return f'The plugin does not pay here: "{recipe}" gains nothing under attack, and no time at {_SLOW_LINK} Mbit/s.'
+        return f'The plugin does not pay here: "{recipe}" gains nothing clear under attack, and {timing}.'
+    attacks = {"holds": "holds under these attacks", "none": "helps against some attacks only"}
+    defending = attacks.get(defence.verdict, "gains nothing clear under attack")
     if not faster:
-        return f'Take "{recipe}" for its defence. It keeps the quality, but saves no time at {_SLOW_LINK} Mbit/s or more.'
-    attacks = "and does better under attack" if defends else "but does no better under attack"
-    return f'Take "{recipe}": it keeps the quality, saves time {_links(trade)}, {attacks}.'
+        return f'Take "{recipe}" only for its defence: it keeps the quality and {defending}, but {timing}.'
+    return f'Take "{recipe}": it keeps the quality, {timing}, and {defending}.'
 
 
-def _table(section: Section, stock: _Outcome, recipes: Sequence[_Outcome], notes: Notes) -> Table:
-    def row(outcome: _Outcome) -> list[str]:
-        cells = [outcome.name, _shown(outcome.clean), _shown(outcome.worst), _size(outcome.up), _size(outcome.down)]
-        if outcome is stock:
-            return [*cells, "", ""]
-        return [*cells, f"{outcome.trimmed.total() / outcome.updates:.0%}", _links(outcome.saving(stock, notes.import_seconds))]
+def _costs(stock: _Outcome, recipes: Sequence[_Outcome], notes: Notes) -> Table:
+    rows = [[stock.name, _size(stock.up), _size(stock.down), "", ""]]
+    for recipe in recipes:
+        trimmed, trade = recipe.trimmed.total() / recipe.updates, recipe.saving(stock, notes.import_seconds)
+        rows.append([recipe.name, _size(recipe.up), _size(recipe.down), f"{trimmed:.0%}", _links(trade)])
+    return Table("costs", "A run without attack", ["recipe", "up", "down", "honest trimmed", "saves time"], rows, labels=1)
 
+
+def _results(section: Section, stock: _Outcome, recipes: Sequence[_Outcome]) -> Table:
     scenario, seeds = stock.runs[0].cell.scenario, len(stock.runs)
     caption = (
         f"{scenario.app.metric if scenario.app else section.metric} after round {scenario.rounds}, {section.better} is better; "
         f"{section.settings[-1][0]} of {scenario.nodes} nodes Byzantine under attack; "
         + (f"mean ± half the range of {seeds} seeds" if seeds > 1 else "one seed")
     )
-    header = ["recipe", "no attack", "worst attack", "up", "down", "honest trimmed", "saves time"]
-    return Table("verdict", caption, header, [row(outcome) for outcome in (stock, *recipes)], labels=1)
+    rows = [[outcome.name, *map(_shown, (outcome.clean, *outcome.attacked.values()))] for outcome in (stock, *recipes)]
+    return Table("results", caption, ["recipe", "no attack", *stock.attacked], rows, labels=1)
 
 
 def _shown(final: Estimate) -> str:
@@ -236,11 +265,11 @@ def _shown(final: Estimate) -> str:
 
 
 def _links(trade: Saving) -> str:
-    return {0.0: "on no link", math.inf: "on any link"}.get(trade.break_even) or f"below {_rounded(trade.break_even)} Mbit/s"
+    return {0.0: "on no link", math.inf: "on any link"}.get(trade.break_even) or f"below {_rounded(trade.break_even, 1)} Mbit/s"
 
 
-def _rounded(value: float) -> str:
-    return f"{float(f'{value:.2g}'):,g}"
+def _rounded(value: float, digits: int = 2) -> str:
+    return f"{float(f'{value:.{digits}g}'):,g}"
 
 
 def _size(size: float) -> str:

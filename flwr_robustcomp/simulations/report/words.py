@@ -73,6 +73,8 @@ def _has_clean(section: Section) -> bool:
 
 def _subjects(section: Section) -> list[str]:
     """Return whose fate the summary tells: the first defence of the suite, and norm thresholding if it is another."""
+    if section.cells[0].scenario.app:  # the user chooses among all of them
+        return section.strategies
     rows = {cell.group.strategy: cell.scenario.strategy for cell in section.cells}
     norm = [row for row, made in rows.items() if made.name == "norm-threshold" and made.params.get("trim", 0) not in (0, "0")]
     first = section.strategies[0]
@@ -158,15 +160,15 @@ def cost_in_words(section: Section) -> list[str]:
     texts = []
     for compressor in section.compressors:
         sizes = [
-            record["bytes"] / run.cell.scenario.asked
+            record["bytes"] / run.asked
             for run in section.of(compressor=compressor)
             for record in run.records[1:]
             if record.get("bytes")
         ]
         if sizes:
             size = math.fsum(sizes) / len(sizes)
-            times = quantity(dense / size, None) if dense >= size else "no"
-            texts.append(f"{size:,.0f} with {compressor} ({times} times less)")
+            times = f"{quantity(dense / size, None)} times less" if dense >= size else "no saving"
+            texts.append(f"{size:,.0f} with {compressor} ({times})")
     return (
         [f"One update of {section.dimension:,} coordinates takes {dense:,} bytes as float32: {join(texts)}."] if texts else []
     )

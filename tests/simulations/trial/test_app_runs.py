@@ -94,6 +94,7 @@ def test_an_app_may_evaluate_every_few_rounds(tmp_path):
     [
         ({"import os": "import absent_library"}, {}, "dependency.*task.py:1.*absent_library"),
         ({'print("training")': "1 / node"}, {}, "node 0.*task.py:9.*ZeroDivisionError"),
+        ({'print("training")': "'abcd'[node]"}, {}, "--nodes 4"),
         ({"task.np.save": "raise SystemExit"}, {}, "by itself.*server.py:12"),
         ({"FedAvg(": "FedAvg(fraction_evaluate=0.0"}, {}, "no metric"),
         ({"FedAvg(": "FedAvg(min_available_nodes=7"}, {}, "nodes.*7"),

@@ -34,7 +34,8 @@ def test_bytes_decide_only_among_accurate_and_robust_recipes(tmp_path):
     ("recipe", "words"),
     [
         (([0.9, 0.9, 0.9], 0.9, 10), "below 800 Mbit/s"),
-        (([0.9, 0.9, 0.9], 0.9, 10**8), "no time"),
+        (([0.9, 0.9, 0.9], 0.9, 10**8), "slower"),
+        (([0.9, 0.9, 0.9], 0.6, 10), "some attacks"),
         (([0.8, 0.81, 0.8], 0.8, 10), "not pay"),
         (([None, 0.9, 0.9], 0.8, 10), "not pay"),
         (([0.8, 0.92, 0.89], 0.8, 10), "--seeds"),
@@ -49,3 +50,5 @@ def test_saved_time():
     stock = [{"link_bytes": 11e6, "exchanges": 2, "seconds": {"app": 50, "server": 1}}]
     plugin = [{"link_bytes": 1e6, "exchanges": 2, "seconds": {"app": 60, "node": 2, "server": 0.5}}]
     assert saving(stock, plugin, import_seconds=0.25).seconds(10) == 8 - 2
+    warming_up = {**plugin[0], "seconds": {"node": 99}}
+    assert saving(3 * stock, [warming_up, *plugin, *plugin], import_seconds=0.25).seconds(10) == 3 * 6
