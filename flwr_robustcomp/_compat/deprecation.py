@@ -9,7 +9,7 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any, TypeVar
 
-__all__ = ["FORMER_MODULES", "Alias", "removed_names", "warn", "with_members"]
+__all__ = ["FORMER_MODULES", "REMOVED_NAMES", "Alias", "removed_names", "warn", "with_members"]
 
 Class = TypeVar("Class", bound=type)
 
@@ -42,6 +42,7 @@ FORMER_MODULES = {
     "strategies.flower_builtin": "strategies.flower.builtin",
     "strategies.ledger": "strategies.nodes.ledger",
     "strategies.metrics": "strategies.replies.metrics",
+    "strategies.norm_filter": "_compat.helpers",
     "strategies.receiver": "strategies.replies.receiver",
     "strategies.reply_size": "strategies.replies.common",
     "strategies.sampling": "strategies.nodes.sampling",
@@ -49,11 +50,51 @@ FORMER_MODULES = {
 }
 """Module paths of version 0.1.0, and their successors."""
 
-_NAMES = {
-    "filters.base": {"chain": ("filters:chain", "filters.chain")},
-    "strategies.aggregation": {"weighted_sum": ("_compat.strategies:weighted_sum", "Round.sum")},
+REMOVED_NAMES = {
+    "checkpoints.strategy_state": {
+        "Stateful": "strategies.flower.stateful:Stateful",
+        "state_of": "_compat.helpers:state_of Checkpointed",
+    },
+    "clients.client_momentum": {
+        "MOMENTUM_RECORD": "_compat.helpers:MOMENTUM_RECORD MOMENTUM",
+        "load_momentum": "_compat.helpers:load_momentum MOMENTUM.load",
+        "momentum_record": "clients.mods.momentum:MOMENTUM.kept",
+    },
+    "clients.error_feedback": {
+        "RESIDUAL_RECORD": "_compat.helpers:RESIDUAL_RECORD RESIDUAL",
+        "load_residual": "clients.mods.compression:RESIDUAL.load",
+        "residual_record": "clients.mods.compression:RESIDUAL.kept",
+        "store_residual": "_compat.helpers:store_residual RESIDUAL.kept",
+    },
+    "clients.node": {"tell_delta": "clients.node:report_delta"},
+    "component": {
+        "construct": "component:build",
+        "flattened": "component:flatten",
+        "loaded": "component:find_subclass",
+        "member": "component:resolve",
+        "nested": "component:unflatten",
+    },
+    "compressors.base": {"NORM_ORDERS": "compressors:NORM_ORDERS"},
+    "compressors.bits": {
+        "accumulate_block_signs": "compressors.ops.signs:accumulate_block_signs",
+        "accumulate_signs": "compressors.ops.signs:accumulate_signs",
+    },
+    "filters.base": {"chain": "filters:chain"},
+    "layout": {"Granularity": "packing:Granularity", "check_granularity": "_compat.helpers:check_granularity Packing"},
+    "simulations.setup": {"make_compressor": "_compat.helpers:make_compressor make_packing"},
+    "strategies.aggregation": {"weighted_sum": "_compat.strategies:weighted_sum Round.sum"},
+    "strategies.evaluation": {"median_metrics": "strategies.replies.metrics:median_metrics"},
+    "strategies.norm_threshold": {"Norm": "strategies.norm_threshold:NormSource"},
+    "strategies.replies": {
+        "Metrics": "strategies.replies.common:Metrics",
+        "Rejected": "strategies.replies.common:Rejected",
+        "rejections": "strategies.replies.common:rejections",
+        "sender": "strategies.replies.common:sender",
+        "shown": "strategies.replies.common:shown",
+    },
+    "strategies.screening": {"Metrics": "strategies.replies.common:Metrics"},
 }
-"""By released module and name: where it is now, and what replaces it."""
+"""By released module and name: where it is now, and then what replaces it, if that differs."""
 
 
 def warn(old: str, new: str) -> None:
@@ -110,10 +151,10 @@ def removed_names(module: str) -> dict[str, Callable[[str], Any]]:
     """Return what a released module's namespace needs to serve its removed names: a ``__getattr__``, or nothing."""
 
     def find(name: str) -> Any:
-        if name not in _NAMES[module]:
+        if name not in REMOVED_NAMES[module]:
             raise AttributeError(f"module 'flwr_robustcomp.{module}' has no attribute {name!r}")
-        path, new = _NAMES[module][name]
-        warn(f"{module}.{name}", new)
+        path, _, new = REMOVED_NAMES[module][name].partition(" ")
+        warn(f"{module}.{name}", new or path.replace(":", "."))
         return pkgutil.resolve_name(f"flwr_robustcomp.{path}")
 
-    return {"__getattr__": find} if module in _NAMES else {}
+    return {"__getattr__": find} if module in REMOVED_NAMES else {}

@@ -6,10 +6,10 @@ import importlib
 import sys
 from collections.abc import Sequence
 from importlib.abc import Loader, MetaPathFinder
-from importlib.machinery import ModuleSpec
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
 
-from flwr_robustcomp._compat.deprecation import FORMER_MODULES, removed_names, warn
+from flwr_robustcomp._compat.deprecation import FORMER_MODULES, REMOVED_NAMES, removed_names, warn
 
 __all__ = ["MOVED", "install"]
 
@@ -212,15 +212,30 @@ MOVED = {
 """Released path to current path."""
 
 
+class _WithRemovedNames(SourceFileLoader):
+    """Loads a module that is still in its place, and adds the names that it has lost."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        super().exec_module(module)
+        vars(module).update(removed_names(self.name.removeprefix(_PREFIX)))
+
+
 class _Redirect(MetaPathFinder, Loader):
     def find_spec(self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        moved = fullname.startswith(_PREFIX) and fullname.removeprefix(_PREFIX) in MOVED | FORMER_MODULES
-        return ModuleSpec(fullname, self) if moved else None
+        if not fullname.startswith(_PREFIX):
+            return None
+        name = fullname.removeprefix(_PREFIX)
+        if name in MOVED or name in FORMER_MODULES:
+            return ModuleSpec(fullname, self)
+        spec = PathFinder.find_spec(fullname, path) if name in REMOVED_NAMES else None
+        if spec is not None and isinstance(spec.loader, SourceFileLoader):
+            spec.loader = _WithRemovedNames(fullname, spec.loader.path)
+        return spec
 
     def exec_module(self, module: ModuleType) -> None:
         path = module.__name__.removeprefix(_PREFIX)
         if path in FORMER_MODULES:
-            warn(module.__name__, _PREFIX + FORMER_MODULES[path])
+            warn(module.__name__, _PREFIX + ("filters.Norm" if path == "strategies.norm_filter" else FORMER_MODULES[path]))
         target = importlib.import_module(_PREFIX + (MOVED | FORMER_MODULES)[path])
         vars(target).update(removed_names(path))
         # The import system returns whatever `sys.modules` holds afterwards.

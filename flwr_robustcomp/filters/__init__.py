@@ -7,9 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from flwr_robustcomp._compat.deprecation import removed_names
 from flwr_robustcomp._internal.lazy import lazy_exports
-from flwr_robustcomp.filters import base
 from flwr_robustcomp.filters.base import Filter, kept_rows, shortening
 from flwr_robustcomp.filters.bucketing import Bucketing
 from flwr_robustcomp.filters.caf import CAF
@@ -97,5 +95,3 @@ FILTERS: dict[str, type[Filter]] = {
     "zeno": Zeno,
 }
 """Every filter by the name that strategies and scenarios use."""
-
-vars(base).update(removed_names("filters.base"))
