@@ -20,6 +20,7 @@ def test_the_noise_is_the_accountants():
     assert published("noise / clip") == {epsilon: round(noise_for(epsilon, ROUNDS), 1) for epsilon in EPSILONS}
 
 
+@pytest.mark.exhaustive
 def test_the_cell_with_noise_compression_and_attack_reproduces():
     column = "20 % Byzantine, with filters"
     runs = [run_scenario(private(32.0, seed, **COLUMNS[column])) for seed in SEEDS]
