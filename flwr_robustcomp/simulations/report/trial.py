@@ -230,7 +230,7 @@ def _headline(recipe: str, quality: Card, defence: Card, trade: Saving) -> str:
     timing = f"saves time {_links(trade)}" if faster else f"makes a run slower at {_SLOW_LINK} Mbit/s or more"
     if not defends and not faster:
         return f'The plugin does not pay here: "{recipe}" gains nothing clear under attack, and {timing}.'
-    attacks = {"holds": "holds under these attacks", "none": "helps against some attacks only"}
+    attacks = {"holds": "holds under these attacks", "none": "withstands the attacks in part"}
     defending = attacks.get(defence.verdict, "gains nothing clear under attack")
     if not faster:
         return f'Take "{recipe}" only for its defence: it keeps the quality and {defending}, but {timing}.'

@@ -35,7 +35,7 @@ def test_bytes_decide_only_among_accurate_and_robust_recipes(tmp_path):
     [
         (([0.9, 0.9, 0.9], 0.9, 10), "below 800 Mbit/s"),
         (([0.9, 0.9, 0.9], 0.9, 10**8), "slower"),
-        (([0.9, 0.9, 0.9], 0.6, 10), "some attacks"),
+        (([0.9, 0.9, 0.9], 0.6, 10), "in part"),
         (([0.8, 0.81, 0.8], 0.8, 10), "not pay"),
         (([None, 0.9, 0.9], 0.8, 10), "not pay"),
         (([0.8, 0.92, 0.89], 0.8, 10), "--seeds"),
