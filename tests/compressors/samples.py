@@ -15,7 +15,7 @@ from tests.support.parts.compressors import SAMPLES
 ALL = [compressor for samples in SAMPLES.values() for compressor in samples]
 
 SOME = effort([q for q in ALL if q is SAMPLES[q.name][0] or q is SAMPLES[q.name][-1]], ALL)
-"""Up to two configurations of each, for tests of the layers above the compressors."""
+"""Up to two configurations of each, for tests of shared code and of the layers above the compressors."""
 
 PACKINGS = [
     (q, granularity) for q in SOME for granularity in ("model", "array") if granularity == "array" or not q.wants_matrices

@@ -30,7 +30,7 @@ from flwr_robustcomp.compressors import (
 from flwr_robustcomp.compressors.coding.bits import pack_uints, unpack_uints
 from flwr_robustcomp.compressors.coding.values import values_from_bytes, values_to_bytes
 from flwr_robustcomp.errors import WireError
-from tests.compressors.samples import ALL, DTYPE_LIST, SUMMED_UNROUNDED, gaussian, rng
+from tests.compressors.samples import ALL, DTYPE_LIST, SOME, SUMMED_UNROUNDED, gaussian, rng
 from tests.support.effort import effort
 
 every = pytest.mark.parametrize("compressor", ALL, ids=repr)
@@ -72,7 +72,7 @@ def _levels(q: QSGD, x: torch.Tensor, seed: int) -> np.ndarray:
 
 
 @pytest.mark.each_value
-@every
+@pytest.mark.parametrize("compressor", SOME, ids=repr)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64], ids=str)
 def test_long_rows_are_summed_as_long_vectors_are(compressor: Compressor, dtype: torch.dtype) -> None:
     wide = torch.stack([gaussian(20_011, dtype, seed) for seed in range(3)])
@@ -82,7 +82,7 @@ def test_long_rows_are_summed_as_long_vectors_are(compressor: Compressor, dtype:
         assert compressor.compress_rows(rows, generators) == single
 
 
-@every
+@pytest.mark.parametrize("compressor", SOME, ids=repr)
 def test_accumulate_loses_no_more_than_its_accumulator(compressor: Compressor) -> None:
     for dtype in DTYPE_LIST:
         payloads = [compressor.compress(gaussian(300, dtype, seed), rng(seed)) for seed in range(9)]
@@ -96,7 +96,7 @@ def test_accumulate_loses_no_more_than_its_accumulator(compressor: Compressor) -
 
 
 @pytest.mark.each_value
-@every
+@pytest.mark.parametrize("compressor", SOME, ids=repr)
 @pytest.mark.parametrize(
     ("rows", "named"),
     [

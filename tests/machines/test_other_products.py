@@ -13,7 +13,7 @@ from flwr_robustcomp.compressors.coding.bits import pack_bits
 from flwr_robustcomp.compressors.ops import columns
 from flwr_robustcomp.compressors.ops import sparse as sparse_products
 from flwr_robustcomp.compressors.ops.signs import accumulate_signs
-from tests.compressors.samples import ALL, gaussian, rng
+from tests.compressors.samples import ALL, SOME, gaussian, rng
 from tests.machines.doubles import with_other_products
 
 every = pytest.mark.parametrize("compressor", ALL, ids=repr)
@@ -28,7 +28,7 @@ def test_the_double_has_two_triangles_that_differ(monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.each_value
-@every
+@pytest.mark.parametrize("compressor", SOME, ids=repr)
 @pytest.mark.parametrize("d", [64, 1003])
 def test_gram_matrices_are_symmetric_whatever_the_kernels_add_first(
     compressor: Compressor, d: int, monkeypatch: pytest.MonkeyPatch

@@ -65,9 +65,8 @@ def test_an_honest_norm_is_believed(compressor: Compressor, granularity: Any, er
     assert all(bool(torch.isfinite(t).all()) for t in after.values())
 
 
-@pytest.mark.each_value
-@pytest.mark.parametrize("compressor", [L1Sign(), TopK(ratio=0.2)], ids=repr)
-@pytest.mark.parametrize("dtype", [torch.float32, torch.float64], ids=str)
+@pytest.mark.parametrize("compressor", [L1Sign(), pytest.param(TopK(ratio=0.2), marks=pytest.mark.exhaustive)], ids=repr)
+@pytest.mark.parametrize("dtype", [torch.float32, pytest.param(torch.float64, marks=pytest.mark.exhaustive)], ids=str)
 def test_error_feedback_goes_where_uncompressed_training_goes(compressor: Compressor, dtype: torch.dtype) -> None:
     start = {n: torch.zeros_like(t) for n, t in _model(dtype).items()}
     layout = Layout.of(start)

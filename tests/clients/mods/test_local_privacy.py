@@ -102,7 +102,13 @@ def test_arrays_without_noise_are_refused() -> None:
 
 
 @pytest.mark.parametrize(
-    ("compressor", "share"), [(Drive(unbiased_scale=True), 1.0), (Drive(), 2 / math.pi), (L1Sign(), 2 / math.pi)], ids=repr
+    ("compressor", "share"),
+    [
+        (Drive(unbiased_scale=True), 1.0),
+        (Drive(), 2 / math.pi),
+        pytest.param(L1Sign(), 2 / math.pi, marks=pytest.mark.exhaustive),
+    ],
+    ids=repr,
 )
 def test_what_one_bit_a_coordinate_leaves_of_the_update(compressor: Compressor, share: float) -> None:
     """Under much noise the mean of many replies is the clipped update, or 2 / pi of it with a scale of least error."""

@@ -10,7 +10,7 @@ import torch
 
 from flwr_robustcomp.compressors import QSGD, Compressor, Drive, L1Sign, NonZeros, Payload, RotatedQuantizer
 from flwr_robustcomp.compressors.ops import products as dots
-from tests.compressors.samples import ALL, DTYPE_LIST, gaussian, rng
+from tests.compressors.samples import ALL, DTYPE_LIST, SOME, gaussian, rng
 
 every = pytest.mark.parametrize("compressor", ALL, ids=repr)
 
@@ -36,7 +36,7 @@ def test_they_are_those_of_the_vectors(compressor: Compressor, dtype: torch.dtyp
         assert (np.abs(found - dense @ x.numpy()) <= slack * lengths + 1e-12).all()
 
 
-@every
+@pytest.mark.parametrize("compressor", SOME, ids=repr)
 def test_the_dense_vector_may_have_any_dtype(compressor: Compressor) -> None:
     payloads, _ = _payloads(compressor, 300)
     for dtype in DTYPE_LIST:
@@ -44,12 +44,12 @@ def test_the_dense_vector_may_have_any_dtype(compressor: Compressor) -> None:
         assert np.allclose(compressor.dot(payloads, x), compressor.dot(payloads, x.double()), atol=1e-12)
 
 
-@every
+@pytest.mark.parametrize("compressor", SOME, ids=repr)
 def test_no_payloads_give_an_empty_vector(compressor: Compressor) -> None:
     assert compressor.dot([], torch.ones(8)).shape == (0,)
 
 
-@every
+@pytest.mark.parametrize("compressor", SOME, ids=repr)
 def test_blocks_change_nothing(compressor: Compressor, monkeypatch: pytest.MonkeyPatch) -> None:
     payloads, _ = _payloads(compressor, 600)
     x = gaussian(600, torch.float64, seed=3)

@@ -11,7 +11,7 @@ import torch
 from flwr_robustcomp.compressors import Compressor, Drive, L1Sign, Payload, TopK
 from flwr_robustcomp.compressors.ops import products
 from flwr_robustcomp.compressors.ops import sparse as sparse_products
-from tests.compressors.samples import ALL, DTYPE_LIST, gaussian, rng
+from tests.compressors.samples import ALL, DTYPE_LIST, SOME, gaussian, rng
 
 every = pytest.mark.parametrize("compressor", ALL, ids=repr)
 
@@ -46,7 +46,7 @@ def test_signs_with_a_scale_for_each_of_many_blocks(compressor: Compressor, d: i
     assert np.array_equal(gram, gram.T)
 
 
-@every
+@pytest.mark.parametrize("compressor", SOME, ids=repr)
 def test_blocks_of_rows_change_nothing(compressor: Compressor, monkeypatch: pytest.MonkeyPatch) -> None:
     payloads, _ = _payloads(compressor, 300)
     whole = compressor.inner_products(payloads)
@@ -57,7 +57,7 @@ def test_blocks_of_rows_change_nothing(compressor: Compressor, monkeypatch: pyte
 
 
 @pytest.mark.each_value
-@every
+@pytest.mark.parametrize("compressor", SOME, ids=repr)
 @pytest.mark.parametrize("d", [640, 1003])
 def test_a_sketch_is_unbiased(compressor: Compressor, d: int) -> None:
     payloads, _ = _payloads(compressor, d)

@@ -21,7 +21,7 @@ from flwr_robustcomp.compressors import (
     TernGrad,
     TopK,
 )
-from tests.compressors.samples import ALL, DTYPE_LIST, gaussian, rng, vectors
+from tests.compressors.samples import ALL, DTYPE_LIST, SOME, gaussian, rng, vectors
 from tests.support.effort import effort
 
 every = pytest.mark.parametrize("compressor", ALL, ids=repr)
@@ -39,7 +39,7 @@ def assert_counts(compressor: Compressor, payload: Payload) -> None:
     assert all(type(count) is int for count in found)
 
 
-@every
+@pytest.mark.parametrize("compressor", SOME, ids=repr)
 @settings(max_examples=effort(6, 40))
 @given(x=vectors(), zeros=st.sampled_from([0.0, -0.0]), share=st.sampled_from([0.0, 0.3, 0.9, 1.0]), seed=st.integers(0, 99))
 def test_they_are_those_of_the_vector(compressor: Compressor, x: Tensor, zeros: float, share: float, seed: int) -> None:

@@ -16,6 +16,7 @@ from flwr_robustcomp.simulations.paper.figures import FIGURES, PAIRS, reproduce
 from flwr_robustcomp.simulations.paper.step_size import inverse_smoothness
 from flwr_robustcomp.simulations.scenario.setup import SCENARIO_STRATEGIES
 from tests.support.command_line import Main
+from tests.support.effort import effort
 
 SETTINGS = {
     "nodes",
@@ -43,7 +44,7 @@ def tiny(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(figures, "DIMENSION", 20)
 
 
-@pytest.mark.parametrize("name", FIGURES)
+@pytest.mark.parametrize("name", effort(["figure2"], FIGURES))
 def test_a_figure_is_a_picture_and_a_record(name: str, tmp_path: Path) -> None:
     progress: list[tuple[int, int]] = []
     verdict = reproduce(name, tmp_path, runs=1, rounds=3, advance=lambda done, total: progress.append((done, total)))

@@ -18,6 +18,7 @@ from flwr_robustcomp.simulations.attacks import COLLUSIONS
 from flwr_robustcomp.simulations.problems import Classification
 from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions, make_problem
 from tests.checkpoints.kit import Stopped
+from tests.support.effort import effort
 
 LOCAL: dict[str, Any] = {"hidden": 4, "training": "local", "batch_size": 16, "learning_rate": 0.3, "device": "cpu"}
 TWO_STEPS = {**LOCAL, "batch_size": 80}
@@ -85,6 +86,7 @@ def test_a_backdoor_is_trained_on_marked_images(model: str, colour: Path) -> Non
         torch.testing.assert_close(found[name], tensor.grad, rtol=1e-5, atol=1e-7)
 
 
+@pytest.mark.exhaustive
 def test_the_backdoor_opens_in_a_network_with_local_epochs() -> None:
     fields: dict[str, Any] = {
         "byzantine": 4,
@@ -106,7 +108,7 @@ def _without_liars(momentum: float) -> list[RoundRecord]:
 
 @pytest.mark.each_value
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
-@pytest.mark.parametrize("attack", COLLUSIONS)
+@pytest.mark.parametrize("attack", effort(["under-threshold", "mimic", "residual-pumping", "rod"], COLLUSIONS))
 def test_colluders_meet_local_epochs_and_momentum(attack: str, momentum: float) -> None:
     scenario = _scenario(TWO_STEPS, attack=attack, client_momentum=momentum, error_feedback=True)
     records = run_scenario(scenario)

@@ -89,7 +89,7 @@ def test_an_unknown_engine_is_refused() -> None:
         run_scenario(small(), engine="steam")  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize("feedback", [False, True], ids=["plain", "feedback"])
+@pytest.mark.parametrize("feedback", [pytest.param(False, marks=pytest.mark.exhaustive), True], ids=["plain", "feedback"])
 @pytest.mark.parametrize("adversary", ["restricted", pytest.param("arbitrary", marks=pytest.mark.exhaustive)])
 def test_the_threshold_converges_where_the_mean_stalls(feedback: bool, adversary: str) -> None:
     fields: dict[str, Any] = {"seed": int(feedback), "error_feedback": feedback, "adversary": adversary}

@@ -50,7 +50,7 @@ def _scenario(**changes: object) -> Scenario:
 
 def test_honest_nodes_alike_send_alike_so_that_liars_stand_out() -> None:
     shared = run_scenario(_scenario())
-    apart = run_scenario(_scenario(compressor={"name": "random-k", "ratio": 0.2, "unbiased": True}))
+    apart = run_scenario(_scenario(compressor={"name": "random-k", "ratio": 0.2, "unbiased": True}).varied(rounds=5))
     spread = [[record["norms"]["honest"] for record in run[1:]] for run in (shared, apart)]
     assert all(low == pytest.approx(high) for low, _, high in spread[0])
     assert any(high > 1.1 * low for low, _, high in spread[1])
