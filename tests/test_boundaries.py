@@ -40,7 +40,8 @@ READS_BYTES = {
         *("compressors/coding/levels.py", "compressors/_rotated.py", "compressors/coding/positions.py"),
     },
     "torch.frombuffer": {"compressors/coding/values.py", "strategies/research/node_vectors.py"},
-    "np.load": {_FOLDER},
+    "np.load": set(),
+    "np.lib.npyio.NpzFile": {_FOLDER},
     "torch.load": set(),
     "pickle.load": set(),
     "pickle.loads": {"simulations/engines/parcel.py", "simulations/engines/ray_grid.py"},
@@ -111,6 +112,7 @@ def test_mathematics_does_not_import_flwr() -> None:
             assert [name for name in _imports(file) if _inside(name, ("flwr",))] == [], file
             own = {name.split(".")[1] for name in _imports(file) if _inside(name, ("flwr_robustcomp",))}
             assert own <= {
+                "_compat",
                 "_internal",
                 "component",
                 "compressors",

@@ -281,7 +281,10 @@ def test_run_prints_the_curve_and_records_it(main: Main, tmp_path: Path, monkeyp
     curves = read_curves(tmp_path / "out" / "mine")
     assert curves == {scenario.key: run_scenario(scenario)}
     (index,) = (tmp_path / "out" / "mine" / CELLS_FILE).read_text().splitlines()
-    assert json.loads(index) == {
+    cell = json.loads(index)
+    assert cell.pop("settings")["attack"]["name"] == "gaussian-noise"
+    assert cell == {
+        "format": 1,
         "cell": scenario.key,
         "scenario": scenario.model_dump(),
         "problem": {"metric": "error", "better": "lower", "dimension": 12},

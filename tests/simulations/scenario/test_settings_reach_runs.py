@@ -30,7 +30,7 @@ SETTINGS = {
     "rounds": "3",
     "seed": "7",
 }
-"""A value other than the default for every field."""
+"""A value other than the default for every field but ``app``, which replaces the problem."""
 
 VALUES = assignments("set", [f"{field}={value}" for field, value in SETTINGS.items()])
 LISTS = 'seeds = [1, 2]\nbyzantine = [0, 1]\nattacks = ["zero", "scaling"]\nstrategies = ["krum", "norm-threshold"]\n'
@@ -47,7 +47,7 @@ def load(tmp_path):
 
 def test_every_field_of_the_base_reaches_the_cell(load):
     expected = Scenario.parse(VALUES)
-    assert all(getattr(expected, field) != default for field, default in Scenario())
+    assert all(getattr(expected, field) != default for field, default in Scenario() if field != "app")
     suite = load("[base]\n" + "\n".join(f"{field} = {value}" for field, value in SETTINGS.items()))
     for same in (suite, Suite(title="T", base=VALUES), Suite.parse(suite.model_dump())):
         assert [cell.scenario for cell in same.cells()] == [expected]
