@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from flwr_robustcomp.errors import ConfigurationError, WireError, printable, require
+from flwr_robustcomp.errors import ConfigurationError, WireError, in_words, printable, require
 
 
 def test_both_are_value_errors_and_neither_is_the_other() -> None:
@@ -31,3 +31,11 @@ def test_require_names_the_parameter_the_interval_and_the_value(value: object, s
 )
 def test_foreign_text_is_one_line_that_a_terminal_only_shows(text: str, shown: str) -> None:
     assert printable(text) == shown
+
+
+def test_an_exception_that_cannot_be_printed_is_named():
+    class Mute(Exception):
+        def __str__(self):
+            raise RuntimeError
+
+    assert in_words(Mute()) == "Mute"

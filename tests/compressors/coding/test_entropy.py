@@ -7,13 +7,14 @@ import sys
 
 import numpy as np
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from flwr_robustcomp.compressors import QSGD, Compressor, SparseTernary, TernGrad
 from flwr_robustcomp.compressors.coding.entropy import decode_ranks, decode_symbols, encode_ranks, encode_symbols, histogram
 from flwr_robustcomp.errors import WireError
 from tests.compressors.samples import gaussian, rng
+from tests.support.effort import effort
 
 
 def read_words(words: bytes, counts: list[int]) -> list[int]:
@@ -67,6 +68,7 @@ def test_symbols_come_back_and_their_counts_without_decoding(symbols: list[int],
     assert counts.tolist() == np.bincount(np.array(symbols) - low).tolist()
 
 
+@settings(max_examples=effort(60, 200))
 @given(symbols=st.lists(st.integers(0, 4), min_size=1, max_size=60), place=st.integers(0, 10**6), flip=st.integers(1, 255))
 def test_what_is_accepted_is_the_one_encoding(symbols: list[int], place: int, flip: int) -> None:
     body = bytearray(encode_symbols(np.array(symbols, np.int32)))

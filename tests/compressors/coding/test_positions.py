@@ -9,7 +9,7 @@ from fractions import Fraction
 import numpy as np
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from flwr_robustcomp import kernels
@@ -25,6 +25,7 @@ from flwr_robustcomp.compressors.coding.positions import (
     write_positions,
 )
 from flwr_robustcomp.errors import WireError
+from tests.support.effort import effort
 
 DENSITIES = [
     1e-4,
@@ -140,6 +141,7 @@ def test_every_target_writes_and_reads_the_same(density: float) -> None:
     assert len(written) == 1
 
 
+@settings(max_examples=effort(60, 200))
 @given(noise=st.binary(max_size=40), form=st.integers(0, 1), k=st.integers(1, 60), d=st.integers(60, 300))
 def test_noise_is_refused_or_canonical(noise: bytes, form: int, k: int, d: int) -> None:
     data = bytes([form]) + noise

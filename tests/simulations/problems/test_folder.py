@@ -7,9 +7,11 @@ from typing import Any
 
 import numpy as np
 import pytest
+import torch
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations.problems.folder import read_folder
+from flwr_robustcomp.simulations.problems.images import Images, Split
 from tests.simulations.problems.image_files import random_images, write_idx
 
 
@@ -62,3 +64,9 @@ def test_mnist_without_folder_or_network_says_both_ways(monkeypatch: pytest.Monk
     line = str(caught.value)
     assert all(word in line for word in ("--data-dir", "IDX", ".npz", "flwr-datasets", "no network at all"))
     assert "\n" not in line
+
+
+def test_images_need_one_label_each():
+    split = Split(torch.zeros(3, 1, 2, 2), torch.zeros(2, dtype=torch.int64))
+    with pytest.raises(ConfigurationError, match="and 2 labels"):
+        Images(split, split)

@@ -14,6 +14,7 @@ from flwr_robustcomp.simulations.problems import (
     SecondOrder,
     true_labels,
 )
+from flwr_robustcomp.simulations.problems.tables import _libsvm
 from flwr_robustcomp.simulations.runs.run import run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario
 
@@ -119,3 +120,9 @@ def test_a_step_of_the_servers_needs_a_strategy_with_filters() -> None:
         run_scenario(Scenario.parse(fields))
     filtering = Scenario.parse({**fields, "strategy": {"name": "robust-compressed", "filters": "norm"}})
     assert len(run_scenario(filtering)) == 3
+
+
+def test_a_malformed_libsvm_file_is_named(tmp_path):
+    (tmp_path / "broken").write_text("1 one:two\n")
+    with pytest.raises(ConfigurationError, match=r"readable LIBSVM file, got .*broken"):
+        _libsvm(tmp_path / "broken")

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 import pytest
 import torch
 from flwr.app import ArrayRecord, Message, RecordDict
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from flwr_robustcomp import to_arrays
@@ -17,6 +17,7 @@ from flwr_robustcomp.downlink.records import HEADER, HELD, array_bytes
 from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
 from flwr_robustcomp.strategies.nodes.history import RunHistory
 from tests.strategies.downlink.party import Model, Party, new_outgoing, random_model, run_round
+from tests.support.effort import effort
 
 TRICKS = (
     "honest",
@@ -42,6 +43,7 @@ DOWNLINKS = st.sampled_from(
 )
 
 
+@settings(max_examples=effort(60, 200))
 @given(DOWNLINKS, st.data())
 def test_whoever_answers_has_trained_from_what_was_meant(downlink: Downlink, data: st.DataObject) -> None:
     outgoing, party = new_outgoing(downlink), Party(5)
