@@ -1,4 +1,4 @@
-"""A relay that counts the bytes of TCP connections and reads none of them: the kernel moves them from socket to socket.
+"""A TCP relay that counts bytes and can limit their rate. The kernel moves them from socket to socket.
 
 Linux only. `tests.deployment.relay` knows more of what passes, but takes seconds for hundreds of megabytes.
 """
@@ -7,19 +7,30 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import math
 import os
 import socket
 import threading
+import time
 from types import TracebackType
 from typing import Self
 
 __all__ = ["TcpCounter"]
 
 _PIPE = 1 << 20
+_BURST = 0.02
+"""Seconds of traffic that an idle link passes at once. This also makes up for a thread that wakes late."""
 
 
 class TcpCounter:
     """Pass connections on to a port of the loopback interface; use as a context manager.
+
+    Parameters
+    ----------
+    upstream : int
+        The port.
+    mbit_per_second : float
+        The limit in each direction, for all connections together.
 
     Attributes
     ----------
@@ -29,7 +40,9 @@ class TcpCounter:
         Bytes so far towards that port and back, without TCP's and IP's own headers.
     """
 
-    def __init__(self, upstream: int) -> None:
+    def __init__(self, upstream: int, mbit_per_second: float = math.inf) -> None:
+        self._bytes_per_second = mbit_per_second * 1e6 / 8
+        self._busy_until = {"up": 0.0, "down": 0.0}
         self.up = self.down = 0
         self._upstream = upstream
         self._listening = socket.create_server(("127.0.0.1", 0))
@@ -65,9 +78,13 @@ class TcpCounter:
         reading, writing = os.pipe()
         fcntl.fcntl(writing, fcntl.F_SETPIPE_SZ, _PIPE)
         try:
-            while moved := os.splice(source.fileno(), writing, _PIPE):
+            sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # or the relay would delay short messages
+            while moved := os.splice(source.fileno(), writing, math.ceil(min(_PIPE, _BURST * self._bytes_per_second))):
                 with self._lock:
                     setattr(self, direction, getattr(self, direction) + moved)
+                    start = max(self._busy_until[direction], time.monotonic() - _BURST)
+                    due = self._busy_until[direction] = start + moved / self._bytes_per_second
+                time.sleep(max(0.0, due - time.monotonic()))
                 while moved:
                     moved -= os.splice(reading, sink.fileno(), moved)
         except OSError:

@@ -1,0 +1,154 @@
+"""Time ResNet-18 on a SuperLink and SuperNodes, each behind a rate-limited link. Runs that --out already has are skipped."""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import json
+import os
+import re
+import shutil
+import tempfile
+import time
+from contextlib import ExitStack
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+from huggingface_hub import hf_hub_download
+
+from benchmarks.harness.machine import describe
+from benchmarks.harness.run_config import run_config_toml
+from benchmarks.harness.tcp_counter import TcpCounter
+from benchmarks.harness.usage import Usage
+from benchmarks.pretrained.apps import APPS, RESULTS, append_run, read_runs
+from flwr_robustcomp.simulations import run_scenario
+from flwr_robustcomp.simulations.report.link_time import Saving, saving
+from flwr_robustcomp.simulations.trial.plan import plan
+from tests.deployment.deployment import Deployment, wait_for
+
+APP, NODES, SEED, TARGET = APPS["resnet18"], 3, 1, 0.70
+_SCHEDULE = {"num-server-rounds": 4, "local-steps": 12, "min-nodes": NODES}
+_COMMANDS = ("flower-superlink", "flwr-serverapp", "flower-supernode", "flower-superexec", "flwr-clientapp")
+_COMPLETE = re.compile(rf"aggregate_train: (?:Received {NODES} results and 0 failures|kept \d+, trimmed \d+, rejected 0 )")
+
+_PLUGIN = (
+    (
+        "client_app.py",
+        "app = ClientApp()",
+        "from flwr_robustcomp import configured_mod\napp = ClientApp(mods=[configured_mod])",
+    ),
+    ("server_app.py", "from flwr.serverapp.strategy import FedAvg", "from flwr_robustcomp import Settings"),
+    ("server_app.py", "FedAvg(", "Settings.from_run_config(config).make_strategy("),
+)
+_STOPWATCH = (
+    ("server_app.py", "import torch\n", "import torch\nfrom benchmarks.pretrained.stopwatch import timed_start\n"),
+    ("server_app.py", "strategy.start(", 'timed_start(strategy, config["times"], '),
+)
+
+
+def _copy_app(folder: Path, config: dict[str, Any], *, plugin: bool) -> Path:
+    """Copy the app with a run config and a stopwatch, and add the plugin as a user does."""
+    shutil.copytree(APP.folder, folder)
+    for name, old, new in _STOPWATCH + (_PLUGIN if plugin else ()):
+        file = folder / APP.package / name
+        before, after = file.read_text(encoding="utf-8").split(old)
+        file.write_text(before + new + after, encoding="utf-8")
+    manifest = folder / "pyproject.toml"
+    head, table, _ = manifest.read_text(encoding="utf-8").partition("[tool.flwr.app.config]\n")
+    manifest.write_text(head + table + run_config_toml(config), encoding="utf-8")
+    return folder
+
+
+def measure(config: dict[str, Any], recipe: str, mbit: float) -> list[dict[str, float]]:
+    """Run a deployment; return each round's accuracy, seconds, bytes of a node, and processor seconds by command."""
+    weights = Path(hf_hub_download(config["model"], "model.safetensors")).parent  # the deployment stays on loopback
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="links-")))
+        times = folder / "times.json"
+        app = _copy_app(folder / "app", config | {"model": str(weights), "times": str(times)}, plugin=recipe != "fedavg")
+        deployment = stack.enter_context(Deployment(folder / "deployment"))
+        links = {f"node-{index}": stack.enter_context(TcpCounter(deployment.port, mbit)) for index in range(NODES)}
+        deployment.register(*links)
+        node_config = {"num-partitions": NODES, "robustcomp.state_folder": str(folder / "state")}
+        nodes = [
+            deployment.supernode(name, node_config | {"partition-id": index}, port=link.port, home=name)
+            for index, (name, link) in enumerate(links.items())
+        ]
+        wait_for(lambda: all(node.connected for node in nodes), "the SuperNodes")
+        usage, samples = Usage(deployment.processes, _COMMANDS), {}
+        run = deployment.run(app, {"seed": config["seed"]})
+
+        def is_over() -> bool:
+            usage.look()
+            traffic = {way: sum(getattr(link, way) for link in links.values()) // NODES for way in ("down", "up")}
+            samples[time.monotonic()] = traffic | usage.seconds()
+            return run.process.poll() is not None
+
+        wait_for(is_over, "the run", patience=7200)
+        if not times.exists() or len(_COMPLETE.findall(run.log)) != config["num-server-rounds"]:
+            raise RuntimeError(f"the run failed or lacks replies:\n{run.log[-3000:]}")
+        rounds = json.loads(times.read_text(encoding="utf-8"))
+    ends = [record.pop("end") for record in rounds]
+    totals = [{"seconds": end} | samples[max(moment for moment in samples if moment <= end)] for end in ends]
+    return [
+        record | {field: round(after[field] - before[field], 2) for field in after}
+        for record, (before, after) in zip(rounds[1:], itertools.pairwise(totals), strict=True)
+    ]
+
+
+def estimate(data: Path) -> dict[str, Any]:
+    """Simulate both recipes on seed 0, as `robustcomp trial` does; return its estimate of the saving, and the accuracies."""
+    trial = plan({"path": str(APP.folder), "run_config": APP.run_config(data, "fedavg") | _SCHEDULE}, NODES, seeds=1)
+    scenarios = {cell.group.strategy: cell.scenario for cell in trial.suite.cells() if not cell.scenario.byzantine}
+    dense, packed = (run_scenario(scenarios[label]) for label in ("your FedAvg", "roster+downlink"))
+    return {
+        "saving": asdict(saving(dense, packed, trial.notes(None).import_seconds)),
+        "accuracies": [[round(record["server.accuracy"], 4) for record in run] for run in (dense, packed)],
+    }
+
+
+def _overhead(record: dict[str, float]) -> float:
+    return record["seconds"] - record["training"] - record["testing"]
+
+
+def show(run: dict[str, Any]) -> None:
+    """Print where the time went, until the target accuracy and in the whole run."""
+    rounds = run["rounds"]
+    reached = next((number for number, record in enumerate(rounds, 1) if record["accuracy"] >= TARGET), None)
+    print(f"{run['recipe']} at {run['mbit']:g} Mbit/s reaches {TARGET:.0%} in round {reached}")
+    for count in sorted({reached or len(rounds), len(rounds)}):
+        total = {field: sum(record[field] for record in rounds[:count]) for field in rounds[0]}
+        transfer = 8 * (total["down"] + total["up"]) / (run["mbit"] * 1e6)
+        print(
+            f"  {count} rounds, {rounds[count - 1]['accuracy']:.1%}: {total['seconds']:.0f} s, "
+            f"{_overhead(total):.0f} s outside training and testing, {transfer:.0f} s of these on the link"
+        )
+    print("  processor seconds a round:", ", ".join(f"{name} {total[name] / len(rounds):.1f}" for name in _COMMANDS))
+
+
+def main() -> None:
+    """Measure the missing runs and print all."""
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.pretrained.links", description=__doc__)
+    parser.add_argument("--data", type=Path, default=Path("data"), help="holds the folder fashion-mnist")
+    parser.add_argument("--out", type=Path, default=RESULTS / "links.jsonl")
+    parser.add_argument("--mbit", type=float, nargs="+", default=[10, 100], help="of each node, in each direction")
+    options = parser.parse_args()
+    for recipe, mbit in itertools.product(("fedavg", "replica", "two-bit-replica"), options.mbit):
+        case = {"recipe": recipe, "mbit": mbit}
+        if not read_runs(options.out, **case):
+            config = APP.run_config(options.data, recipe) | _SCHEDULE | {"seed": SEED}
+            machine = {"machine": describe(), "load": round(os.getloadavg()[0], 1)}
+            append_run(options.out, case | machine | {"rounds": measure(config, recipe, mbit)})
+        show(*read_runs(options.out, **case))
+    if not read_runs(options.out, recipe="trial"):
+        append_run(options.out, {"recipe": "trial"} | estimate(options.data))
+    predicted = Saving(**read_runs(options.out, recipe="trial")[0]["saving"])
+    for mbit in options.mbit:
+        seconds = {run["recipe"]: sum(map(_overhead, run["rounds"])) for run in read_runs(options.out, mbit=mbit)}
+        saved = seconds["fedavg"] - seconds["replica"]
+        print(f"{mbit:g} Mbit/s, equal rounds: {saved:.0f} s saved; the trial estimates {predicted.seconds(mbit):.0f} s")
+
+
+if __name__ == "__main__":
+    main()

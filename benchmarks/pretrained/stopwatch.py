@@ -1,0 +1,30 @@
+"""The part of `links` that runs inside the ServerApp."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from flwr.app import ArrayRecord, MetricRecord
+from flwr.serverapp.strategy import Result, Strategy
+
+
+def timed_start(strategy: Strategy, file: str, evaluate_fn: Callable[..., MetricRecord], **arguments: Any) -> Result:
+    """Start a strategy; write the end, the accuracy and the seconds of training and testing of each round, from round 0."""
+    rounds: list[dict[str, Any]] = []
+
+    def evaluate(server_round: int, arrays: ArrayRecord) -> MetricRecord:
+        start = time.monotonic()
+        metrics = evaluate_fn(server_round, arrays)
+        end = time.monotonic()
+        rounds.append({"end": end, "accuracy": round(metrics["accuracy"], 4), "testing": round(end - start, 2)})
+        return metrics
+
+    result = strategy.start(evaluate_fn=evaluate, **arguments)
+    for server_round, metrics in result.train_metrics_clientapp.items():
+        rounds[server_round]["training"] = round(metrics["train_seconds"], 2)
+    Path(file).write_text(json.dumps(rounds), encoding="utf-8")
+    return result
