@@ -18,7 +18,7 @@ FORMER_MODULES = {
     "simulations.compare": "simulations.comparison.compare",
     "simulations.compressor_table": "simulations.comparison.compressor_table",
     "simulations.cost": "simulations.records.cost",
-    "simulations.coverage": "simulations.scenario.coverage",
+    "simulations.coverage": "simulations.scenario.setup",
     "simulations.figure4": "simulations.paper.figure4",
     "simulations.figures": "simulations.paper.figures",
     "simulations.grid": "simulations.engines.grid",

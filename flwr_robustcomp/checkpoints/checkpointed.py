@@ -15,11 +15,9 @@ from flwr.serverapp.strategy import Result, Strategy
 from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.checkpoints.history import HISTORIES, HISTORY_FILE, Entry, Mark, append_history
 from flwr_robustcomp.checkpoints.lock import locked
-from flwr_robustcomp.checkpoints.node_states import KeepsNodeStates
-from flwr_robustcomp.checkpoints.resumption import Resumption, find_resumption
+from flwr_robustcomp.checkpoints.resumption import KeepsNodeStates, Resumption, find_resumption, name_of
 from flwr_robustcomp.checkpoints.settings import settings_of, warn_of_changes
 from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, Snapshot, write_snapshot
-from flwr_robustcomp.checkpoints.strategy_state import name_of
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.flower import LOG, start_options
 from flwr_robustcomp.flower.grids import grids_in

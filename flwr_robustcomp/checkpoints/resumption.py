@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Protocol, runtime_checkable
 
 from flwr.app import ArrayRecord, RecordDict
 from flwr.serverapp import Grid
@@ -13,15 +14,63 @@ from flwr.serverapp.strategy import Strategy
 from flwr_robustcomp import wire
 from flwr_robustcomp.checkpoints.fields import damaged
 from flwr_robustcomp.checkpoints.history import HISTORY_FILE, Entry, read_history
-from flwr_robustcomp.checkpoints.node_states import KeepsNodeStates
 from flwr_robustcomp.checkpoints.snapshot import Snapshot, read_snapshot
-from flwr_robustcomp.checkpoints.strategy_state import name_of, restore_strategy
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.randomness import reseed_global_generators, restored_sampler
+from flwr_robustcomp.strategies import Decompressed
+from flwr_robustcomp.strategies.flower.private import CLIP_RECORD, PRIVATE, SPENT_RECORD
 from flwr_robustcomp.strategies.flower.stateful import check_state, stateful
+from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD
 
-__all__ = ["Resumption", "find_resumption"]
+__all__ = ["KeepsNodeStates", "Resumption", "find_resumption", "name_of", "restore_strategy"]
+
+
+@runtime_checkable
+class KeepsNodeStates(Protocol):
+    """A grid whose nodes live and die with the server, so that their states belong in its checkpoint."""
+
+    def node_states(self) -> dict[int, RecordDict]:
+        """Return `Context.state` of every node by its id."""
+        ...
+
+    def restore_node_states(self, states: Mapping[int, RecordDict]) -> None:
+        """Put states in the place of the nodes' own."""
+        ...
+
+
+_ALWAYS = (LEDGER_RECORD, "robustcomp.step", "robustcomp.byzfl", CLIP_RECORD, SPENT_RECORD)
+"""Records that every checkpoint has of a strategy that carries them. Younger ones may be missing, and Flower's attributes are
+None until the first aggregation."""
+
+
+def name_of(strategy: Strategy) -> str:
+    """Return the types of a strategy and of the one inside it."""
+    name = type(strategy).__name__
+    return f"{name}({name_of(strategy.strategy)})" if isinstance(strategy, (Decompressed, *PRIVATE)) else name
+
+
+def restore_strategy(strategy: Strategy, state: RecordDict) -> None:
+    """Let a strategy go on from the state of one like it.
+
+    Raises
+    ------
+    ConfigurationError
+        If a record that the strategy carries is missing, or is another. Whatever is raised, the strategy is then as it was; one
+        of your own, if its `restore` can go back to what its `state` returned.
+    """
+    asked = stateful(strategy)
+    before = asked.state()
+    for name, ours in before.items():
+        record = state.get(name)
+        if type(record) is not type(ours) and (record is not None or name in _ALWAYS):
+            got = "none" if record is None else type(record).__name__
+            raise ConfigurationError(f"strategy must find its {name!r}, a {type(ours).__name__}, got {got}")
+    try:
+        asked.restore(state)
+    except BaseException:
+        asked.restore(before)
+        raise
 
 
 @dataclass(frozen=True)
@@ -53,22 +102,24 @@ class Resumption:
         ConfigurationError
             If the strategy refuses its state; strategy, nodes, generators and ``app_state`` are then as they were.
         """
-        found, before = self.snapshot, stateful(strategy).state()
+        snapshot, before = self.snapshot, stateful(strategy).state()
         # First what can fail. Records that were built can be copied.
         try:
-            restore_strategy(strategy, found.records["strategy"])
+            restore_strategy(strategy, snapshot.records["strategy"])
         except Exception as error:  # a strategy of somebody's own may raise anything
             raise damaged(self.path, error) from error
         if isinstance(grid, KeepsNodeStates):
             try:
-                grid.restore_node_states(found.nodes)
+                grid.restore_node_states(snapshot.nodes)
             except BaseException:  # workers that died
                 restore_strategy(strategy, before)
                 raise
-        elif found.nodes:
-            LOG.warning("Nodes of this grid keep their states themselves: those of %d nodes are left aside", len(found.nodes))
+        elif snapshot.nodes:
+            LOG.warning(
+                "Nodes of this grid keep their states themselves: those of %d nodes are left aside", len(snapshot.nodes)
+            )
         app_state.clear()
-        app_state.update(found.records["app"])
+        app_state.update(snapshot.records["app"])
         # An app that seeds its generators when it starts would draw the privacy noise of round 1 again.
         reseed_global_generators()
 
@@ -81,17 +132,17 @@ def find_resumption(path: Path, *, run: str, strategy: Strategy, initial: ArrayR
     ConfigurationError
         If the checkpoint is damaged, of another run, strategy or model, or of more rounds.
     """
-    found = read_snapshot(path)
-    if found is None:
+    snapshot = read_snapshot(path)
+    if snapshot is None:
         return None
     try:
-        model = _model(found)
-        restored_sampler(found.random)
+        model = _model(snapshot)
+        restored_sampler(snapshot.random)
     except ValueError as error:
         raise damaged(path, error) from error
     for what, ours, theirs in (
-        ("run", run, found.run),
-        ("strategy", name_of(strategy), found.strategy),
+        ("run", run, snapshot.run),
+        ("strategy", name_of(strategy), snapshot.strategy),
         ("model", _shapes(initial), _shapes(model)),
     ):
         if ours != theirs:
@@ -99,15 +150,15 @@ def find_resumption(path: Path, *, run: str, strategy: Strategy, initial: ArrayR
                 f"checkpoint must be of this {what} ({_short(ours)}), got {str(path)!r} of {_short(theirs)}"
             )
     _check_model(path, model, initial)
-    require(num_rounds >= found.round_, "num_rounds", num_rounds, f"at least the checkpoint's {found.round_}")
-    rounds = [*found.rounds, *read_history(path.with_name(HISTORY_FILE), found.history)]
-    if rounds and (rounds[-1].round_ > found.round_ or (found.history.lines and rounds[-1].round_ != found.round_)):
-        raise damaged(path, ValueError(f"it is of round {found.round_}, its history of {rounds[-1].round_}"))
+    require(num_rounds >= snapshot.round_, "num_rounds", num_rounds, f"at least the checkpoint's {snapshot.round_}")
+    rounds = [*snapshot.rounds, *read_history(path.with_name(HISTORY_FILE), snapshot.history)]
+    if rounds and (rounds[-1].round_ > snapshot.round_ or (snapshot.history.lines and rounds[-1].round_ != snapshot.round_)):
+        raise damaged(path, ValueError(f"it is of round {snapshot.round_}, its history of {rounds[-1].round_}"))
     try:
-        check_state(strategy, found.records["strategy"], model)
+        check_state(strategy, snapshot.records["strategy"], model)
     except Exception as error:  # a strategy of somebody's own may raise anything
         raise damaged(path, error) from error
-    return Resumption(path, found, model, rounds)
+    return Resumption(path, snapshot, model, rounds)
 
 
 def _model(snapshot: Snapshot) -> ArrayRecord:

@@ -10,18 +10,92 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from flwr.app import RecordDict
+from flwr.app import ConfigRecord, MetricRecord, RecordDict
 
 from flwr_robustcomp._compat.defaults import Release
 from flwr_robustcomp._internal.files import open_regular, replacing
 from flwr_robustcomp.checkpoints import fields
-from flwr_robustcomp.checkpoints.archive import Members
-from flwr_robustcomp.checkpoints.format_1 import take_rounds
-from flwr_robustcomp.checkpoints.history import Entry, Mark
+from flwr_robustcomp.checkpoints.history import HISTORIES, Entry, Mark
 from flwr_robustcomp.checkpoints.records import describe, rebuild
 from flwr_robustcomp.errors import ConfigurationError
 
-__all__ = ["CHECKPOINT_FILE", "Snapshot", "read_settings", "read_snapshot", "write_snapshot"]
+__all__ = ["CHECKPOINT_FILE", "Members", "Snapshot", "read_settings", "read_snapshot", "take_rounds", "write_snapshot"]
+
+_ENCRYPTED = 0x1
+
+
+class Members:
+    """The members of an archive, to be taken out once each.
+
+    Parameters
+    ----------
+    file : binary file
+        Open at its start.
+
+    Raises
+    ------
+    ValueError, zipfile.BadZipFile
+        If it is no zip archive, or one that this package does not write: with members that are deflated, encrypted, there
+        twice, or together larger than the file. What is read is then never larger than what lies on the disk.
+    """
+
+    def __init__(self, file: BinaryIO) -> None:
+        size = os.fstat(file.fileno()).st_size
+        self._archive = zipfile.ZipFile(file)
+        self._left: set[str] = set()
+        for member in self._archive.infolist():
+            if member.filename in self._left:
+                raise ValueError(f"member {member.filename!r} is there twice")
+            if member.flag_bits & _ENCRYPTED:
+                raise ValueError(f"member {member.filename!r} is encrypted")
+            if member.compress_type != zipfile.ZIP_STORED or member.compress_size != member.file_size:
+                raise ValueError(f"member {member.filename!r} must be stored as it is, not compressed")
+            self._left.add(member.filename)
+            size -= member.file_size
+        if size < 0:
+            raise ValueError("its members must fit into it")
+
+    def take(self, name: str) -> bytes:
+        """Return a member; ValueError if it is missing or was taken before, for a file may refer to one a million times."""
+        if name not in self._left:
+            raise ValueError(f"member {name!r} must be there, and be referred to once")
+        self._left.remove(name)
+        return self._archive.read(name)
+
+    def finish(self) -> None:
+        """Raise ValueError if members are left that nothing refers to."""
+        if self._left:
+            raise ValueError(f"nothing refers to member {min(self._left)!r}")
+
+
+_SCENARIO_RECORDS = "robustcomp.records"
+"""Where `run_scenario` kept the records of its rounds, in the ServerApp's state."""
+
+
+def take_rounds(records: dict[str, RecordDict]) -> tuple[Entry, ...]:
+    """Take the rounds out of the records of a snapshot of format 1, as entries of a history.
+
+    Raises
+    ------
+    ValueError
+        If the records hold something else in their place.
+    """
+    metrics: dict[int, dict[str, MetricRecord]] = {}
+    for name in HISTORIES:
+        for key, record in records.pop(name, RecordDict()).items():
+            if not isinstance(record, MetricRecord):
+                raise ValueError(f"{name} must hold metrics, got a {type(record).__name__}")
+            metrics.setdefault(fields.key_number(key, f"a round of {name}"), {})[name] = record
+    notes: dict[int, list[Any]] = {}
+    kept = records.get("app", RecordDict()).pop(_SCENARIO_RECORDS, ConfigRecord({"rounds": []}))
+    lines = fields.field(dict(kept), "rounds", _SCENARIO_RECORDS)
+    for line in fields.typed(lines, list, f"the rounds of {_SCENARIO_RECORDS}"):
+        note = fields.typed(json.loads(line), dict, f"a round of {_SCENARIO_RECORDS}")
+        notes.setdefault(fields.whole(fields.field(note, "round", _SCENARIO_RECORDS), "round"), []).append(note)
+    return tuple(
+        Entry(round_, metrics.get(round_, {}), tuple(notes.get(round_, ()))) for round_ in sorted(metrics.keys() | notes.keys())
+    )
+
 
 CHECKPOINT_FILE = "checkpoint.npz"
 """Name of the file in a checkpoint's folder."""
@@ -172,7 +246,7 @@ def _read(members: Members) -> Snapshot:
         return members.take(f"{number}.npy")
 
     def rebuilt(name: str) -> dict[str, RecordDict]:
-        return {key: rebuild(one, find) for key, one in fields.typed(get(name), dict, name).items()}
+        return {key: rebuild(entry, find) for key, entry in fields.typed(get(name), dict, name).items()}
 
     snapshot = Snapshot(
         fields.whole(get("round"), "round"),

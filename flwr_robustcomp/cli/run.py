@@ -131,7 +131,7 @@ def run(
 
 def _notes(scenario: Scenario) -> list[str]:
     """Return what to know before a run starts."""
-    from flwr_robustcomp.simulations.scenario.coverage import outside_theory, too_small_a_trim
+    from flwr_robustcomp.simulations.scenario.setup import outside_theory, too_small_a_trim
     from flwr_robustcomp.simulations.scenario.unused import unused_settings
 
     low, outside = too_small_a_trim(scenario), outside_theory(scenario)

@@ -1,15 +1,17 @@
-"""The table of instruments that all monitoring exporters share."""
+"""The instruments that monitoring exporters share, and the exporters' base class."""
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Literal
 
+from flwr_robustcomp.strategies.observer import Metrics, Observer
 from flwr_robustcomp.strategies.report import Reason, RoundReport
 
-__all__ = ["INSTRUMENTS", "MODEL_METRIC", "ROUND_DURATION", "Instrument", "Sample"]
+__all__ = ["INSTRUMENTS", "MODEL_METRIC", "ROUND_DURATION", "Instrument", "Meters", "Sample"]
 
 Sample = tuple[tuple[str, ...], float]
 """(values of the labels, value)."""
@@ -62,12 +64,12 @@ def _updates(report: RoundReport) -> Iterator[Sample]:
 
 def _drops(report: RoundReport) -> Iterator[Sample]:
     yield from (((str(node), "trimmed"), 1) for node in report.trimmed)
-    yield from (((str(node), "rejected"), 1) for node in {one.node_id for one in report.rejected})
+    yield from (((str(node), "rejected"), 1) for node in {rejection.node_id for rejection in report.rejected})
     yield from (((str(node), "late"), 1) for node in report.late)
 
 
 def _rejections(report: RoundReport) -> Iterator[Sample]:
-    counts = Counter(one.reason for one in report.rejected)
+    counts = Counter(rejection.reason for rejection in report.rejected)
     yield from (((str(reason),), counts[reason]) for reason in Reason)
 
 
@@ -90,8 +92,8 @@ def _excess(report: RoundReport) -> Iterator[Sample]:
 
 
 def _warnings(report: RoundReport) -> Iterator[Sample]:
-    found = {"step": report.alarm, "honest-trimmed": report.minority_warning, "too-few-replies": report.weakened}
-    yield from (((kind,), int(text is not None)) for kind, text in found.items())
+    warnings = {"step": report.alarm, "honest-trimmed": report.minority_warning, "too-few-replies": report.weakened}
+    yield from (((kind,), int(text is not None)) for kind, text in warnings.items())
 
 
 def _round(report: RoundReport) -> Iterator[Sample]:
@@ -136,3 +138,35 @@ INSTRUMENTS = (
     MODEL_METRIC,
 )
 """All of them."""
+
+
+class Meters(Observer):
+    """Base of the exporters for monitoring systems.
+
+    Parameters
+    ----------
+    by_node : bool
+        Whether to export, node by node, how often its updates did not count. A system that keeps a series for each node can
+        want to do without that where there are many thousands.
+    """
+
+    def __init__(self, *, by_node: bool = True) -> None:
+        self.instruments = [instrument for instrument in INSTRUMENTS if by_node or "node" not in instrument.labels]
+
+    @abstractmethod
+    def record(self, instrument: Instrument, labels: tuple[str, ...], value: float) -> None:
+        """Add to a counter, set a gauge, or enter a value into a histogram."""
+
+    def __call__(self, report: RoundReport) -> None:
+        """Record a training round."""
+        for instrument in self.instruments:
+            for labels, value in instrument.samples(report):
+                self.record(instrument, labels, value)
+
+    def evaluated(self, server_round: int, metrics: Metrics, seconds: float | None) -> None:
+        """Record an evaluation."""
+        for name, value in metrics.items():
+            if isinstance(value, int | float):
+                self.record(MODEL_METRIC, (name,), float(value))
+        if seconds is not None:
+            self.record(ROUND_DURATION, ("evaluation",), seconds)

@@ -5,8 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.observers.instruments import Instrument
-from flwr_robustcomp.observers.meters import Meters
+from flwr_robustcomp.observers.instruments import Instrument, Meters
 
 if TYPE_CHECKING:
     from opentelemetry.metrics import MeterProvider

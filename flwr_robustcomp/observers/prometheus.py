@@ -5,8 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.observers.instruments import Instrument
-from flwr_robustcomp.observers.meters import Meters
+from flwr_robustcomp.observers.instruments import Instrument, Meters
 
 __all__ = ["Prometheus", "family"]
 

@@ -85,9 +85,9 @@ def _record(report: RoundReport, names: Mapping[int, int]) -> RoundRecord:
 
 def _rounded(spread: VectorSpread) -> dict[str, float | list[float] | None]:
     """Return a spread to six digits: the others depend on the processor."""
-    one, other = (None if ratio is None else _digits(ratio, 6) for ratio in (spread.ratio, spread.direction_ratio))
+    spread_ratio, other = (None if ratio is None else _digits(ratio, 6) for ratio in (spread.ratio, spread.direction_ratio))
     cosines = None if spread.cosines is None else [round(cosine, 6) for cosine in spread.cosines]
-    return {"ratio": one, "direction_ratio": other, "cosines": cosines}
+    return {"ratio": spread_ratio, "direction_ratio": other, "cosines": cosines}
 
 
 def _digits(value: float, count: int) -> float:
@@ -96,5 +96,5 @@ def _digits(value: float, count: int) -> float:
 
 def _ranges(**groups: Iterable[float]) -> dict[str, list[float]]:
     """Return smallest, median and largest of each group that has members."""
-    found = {name: list(members) for name, members in groups.items()}
-    return {name: [min(of), statistics.median(of), max(of)] for name, of in found.items() if of}
+    by_group = {name: list(members) for name, members in groups.items()}
+    return {name: [min(of), statistics.median(of), max(of)] for name, of in by_group.items() if of}

@@ -113,16 +113,16 @@ def _add_with_numpy(
     above, below = bitmap_rows(plus), None if minus is None else bitmap_rows(minus)
     counts = np.zeros((2, *order.shape), np.int64)
     for block, count, start, size in alike(sizes, _WORDS):
-        blocks, own = slice(block, block + count), order[block : block + count].T  # (k, count)
-        positive = _ranked(words_of(above, start, size, count), own)  # (k, count, words)
-        negative = clear_beyond(~positive, size) if below is None else _ranked(words_of(below, start, size, count), own)
+        blocks, block_order = slice(block, block + count), order[block : block + count].T  # (k, count)
+        positive = _ranked(words_of(above, start, size, count), block_order)  # (k, count, words)
+        negative = clear_beyond(~positive, size) if below is None else _ranked(words_of(below, start, size, count), block_order)
         uncut = _uncut(positive, negative, cut, zeros=minus is not None)
         _add_scales(out[start : start + size * count].reshape(count, size), weights[blocks], *uncut)
-        for found, (up, down) in zip(counts, ((positive, negative), uncut), strict=True):
+        for tally, (up, down) in zip(counts, ((positive, negative), uncut), strict=True):
             ranked = np.bitwise_count(up | down).sum(axis=2, dtype=np.int64)
             in_order = np.empty_like(ranked)
-            np.put_along_axis(in_order, own, ranked, axis=0)
-            found[blocks] += in_order.T
+            np.put_along_axis(in_order, block_order, ranked, axis=0)
+            tally[blocks] += in_order.T
     return counts[0], counts[1]
 
 

@@ -21,11 +21,11 @@ _seeds = st.integers(0, 10**6)
 _d = st.integers(1, 40)
 
 
-def _checked(found: Tensor, like: Tensor, shapes: Collection[tuple[int, ...]]) -> None:
+def _checked(result: Tensor, like: Tensor, shapes: Collection[tuple[int, ...]]) -> None:
     """Hold what an attack sends to a shape, a dtype and finite numbers."""
-    hold(tuple(found.shape) in shapes, f"the shape is {tuple(found.shape)}, and must be {' or '.join(map(str, shapes))}")
-    hold(found.dtype == like.dtype, f"the dtype is {found.dtype}, and must be {like.dtype}")
-    hold(bool(torch.isfinite(found).all()), f"it sends {found}")
+    hold(tuple(result.shape) in shapes, f"the shape is {tuple(result.shape)}, and must be {' or '.join(map(str, shapes))}")
+    hold(result.dtype == like.dtype, f"the dtype is {result.dtype}, and must be {like.dtype}")
+    hold(bool(torch.isfinite(result).all()), f"it sends {result}")
 
 
 @promise(
@@ -48,19 +48,21 @@ def _update(attack: UpdateAttack, d: int, seed: int) -> None:
     seed=_seeds,
 )
 def _labels(attack: LabelAttack, count: int, seed: int) -> None:
-    own = torch.from_numpy(rng(seed).integers(0, 10, count))
-    first, second = (attack.relabel(own.clone(), 10, rng(seed)) for _ in range(2))
-    _checked(first, own, [(count,)])
+    true_labels = torch.from_numpy(rng(seed).integers(0, 10, count))
+    first, second = (attack.relabel(true_labels.clone(), 10, rng(seed)) for _ in range(2))
+    _checked(first, true_labels, [(count,)])
     hold(bool(((first >= 0) & (first < 10)).all()), f"the labels are {first}, of ten classes")
     hold(torch.equal(first, second), "the same labels and generator give others")
 
 
 def _seen(honest: Tensor, byzantine: int, seed: int) -> Seen:
     """Return a round in which everybody sends without compression."""
-    own = torch.stack([gaussian(honest.shape[1], honest.dtype, seed + i) for i in range(byzantine)])
+    byzantine_rows = torch.stack([gaussian(honest.shape[1], honest.dtype, seed + i) for i in range(byzantine)])
     norms = tuple(vector_norm(x, 2) for x in honest)
     nodes = tuple(range(100, 100 + len(honest)))
-    return Seen(honest, nodes, norms, byzantine, lambda x: vector_norm(x, 2), None, rng(seed), own, lambda rows: rows)
+    return Seen(
+        honest, nodes, norms, byzantine, lambda x: vector_norm(x, 2), None, rng(seed), byzantine_rows, lambda rows: rows
+    )
 
 
 @promise(

@@ -193,14 +193,14 @@ def _norms(q: Compressor, x: Tensor, order: float) -> None:
     dense = q.decompress(payload)
     # Rounding is relative, but no finer than the step between the subnormals of the dtype.
     grain = dense.numel() * torch.finfo(x.dtype).smallest_normal * torch.finfo(x.dtype).eps
-    told, found = q.norm(payload, order), vector_norm(dense, order)
-    same = math.isclose(told, found, rel_tol=2e-2 if x.dtype.itemsize == 2 else 1e-5, abs_tol=grain)
-    hold(same, f"norm says {told:.6g}, and Q(x) has {found:.6g}")
-    (low, high), own = q.norm_bounds(payload, order), vector_norm(x, order)
+    packed_norm, dense_norm = q.norm(payload, order), vector_norm(dense, order)
+    same = math.isclose(packed_norm, dense_norm, rel_tol=2e-2 if x.dtype.itemsize == 2 else 1e-5, abs_tol=grain)
+    hold(same, f"norm says {packed_norm:.6g}, and Q(x) has {dense_norm:.6g}")
+    (low, high), input_norm = q.norm_bounds(payload, order), vector_norm(x, order)
     slack = tolerance(x.dtype) * 4
     hold(
-        low * (1 - slack) - 1e-4 <= own <= high * (1 + slack) + 1e-4,
-        f"||x|| = {own:.6g} and norm_bounds says [{low:.6g}, {high:.6g}]",
+        low * (1 - slack) - 1e-4 <= input_norm <= high * (1 + slack) + 1e-4,
+        f"||x|| = {input_norm:.6g} and norm_bounds says [{low:.6g}, {high:.6g}]",
     )
 
 

@@ -22,48 +22,48 @@ _seeds = st.integers(0, 100)
 _exponents = st.integers(-30, 60)
 
 
-def _rows(one: Filter, more: int, d: int, seed: int) -> Matrix:
+def _rows(filter_: Filter, more: int, d: int, seed: int) -> Matrix:
     """Return normal vectors as rows: as many as the filter needs for a trim of nine or its own trim, and some more."""
-    trim = one.trim if isinstance(one.trim, int) else 1
-    return rng(seed).standard_normal((max(9, one.least(trim)) + more, d))
+    trim = filter_.trim if isinstance(filter_.trim, int) else 1
+    return rng(seed).standard_normal((max(9, filter_.least(trim)) + more, d))
 
 
-def _shares(one: Filter, rows: Matrix) -> Matrix:
+def _shares(filter_: Filter, rows: Matrix) -> Matrix:
     """Return what the filter makes of rows; the server's own vector is their mean."""
-    return chain([one], Vectors.of_rows(rows, root=rows.mean(axis=0)))
+    return chain([filter_], Vectors.of_rows(rows, root=rows.mean(axis=0)))
 
 
 @promise("weights are finite, none is negative, and they add up to 1 at most", more=_more, d=_d, seed=_seeds)
-def _weights(one: Filter, more: int, d: int, seed: int) -> None:
-    rows = _rows(one, more, d, seed)
-    found = _shares(one, rows)
-    hold(found.shape == (len(rows),), f"there are {found.shape} weights for {len(rows)} vectors")
-    hold(bool(np.isfinite(found).all() and (found >= -1e-12).all()), f"the weights are {found}")
-    hold(one.lengthens or found.sum() <= 1 + 1e-9, f"their sum is {found.sum():.6g}")
+def _weights(filter_: Filter, more: int, d: int, seed: int) -> None:
+    rows = _rows(filter_, more, d, seed)
+    weights = _shares(filter_, rows)
+    hold(weights.shape == (len(rows),), f"there are {weights.shape} weights for {len(rows)} vectors")
+    hold(bool(np.isfinite(weights).all() and (weights >= -1e-12).all()), f"the weights are {weights}")
+    hold(filter_.lengthens or weights.sum() <= 1 + 1e-9, f"their sum is {weights.sum():.6g}")
 
 
 @promise("the order of the nodes does not matter", more=_more, seed=_seeds)
-def _order(one: Filter, more: int, seed: int) -> None:
-    rows = _rows(one, more, 50, seed)
+def _order(filter_: Filter, more: int, seed: int) -> None:
+    rows = _rows(filter_, more, 50, seed)
     shuffled = rng(seed + 1).permutation(len(rows))
-    first, second = _shares(one, rows)[shuffled], _shares(one, rows[shuffled])
+    first, second = _shares(filter_, rows)[shuffled], _shares(filter_, rows[shuffled])
     worst = int(np.abs(first - second).argmax())
     in_words = f"a vector of weight {first[worst]:.3g} has weight {second[worst]:.3g} in another order"
     hold(np.allclose(first, second, atol=1e-9), f"{in_words}: perhaps its place decides where two vectors are alike")
 
 
 @promise("the unit of the vectors does not matter", exponent=st.sampled_from([-150, -3, 100]), seed=_seeds)
-def _units(one: Filter, exponent: int, seed: int) -> None:
-    rows = _rows(one, 11, 30, seed)
-    first, second = _shares(one, rows), _shares(one, 10.0**exponent * rows)
+def _units(filter_: Filter, exponent: int, seed: int) -> None:
+    rows = _rows(filter_, 11, 30, seed)
+    first, second = _shares(filter_, rows), _shares(filter_, 10.0**exponent * rows)
     hold(np.allclose(first, second, atol=1e-9), f"weights change by up to {np.abs(first - second).max():.3g}")
 
 
 @promise("vectors that are all equal are their own aggregate", seed=_seeds)
-def _agreement(one: Filter, seed: int) -> None:
-    rows = _rows(one, 11, 30, seed)
+def _agreement(filter_: Filter, seed: int) -> None:
+    rows = _rows(filter_, 11, 30, seed)
     rows[:] = rows[0]
-    made = _shares(one, rows) @ rows
+    made = _shares(filter_, rows) @ rows
     hold(
         np.allclose(made, rows[0], rtol=1e-6),
         f"the aggregate is {np.linalg.norm(made) / np.linalg.norm(rows[0]):.6g} times as long",
@@ -71,22 +71,22 @@ def _agreement(one: Filter, seed: int) -> None:
 
 
 @promise("zero vectors have finite weights", more=_more)
-def _zeros(one: Filter, more: int) -> None:
-    found = _shares(one, np.zeros_like(_rows(one, more, 3, 0)))
-    hold(bool(np.isfinite(found).all()), f"the weights are {found}")
+def _zeros(filter_: Filter, more: int) -> None:
+    weights = _shares(filter_, np.zeros_like(_rows(filter_, more, 3, 0)))
+    hold(bool(np.isfinite(weights).all()), f"the weights are {weights}")
 
 
 @promise("too few vectors are refused, with the number that is needed", count=st.just(1))
-def _least(one: Filter, count: int) -> None:
-    trim = one.trim if isinstance(one.trim, int) else 1
-    if one.least(trim) <= count:
+def _least(filter_: Filter, count: int) -> None:
+    trim = filter_.trim if isinstance(filter_.trim, int) else 1
+    if filter_.least(trim) <= count:
         return
     try:
-        _shares(one, np.ones((count, 3)))
+        _shares(filter_, np.ones((count, 3)))
     except ConfigurationError as error:
-        hold(f"needs at least {one.least(trim)} updates" in str(error), f"it says {str(error)!r}")
+        hold(f"needs at least {filter_.least(trim)} updates" in str(error), f"it says {str(error)!r}")
     else:
-        hold(False, f"{count} is enough, and least({trim}) is {one.least(trim)}")
+        hold(False, f"{count} is enough, and least({trim}) is {filter_.least(trim)}")
 
 
 @promise(
@@ -96,11 +96,11 @@ def _least(one: Filter, count: int) -> None:
     seed=_seeds,
     lengths=st.lists(st.tuples(_exponents, st.booleans()), min_size=1, max_size=9),
 )
-def _norm_bound(one: Filter, more: int, d: int, seed: int, lengths: list[tuple[int, bool]]) -> None:
-    rows = _rows(one, more, d, seed)
-    m, attackers = len(rows), lengths[: trim_of(one.trim, len(rows))]
-    promised = reach_of([one], m)
-    if math.isinf(promised) or one.trusts_root:
+def _norm_bound(filter_: Filter, more: int, d: int, seed: int, lengths: list[tuple[int, bool]]) -> None:
+    rows = _rows(filter_, more, d, seed)
+    m, attackers = len(rows), lengths[: trim_of(filter_.trim, len(rows))]
+    promised = reach_of([filter_], m)
+    if math.isinf(promised) or filter_.trusts_root:
         return
     longest = float(np.linalg.norm(rows[len(attackers) :], axis=1).max())
     push = rng(seed + 1).standard_normal(d)
@@ -108,7 +108,7 @@ def _norm_bound(one: Filter, more: int, d: int, seed: int, lengths: list[tuple[i
         rows[i] = (
             10.0 ** (exponent / 3) * longest * (push if along else -rows[-1]) / np.linalg.norm(push if along else rows[-1])
         )
-    made = float(np.linalg.norm(_shares(one, rows) @ rows))
+    made = float(np.linalg.norm(_shares(filter_, rows) @ rows))
     hold(
         made <= promised * longest * (1 + 1e-9), f"it is {made / longest:.4g} times as long, and norm_bound says {promised:.4g}"
     )

@@ -86,10 +86,10 @@ class Promise(Generic[T]):
         try:
             attempt()
         except Exception as error:  # whatever a part raises; Hypothesis has tried the smallest example last
-            found = str(error) if isinstance(error, AssertionError) else f"{type(error).__name__}: {error}"
+            failure = str(error) if isinstance(error, AssertionError) else f"{type(error).__name__}: {error}"
             example = ", ".join(f"{name} = {value!r}" for name, value in last.items())
             name = type(part).__name__ if type(part).__repr__ is object.__repr__ else repr(part)
-            raise BrokenPromise(f"{name}: {self.words}\n  but {found}\n  smallest example: {example}") from error
+            raise BrokenPromise(f"{name}: {self.words}\n  but {failure}\n  smallest example: {example}") from error
 
 
 def promise(
@@ -102,12 +102,12 @@ def promise(
 def hold_all(promises: Iterable[Promise[T]], part: T, besides: Collection[str], examples: int) -> None:
     """Hold a part to all promises but those that are named."""
     require(not isinstance(part, type), "part", part, f"an object, such as {getattr(part, '__name__', part)}()")
-    known = {one.name: one for one in promises}
+    known = {claim.name: claim for claim in promises}
     for name in besides:
         require(name in known, "besides", name, f"among {', '.join(known)}")
-    for name, one in known.items():
+    for name, value in known.items():
         if name not in besides:
-            one.search(part, examples)
+            value.search(part, examples)
 
 
 dtypes = st.sampled_from(list(DTYPES.values()))

@@ -80,11 +80,11 @@ def _quiet() -> Iterator[None]:
 def _play(strategy: CompressedStrategy, seed: int, attackers: int = 0, factor: float = 1.0) -> list[Played]:
     """Run two rounds in this process, and return what the strategy's rule was given in each."""
     played: list[Played] = []
-    own, strategy.carried = strategy.aggregate, {}  # what the last run left belongs to its nodes
+    original, strategy.carried = strategy.aggregate, {}  # what the last run left belongs to its nodes
 
     def aggregate(round_: Round, state: Mapping[str, Tensor]) -> Outcome:
         played.append((round_, {name: vector.clone() for name, vector in state.items()}))
-        return own(round_, state)
+        return original(round_, state)
 
     app = _client(strategy, seed, attackers, factor)
     with _quiet(), patch.object(strategy, "aggregate", aggregate), InProcessGrid(app, _nodes(strategy)) as grid:

@@ -10,7 +10,7 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp import ConfigurationError, Policy, QuorumError, to_arrays
-from flwr_robustcomp.checkpoints.strategy_state import restore_strategy
+from flwr_robustcomp.checkpoints.resumption import restore_strategy
 from flwr_robustcomp.compressors import L1Sign
 from flwr_robustcomp.flower import SERVER_NODE_ID, envelope
 from flwr_robustcomp.simulations import InProcessGrid

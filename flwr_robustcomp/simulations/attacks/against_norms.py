@@ -153,7 +153,7 @@ class ClipAware(Unseen):
             return seen.own, state
         chain = self.chain(seen)
         radius = clipping_radius(seen.norms, seen.byzantine, believed_trim(seen, self.trim))
-        length = radius * math.prod(one.most_relief for one in chain)
+        length = radius * math.prod(stage.most_relief for stage in chain)
         lengths = torch.linalg.vector_norm(seen.own, dim=1, keepdim=True)
         units = seen.own / torch.where(lengths > 0, lengths, 1.0)  # (b, d)
 

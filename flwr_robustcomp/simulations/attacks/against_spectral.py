@@ -109,12 +109,12 @@ def largest_quiet(
     are those of honest training.
     """
     honest = seen.honest
-    own = (honest @ honest.T).double().numpy()  # (h, h)
+    honest_gram = (honest @ honest.T).double().numpy()  # (h, h)
     if len(seen.honest) + len(range(*looked_at.indices(seen.byzantine))) < spectral.least(int(spectral.trim)):
         return make(0.0), 0.0  # too few for the filter, which will skip the round
 
     def passes(scale: float) -> bool:
-        return spectral.is_quiet(gram_of(own, honest, seen.sent(make(scale))[looked_at]), int(spectral.trim))
+        return spectral.is_quiet(gram_of(honest_gram, honest, seen.sent(make(scale))[looked_at]), int(spectral.trim))
 
     scale = largest_scale(passes, start)
     return make(scale), scale

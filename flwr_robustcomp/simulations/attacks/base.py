@@ -95,10 +95,10 @@ class Collusion(ABC):
 
 def crafted(attack: Collusion, seen: Seen, state: Any) -> tuple[Tensor, Any]:
     """Return what an attack crafts; `ConfigurationError` unless it is an update for every Byzantine client, and a state."""
-    found, size = attack.craft(seen, state), seen.honest.shape[1]
-    got = type(found).__name__
-    if isinstance(found, tuple) and len(found) == 2:
-        x, after = found
+    result, size = attack.craft(seen, state), seen.honest.shape[1]
+    got = type(result).__name__
+    if isinstance(result, tuple) and len(result) == 2:
+        x, after = result
         if isinstance(x, Tensor) and x.shape in ((size,), (seen.byzantine, size)):
             return x, after
         got = f"shape {tuple(x.shape)}" if isinstance(x, Tensor) else type(x).__name__

@@ -24,10 +24,39 @@ from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.simulations.attacks.accomplice import MARK
 from flwr_robustcomp.simulations.attacks.base import Collusion, Seen, crafted
-from flwr_robustcomp.simulations.attacks.known_round import KnownRound
 from flwr_robustcomp.simulations.attacks.sent import Form, Sent, read_sent
 
-__all__ = ["Adversary", "ColludingGrid"]
+__all__ = ["Adversary", "ColludingGrid", "KnownRound"]
+
+
+@dataclass
+class KnownRound:
+    """A round as the adversary knows it; kept where nodes get the model again because they could not read it.
+
+    Attributes
+    ----------
+    number : int
+        The server round.
+    nodes : frozenset of int
+        Who was asked.
+    state : object
+        The attack's, before the round.
+    read : dict of int to (Sent, Form)
+        The updates so far, as honest training gave them, by node.
+    liars : dict of int to int
+        The partitions of the nodes that lie, by node.
+    """
+
+    number: int
+    nodes: frozenset[int]
+    state: Any
+    read: dict[int, tuple[Sent, Form]] = field(default_factory=dict)
+    liars: dict[int, int] = field(default_factory=dict)
+
+    def of(self, *, lying: bool) -> list[tuple[Sent, Form]]:
+        """Return the updates of those that lie, or of the others, by ascending node id."""
+        return [self.read[node] for node in sorted(self.read) if (node in self.liars) == lying]
+
 
 Adversary = Literal["restricted", "arbitrary"]
 """The paper's section 4, an honest compressor, or section 5, where the adversary has the last word."""
@@ -186,9 +215,9 @@ class ColludingGrid(Grid):
             if not _is_marked(reply):
                 self._ready[answered] = reply
             if not push.waiting:
-                marked = [one for one in push.replies if _is_marked(one)]
+                marked = [reply for reply in push.replies if _is_marked(reply)]
                 self.collude(push.messages, push.replies)
-                self._ready.update({one.metadata.reply_to_message_id: one for one in marked})
+                self._ready.update({reply.metadata.reply_to_message_id: reply for reply in marked})
         return [self._ready.pop(message_id) for message_id in wanted if message_id in self._ready]
 
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> Iterable[Message]:
@@ -200,14 +229,14 @@ class ColludingGrid(Grid):
 
     def collude(self, messages: Sequence[Message], replies: Sequence[Message]) -> None:
         """Overwrite the marked replies among these, in place."""
-        liars = {reply.metadata.src_node_id: _take_mark(reply) for reply in replies if _is_marked(reply)}
+        attackers = {reply.metadata.src_node_id: _take_mark(reply) for reply in replies if _is_marked(reply)}
         if not messages or not is_training(messages[0]):
             return
         known = self._known(round_of(messages[0]), frozenset(message.metadata.dst_node_id for message in messages))
-        known.liars |= liars
+        known.liars |= attackers
         complete = all(not reply.has_error() and RESEND not in reply.content for reply in replies)
         self._round = None if complete else known  # nobody gets the model again
-        if complete and not liars:
+        if complete and not attackers:
             return
         forms = self._forms(messages)
         fresh, named = set(), {message.metadata.dst_node_id: Estimate.told_by(message) for message in messages}
@@ -221,7 +250,7 @@ class ColludingGrid(Grid):
                 fresh.add(node)
             except ValueError as error:  # the server's to reject
                 LOG.warning("The adversary cannot read the reply of node %d: %s", node, error)
-        if fresh & liars.keys() and known.of(lying=False):
+        if fresh & attackers.keys() and known.of(lying=False):
             self._write(known, fresh)
 
     def _known(self, round_: int, nodes: frozenset[int]) -> KnownRound:
@@ -257,8 +286,8 @@ class ColludingGrid(Grid):
 
     def _write(self, known: KnownRound, fresh: set[int]) -> None:
         """Overwrite the replies of those that lie and have just replied."""
-        honest = [one for one, _ in known.of(lying=False)]
-        byzantine = [one for one, _ in known.of(lying=True)]
+        honest = [sent for sent, _ in known.of(lying=False)]
+        byzantine = [sent for sent, _ in known.of(lying=True)]
         form = known.of(lying=True)[0][1]  # whose model is of no account for norms
 
         def rng(one: Sent) -> Any:  # the same numbers each time, so that what was measured is what is sent
@@ -269,21 +298,21 @@ class ColludingGrid(Grid):
         draws = byzantine if any(compressor.randomized for compressor, _ in byzantine[0].packed) else byzantine[:1]
 
         def norm(x: torch.Tensor) -> float:
-            return max(form.sorted_by(x, one, one.compress(x, rng(one))) for one in draws)
+            return max(form.sorted_by(x, draw, draw.compress(x, rng(draw))) for draw in draws)
 
         def sent(rows: torch.Tensor) -> torch.Tensor:
-            return torch.stack([one.decoded(row, rng(one)) for one, row in zip(byzantine, rows, strict=True)])  # (b, d)
+            return torch.stack([sent.decoded(row, rng(sent)) for sent, row in zip(byzantine, rows, strict=True)])  # (b, d)
 
         nodes = [reply.message.metadata.src_node_id for reply in (*honest, *byzantine)]
         seen = Seen(
-            torch.stack([one.x for one in honest]),  # (h, d)
+            torch.stack([sent.x for sent in honest]),  # (h, d)
             tuple(nodes[: len(honest)]),
-            tuple(one.norm for one in honest),
+            tuple(sent.norm for sent in honest),
             len(byzantine),
             norm,
             self._trim,
             generator(self._seed, f"collusion {self._attack.name}", round_=known.number),
-            torch.stack([one.x for one in byzantine]),  # (b, d)
+            torch.stack([sent.x for sent in byzantine]),  # (b, d)
             sent,
             () if self._roster is None else tuple(map(self._roster.weight, nodes)),
             () if self._roster is None else tuple(self._roster[node].trusted for node in nodes),

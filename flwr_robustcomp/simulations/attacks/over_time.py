@@ -268,7 +268,7 @@ class ResidualPumping(Unseen):
         chain = self.chain(seen)
         released = max(
             (_release(seen, part, chain) for part in (residual, residual - (residual @ axis) * axis)),
-            key=lambda one: float(torch.linalg.vector_norm(one)),
+            key=lambda vector: float(torch.linalg.vector_norm(vector)),
         )
         return seen.own + released, (past + 1, residual - released)
 

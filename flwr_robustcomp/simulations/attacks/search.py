@@ -125,8 +125,8 @@ class Unseen(Collusion):
 
     def __post_init__(self) -> None:
         require(self.trim is None or self.trim >= 0, "trim", self.trim, "at least 0")
-        for one in _filters(self.filters, 0):
-            require(not one.looks_at, "filters", one.name, "names of filters that need inner products only, joined by +")
+        for stage in _filters(self.filters, 0):
+            require(not stage.looks_at, "filters", stage.name, "names of filters that need inner products only, joined by +")
 
     def chain(self, seen: Seen) -> list[Filter]:
         """Return the filters, each with the budget that the adversary believes in."""
@@ -185,12 +185,12 @@ def largest_unseen(
     not grow stricter with the scale everywhere; what is returned passes, and twice it did not.
     """
     honest = seen.honest
-    own = (honest @ honest.T).double().numpy()  # (h, h)
+    honest_gram = (honest @ honest.T).double().numpy()  # (h, h)
     m = len(honest) + len(range(*looked_at.indices(seen.byzantine)))
-    shortening = [one for one in filters if one.left(m, int(one.trim)) == m]
+    shortening = [stage for stage in filters if stage.left(m, int(stage.trim)) == m]
 
     def passes(scale: float) -> bool:
-        vectors = Vectors.of_gram(gram_of(own, honest, seen.sent(make(scale))[looked_at]))
+        vectors = Vectors.of_gram(gram_of(honest_gram, honest, seen.sent(make(scale))[looked_at]))
         try:
             weights, fair = chain(filters, vectors), chain(shortening, vectors)
         except ConfigurationError:

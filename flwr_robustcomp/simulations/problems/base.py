@@ -5,10 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Protocol, runtime_checkable
 
+import torch
 from torch import Tensor
 
 from flwr_robustcomp.clients import Poison
 from flwr_robustcomp.clients.update import Reply
+from flwr_robustcomp.errors import require
+from flwr_robustcomp.randomness import generator
 
 __all__ = [
     "BatchedProblem",
@@ -19,6 +22,7 @@ __all__ = [
     "RootedProblem",
     "StampedProblem",
     "draws_minibatches",
+    "root_sample",
     "stamped",
     "true_labels",
 ]
@@ -131,3 +135,25 @@ class RootedProblem(Protocol):
 
     def root_loss(self, samples: int, model: dict[str, Tensor]) -> float:
         """Return the mean loss of a model on these examples."""
+
+
+def root_sample(seed: int, samples: int, examples: int) -> Tensor:
+    """Return the places of the server's examples, shape (samples,), int64, drawn without replacement.
+
+    Parameters
+    ----------
+    seed : int
+        Of the run.
+    samples : int
+        How many.
+    examples : int
+        How many there are to train on. The nodes keep theirs: the server has a copy, with the true labels (Cao et al. 2021,
+        section V-A, draw theirs from the training data too).
+
+    Raises
+    ------
+    ConfigurationError
+        For more examples than there are.
+    """
+    require(samples <= examples, "root_samples", samples, f"at most {examples}, the number of training examples")
+    return torch.from_numpy(generator(seed, "root sample").permutation(examples)[:samples].copy())

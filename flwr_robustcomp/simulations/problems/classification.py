@@ -16,15 +16,13 @@ from flwr_robustcomp.clients.update import Reply
 from flwr_robustcomp.errors import ConfigurationError, require, require_one_of
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.randomness import generator, seeded_torch
-from flwr_robustcomp.simulations.problems.base import Relabel, stamped
+from flwr_robustcomp.simulations.problems.base import Relabel, root_sample, stamped
 from flwr_robustcomp.simulations.problems.images import Split
 from flwr_robustcomp.simulations.problems.models import ModelSpec, make_model
 from flwr_robustcomp.simulations.problems.partition import PartitionSpec, partition
-from flwr_robustcomp.simulations.problems.root_sample import root_sample
-from flwr_robustcomp.simulations.problems.second_order_step import SecondOrderStep
 from flwr_robustcomp.simulations.problems.sites import Sites, load_sites
 from flwr_robustcomp.simulations.problems.sources import SOURCES, load_images
-from flwr_robustcomp.simulations.problems.training import LocalSGD, gradient, local_weights, stacked_gradients
+from flwr_robustcomp.simulations.problems.training import LocalSGD, SecondOrderStep, gradient, local_weights, stacked_gradients
 
 __all__ = ["Classification", "Training"]
 

@@ -11,9 +11,8 @@ from torch.nn import functional
 from flwr_robustcomp.clients.attacks.labels import with_trigger
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.randomness import generator
-from flwr_robustcomp.simulations.problems.base import FullBatch, Relabel, stamped
+from flwr_robustcomp.simulations.problems.base import FullBatch, Relabel, root_sample, stamped
 from flwr_robustcomp.simulations.problems.limits import MAX_PARAMETERS, check_size
-from flwr_robustcomp.simulations.problems.root_sample import root_sample
 
 __all__ = ["Digits"]
 

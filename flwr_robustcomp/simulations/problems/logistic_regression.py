@@ -8,8 +8,7 @@ from torch.nn import functional
 
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.randomness import generator
-from flwr_robustcomp.simulations.problems.base import Relabel
-from flwr_robustcomp.simulations.problems.root_sample import root_sample
+from flwr_robustcomp.simulations.problems.base import Relabel, root_sample
 from flwr_robustcomp.simulations.problems.second_order import Order, SecondOrder
 from flwr_robustcomp.simulations.problems.tables import load_table
 

@@ -1,4 +1,4 @@
-"""Local training: a gradient, batched gradients, or weights after local epochs.
+"""Local training: gradients, weights after local epochs, or one second-order step.
 
 Pure functions of a module's structure; the weights come from the server in every call.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Literal
 
 import numpy as np
 import torch
@@ -14,9 +15,12 @@ from torch import Tensor, nn
 from torch.func import functional_call, grad, vmap
 from torch.nn import functional
 
+from flwr_robustcomp.clients import cubic_weights, newton_weights
+from flwr_robustcomp.clients.second_order.cubic import check_smoothness
+from flwr_robustcomp.clients.second_order.newton import check_newton
 from flwr_robustcomp.errors import require
 
-__all__ = ["LocalSGD", "gradient", "local_weights", "stacked_gradients"]
+__all__ = ["LocalSGD", "SecondOrderStep", "gradient", "local_weights", "stacked_gradients"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -72,8 +76,8 @@ def gradient(module: nn.Module, model: Mapping[str, Tensor], images: Tensor, lab
     leaves = {k: v.detach().requires_grad_() if k in names else v.detach().clone() for k, v in model.items()}
     parameters = [leaf for name, leaf in leaves.items() if name in names]
     loss = functional.cross_entropy(functional_call(module, leaves, (images,)), labels)
-    found = iter(torch.autograd.grad(loss, parameters, allow_unused=True, materialize_grads=True))
-    return {name: next(found) if name in names else leaf.detach() for name, leaf in leaves.items()}
+    derivatives = iter(torch.autograd.grad(loss, parameters, allow_unused=True, materialize_grads=True))
+    return {name: next(derivatives) if name in names else leaf.detach() for name, leaf in leaves.items()}
 
 
 def stacked_gradients(module: nn.Module, model: Mapping[str, Tensor], images: Tensor, labels: Tensor) -> dict[str, Tensor]:
@@ -99,8 +103,8 @@ def stacked_gradients(module: nn.Module, model: Mapping[str, Tensor], images: Te
     def loss(weights: dict[str, Tensor], own: Tensor, truth: Tensor) -> Tensor:
         return functional.cross_entropy(functional_call(module, weights, (own,)), truth)
 
-    found: dict[str, Tensor] = vmap(grad(loss), in_dims=(None, 0, 0))(dict(model), images, labels)
-    return found
+    gradients: dict[str, Tensor] = vmap(grad(loss), in_dims=(None, 0, 0))(dict(model), images, labels)
+    return gradients
 
 
 def local_weights(
@@ -126,3 +130,54 @@ def local_weights(
             functional.cross_entropy(module(images[batch]), labels[batch]).backward()  # type: ignore[no-untyped-call]
             optimizer.step()
     return {name: tensor.detach().clone() for name, tensor in module.state_dict().items()}
+
+
+@dataclass(frozen=True, kw_only=True)
+class SecondOrderStep:
+    """One step on all of a node's images, by products with the Hessian of the mean cross-entropy.
+
+    Attributes
+    ----------
+    order : {"newton", "cubic"}
+        `newton_weights` or `cubic_weights`.
+    damping : float
+        Of "newton". Where it does not exceed the negative curvature of the loss by far, a step can overshoot.
+    smoothness : float
+        Of "cubic".
+    products : int
+        At most; each costs about two gradients.
+    """
+
+    order: Literal["newton", "cubic"]
+    damping: float
+    smoothness: float
+    products: int
+
+    def __post_init__(self) -> None:
+        check_newton(self.damping)
+        check_smoothness(self.smoothness)
+        require(self.products >= 1, "problem.products", self.products, "at least 1")
+
+    def weights(self, module: nn.Module, model: Mapping[str, Tensor], images: Tensor, labels: Tensor) -> dict[str, Tensor]:
+        """Return parameters after the step, and buffers as a forward pass leaves them; arguments as for `gradient`."""
+        names = {name for name, _ in module.named_parameters()}
+
+        def logits(parameters: Mapping[str, Tensor], buffers: Mapping[str, Tensor]) -> Tensor:
+            output: Tensor = functional_call(module, {**parameters, **buffers}, (images,))
+            return output
+
+        def buffers() -> dict[str, Tensor]:  # copies: batch normalisation writes its statistics into what it is given
+            return {name: tensor.clone() for name, tensor in model.items() if name not in names}
+
+        def loss(parameters: dict[str, Tensor]) -> Tensor:
+            return functional.cross_entropy(logits(parameters, buffers()), labels)
+
+        parameters = {name: tensor for name, tensor in model.items() if name in names}
+        if self.order == "cubic":
+            stepped = cubic_weights(loss, parameters, smoothness=self.smoothness, iterations=self.products)
+        else:
+            stepped = newton_weights(loss, parameters, damping=self.damping, iterations=self.products)
+        if after := buffers():
+            with torch.no_grad():
+                logits(parameters, after)
+        return {name: stepped[name] if name in names else after[name] for name in model}

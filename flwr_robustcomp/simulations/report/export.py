@@ -12,7 +12,7 @@ from flwr_robustcomp._internal.files import replace_file
 from flwr_robustcomp.charts import specs as charts
 from flwr_robustcomp.charts.palette import printed
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.simulations.report.heat_chart import heat_chart
+from flwr_robustcomp.simulations.report.heatmap import heat_chart
 from flwr_robustcomp.simulations.report.page import Chapter
 from flwr_robustcomp.simulations.report.tables import Table
 

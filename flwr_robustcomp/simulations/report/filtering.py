@@ -1,11 +1,11 @@
-"""Detection of Byzantine nodes: precision, recall and update norms."""
+"""The filters at work: detection of Byzantine nodes, update norms and heterogeneity."""
 
 from __future__ import annotations
 
 import math
 import statistics
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 
 from flwr_robustcomp.charts.fates import Fates, fates_of, node_labels
 from flwr_robustcomp.charts.series import Axis, Chart, Series, axis_of
@@ -16,7 +16,7 @@ from flwr_robustcomp.simulations.report.section import Run, Section, Setting
 from flwr_robustcomp.simulations.report.tables import MISSING, Table
 from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions
 
-__all__ = ["detection", "filtered", "found", "most_left_out", "nodes", "norms"]
+__all__ = ["detection", "filtered", "found", "most_left_out", "nodes", "norms", "unlikeness"]
 
 _MOST_NODES = 20
 """Of a deployment, in a table."""
@@ -62,10 +62,10 @@ def detection(section: Section) -> list[Block[Chart]]:
         for setting in section.settings:
             series = []
             for index, strategy in enumerate(strategies):
-                own = by_line.get((*setting, strategy))
-                if not own:
+                line_runs = by_line.get((*setting, strategy))
+                if not line_runs:
                     continue
-                pairs = [found(run) for run in own]
+                pairs = [found(run) for run in line_runs]
                 prefix = f"{strategy}: " if len(strategies) > 1 else ""
                 for offset, name in enumerate(("precision", "recall")):
                     columns = list(zip(*([pair[offset] for pair in run] for run in pairs), strict=False))
@@ -126,9 +126,11 @@ def norms(section: Section) -> list[Block[Chart]]:
     blocks = []
     for strategy in section.strategies:
         for compressor in section.compressors_of(strategy):
-            own = [run for run in section.of(strategy=strategy, compressor=compressor) if _trims(run) and _has_norms(run)]
+            strategy_runs = [
+                run for run in section.of(strategy=strategy, compressor=compressor) if _trims(run) and _has_norms(run)
+            ]
             by_setting: dict[Setting, list[Run]] = {}
-            for run in own:
+            for run in strategy_runs:
                 by_setting.setdefault((run.cell.group.byzantine, run.cell.group.attack), []).append(run)
             charts, rows = [], []
             for setting in section.settings:
@@ -152,9 +154,7 @@ def norms(section: Section) -> list[Block[Chart]]:
                     "median",
                     "largest",
                 ]
-                caption = (
-                    f"{section.title}: norms of the updates, {strategy} with {compressor}, seed {own[0].cell.scenario.seed}"
-                )
+                caption = f"{section.title}: norms of the updates, {strategy} with {compressor}, seed {strategy_runs[0].cell.scenario.seed}"
                 table = Table(f"norms-{strategy}-{compressor}", caption, [*header, "threshold"], rows, labels=2)
                 blocks.append(Block(f"{strategy}, {compressor}", charts, table, compressor))
     return blocks
@@ -218,3 +218,71 @@ def _norm_rows(title: str, run: Run) -> list[list[str]]:
 
 def _number(value: float | None) -> float:
     return math.nan if value is None else float(value)
+
+
+_Read = Callable[[RoundRecord], float | None]
+
+
+def unlikeness(section: Section) -> list[Block[Chart]]:
+    """Return one block for each defence whose rounds have a spread: a panel for each setting, a line for each compressor."""
+    blocks, looks = [], {name: look for look, name in enumerate(section.compressors)}
+    for strategy in section.strategies:
+        charts, rows = [], []
+        for setting in section.settings:
+            series = []
+            for compressor in section.compressors_of(strategy):
+                strategy_runs = section.of(strategy=strategy, compressor=compressor, byzantine=setting[0], attack=setting[1])
+                strategy_runs = [run for run in strategy_runs if any(record.get("spread") for record in run.records)]
+                if strategy_runs:
+                    series.append(_line(compressor, looks[compressor], strategy_runs))
+                    rows.append([section.name_of(setting), compressor, *_numbers(strategy_runs), _warned(strategy_runs)])
+            if series:
+                title, rounds = section.name_of(setting), Axis("round", 0, max(series[0].x))
+                y = axis_of("λ₁ / λ₍ₜ₊₂₎", (v for line in series for v in [*line.mid, *line.low, *line.high]), log=True)
+                charts.append(Chart(f"spread-{strategy}-{title}", title, series, rounds, y))
+        if charts:
+            caption = (
+                f"{section.title}: how heterogeneous the updates are under {strategy}, mean over the second half of the rounds"
+            )
+            header = ["attack", "compressor", "ratio, directions", "ratio", "cosines: 5\u202f%", "50\u202f%", "95\u202f%"]
+            table = Table(f"spread-{strategy}", caption, [*header, "warnings"], rows, labels=2)
+            blocks.append(Block(strategy, charts, table))
+    return blocks
+
+
+def _ratio(record: RoundRecord) -> float | None:
+    return (record.get("spread") or {}).get("direction_ratio")
+
+
+def _plain(record: RoundRecord) -> float | None:
+    return (record.get("spread") or {}).get("ratio")
+
+
+def _cosine(at: int) -> _Read:
+    return lambda record: ((record.get("spread") or {}).get("cosines") or [None] * 3)[at]
+
+
+def _line(label: str, look: int, runs: Sequence[Run]) -> Series:
+    columns = list(zip(*([_ratio(record) for record in run.records[1:]] for run in runs), strict=False))
+    known = [[float(value) for value in column if value is not None] for column in columns]
+    at = thinned(len(known))
+    mid = [statistics.fmean(known[i]) if known[i] else math.nan for i in at]
+    low, high = ([edge(known[i]) if known[i] else math.nan for i in at] for edge in (min, max))
+    return Series(label, look, [float(i + 1) for i in at], mid, low, high)
+
+
+def _numbers(runs: Sequence[Run]) -> list[str]:
+    late = [record for run in runs for record in run.records[1:][(len(run.records) - 1) // 2 :]]
+    read: list[_Read] = [_ratio, _plain, *map(_cosine, range(3))]
+    return [_shown_mean(entry(record) for record in late) for entry in read]
+
+
+def _shown_mean(values: Iterable[float | None]) -> str:
+    known = [value for value in values if value is not None]
+    return f"{statistics.fmean(known):.2g}" if known else MISSING
+
+
+def _warned(runs: Sequence[Run]) -> str:
+    """Return in how many runs the filters were found to trim honest minorities."""
+    count = sum(any(record.get("minority_warning") for record in run.records) for run in runs)
+    return f"{count} of {len(runs)}" if count else MISSING

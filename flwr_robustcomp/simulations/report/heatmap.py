@@ -1,4 +1,4 @@
-"""The heat map: a table of defences and attacks whose cells are coloured by verdict, so that it is its own text alternative."""
+"""The heat map of defences and attacks: a table on the page, a picture in files."""
 
 from __future__ import annotations
 
@@ -6,12 +6,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
+from flwr_robustcomp.charts.canvas import Spec, escaped, frame
 from flwr_robustcomp.simulations.report.estimate import aligned
 from flwr_robustcomp.simulations.report.section import Section, Setting
 from flwr_robustcomp.simulations.report.tables import Table
 from flwr_robustcomp.simulations.report.verdicts import Defence, Verdicts
 
-__all__ = ["Heat", "HeatMap", "Verdict", "heat_map"]
+__all__ = ["Heat", "HeatMap", "Verdict", "heat_chart", "heat_map"]
 
 Verdict = Literal["holds", "weak", "beaten", "none"]
 """Within the margin of the best result without attack; below it; brought below it by the attack; nothing to compare with."""
@@ -101,14 +102,14 @@ def heat_map(section: Section, verdicts: Verdicts) -> HeatMap:
 
 def _best(section: Section, verdicts: Verdicts) -> set[tuple[Defence, Setting]]:
     """Return the best defence of each setting under each compressor, where there are several to choose from."""
-    found = set()
+    winners = set()
     for setting in section.settings:
         ranked: dict[str, list[Defence]] = {}
         for defence, final in verdicts.ranked(setting):
             if not final.diverged:
                 ranked.setdefault(defence.compressor, []).append(defence)
-        found |= {(of[0], setting) for of in ranked.values() if len(of) > 1}
-    return found
+        winners |= {(of[0], setting) for of in ranked.values() if len(of) > 1}
+    return winners
 
 
 def _verdict(verdicts: Verdicts, defence: Defence, setting: Setting) -> Verdict:
@@ -116,3 +117,36 @@ def _verdict(verdicts: Verdicts, defence: Defence, setting: Setting) -> Verdict:
         return "beaten"
     holds = verdicts.withstands(defence, setting)
     return "none" if holds is None else "holds" if holds else "weak"
+
+
+_VERDICTS = ("holds", "weak", "beaten", "none")
+
+
+def heat_chart(heat: HeatMap) -> Spec:
+    """Return the cells of a heat map with the colours of their verdicts, a row for each defence and compressor."""
+    rows = [
+        {"row": f"{name}, {compressor}", "column": column, "verdict": cell.verdict, "text": cell.text}
+        for compressor, members in heat.groups
+        for name, cells in members
+        for column, cell in zip(heat.columns, cells, strict=True)
+        if cell is not None
+    ]
+    axis = {"title": None, "domain": False, "ticks": False, "grid": False, "labelLimit": 260}
+    colours = {"domain": _VERDICTS, "range": [f"var(--{verdict})" for verdict in _VERDICTS]}
+    spec = {
+        **frame(heat.table.caption),
+        "height": 26 * max(1, len({row["row"] for row in rows})),
+        "data": {"values": rows},
+        "encoding": {
+            "x": {"field": "column", "type": "nominal", "sort": None, "axis": {**axis, "labelAngle": -30}},
+            "y": {"field": "row", "type": "nominal", "sort": None, "axis": axis},
+        },
+        "layer": [
+            {
+                "mark": {"type": "rect", "stroke": "var(--panel)", "strokeWidth": 2},
+                "encoding": {"color": {"field": "verdict", "scale": colours, "legend": {"title": None, "orient": "top"}}},
+            },
+            {"mark": {"type": "text"}, "encoding": {"text": {"field": "text"}}},
+        ],
+    }
+    return dict(escaped(spec))

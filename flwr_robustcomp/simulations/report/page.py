@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import json
 import re
+import statistics
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -19,14 +20,12 @@ from flwr_robustcomp.simulations.report.contraction import contraction
 from flwr_robustcomp.simulations.report.curves import against_bytes, against_rounds
 from flwr_robustcomp.simulations.report.details import details
 from flwr_robustcomp.simulations.report.differences import Pair
-from flwr_robustcomp.simulations.report.expense import expense
-from flwr_robustcomp.simulations.report.filtering import detection, nodes, norms
+from flwr_robustcomp.simulations.report.estimate import quantity
+from flwr_robustcomp.simulations.report.filtering import detection, nodes, norms, unlikeness
 from flwr_robustcomp.simulations.report.heatmap import HeatMap, heat_map
-from flwr_robustcomp.simulations.report.section import Section, Study
-from flwr_robustcomp.simulations.report.tables import Table
-from flwr_robustcomp.simulations.report.topics import TOPICS
+from flwr_robustcomp.simulations.report.section import Run, Section, Study
+from flwr_robustcomp.simulations.report.tables import MISSING, Table
 from flwr_robustcomp.simulations.report.trial import verdict_of
-from flwr_robustcomp.simulations.report.unlikeness import unlikeness
 from flwr_robustcomp.simulations.report.verdicts import (
     ACCURACY_MARGIN,
     APP_MARGIN,
@@ -37,10 +36,123 @@ from flwr_robustcomp.simulations.report.verdicts import (
 )
 from flwr_robustcomp.simulations.report.words import incomparable, join, summary
 
+__all__ = ["TOPICS", "Chapter", "Topic", "chapters", "expense", "left_out", "render_page", "render_pairs"]
+
+
+@dataclass(frozen=True)
+class Topic:
+    """A heading of the page, with what a reader needs to know about the charts below it.
+
+    Attributes
+    ----------
+    key : str
+        Names its blocks, links and files.
+    short, title : str
+        In the contents, and over the charts; ``{metric}`` stands for the comparison's.
+    words : str
+        How to read them.
+    """
+
+    key: str
+    short: str
+    title: str
+    words: str
+
+
+TOPICS = (
+    Topic(
+        "rounds",
+        "Against rounds",
+        "{metric} against rounds",
+        "Lines are means over the seeds; bands reach from the smallest to the largest. "
+        "Ctrl and the wheel zoom, dragging moves, a double click goes back.",
+    ),
+    Topic(
+        "bytes",
+        "Against bytes",
+        "{metric} against bytes",
+        "Where each defence ended, and what all nodes sent and received for it. The dashed line joins the best ones: "
+        "every other mark has one that is as good for fewer bytes.",
+    ),
+    Topic(
+        "found",
+        "Who was found",
+        "How well Byzantine nodes were found",
+        "Precision is the share of Byzantine nodes among those that a defence trimmed or rejected. Recall is the share of "
+        "the Byzantine nodes that it trimmed or rejected. Who trims more nodes than lie cannot reach full precision.",
+    ),
+    Topic(
+        "nodes",
+        "Node by node",
+        "Who was left out, node by node",
+        "Of one seed. Each row is a node. Grey rounds are those in which its update was kept, or in which it was not asked.",
+    ),
+    Topic(
+        "norms",
+        "Norms",
+        "Norms and threshold",
+        "Of one seed: the medians of the honest and of the Byzantine nodes, in bands from the smallest to the largest. "
+        "The threshold is the largest norm that was kept.",
+    ),
+    Topic(
+        "spread",
+        "Heterogeneity",
+        "How heterogeneous the updates are",
+        "λ₁ / λ₍ₜ₊₂₎ of the scatter of the updates' directions, as the filters see it. The filter on directions acts where it "
+        "is above its slack, 3 by default. Above it without attackers, honest nodes are non-IID. The cosines are of all pairs.",
+    ),
+    Topic(
+        "delta",
+        "Contraction",
+        "Measured contraction",
+        "δ = 1 - ‖Q(p) - p‖² / ‖p‖², the median over the kept updates of a round; 1 loses nothing. A dash stands where "
+        "there is no guarantee, or where the theorem does not apply.",
+    ),
+)
+"""What the page shows of every comparison that recorded it."""
+
+
+def expense(section: Section) -> Table | None:
+    """Return time and memory of each defence with each compressor, over all attacks and seeds; None where nothing was noted."""
+    rows = []
+    for compressor in section.compressors:
+        for strategy in section.strategies_of(compressor):
+            runs = [run for run in section.of(strategy=strategy, compressor=compressor) if run.cost]
+            if not runs:
+                continue
+            laps, totals, peaks = (_known(runs, key) for key in ("seconds_per_round", "seconds", "peak_memory"))
+            rows.append(
+                [
+                    strategy,
+                    compressor,
+                    str(len(runs)),
+                    quantity(1e3 * statistics.median(laps), None) if laps else MISSING,
+                    quantity(statistics.fmean(totals), None) if totals else MISSING,
+                    f"{max(peaks) / 2**20:,.0f}" if peaks else MISSING,
+                ]
+            )
+    if not rows:
+        return None
+    caption = f"{section.title}: time and memory on the machine that ran it; {_together(section.runs)}"
+    header = ["defence", "compressor", "runs", "median ms per round", "mean seconds per run", "peak MiB of the process"]
+    return Table("cost", caption, header, rows, labels=2)
+
+
+def _together(runs: Sequence[Run]) -> str:
+    """Return what all runs took, one after the other."""
+    seconds = _known(runs, "seconds")
+    total = sum(seconds)
+    took = f"{total / 60:,.1f} minutes" if total >= 60 else f"{total:.2g} s"
+    return f"{len(seconds)} run{'s' * (len(seconds) != 1)} took {took}, one after the other"
+
+
+def _known(runs: Sequence[Run], key: str) -> list[float]:
+    return [float(run.cost[key]) for run in runs if run.cost.get(key) is not None]
+
+
 if TYPE_CHECKING:
     from jinja2 import Environment
 
-__all__ = ["Chapter", "chapters", "left_out", "render_page", "render_pairs"]
 
 _NAMED = 5
 """Lines that cannot be read and are named: a damaged file may have millions."""
@@ -82,8 +194,8 @@ class Chapter:
     @property
     def tables(self) -> list[Table]:
         """Every table, for exports."""
-        own = [block.table for blocks in self.blocks.values() for block in blocks]
-        return [self.heat.table, *own, *([self.cost] if self.cost else [])]
+        block_tables = [block.table for blocks in self.blocks.values() for block in blocks]
+        return [self.heat.table, *block_tables, *([self.cost] if self.cost else [])]
 
     @property
     def details(self) -> list[dict[str, Any]]:
@@ -115,7 +227,7 @@ class Chapter:
 
 def chapters(study: Study) -> list[Chapter]:
     """Return a chapter for each comparison of a study."""
-    found = []
+    chapters = []
     for section in study.sections:
         verdicts = judge(section)
         blocks: dict[str, Sequence[Block[charts.Panel]]] = {
@@ -128,8 +240,8 @@ def chapters(study: Study) -> list[Chapter]:
             "delta": contraction(section),
         }
         words, heat = summary(section, verdicts), heat_map(section, verdicts)
-        found.append(Chapter(section, words, verdicts, cards(section, verdicts), heat, blocks, expense(section)))
-    return found
+        chapters.append(Chapter(section, words, verdicts, cards(section, verdicts), heat, blocks, expense(section)))
+    return chapters
 
 
 def render_page(study: Study, parts: Sequence[Chapter]) -> str:

@@ -2,7 +2,7 @@
 
 `scenario` is the value: the fields of a run, read and checked without building anything. `suite` is a comparison of many.
 `setup` builds what a scenario names, and `check_components` there refuses one whose parts cannot be built or do not fit
-together. `coverage` says what theory has to say of it. Builds on `attacks` and `problems`.
+together. Builds on `attacks` and `problems`.
 """
 
 from __future__ import annotations

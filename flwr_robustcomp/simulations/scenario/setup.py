@@ -1,4 +1,4 @@
-"""From a scenario to the objects it names: problem, compressor, mods and strategy."""
+"""From a scenario to the objects that it names: problem, compressor, mods and strategy."""
 
 from __future__ import annotations
 
@@ -11,27 +11,39 @@ from dataclasses import dataclass
 from typing import Any, cast
 
 import torch
+from flwr.app import ArrayRecord
 from flwr.clientapp.typing import Mod
 from torch import Tensor
 
+from flwr_robustcomp import wire
 from flwr_robustcomp._internal.one_slot import OneSlot
-from flwr_robustcomp.clients import Attack, BackdoorTrigger, CompressionMod, LabelAttack, Schedule, UpdateAttack, configured_mod
+from flwr_robustcomp.clients import (
+    PAGE,
+    Attack,
+    BackdoorTrigger,
+    ClientMomentum,
+    CompressionMod,
+    LabelAttack,
+    LocalPrivacy,
+    Schedule,
+    UpdateAttack,
+    configured_mod,
+)
 from flwr_robustcomp.clients.update import Reply
 from flwr_robustcomp.component import Component, build, flatten, resolve
 from flwr_robustcomp.downlink import DOWNLINKS
 from flwr_robustcomp.errors import ConfigurationError, UnknownKeyError, require
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.packing import Packing, build_compressor
+from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.settings import TABLE, Settings
 from flwr_robustcomp.simulations.attacks import ATTACKS, Collusion
 from flwr_robustcomp.simulations.attacks.accomplice import Accomplice
 from flwr_robustcomp.simulations.attacks.size_claim import SizeClaim
-from flwr_robustcomp.simulations.problems import PROBLEMS, Problem, StampedProblem
-from flwr_robustcomp.simulations.scenario import RunConfig, Scenario
+from flwr_robustcomp.simulations.problems import PROBLEMS, Problem, RootedProblem, StampedProblem
 from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED, FlowerApp
-from flwr_robustcomp.simulations.scenario.inner_mods import inner_mods
-from flwr_robustcomp.simulations.scenario.root import scenario_root
+from flwr_robustcomp.simulations.scenario.scenario import RunConfig, Scenario
 from flwr_robustcomp.strategies import CompressedStrategy, Decompressed, RobustCompressed, TrustedRoot
 from flwr_robustcomp.strategies.flower.builtin import NEED_CLIENTS
 from flwr_robustcomp.strategies.registry import STEPS, STRATEGIES, build_strategy, find_strategy, reported_norm
@@ -44,14 +56,85 @@ __all__ = [
     "check_all",
     "check_components",
     "client_mods",
+    "inner_mods",
     "knowledge_of",
     "make_collusion",
     "make_packing",
     "make_problem",
     "make_strategy",
     "metric_of",
+    "outside_theory",
+    "privacy_mods",
+    "scenario_root",
     "setup_of",
+    "too_small_a_trim",
 ]
+
+
+def privacy_mods(scenario: Scenario, reply: Reply) -> list[Mod]:
+    """Return the mod that makes the replies of every node private; none without a budget.
+
+    Parameters
+    ----------
+    scenario : Scenario
+        Its rounds are the replies that the budget is for, unless ``privacy.replies`` says otherwise.
+    reply : {"weights", "update"}
+        What its nodes reply with.
+    """
+    if scenario.privacy == Scenario.model_fields["privacy"].default:
+        return []
+    given: dict[str, Any] = {"reply": reply, "seed": scenario.seed}
+    if "replies" not in scenario.privacy.params:
+        given["replies"] = scenario.rounds
+    return [build("privacy", {"local": LocalPrivacy}, scenario.privacy, reserved=("key",), **given)]
+
+
+def inner_mods(scenario: Scenario, reply: Reply) -> list[Mod]:
+    """Return these mods, outermost first; `ConfigurationError` where they do not fit together.
+
+    Parameters
+    ----------
+    scenario : Scenario
+        With ``client_momentum``, ``double_momentum``, ``page_probability`` and ``privacy``.
+    reply : {"weights", "update"}
+        What its nodes reply with.
+    """
+    beta, double, page = scenario.client_momentum, scenario.double_momentum, scenario.page_probability
+    require(bool(beta) or not double, "double_momentum", double, "false without client_momentum, which it doubles")
+    private = privacy_mods(scenario, reply)  # innermost: all others compute from what is private
+    require(not (page and private), "page_probability", page, "0 with privacy: a node would tell of its data twice a round")
+    mods: list[Mod] = []
+    if beta:
+        mods.append(ClientMomentum(beta, double=double, reply=reply))
+    if page:
+        mods.append(PAGE(page, reply=reply))
+    return mods + private
+
+
+def scenario_root(problem: Problem, name: str, samples: int, epochs: int) -> TrustedRoot:
+    """Return a root that trains on ``samples`` clean examples as an honest node does, ``epochs`` times as often.
+
+    It runs where the strategy does, so the curve is the same on every engine.
+
+    Raises
+    ------
+    ConfigurationError
+        If the problem has no sample for a server, or fewer examples.
+    """
+    if not isinstance(problem, RootedProblem):
+        raise ConfigurationError(f"root_samples must be 0 for the problem {name!r}, which has none for a server, got {samples}")
+    local = problem.reply == "weights"
+    require(epochs == 1 or local, "root_epochs", epochs, f"1 for the problem {name!r}, whose nodes reply with a gradient")
+    rooted = problem
+
+    def train(server_round: int, arrays: ArrayRecord) -> dict[str, Tensor]:
+        return rooted.train_root(samples, wire.from_arrays(arrays), server_round, epochs)
+
+    def loss(server_round: int, arrays: ArrayRecord) -> float:
+        return rooted.root_loss(samples, wire.from_arrays(arrays))
+
+    rooted.root_loss(samples, problem.initial())  # more samples than there are: now, and not in a round
+    return TrustedRoot(train, loss, reply=problem.reply)
 
 
 SCENARIO_STRATEGIES = tuple(name for name in STRATEGIES if name not in NEED_CLIENTS)
@@ -187,8 +270,8 @@ def _root(scenario: Scenario) -> TrustedRoot:
 
 def _check_filtering(scenario: Scenario, field: str, allowed: str, why: str, value: object) -> None:
     """Raise unless the strategy has filters and a step to set."""
-    found = find_strategy("strategy", scenario.strategy.name)
-    fits = isinstance(found, type) and issubclass(found, RobustCompressed)
+    factory = find_strategy("strategy", scenario.strategy.name)
+    fits = isinstance(factory, type) and issubclass(factory, RobustCompressed)
     require(fits, field, value, f"{allowed} with the strategy {scenario.strategy.name!r}, {why}")
 
 
@@ -262,8 +345,8 @@ def _attack_mod(scenario: Scenario, reply: Reply) -> Mod:
 
 
 def _attack_type(component: Component) -> type[UpdateAttack] | type[LabelAttack] | type[Collusion]:
-    found = resolve("attack", ATTACKS, component.name, base=(UpdateAttack, LabelAttack, Collusion))
-    return cast("type[UpdateAttack] | type[LabelAttack] | type[Collusion]", found)
+    factory = resolve("attack", ATTACKS, component.name, base=(UpdateAttack, LabelAttack, Collusion))
+    return cast("type[UpdateAttack] | type[LabelAttack] | type[Collusion]", factory)
 
 
 def make_collusion(scenario: Scenario) -> Collusion | None:
@@ -331,9 +414,9 @@ def _check_app(scenario: Scenario, app: FlowerApp) -> None:
 
 def _check_transform(attack: UpdateAttack, size: int) -> None:
     """Raise unless an attack returns what a node can send; in a round it would only cost that node its reply."""
-    found = attack.transform(torch.zeros(size), generator(0, "trial"))
-    if not isinstance(found, Tensor) or found.shape != (size,):
-        shape = tuple(found.shape) if isinstance(found, Tensor) else type(found).__name__
+    transformed = attack.transform(torch.zeros(size), generator(0, "trial"))
+    if not isinstance(transformed, Tensor) or transformed.shape != (size,):
+        shape = tuple(transformed.shape) if isinstance(transformed, Tensor) else type(transformed).__name__
         raise ConfigurationError(f"attack {attack.name!r} must return a Tensor of shape ({size},), got {shape}")
 
 
@@ -388,3 +471,21 @@ _SETUP: OneSlot[Setup] = OneSlot()
 def setup_of(config: RunConfig) -> Setup:
     """Return the setup of a run config; the same dict object, which our grids pass every time, is not even hashed."""
     return _SETUP.get([config], None, lambda: _setup(json.dumps(config, sort_keys=True)))
+
+
+def outside_theory(scenario: Scenario) -> str | None:
+    """Return the line that a server would log at its start if it knew the adversary; None where a theorem covers the run."""
+    layout = Layout.of(make_problem(scenario).initial())
+    line = make_strategy(scenario).outside_theory(layout, scenario.asked, scenario.adversary)
+    return None if line is None else line[1]
+
+
+def too_small_a_trim(scenario: Scenario) -> str | None:
+    """Return a line on a defence that expects fewer Byzantine nodes than there are; None for enough, and for none at all."""
+    trim = scenario.strategy.params.get("trim")
+    if isinstance(trim, bool) or not isinstance(trim, int | float) or not 0 < trim_of(trim, scenario.asked):
+        return None
+    expected, there = trim_of(trim, scenario.asked), -(-scenario.byzantine * scenario.asked // scenario.nodes)
+    if expected >= there:
+        return None
+    return f"strategy.trim = {trim} is for {expected} Byzantine nodes of a round, and {there} are to be expected"

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from flwr_robustcomp.simulations.report.estimate import quantity
-from flwr_robustcomp.simulations.report.expense import expense
+from flwr_robustcomp.simulations.report.page import expense
 from flwr_robustcomp.simulations.report.study import Section, read_study
 
 

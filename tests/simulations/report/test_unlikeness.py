@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from flwr_robustcomp.records.schema import RoundLine
-from flwr_robustcomp.simulations.report.unlikeness import unlikeness
+from flwr_robustcomp.simulations.report.filtering import unlikeness
 from tests.simulations.report.test_filtering import _run, _section
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from flwr_robustcomp.simulations.scenario.coverage import outside_theory
+from flwr_robustcomp.simulations.scenario.setup import outside_theory
 from tests.simulations.kit import small
 
 

@@ -22,7 +22,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flwr_robustcomp import CompressionMod, Decompressed, NormThreshold, to_arrays
-from flwr_robustcomp.checkpoints.strategy_state import name_of, restore_strategy
+from flwr_robustcomp.checkpoints.resumption import name_of, restore_strategy
 from flwr_robustcomp.compressors import Compressor, Drive, Identity, L1Sign
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import InProcessGrid

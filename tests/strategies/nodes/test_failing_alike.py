@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flwr_robustcomp import CompressionMod, ConfigurationError, Policy, to_arrays
-from flwr_robustcomp.checkpoints.strategy_state import restore_strategy
+from flwr_robustcomp.checkpoints.resumption import restore_strategy
 from flwr_robustcomp.compressors import L1Sign, TopK
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import NormThreshold, Reason, Rejection
