@@ -22,7 +22,7 @@ from tests.watch.test_live_page import serving
 
 WIDTHS = (1200, 390)
 
-PAGES = ("index", "theory", "filters", "attacks", "gallery", "how-to/operate", "reference/api/settings")
+PAGES = ("index", "theory", "aggregation", "simulation", "operations", "reference/api/settings")
 """Pages of the site that are photographed: one of each kind."""
 
 _HIGHEST = 12_000

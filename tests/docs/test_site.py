@@ -29,7 +29,7 @@ def tab():
 
 def test_every_page_is_there(site: Path) -> None:
     for page in PAGES:
-        if page != "README.md":
+        if page.startswith("docs/"):
             assert (site / page.removeprefix("docs/")).with_suffix(".html").exists(), page
 
 
@@ -81,7 +81,7 @@ def test_dark_is_dark(site: Path, tab) -> None:
 
 
 @needs_axe
-@pytest.mark.parametrize(("page", "width", "dark"), [("filters", 390, True), ("how-to/operate", 1280, False)])
+@pytest.mark.parametrize(("page", "width", "dark"), [("aggregation", 390, True), ("operations", 1280, False)])
 def test_nobody_is_shut_out(site: Path, tab, page: str, width: int, dark: bool) -> None:
     show(tab, site / f"{page}.html", width=width, dark=dark)
     assert until(
@@ -107,14 +107,12 @@ def test_the_search_works_without_a_server(site: Path, tab) -> None:
 
 
 @pytest.mark.parametrize("parameter", ["rejected_spend_trim", "length_screen", "quarantine_after"])
-def test_the_search_finds_a_parameter_before_a_decision(site: Path, tab, parameter: str) -> None:
-    found = search(site, tab, parameter)
-    place = next(i for i, link in enumerate(found) if "reference/settings.html" in link)
-    assert place < 3 and not any("/adr/" in link for link in found[:place])
+def test_the_search_finds_a_parameter_among_the_settings(site: Path, tab, parameter: str) -> None:
+    assert any(link.startswith((site / "settings.html").as_uri()) for link in search(site, tab, parameter)[:3])
 
 
 def test_formulas_are_drawn(site: Path, tab) -> None:
-    show(tab, site / "explanation/spectral-filter.html", width=1280)
+    show(tab, site / "theory.html", width=1280)
     assert tab.evaluate("document.querySelectorAll('math').length") > 50
     assert tab.evaluate("[...document.querySelectorAll('msqrt')].every(root => root.getBoundingClientRect().height > 10)")
     assert "$" not in tab.evaluate("document.querySelector('article').innerText")
