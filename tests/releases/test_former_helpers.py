@@ -6,7 +6,7 @@ import pytest
 import torch
 from flwr.app import RecordDict
 
-from flwr_robustcomp import Drive, RobustCompressed
+from flwr_robustcomp import Drive, NormThreshold, RobustCompressed, to_arrays
 from flwr_robustcomp._compat.deprecation import REMOVED_NAMES
 from flwr_robustcomp.simulations import Scenario
 
@@ -42,3 +42,14 @@ def test_server_helpers_give_their_former_results():
     assert "robustcomp.ledger" in former("checkpoints.strategy_state:state_of")(RobustCompressed(compressor=Drive()))
     with pytest.raises(ValueError, match="granularity"):
         former("layout:check_granularity")("layer", Drive())
+
+
+def test_the_memory_mixin_still_serves_another_strategy():
+    mixin, memory = former("strategies.remembering:Remembering"), former("strategies.nodes.memory:Memory")(0.5)
+    kind = type("WithMemory", (mixin, NormThreshold), {"seed": 3, "memory": memory})
+    stopped, resumed = kind(compressor=Drive(), trim=1), kind(compressor=Drive(), trim=1)
+    stopped.memory = memory.after({7: torch.ones(4).double().numpy()})
+    resumed.check_state(stopped.state(), to_arrays({"w": torch.zeros(4)}))
+    resumed.restore(stopped.state())
+    assert resumed.memory.gram([7]).tolist() == [[4.0]]
+    assert issubclass(RobustCompressed, mixin)

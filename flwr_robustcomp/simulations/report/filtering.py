@@ -154,7 +154,8 @@ def norms(section: Section) -> list[Block[Chart]]:
                     "median",
                     "largest",
                 ]
-                caption = f"{section.title}: norms of the updates, {strategy} with {compressor}, seed {strategy_runs[0].cell.scenario.seed}"
+                seed = strategy_runs[0].cell.scenario.seed
+                caption = f"{section.title}: norms of the updates, {strategy} with {compressor}, seed {seed}"
                 table = Table(f"norms-{strategy}-{compressor}", caption, [*header, "threshold"], rows, labels=2)
                 blocks.append(Block(f"{strategy}, {compressor}", charts, table, compressor))
     return blocks
