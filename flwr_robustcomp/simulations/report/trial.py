@@ -31,6 +31,7 @@ _SLOW_LINK, _FAST_LINK = 10, 100  # Mbit/s
 class Notes(BaseModel):
     """A trial's findings beside its records: the time to import the plugin, and diffs and caveats by recipe."""
 
+    format: int = Field(default=1, ge=1, le=1)
     import_seconds: float = Field(ge=0, le=1e6)
     diffs: dict[str, str] = {}
     caveats: dict[str, str] = {}
@@ -225,9 +226,9 @@ def _headline(recipe: str, quality: Card, defence: Card, trade: Saving) -> str:
     if quality.verdict == "beaten":
         unless = " unless you expect attackers" if defends else ""
         return f'The plugin does not pay at this number of rounds{unless}: its best recipe, "{recipe}", loses quality.'
-    if quality.verdict == "none":
-        return f'Undecided: the best recipe, "{recipe}", ends {quality.headline}, which may be chance. Try more --seeds.'
     timing = f"saves time {_links(trade)}" if faster else f"makes a run slower at {_SLOW_LINK} Mbit/s or more"
+    if quality.verdict == "none":
+        return f'Undecided: "{recipe}" {timing}, and ends {quality.headline}, which may be chance. Try more --seeds.'
     if not defends and not faster:
         return f'The plugin does not pay here: "{recipe}" gains nothing clear under attack, and {timing}.'
     attacks = {"holds": "holds under these attacks", "none": "withstands the attacks in part"}
