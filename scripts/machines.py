@@ -30,6 +30,10 @@ ROOT = Path(__file__).resolve().parent.parent
 
 TESTS = (
     "tests/machines",
+    "tests/docs/test_docstrings.py",
+    "tests/docs/test_pages.py",
+    "tests/docs/test_privacy_page.py",
+    "tests/docs/test_tour.py",
     "tests/compressors",
     "tests/filters",
     "tests/theory",
@@ -43,7 +47,7 @@ TESTS = (
     "tests/simulations/engines/test_batch.py",
     "tests/checkpoints/test_checkpointed.py",
 )
-"""What computes, and what promises the same curve: batched clients, resumed runs."""
+"""What computes, and what promises the same curve: batched clients, resumed runs. Pages show figures, and must not pin them."""
 
 SLOW = ("tests/compressors/test_fuzz.py",)
 """Left out: they count on no arithmetic but the processor's integers."""
@@ -63,7 +67,7 @@ class Setting:
     threads : int
         Of BLAS and of torch.
     torch : str, optional
-        ATEN_CPU_CAPABILITY: the widest vectors that torch may use.
+        ATEN_CPU_CAPABILITY: the widest vectors that torch, and MKL inside it, may use.
     without : tuple of str
         NPY_DISABLE_CPU_FEATURES: what numpy must do without.
     """
@@ -79,6 +83,7 @@ class Setting:
         found = {"OMP_NUM_THREADS": str(self.threads)}
         if self.torch:
             found["ATEN_CPU_CAPABILITY"] = self.torch
+            found["MKL_ENABLE_INSTRUCTIONS"] = "AVX2" if self.torch == "avx2" else "SSE4_2"
         if self.without:
             found["NPY_DISABLE_CPU_FEATURES"] = " ".join(self.without)
         return found

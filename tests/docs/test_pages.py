@@ -105,9 +105,10 @@ def test_a_command_that_does_not_exist_is_found(line: str) -> None:
     assert not isinstance(caught.value, FileNotFoundError)
 
 
-def test_output_is_compared_by_its_words_and_its_numbers() -> None:
+def test_output_is_compared_by_its_words_and_not_its_figures() -> None:
     assert agrees("a 90.8% of 1,000", "x\na   90.7% of 1,000\n")
-    assert not agrees("a 90.8% of 1,000", "a 80.8% of 1,000")
+    assert agrees("a 90.8% of 1,000", "a 80.8% of 999")
+    assert not agrees("a 90.8% of 1,000", "a nan% of 1,000")
     assert not agrees("a 90.8% of 1,000", "b 90.8% of 1,000")
 
 

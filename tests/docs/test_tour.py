@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -34,3 +35,5 @@ def test_the_tour_prints_what_is_committed(monkeypatch: pytest.MonkeyPatch) -> N
     assert sum("image/png" in output.get("data", ()) for cell in committed.cells for output in cell.get("outputs", ())) == 2
     for old, new in zip(shown, printed, strict=True):
         assert agrees(old, new), f"{old!r} is not in {new!r}"
+    accuracy = {name: float(value) for name, value in re.findall(r"(.+): ([\d.]+)%", "".join(printed))}
+    assert min(accuracy["defended"], accuracy["compressed"]) > 0.9 * accuracy["FedAvg"] > 2 * accuracy["FedAvg, attacked"]
