@@ -1,0 +1,138 @@
+"""Masks: which segments of a vector an update touches, and their bytes."""
+
+from __future__ import annotations
+
+import struct
+from dataclasses import dataclass
+
+import numpy as np
+import numpy.typing as npt
+
+from flwr_robustcomp import kernels
+from flwr_robustcomp.compressors.coding.bits import pack_bits, packed_size, padding_is_zero, unpack_bits
+from flwr_robustcomp.compressors.coding.positions import read_positions, write_positions
+from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK
+from flwr_robustcomp.errors import WireError
+
+__all__ = ["Floats", "Integers", "Mask", "Runs", "Segments", "read_mask", "write_mask"]
+
+_COUNT = struct.Struct("<I")
+
+Floats = npt.NDArray[np.floating]
+Integers = npt.NDArray[np.int64]
+Mask = npt.NDArray[np.bool_]
+
+
+@dataclass(frozen=True)
+class Runs:
+    """Disjoint ranges of a contiguous vector, by their first coordinates and their lengths."""
+
+    starts: Integers
+    lengths: Integers
+
+    @property
+    def size(self) -> int:
+        """Number of coordinates in all of them."""
+        return int(self.lengths.sum())
+
+    def gather(self, x: Floats) -> Floats:
+        """Return the entries of x in these ranges, end to end."""
+        entries = np.empty(self.size, x.dtype)
+        self._copy(entries, self._offsets(), x, self.starts)
+        return entries
+
+    def scatter(self, out: Floats, entries: Floats) -> None:
+        """Write entries of the same dtype into these ranges; the inverse of `gather`."""
+        self._copy(out, self.starts, entries, self._offsets())
+
+    def clear(self, out: Floats) -> None:
+        """Write zeros into these ranges."""
+        self._copy(out, self.starts, None, self.starts)
+
+    def _offsets(self) -> Integers:
+        return np.cumsum(self.lengths) - self.lengths
+
+    def _copy(self, target: Floats, to: Integers, source: Floats | None, from_: Integers) -> None:
+        if (copy := kernels.kernel("copy_runs")) is None:
+            for a, b, length in zip(to.tolist(), from_.tolist(), self.lengths.tolist(), strict=True):
+                target[a : a + length] = 0 if source is None else source[b : b + length]
+            return
+        arrays = (target, to, source, from_, self.lengths)
+        copy(*(None if array is None else kernels.address(array) for array in arrays), to.size, target.itemsize)
+
+
+@dataclass(frozen=True)
+class Segments:
+    """The n segments of a vector, grouped into chunks of neighbours.
+
+    Attributes
+    ----------
+    edges : numpy.ndarray, shape (n + 1,), int64
+        Their first coordinates, then d.
+    lengths, chunks : numpy.ndarray, shape (n,), int64
+        The number of coordinates of each, and the chunk that it lies in.
+    firsts : numpy.ndarray, shape (chunks,), int64
+        The first segment of each chunk.
+    """
+
+    edges: Integers
+    lengths: Integers
+    chunks: Integers
+    firsts: Integers
+
+    def __len__(self) -> int:
+        return self.lengths.size
+
+    def touched(self, x: Floats) -> Mask:
+        """Return which segments of a contiguous vector have an entry that is not zero."""
+        if (scan := kernels.kernel(f"any_in_runs_f{8 * x.itemsize}")) is None:
+            return np.asarray(np.logical_or.reduceat(x != 0, self.edges[:-1]))
+        touched = np.empty(len(self), np.bool_)
+        scan(*map(kernels.address, (touched, x, self.edges, self.lengths)), len(self))
+        return touched
+
+    def occupancy(self, mask: Mask) -> Integers:
+        """Return how many coordinates of each chunk lie in the marked segments."""
+        return np.asarray(np.add.reduceat(self.lengths * mask, self.firsts))
+
+    def runs(self, mask: Mask, part: slice | None = None) -> Runs:
+        """Return the marked segments, neighbours joined; of a part of whole chunks, counted from its start."""
+        first, last = (0, len(self)) if part is None else np.searchsorted(self.edges, [part.start, part.stop])
+        changes = np.flatnonzero(np.diff(mask[first:last], prepend=False, append=False))
+        bounds = self.edges[first + changes]
+        return Runs(bounds[::2] - self.edges[first], bounds[1::2] - bounds[::2])
+
+    def runs_in(self, mask: Mask, chunks: Integers) -> Runs:
+        """Return the marked segments of some ascending full chunks, counted as if these lay end to end."""
+        firsts = self.firsts[chunks]
+        counts = np.searchsorted(self.chunks, chunks, side="right") - firsts
+        inside = np.repeat(firsts - np.cumsum(counts) + counts, counts) + np.arange(counts.sum())
+        starts = self.edges[inside] % MAX_BLOCK + np.repeat(np.arange(chunks.size) * MAX_BLOCK, counts)
+        return Runs(starts[mask[inside]], self.lengths[inside][mask[inside]])
+
+
+def write_mask(touched: Mask) -> bytes:
+    """Write a bit for each segment; or the places where the mask changes, if they are few, as with frozen arrays."""
+    changes = np.flatnonzero(np.diff(touched, prepend=True))
+    if _is_bitmap(changes.size, touched.size):
+        return pack_bits(touched)
+    return _COUNT.pack(changes.size) + write_positions(changes, touched.size, "entropy")
+
+
+def _is_bitmap(changes: int, n: int) -> bool:
+    """Whether a mask is written as bits; otherwise it is shorter than they are, so that its length tells its form."""
+    return _COUNT.size + 1 + packed_size(changes, n.bit_length()) >= packed_size(n)
+
+
+def read_mask(data: bytes, n: int) -> Mask:
+    """Read a mask of n segments; `WireError` unless `write_mask` writes these bytes."""
+    if len(data) == packed_size(n):
+        touched = unpack_bits(data, n).view(np.bool_)
+        changes = int(np.count_nonzero(touched[1:] != touched[:-1])) + (not touched[0])
+        if changes and _is_bitmap(changes, n) and padding_is_zero(data, n):
+            return touched
+    elif len(data) > _COUNT.size and (changes := _COUNT.unpack_from(data)[0]) and not _is_bitmap(changes, n):
+        flips = np.zeros(n, np.bool_)
+        flips[read_positions(data[_COUNT.size :], changes, n, "entropy")] = True
+        return np.asarray(~np.logical_xor.accumulate(flips))
+    raise WireError(f"the mask must leave out some of {n} segments, in its one form")
