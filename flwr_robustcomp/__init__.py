@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from flwr_robustcomp.clients import CompressionMod, configured_mod, old_client, training_labels
     from flwr_robustcomp.compressors import (
         QSGD,
+        Arraywise,
         ByName,
         ByShape,
         BySize,
@@ -76,6 +77,7 @@ else:
 __all__ = [
     "QSGD",
     "Adam",
+    "Arraywise",
     "Arrivals",
     "ByName",
     "ByShape",

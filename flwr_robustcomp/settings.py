@@ -2,7 +2,7 @@
 
 ```toml
 [tool.flwr.app.config.robustcomp]
-compressor = "drive"                 # or { name = "top-k", ratio = 0.01 }
+compressor = "arraywise"             # or { name = "top-k", ratio = 0.01 }
 strategy.trim = 0.2                  # or strategy = { name = "norm-threshold", trim = 2 }
 ```
 
@@ -46,10 +46,10 @@ class Settings(ClientSettings):
     strategy : Component
         The server's strategy. Every strategy accepts ``trim = 0``, because ``--run-config`` cannot remove a key.
     error_feedback : bool, optional
-        Whether clients keep a residual. By default they do for biased contractions, except with ``drive`` when a round
-        samples at most a quarter of the nodes.
+        Whether clients keep a residual. By default they do for biased contractions, except with ``arraywise``, and with
+        ``drive`` when a round samples at most a quarter of the nodes.
     granularity : {"model", "array"}
-        Compress the whole "model" as one vector, or each "array".
+        Compress the whole "model" as one payload, or each "array" as its own.
     reply : {"weights", "update"}
         What training returns: "weights" or an "update".
     key : str, optional
@@ -59,7 +59,7 @@ class Settings(ClientSettings):
     uncompressed : str
         Comma-separated shell patterns of the buffers that travel uncompressed.
     downlink : Component
-        How the model travels to the nodes.
+        How the model travels to the nodes; "dense" by default with another compressor than ``arraywise``.
     step : Component, optional
         The server optimiser of ``robust-compressed``; a plain step by default.
     policy : dict
@@ -70,15 +70,15 @@ class Settings(ClientSettings):
     Notes
     -----
     Keys may be written with dashes, as Flower's are, or with underscores. An app without the table gets the defaults on both
-    sides. They were chosen by measuring (docs/results.md): one bit a coordinate, an accuracy
+    sides. They were chosen by measuring (docs/results.md): two bits a coordinate in each direction, an accuracy
     near that of dense `FedAvg`, and up to a fifth of the nodes Byzantine.
 
     Examples
     --------
     >>> from flwr_robustcomp import Settings
     >>> settings = Settings.from_run_config({"robustcomp.strategy.trim": 0.1})
-    >>> settings.make_mod().error_feedback, settings.make_strategy().trim
-    (True, 0.1)
+    >>> settings.make_compressor(), settings.make_strategy().trim
+    (Arraywise(bits=2, seed=0), 0.1)
     """
 
     @model_validator(mode="after")

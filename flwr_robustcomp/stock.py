@@ -73,7 +73,8 @@ def configured_strategy(stock: Any, run_config: Mapping[str, Any], **options: An
     check_stock(stock)
     settings, old_api = Settings.from_run_config(run_config), isinstance(stock, OldApiStrategy)
     if old_api:
-        require(settings.downlink.name == "dense", f"{TABLE}.downlink", settings.downlink.name, "dense with Flower's old API")
+        downlink = settings.downlink.name
+        require(downlink in ("auto", "dense"), f"{TABLE}.downlink", downlink, "auto or dense with Flower's old API")
         kept = {name: getattr(stock, old_name) for name, old_name in _SAMPLING.items()}
         kept["train_metrics_aggr_fn"] = functools.partial(_old_metrics, stock.fit_metrics_aggregation_fn)
         kept["evaluate_metrics_aggr_fn"] = functools.partial(_old_evaluation, stock.evaluate_metrics_aggregation_fn)

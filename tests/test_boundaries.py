@@ -35,7 +35,7 @@ READS_BYTES = {
     "ast.literal_eval": {"wire/dense.py"},
     # Foreign bodies are checked by `wire` before a compressor looks at them; the parcels of Ray and random bytes are our own.
     "np.frombuffer": {
-        *("wire/dense.py", "simulations/engines/parcel.py", _FOLDER, "randomness.py"),
+        *("wire/dense.py", "simulations/engines/parcel.py", _FOLDER, "randomness.py", "compressors/arraywise/form.py"),
         *("compressors/coding/bits.py", "compressors/coding/entropy.py", "compressors/coding/ternary.py"),
         *("compressors/coding/levels.py", "compressors/_rotated.py", "compressors/coding/positions.py"),
     },

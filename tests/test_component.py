@@ -35,7 +35,7 @@ def test_a_member_inside_a_member() -> None:
 
 
 def test_a_member_that_does_not_fit_is_refused_with_those_that_do() -> None:
-    with pytest.raises(ConfigurationError, match=r"compressor\.values must be one of cross-polytope, .*, got 'by-shape'"):
+    with pytest.raises(ConfigurationError, match=r"compressor\.values must be one of arraywise, .*, got 'by-shape'"):
         build_compressor("compressor", Component.model_validate({"name": "top-k", "ratio": 0.1, "values": "by-shape"}))
 
 

@@ -11,6 +11,7 @@ from flwr.app import ArrayRecord
 from flwr.serverapp.strategy import FedAdagrad, FedAdam, FedAvg, FedAvgM, FedProx, FedTrimmedAvg, FedYogi, QFedAvg
 
 from flwr_robustcomp import (
+    Arraywise,
     Arrivals,
     ConfigurationError,
     Decompressed,
@@ -120,7 +121,7 @@ def test_the_recipe_can_expect_more_than_a_quarter() -> None:
 @pytest.mark.parametrize("filters", ["fl-trust", "zeno", "norm-clipping+zeno"])
 def test_a_table_may_name_filters_that_need_a_root_which_the_server_alone_has(filters: str) -> None:
     table = Settings.from_run_config({"robustcomp.strategy.filters": filters})
-    assert table.make_mod().error_feedback
+    assert table.make_mod().packing.compressor == Arraywise()
     strategy = table.make_strategy(root=TrustedRoot(lambda server_round, arrays: arrays, lambda server_round, arrays: 0.0))
     assert isinstance(strategy, RobustCompressed) and "+".join(one.name for one in strategy.filters) == filters
     with pytest.raises(ConfigurationError, match="filters must be one that works without"):
@@ -302,11 +303,12 @@ def test_a_table_that_is_none_is_an_error() -> None:
         Settings.from_run_config({"robustcomp": 1})
 
 
-@pytest.mark.parametrize("config", [{}, {"lr": 0.1}, {"robustcomp.compressor": "drive", "robustcomp.strategy.trim": 0.2}])
+@pytest.mark.parametrize("config", [{}, {"lr": 0.1}, {"robustcomp.compressor": "arraywise", "robustcomp.strategy.trim": 0.2}])
 def test_the_default_is_the_recipe(config: dict[str, Any]) -> None:
     settings = Settings.from_run_config(config)
     mod, strategy = settings.make_mod(), settings.make_strategy()
-    assert (mod.packing.compressor, mod.error_feedback) == (Drive(), True)
+    assert (mod.packing.compressor, mod.error_feedback) == (Arraywise(), False)
+    assert strategy.outgoing.negotiates
     assert isinstance(strategy, RobustCompressed)
     assert [type(one).__name__ for one in strategy.filters] == ["LooseClipping", "Directions", "Spectral"]
     assert (strategy.trim, strategy.length_screen) == (0.2, 5.0)

@@ -26,7 +26,7 @@ _RUN = "flwr run {folder} --stream --federation-config num-supernodes=5"
 
 _README = """# {name}
 
-A Flower app that learns handwritten digits. Each client sends about one bit per coordinate, and up to a fifth of the
+A Flower app that learns handwritten digits. Each client sends about two bits per coordinate, and up to a fifth of the
 clients may be Byzantine.
 
 ```sh

@@ -17,8 +17,9 @@ from flwr_robustcomp.clients.incoming import with_model
 from flwr_robustcomp.clients.node import array_records, is_training, model_keys
 from flwr_robustcomp.clients.old_api import explain, through_old_api
 from flwr_robustcomp.clients.state.folder import with_vectors
+from flwr_robustcomp.clients.state.training import enter_training
 from flwr_robustcomp.clients.update import Reply, check_reply, read_exact
-from flwr_robustcomp.downlink.records import HEADER
+from flwr_robustcomp.downlink.records import has_downlink
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower import allow_time_to_end
 from flwr_robustcomp.old_api import FIT_MODEL
@@ -114,7 +115,7 @@ class TrainingMod(ABC):
             If the model cannot be found in the message or in the reply.
         """
         try:
-            if is_training(message) or HEADER in message.content:
+            if is_training(message) or has_downlink(message.content):
                 return with_vectors(context, lambda loaded: self._answer(message, loaded, call_next))
             return self._answer(message, context, call_next)  # evaluating a dense model needs nothing that the node keeps
         finally:  # Flower saves the state of a node whose training failed, too
@@ -123,7 +124,7 @@ class TrainingMod(ABC):
     def _answer(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
         if FIT_MODEL in message.content:
             return through_old_api(self, message, context, call_next)
-        if HEADER in message.content:
+        if has_downlink(message.content):
             return with_model(message, context, lambda dense: self(dense, context, call_next))
         if not self.concerns(message, context):
             return call_next(message, context)
@@ -131,6 +132,7 @@ class TrainingMod(ABC):
         if not received or (self.key is not None and self.key not in received):
             model = "the model" if self.key is None else f"the model under {self.key!r}"
             raise ConfigurationError(f"the server's message must hold {model} as an ArrayRecord, got {sorted(message.content)}")
+        enter_training(message.content, context.state)
         return self.train(message, context, call_next)
 
     def train(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:

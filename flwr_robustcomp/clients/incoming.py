@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from flwr.app import Array, ArrayRecord, ConfigRecord, Context, Message, RecordDict
 
@@ -20,6 +20,7 @@ from flwr_robustcomp.downlink.records import (
     Kept,
     Resend,
     arrays_digest,
+    has_downlink,
     narrow_dtypes,
     part_of,
     read_changes,
@@ -88,10 +89,11 @@ def with_model(message: Message, context: Context, handle: Callable[[Message], M
         LOG.warning("The model cannot be read, and is asked for again: %s", error)
         resend = Resend(version=error.held.version, digest=error.held.digest, why=str(error)[:200])
         return Message(RecordDict({RESEND: resend.record()}), reply_to=message)
+    _drop_keep(message.content)
     if received is None:
         return handle(message)
     message.content[received.key] = private_copy(RecordDict({received.key: received.model}))[received.key]
-    del message.content[HEADER]
+    message.content.pop(HEADER, None)
     answer = handle(message)
     if not answer.has_error():  # an error does not say what the node holds, so that it then holds what it held
         context.state.update(received.kept)
@@ -100,7 +102,7 @@ def with_model(message: Message, context: Context, handle: Callable[[Message], M
 
 
 def receive(content: RecordDict, state: RecordDict) -> Received | None:
-    """Read the model of a message; None where it is not packed. Neither argument is changed.
+    """Read the model of a message; None where it is neither packed nor to be kept. Neither argument is changed.
 
     Raises
     ------
@@ -108,7 +110,7 @@ def receive(content: RecordDict, state: RecordDict) -> Received | None:
         If the node does not hold what the message builds on, or the message is not one that an honest server sends.
     """
     if HEADER not in content:
-        return None
+        return _read_kept(content) if has_downlink(content) else None
     held = _held(state)
     try:
         header = Header.read(content[HEADER])
@@ -120,16 +122,37 @@ def receive(content: RecordDict, state: RecordDict) -> Received | None:
         raise Unreadable(str(error), held) from error
 
 
+def _read_kept(content: RecordDict) -> Received | None:
+    """Keep a dense model as the replica. If somebody changed it on the way, it passes as any dense model does."""
+    try:
+        header = Header.model_validate_json(str(wire.offer.offered(content, wire.offer.KEEP)))
+        arrays = content.array_records[header.key]
+        received = _received(header, lambda: _checked(Replica.of(header.version, wire.shared_tensors(arrays)), header.target))
+    except (KeyError, ValueError) as error:
+        LOG.debug("The model is not kept as a replica: %s", error)
+        return None
+    return replace(received, model=arrays)
+
+
+def _drop_keep(content: RecordDict) -> None:
+    """Take the request to keep the model out of a message, whose records other nodes may share."""
+    if wire.offer.KEEP in (offer := content.config_records.get(wire.ROUND_RECORD, ConfigRecord())):
+        content[wire.ROUND_RECORD] = ConfigRecord({key: value for key, value in offer.items() if key != wire.offer.KEEP})
+        if len(offer) == 1:
+            del content[wire.ROUND_RECORD]
+
+
 def _read_quantised(header: Header, arrays: ArrayRecord, held: Held, state: RecordDict) -> Received:
     model = _QUANTISED.get([], arrays_digest(arrays), lambda: wire.to_arrays(_after(Replica.empty(), arrays).model()))
     return Received(header.key, model, held, {})  # a replica that it holds may be built upon later
 
 
 def _read_replica(header: Header, arrays: ArrayRecord, held: Held, state: RecordDict) -> Received:
-    there = held == header.target  # its last reply was lost, or came too late
+    # A node whose last reply was lost or late holds a later version than the server knows of.
+    there = held == header.target or 0 < header.base < held.version < header.version
     if header.base and header.source != held and not there:  # from version 0 on anybody can build
         raise WireError(f"the message builds on {header.source}, this node holds {held}")
-    changes = [] if there else read_changes(arrays, header)
+    changes = [] if held == header.target else read_changes(arrays, header)[held.version - header.base if there else 0 :]
 
     def make() -> _Version:
         replica = _replica_in(state, held) if header.base or there else Replica.empty()

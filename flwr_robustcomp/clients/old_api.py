@@ -65,7 +65,7 @@ def through_old_api(
     context : Context
         The node's.
     call_next : callable
-        What the mod is listed before; it gets the message as it came.
+        What the mod is listed before; it gets the message as it came, without the config keys that the mod hides.
 
     Returns
     -------
@@ -83,8 +83,12 @@ def through_old_api(
     view = RecordDict({"arrays": received, "config": ConfigRecord({**config, _ROUND: _round_of(message, config)})})
     replies: list[Message] = []
 
-    def train(_view: Message, own: Context) -> Message:
-        reply = call_next(message, own)
+    def train(passed_on: Message, own: Context) -> Message:
+        request = message
+        if hidden := config.keys() - _values(passed_on.content, "config").keys():
+            shown = ConfigRecord({key: value for key, value in config.items() if key not in hidden})
+            request = _with_content(message, RecordDict({**message.content, FIT_CONFIG: shown}))
+        reply = call_next(request, own)
         if reply.has_error() or _status(reply) != 0:
             raise _AsItIs(reply)
         replies.append(reply)

@@ -31,6 +31,7 @@ __all__ = [
     "read_aside",
     "read_exact",
     "read_update",
+    "replied_values",
     "tied_arrays",
     "with_update",
 ]
@@ -110,7 +111,7 @@ def read_update(
         if slot.name not in arrays:
             part[...] = 0
             continue
-        replied = _values(arrays[slot.name], slot)
+        replied = replied_values(arrays[slot.name], slot)
         if reply == "update":
             part[...] = replied
         else:
@@ -130,7 +131,7 @@ def _subtract(before: npt.NDArray[Any], after: npt.NDArray[Any], out: npt.NDArra
         out[before == after] = 0
 
 
-def _values(array: Array, slot: Slot) -> npt.NDArray[Any]:
+def replied_values(array: Array, slot: Slot) -> npt.NDArray[Any]:
     """Read a floating array of the reply, without a copy where it has the model's dtype."""
     try:
         return wire.dense_values(array, tuple(slot.shape), slot.dtype)
@@ -193,7 +194,7 @@ def tied_arrays(layout: Layout, model: Mapping[str, Tensor], arrays: Mapping[str
         source = next((other for other in candidates if wire.same_bytes(arrays[other.name], array)), None)
         if source is None:
             candidates.append(slot)
-        elif not same_values(before(slot), _values(array, slot)) and same_values(before(slot), before(source)):
+        elif not same_values(before(slot), replied_values(array, slot)) and same_values(before(slot), before(source)):
             tied[slot.name] = source.name
     return tied
 

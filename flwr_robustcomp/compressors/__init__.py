@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from flwr_robustcomp._internal.lazy import lazy_exports
+from flwr_robustcomp.compressors.arraywise import Arraywise
 from flwr_robustcomp.compressors.base import Compressor
 from flwr_robustcomp.compressors.choice import ByName, ByShape, BySize, Choice
 from flwr_robustcomp.compressors.coding.values import check_finite, values_from_bytes, values_to_bytes
@@ -38,6 +39,7 @@ __all__ = [
     "DTYPES",
     "NORM_ORDERS",
     "QSGD",
+    "Arraywise",
     "ByName",
     "ByShape",
     "BySize",
@@ -68,6 +70,7 @@ __all__ = [
 ]
 
 COMPRESSORS: dict[str, type[Compressor]] = {
+    "arraywise": Arraywise,
     "cross-polytope": CrossPolytope,
     "drive": Drive,
     "eden": Eden,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from flwr_robustcomp.compressors.arraywise import Arraywise
 from flwr_robustcomp.compressors.base import Compressor
 from flwr_robustcomp.compressors.drive import Drive
 from flwr_robustcomp.compressors.masked_drive import MaskedDrive
@@ -31,7 +32,7 @@ def keeping_zeros(compressor: Compressor, shapes: Sequence[Sequence[int]] = (), 
     """
     if type(compressor) is Drive and compressor.rotate:
         compressor = MaskedDrive(compressor, either_scale=reading and not compressor.unbiased_scale)
-    if isinstance(compressor, MaskedDrive):
+    if isinstance(compressor, Arraywise | MaskedDrive):
         return compressor.for_shapes(shapes)
     moves_zeros = not compressor.keeps_zeros and not compressor.wants_matrices
     if compressor.wants_non_zeros or (reading and moves_zeros):

@@ -9,10 +9,19 @@ from enum import StrEnum
 
 import torch
 
-from flwr_robustcomp.compressors import Compressor, Drive, Eden
+from flwr_robustcomp.compressors import Arraywise, Compressor, Drive, Eden
 from flwr_robustcomp.errors import require
 
-__all__ = ["DOWNLINKS", "Downlink", "Form", "cheapest", "dense_model", "quantised_model", "shared_replica"]
+__all__ = [
+    "DOWNLINKS",
+    "Downlink",
+    "Form",
+    "cheapest",
+    "dense_model",
+    "negotiated_replica",
+    "quantised_model",
+    "shared_replica",
+]
 
 
 class Form(StrEnum):
@@ -111,6 +120,9 @@ class Downlink:
     compressors whose ``decode`` is exact (`Compressor.exact_decode`); a digest travels with each version and tells if they are
     not.
 
+    *The default of `Settings`* is ``Downlink(Arraywise(), model=None)``. With that compressor a node gets plain dense arrays
+    until it has acknowledged them, and a change that would leave more than ``lag`` is sent exactly.
+
     *Rotations* are those of the version that is sent, which its bytes name. A compressor that draws from a generator of its
     own is refused: it is no contraction for every draw, and a run that goes on from a checkpoint would draw anew.
 
@@ -138,7 +150,10 @@ class Downlink:
         require(bool(rungs) or self.model is not None, "downlink", "neither replica nor model", "one of the two at least")
         for name, one in [*(("replica", rung) for rung in rungs), *([] if self.model is None else [("model", self.model)])]:
             _check(f"downlink.{name}", one)
+        alike = len({isinstance(rung, Arraywise) for rung in rungs}) < 2
+        require(alike, "downlink.replica", [rung.name for rung in rungs], "all arraywise, or none of them")
         if self.model is not None:
+            require(not self.negotiates, "downlink.model", self.model.name, "None with arraywise, whose first model is dense")
             allowed = "a compressor whose size follows from the shape alone (drive, eden): nothing else bounds the model"
             require(self.model.exact_size and not self.model.sparse, "downlink.model", self.model.name, allowed)
             for rung in rungs:  # else every node would get the whole model, and never hold a replica again
@@ -153,6 +168,11 @@ class Downlink:
         """Return this downlink with further patterns of uncompressed arrays, unless it is told to compress all."""
         added = [pattern for pattern in patterns if pattern not in self.uncompressed]
         return replace(self, uncompressed=(*self.uncompressed, *added)) if added and self.uncompressed else self
+
+    @property
+    def negotiates(self) -> bool:
+        """Whether nodes get the dense model until they have shown that they keep it."""
+        return any(isinstance(rung, Arraywise) for rung in self.rungs)
 
     @property
     def rungs(self) -> tuple[Compressor, ...]:
@@ -170,6 +190,11 @@ def _check(name: str, compressor: Compressor) -> None:
     require(not compressor.randomized, name, compressor.name, shared)
     require(compressor.exact_decode, name, compressor.name, "a compressor that unpacks to the same bits on every machine")
     require(not compressor.wants_matrices, name, compressor.name, "a compressor of arrays of every shape")
+
+
+def negotiated_replica() -> Downlink:
+    """Return the default downlink: the dense model once, then two bits per coordinate of each change."""
+    return Downlink(Arraywise(), model=None)
 
 
 def shared_replica(bits: int = 0, model_bits: int = 4, lag: float = 0.6, keep: int = 0, resends: int = 1) -> Downlink:
@@ -217,6 +242,7 @@ def _check_bits(name: str, bits: object) -> None:
 
 
 DOWNLINKS: dict[str, Callable[..., Downlink | None]] = {
+    "auto": negotiated_replica,
     "replica": shared_replica,
     "quantised": quantised_model,
     "dense": dense_model,

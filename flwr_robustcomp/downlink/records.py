@@ -35,6 +35,7 @@ __all__ = [
     "array_bytes",
     "arrays_digest",
     "change_record",
+    "has_downlink",
     "narrow_dtypes",
     "part_of",
     "read_changes",
@@ -199,6 +200,11 @@ def arrays_digest(arrays: ArrayRecord) -> str:
 
 
 # -- read by the node -----------------------------------------------------------------------------------------------------
+
+
+def has_downlink(content: RecordDict) -> bool:
+    """Whether a message has a packed model, or a dense one that the node is asked to keep."""
+    return HEADER in content or wire.offer.KEEP in content.get(wire.ROUND_RECORD, ())
 
 
 def read_changes(arrays: Mapping[str, Array], header: Header) -> list[dict[str, Array]]:

@@ -9,19 +9,31 @@ from __future__ import annotations
 
 import functools
 import hashlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 
 import torch
 from torch import Tensor
 
-from flwr_robustcomp.compressors import DTYPES, Compressor, Payload, working_dtype
-from flwr_robustcomp.compressors.coding.values import is_finite, values_in_bytes
+from flwr_robustcomp.compressors import DTYPES, Arraywise, Compressor, Payload, working_dtype
+from flwr_robustcomp.compressors.coding.values import as_numpy, is_finite, values_in_bytes
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.packing.buffers import is_mask, same_values, statistics_of
+from flwr_robustcomp.packing.spared import is_non_negative, spared_arrays
 
-__all__ = ["Added", "Change", "Part", "Replaced", "Replica", "change_to", "exact_arrays", "kept_dtype", "packed_size"]
+__all__ = [
+    "Added",
+    "Change",
+    "Part",
+    "Replaced",
+    "Replica",
+    "arraywise_change",
+    "change_to",
+    "exact_arrays",
+    "kept_dtype",
+    "packed_size",
+]
 
 _COMPRESSIBLE = frozenset(DTYPES.values())
 
@@ -51,6 +63,8 @@ class Added:
     def onto(self, old: Tensor | None) -> Tensor:
         """Return old + Q(x), elementwise in working precision."""
         x = self.compressor.decompress(self.payload).to(kept_dtype(self.dtype))
+        if old is not None and isinstance(self.compressor, Arraywise):  # v stays a model, so that it can travel as one
+            return x.add_(old).to(self.dtype).to(x.dtype)
         return x if old is None else torch.add(old, x)
 
 
@@ -174,12 +188,33 @@ def change_to(
     exact = exact_arrays(model, uncompressed)
     for name, tensor in model.items():
         old = replica.arrays.get(name)
-        if old is not None and same_values(old.numpy(), tensor.detach().to(old.dtype).numpy()):
+        if old is not None and _is_kept_as(tensor, old):
             continue
         small = compressor is not None and name not in exact and packed_size(tensor, name, compressor, uncompressed) is not None
         packed = _packed(tensor, old, compressor) if compressor is not None and small else None
         parts[name] = Replaced(tensor.detach().clone()) if packed is None else packed
     return parts
+
+
+def arraywise_change(
+    model: Mapping[str, Tensor], replica: Replica, compressor: Arraywise, uncompressed: Sequence[str], resting: Collection[str]
+) -> dict[str, Part]:
+    """Return `change_to` under `Arraywise`; it also replaces `spared_arrays`, and those ``resting`` since the last model."""
+    old = replica.arrays
+    moved = {name: tensor for name, tensor in model.items() if not _is_kept_as(tensor, old[name])}
+    shapes = {name: tuple(tensor.shape) for name, tensor in model.items() if tensor.dtype in _COMPRESSIBLE}
+    exact = spared_arrays(shapes, moved.keys() & shapes, lambda name: is_non_negative(as_numpy(model[name])))
+    exact = exact.union(resting, exact_arrays(model, uncompressed), model.keys() - shapes)
+    parts: dict[str, Part] = {}
+    for name, tensor in moved.items():
+        rounds = name not in exact and not any(fnmatchcase(name, pattern) for pattern in uncompressed)
+        packed = _packed(tensor, old[name], compressor.for_feedback()) if rounds else None
+        parts[name] = packed or Replaced(tensor.detach().clone())
+    return parts
+
+
+def _is_kept_as(tensor: Tensor, old: Tensor) -> bool:
+    return same_values(old.numpy(), tensor.detach().to(old.dtype).numpy())
 
 
 def exact_arrays(model: Mapping[str, Tensor], uncompressed: Sequence[str]) -> set[str]:

@@ -11,7 +11,17 @@ from torch import Tensor
 
 from flwr_robustcomp._internal.one_slot import OneSlot
 from flwr_robustcomp.component import Component, build
-from flwr_robustcomp.compressors import CHOICES, COMPRESSORS, ByShape, Choice, Compressor, Drive, LowRank, keeping_zeros
+from flwr_robustcomp.compressors import (
+    CHOICES,
+    COMPRESSORS,
+    Arraywise,
+    ByShape,
+    Choice,
+    Compressor,
+    Drive,
+    LowRank,
+    keeping_zeros,
+)
 from flwr_robustcomp.compressors.choice import is_matrix
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.packing.layout import DEFAULT_UNCOMPRESSED, Layout, checked_patterns, shared_layout
@@ -118,6 +128,11 @@ class Packing:
         q = self.compressor
         biased = type(q) is Drive and q.rotate and not q.unbiased_scale
         return replace(self, compressor=cast("Drive", q).with_scale(unbiased=True)) if biased else None
+
+    @functools.cached_property
+    def fallback(self) -> Packing:
+        """What a client sends unless the server offers `Arraywise`: `Drive` in its place, or this very packing."""
+        return replace(self, compressor=Drive()) if isinstance(self.compressor, Arraywise) else self
 
     @functools.cached_property
     def randomized(self) -> bool:

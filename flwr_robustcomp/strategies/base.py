@@ -33,6 +33,7 @@ from flwr_robustcomp.strategies.core.next_model import (
     next_model,
     weighted_mean,
 )
+from flwr_robustcomp.strategies.core.ranges import keep_in_range
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound, check_outcome
 from flwr_robustcomp.strategies.flower.dense_replies import contents_as_sent
 from flwr_robustcomp.strategies.flower.handing_over import aggregate_metrics
@@ -347,6 +348,8 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         moved = next_model(start, layout, spans, outcome.step, outcome.step_size, buffers, self.radius, agreed_ties(accepted))
         if moved is None:
             return self._skip(report, screened, "the step overflows the model's dtype")
+        if not receiver.expected.personal and not self.outgoing.private:  # a median has another sensitivity than the mean
+            keep_in_range(moved.arrays, round_, round_.to_trim(self.trim))
         self.carried = outcome.state  # a step that was not made leaves nothing behind
         report = replace(report, step=moved.step)
         return moved.arrays, self._publish(report, screened)
@@ -459,7 +462,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         state = RecordDict({LEDGER_RECORD: self.history.state(), self.state_record: wire.to_arrays(dict(self.carried))})
         if self.seed is not None:
             state[self.seed_record] = ConfigRecord({"seed": self.seed})
-        state.update(self.outgoing.state())
+        state.update(self._forms_state())
         return state
 
     def restore(self, state: RecordDict) -> None:
@@ -468,7 +471,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         self.check_carried(carried)
         if seed is not None:
             seed = kept_seed(state, self.seed_record, seed)
-        self.outgoing.restore(state)
+        self._restore_forms(state)
         self.history.restore(state.get(LEDGER_RECORD))
         self.carried, self.seed = carried, seed
 

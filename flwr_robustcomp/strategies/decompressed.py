@@ -213,12 +213,12 @@ class Decompressed(PackedStrategy):
 
     def state(self) -> RecordDict:
         """Return what a checkpoint keeps: the records of the strategy inside, and the ledger."""
-        return RecordDict({**stateful(self.strategy).state(), LEDGER_RECORD: self.history.state(), **self.outgoing.state()})
+        return RecordDict({**stateful(self.strategy).state(), LEDGER_RECORD: self.history.state(), **self._forms_state()})
 
     def restore(self, state: RecordDict) -> None:
         """Go on from what `state` returned; `ConfigurationError` where the ledger is missing or another."""
         stateful(self.strategy).restore(state)
-        self.outgoing.restore(state)
+        self._restore_forms(state)
         self.history.restore(state.get(LEDGER_RECORD))
 
     def check_state(self, state: RecordDict, model: ArrayRecord) -> None:

@@ -9,11 +9,12 @@ from abc import abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
-from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
+from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg, Result, Strategy
 from torch import Tensor
 
+from flwr_robustcomp import wire
 from flwr_robustcomp.downlink import Downlink
 from flwr_robustcomp.downlink.records import array_bytes
 from flwr_robustcomp.errors import ConfigurationError, require
@@ -26,6 +27,7 @@ from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
 from flwr_robustcomp.strategies.flower.builtin import check_nodes, core_of
 from flwr_robustcomp.strategies.nodes.history import RunHistory
 from flwr_robustcomp.strategies.nodes.sampling import Need, mark_rare_sampling
+from flwr_robustcomp.strategies.nodes.trainings import training_on
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.common import Timing
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation, EvaluationReceiver
@@ -44,6 +46,9 @@ EvaluateFn = Callable[[int, ArrayRecord], MetricRecord | None]
 
 Configure = Callable[[int, ArrayRecord, ConfigRecord, Grid], Iterable[Message]]
 """One of Flower's ``configure_train`` and ``configure_evaluate``."""
+
+_OFFERS = "robustcomp.offers"
+"""Name of the record in the checkpoint of a run that offers `Arraywise`."""
 
 
 def is_user_code(method: object) -> bool:
@@ -72,6 +77,8 @@ class PackedStrategy(Strategy):
 
     Whoever runs one need not know which of them it is.
     """
+
+    _configured: tuple[Packing, Outgoing] | None = None  # while the forms of a checkpoint stand in their place
 
     def __init_subclass__(cls, **options: Any) -> None:
         """Let a user's own ``start`` run on the Grid from `begin`, whether or not it calls ours."""
@@ -261,8 +268,10 @@ class PackedStrategy(Strategy):
         """Sample (`RunHistory.ask`); remember w_t and who was asked; pack the model."""
         self._check_begun(grid)
         asked = self.history.ask(server_round, grid, sampling, sample, need)
-        if self.packing.unbiased is not None:
+        if self.packing.fallback.unbiased is not None:
             mark_rare_sampling(asked, len(list(grid.get_node_ids())), sampling.configrecord_key)
+        self.receiver.training = training_on(grid).enter_round(server_round, arrays)
+        self.outgoing.private = any(wire.offer.offered(message.content, "clipping_norm") for message in asked[:1])
         self._asking = "train" if asked else None
         return self.outgoing.pack(arrays, self.receiver.ask(server_round, arrays, asked), grid)
 
@@ -284,6 +293,7 @@ class PackedStrategy(Strategy):
     ) -> list[Message]:
         """Sample by ``configure``, unless no reply to training can ever be accepted (`RunHistory.check`)."""
         self.history.check()
+        training_on(grid).model = arrays
         asked = self._evaluation.ask(configure(server_round, arrays, config, grid))
         self._asking = "evaluate" if asked else None
         return self.outgoing.pack(arrays, asked, grid)
@@ -303,6 +313,27 @@ class PackedStrategy(Strategy):
     @abstractmethod
     def _summed_up(self, server_round: int, accepted: Sequence[Evaluation]) -> MetricRecord:
         """Return the metrics of a round of evaluation, from the accepted replies alone."""
+
+    # -- checkpoints ------------------------------------------------------------------------------------------------------
+
+    def _forms_state(self) -> RecordDict:
+        """Return what a checkpoint keeps of how arrays travel."""
+        state = self.outgoing.state()
+        if reads := self.receiver.offer.get(wire.offer.READS):
+            state[_OFFERS] = ConfigRecord({"reads": reads})
+        return state
+
+    def _restore_forms(self, state: RecordDict) -> None:
+        """Resume that. A run that began without `Arraywise` goes on with `Drive`, and does not begin a negotiated downlink."""
+        packing, outgoing = configured = self._configured or (self.packing, self.outgoing)
+        if packing.fallback is not packing and _OFFERS not in state:
+            LOG.warning("The checkpoint's run began without the compressor arraywise, so it goes on with drive")
+            packing = packing.fallback
+            if outgoing.negotiates:
+                outgoing = Outgoing(None, outgoing.key, self.history)
+        outgoing.restore(state)
+        self.packing = self.receiver.packing = packing
+        self.outgoing, self._configured = outgoing, None if packing is configured[0] else configured
 
     # -- what it can be asked beside its rounds, and the answers of one that has nothing to say -----------------------------
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 import torch
 
-from flwr_robustcomp.compressors import Compressor
+from flwr_robustcomp.compressors import Arraywise, Compressor
 
 __all__ = ["Cost", "Traffic", "downlink", "traffic", "uplink"]
 
@@ -21,7 +21,7 @@ class Cost:
     Attributes
     ----------
     packed, dense : int
-        Array data of all messages; ``packed`` is the largest that can occur where sizes vary.
+        Array data of all messages; ``packed`` is the largest that can occur where sizes vary, unless arrays are spared.
     bits : float
         Packed bits a coordinate.
     """
@@ -70,7 +70,8 @@ def uplink(compressor: Compressor, nodes: int, shape: Sequence[int], dtype: torc
     """Return what ``nodes`` packed updates cost."""
     compressor.check_shape(shape)
     d = math.prod(shape)
-    each = struct.calcsize(compressor.header) + compressor.body_size_of(shape, dtype)
+    size = compressor.quantised_size if isinstance(compressor, Arraywise) else compressor.body_size_of
+    each = struct.calcsize(compressor.header) + size(shape, dtype)
     return Cost(nodes * each, nodes * d * dtype.itemsize, 8 * each / d)
 
 

@@ -7,7 +7,7 @@ before it looks at, or allocates for, the content.
 
 from __future__ import annotations
 
-from flwr_robustcomp.wire import exact
+from flwr_robustcomp.wire import exact, offer
 from flwr_robustcomp.wire.dense import (
     LazyArray,
     dense_values,
@@ -20,6 +20,7 @@ from flwr_robustcomp.wire.dense import (
     to_arrays,
     view_dense,
 )
+from flwr_robustcomp.wire.offer import ROUND_RECORD
 from flwr_robustcomp.wire.packed import (
     MODEL_ARRAY,
     NORM_RECORD,
@@ -48,6 +49,7 @@ __all__ = [
     "is_packed",
     "last_bytes",
     "norm_key",
+    "offer",
     "pack",
     "packed_fields",
     "read_dense",
@@ -61,7 +63,3 @@ __all__ = [
     "unpack_trusted",
     "view_dense",
 ]
-
-
-ROUND_RECORD = "robustcomp.round"
-"""Name of the ConfigRecord that tells a node the round, where a strategy's own message does not."""

@@ -17,6 +17,7 @@ from flwr.app import Array
 
 from flwr_robustcomp.component import find_subclass
 from flwr_robustcomp.compressors import COMPRESSORS, DTYPES, Compressor, Identity, Payload, dtype_name
+from flwr_robustcomp.compressors.non_zeros import AsValues
 from flwr_robustcomp.errors import ConfigurationError, WireError
 
 __all__ = [
@@ -143,7 +144,8 @@ class PackedReader:
         """Check the frame of an Array of the compressor's own codec; return its payload in the current version."""
         compressor, header, data = self.compressor, self._header, array.data
         if (version := self._versions.get(array.stype)) is None:
-            wanted = stype_of(next(iter(compressor.other_forms), compressor))
+            wraps = isinstance(compressor, AsValues) or compressor.plain is not None  # users know the one inside
+            wanted = stype_of(next(iter(compressor.other_forms), compressor) if wraps else compressor)
             raise WireError(f"stype must be {wanted!r}, got {array.stype[:64]!r}")
         if DTYPES.get(array.dtype) is not self.dtype:
             raise WireError(f"dtype must be {dtype_name(self.dtype)}, got {array.dtype[:32]!r}")

@@ -26,7 +26,7 @@ def test_a_new_app_learns_and_builds(
     sizes = run_in_process(folder, package, nodes=5)
     assert (accuracy_in(capsys.readouterr().out) or 0) > 0.8
     assert len(sizes) == 5 * run_config_of(folder)["num-server-rounds"]
-    assert max(sizes) < 4000  # of 19,210 and 4,810 coordinates
+    assert max(sizes) < {"pytorch": 4 * 19_210 / 12, "numpy": 8 * 4_810 + 100}[framework]  # the small one is exact
 
     project = tomllib.loads((folder / "pyproject.toml").read_text(encoding="utf-8"))
     assert (project["project"]["name"], project["tool"]["flwr"]["app"]["publisher"]) == (name, "somebody")

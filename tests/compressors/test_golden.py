@@ -12,6 +12,7 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import (
     COMPRESSORS,
     QSGD,
+    Arraywise,
     Compressor,
     CrossPolytope,
     Drive,
@@ -40,6 +41,7 @@ LONG = torch.cat([X, torch.zeros(87), X])
 """d = 105: long enough for the entropy coder to win."""
 
 GOLDEN: dict[str, tuple[Compressor, torch.dtype, str]] = {
+    "arraywise": (Arraywise(), torch.float32, "00" * 12 + "02" + "01000000" + "00" * 8 + X.numpy().tobytes().hex()),
     "cross-polytope-3": (CrossPolytope(3), torch.float32, "07000000" + "0000000000e03240" + "803c"),
     "cross-polytope-3-unbiased": (CrossPolytope(3, contraction=False), torch.float32, "06000000" + "0000000000e03240" + "803c"),
     "drive-f32": (

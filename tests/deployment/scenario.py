@@ -62,7 +62,7 @@ class Outcome:
 
 
 PAPERS = {
-    'robustcomp.compressor = "drive"': 'robustcomp.compressor = { name = "l1-sign", plus_zero = true }\n'
+    'robustcomp.compressor = "arraywise"': 'robustcomp.compressor = { name = "l1-sign", plus_zero = true }\n'
     "robustcomp.error-feedback = false",
     "robustcomp.strategy.trim = 0.2": 'robustcomp.strategy = { name = "norm-threshold", trim = 1 }',
 }

@@ -13,6 +13,7 @@ from flwr.server.strategy import FedAvg as OldFedAvg
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp import (
+    Arraywise,
     Decompressed,
     DecompressedFit,
     Downlink,
@@ -20,6 +21,7 @@ from flwr_robustcomp import (
     Identity,
     OldStrategy,
     RobustCompressed,
+    Settings,
     configured_mod,
     wire,
 )
@@ -76,14 +78,14 @@ class App:
         np.testing.assert_array_equal(model["tied"], model["kernel"])
 
 
-def generate(seed):
+def generate(seed, rows=20):
     rng = np.random.default_rng(seed)
 
     def pick(*options):
         return options[rng.integers(len(options))]
 
     dtype = pick(np.float32, np.float64)
-    kernel, zeros, ones = rng.normal(size=(20, 12)).astype(dtype), np.zeros(12, dtype), np.ones(12, dtype)
+    kernel, zeros, ones = rng.normal(size=(rows, 12)).astype(dtype), np.zeros(12, dtype), np.ones(12, dtype)
     model = {"kernel": kernel, "bias": zeros, "scale": ones, "shift": zeros, "mean": zeros, "variance": ones}
     model |= {"counter": np.array(0), "tied": kernel, "clone": kernel, "ids": np.arange(50), "range": np.array([np.inf], dtype)}
     model["mask"] = np.triu(np.full((16, 16), pick(-np.inf, np.nan, -1e38, 1.0), dtype), 1)
@@ -194,7 +196,7 @@ def test_without_compression_model_and_metrics_equal_fedavgs(seed):
 
 
 @pytest.mark.parametrize("seed", range(100, effort(109, 120)))
-def test_the_default_recipe_keeps_statistics_constants_and_ties(seed):
+def test_drive_keeps_statistics_constants_and_ties(seed):
     app = generate(seed)
     options = {"compressor": Drive(), "downlink": (None, Downlink(), Downlink(replica=None))[seed % 3]}
     strategy = Decompressed(strategy_of(app, FedAvg), **options) if seed % 2 else strategy_of(app, RobustCompressed, **options)
@@ -204,6 +206,22 @@ def test_the_default_recipe_keeps_statistics_constants_and_ties(seed):
         app.check_invariants(model)
     assert final["variance"].max() < 1e-5 and (final["kernel"] - app.model["kernel"]).mean() > 0.1
     assert not np.array_equal(final["clone"], final["kernel"])
+
+
+@pytest.mark.parametrize("seed", range(300, effort(310, 330)))
+def test_the_default_follows_fedavg_in_every_array(seed):
+    app, options = generate(seed, rows=700), {"compressor": Arraywise(), "downlink": Settings().make_downlink()}
+    expected = app.by_role(run(app, strategy_of(app, FedAvg))[0].arrays)
+    ours = strategy_of(app, RobustCompressed, trim=0, weighting="examples", **options)
+    result, received = run(app, ours if seed % 2 else Decompressed(strategy_of(app, FedAvg), **options), "arraywise")
+    final = app.by_role(result.arrays)
+    for model in (*received, final):
+        app.check_invariants(model)
+    for role, array in expected.items():
+        if array.size > 1024:
+            assert 0 < np.linalg.norm(final[role] - array) < 0.3 * np.linalg.norm(array - app.model[role]), role
+        else:
+            np.testing.assert_allclose(final[role], array, rtol=1e-5, atol=0 if role == "variance" else 1e-6, err_msg=role)
 
 
 @pytest.mark.parametrize("seed", range(200, 206))

@@ -64,8 +64,8 @@ def test_it_runs_under_flwr_run(folder: Path, flower: LocalFlower) -> None:
     assert _accuracy(run.log) > 0.5
     sizes = [int(size) for size in re.findall(r"aggregate_train: kept 5, .* rejected 0 replies; (\d+) bytes received", run.log)]
     assert len(sizes) == (0 if folder == PLAIN else 2)
-    # Five nodes with 19,210 coordinates each: a bit for each, the scales of Drive, and which pixels are always dark.
-    assert all(5 * 19_210 // 16 < size < 5 * 19_210 * 4 / 28 for size in sizes)
+    # Five nodes with 19,210 coordinates each: two bits for each weight, and exact biases.
+    assert all(5 * 19_210 // 4 < size < 5 * 19_210 * 4 / 12 for size in sizes)
 
 
 def _accuracy(text: str) -> float:

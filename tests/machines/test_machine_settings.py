@@ -15,13 +15,14 @@ def test_a_processor_with_everything_has_all_settings() -> None:
     assert found == {
         "as it is": {"OMP_NUM_THREADS": "1"},
         "two threads": {"OMP_NUM_THREADS": "2"},
-        "torch default": {"OMP_NUM_THREADS": "1", "ATEN_CPU_CAPABILITY": "default"},
-        "torch avx2": {"OMP_NUM_THREADS": "1", "ATEN_CPU_CAPABILITY": "avx2"},
+        "torch default": {"OMP_NUM_THREADS": "1", "ATEN_CPU_CAPABILITY": "default", "MKL_ENABLE_INSTRUCTIONS": "SSE4_2"},
+        "torch avx2": {"OMP_NUM_THREADS": "1", "ATEN_CPU_CAPABILITY": "avx2", "MKL_ENABLE_INSTRUCTIONS": "AVX2"},
         "numpy without AVX-512": {"OMP_NUM_THREADS": "1", "NPY_DISABLE_CPU_FEATURES": "X86_V4 AVX512_ICL"},
         "numpy baseline": {"OMP_NUM_THREADS": "1", "NPY_DISABLE_CPU_FEATURES": "X86_V3 X86_V4 AVX512_ICL"},
         "all of these": {
             "OMP_NUM_THREADS": "2",
             "ATEN_CPU_CAPABILITY": "default",
+            "MKL_ENABLE_INSTRUCTIONS": "SSE4_2",
             "NPY_DISABLE_CPU_FEATURES": "X86_V3 X86_V4 AVX512_ICL",
         },
     }

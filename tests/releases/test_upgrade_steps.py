@@ -63,9 +63,10 @@ def test_clients_with_the_drive_steps_send_what_an_old_server_reads(release):
 
 
 def test_error_feedback_on_keeps_the_scale_where_few_nodes_are_sampled():
-    usual, few = sent_arrays(""), {"fraction_train": 0.2, "min_train_nodes": 1}
-    assert all(array != usual[node] for node, array in sent_arrays("strategy.trim = 0", **few).items())
-    ((node, array),) = sent_arrays("strategy.trim = 0\nerror_feedback = true", **few).items()
+    drive = 'compressor = "drive"\nstrategy.trim = 0'
+    usual, few = sent_arrays(drive), {"fraction_train": 0.2, "min_train_nodes": 1}
+    assert all(array != usual[node] for node, array in sent_arrays(drive, **few).items())
+    ((node, array),) = sent_arrays(drive + "\nerror_feedback = true", **few).items()
     assert array == usual[node]
 
 

@@ -22,6 +22,7 @@ from flwr_robustcomp.simulations import InProcessGrid
     ],
 )
 def test_how_much_of_a_first_update_arrives(config, fraction, arrives):
+    config = {"robustcomp.compressor.name": "drive", **config}
     settings, step = Settings.from_run_config(config), np.random.default_rng(0).standard_normal((200, 64), np.float32)
     step[5:100] = 0
     app, keys = ClientApp(mods=[settings.make_mod()]), set()

@@ -20,7 +20,8 @@ import numpy as np
 import torch
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.compressors import COMPRESSORS, DTYPES, Compressor, Payload
+from flwr_robustcomp.compressors import COMPRESSORS, DTYPES, Arraywise, Compressor, Payload
+from flwr_robustcomp.compressors.masked_drive import MaskedDrive
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.theory import CATALOGUE
 from tests.support.payload_mutations import mutated
@@ -28,6 +29,8 @@ from tests.support.payload_mutations import mutated
 __all__ = ["Finding", "Subject", "fuzz", "subjects"]
 
 _SIZES = (1, 7, 23, 64, 150)
+_SHAPES = ((130, 33), (1, 5), (33, 33))
+_OF_MODELS = (Arraywise(1), Arraywise(), Arraywise(4), MaskedDrive(), MaskedDrive(either_scale=True))
 
 
 @dataclass(frozen=True)
@@ -67,7 +70,7 @@ class Finding:
 
 @functools.cache
 def subjects(seed: int = 0) -> list[Subject]:
-    """Return every configuration of the catalogue on small arrays of every dtype."""
+    """Return every configuration of the catalogue on small arrays of every dtype; more often, the forms of whole models."""
     rng = np.random.default_rng(seed)
     found = []
     for entry in CATALOGUE.values():
@@ -85,7 +88,18 @@ def subjects(seed: int = 0) -> list[Subject]:
                     own = wire.stype_of(compressor)  # some send vectors without zeros under another name
                     honest = tuple(array.data for array in arrays if array.stype == own)
                     found.append(Subject(compressor, shape, dtype, honest))
-    return found
+    return found + [_on_a_model(compressor, dtype, rng) for compressor in _OF_MODELS for dtype in DTYPES.values()] * 8
+
+
+def _on_a_model(compressor: Compressor, dtype: torch.dtype, rng: np.random.Generator) -> Subject:
+    """Return a form that knows the arrays, on updates with frozen arrays and untouched rows."""
+    reader, arrays = compressor.for_shapes(_SHAPES), []
+    for share in (0.0, 0.02, 0.1, 0.5, 0.99, 1.0):
+        parts = [rng.standard_normal(shape) * (rng.random((shape[0], 1)) < share) for shape in _SHAPES]
+        x = torch.from_numpy(np.concatenate([part.ravel() for part in parts])).to(dtype)
+        senders = [reader, reader.sparing([2])] if isinstance(reader, Arraywise) else [reader]
+        arrays += [wire.pack(sender.compress(x), sender) for sender in senders]
+    return Subject(reader, tuple(x.shape), dtype, tuple(a.data for a in arrays if a.stype == wire.stype_of(reader)))
 
 
 def fuzz(inputs: int, seed: int = 0) -> Iterator[Finding | None]:
@@ -116,7 +130,7 @@ def main() -> None:
             print(f"{finding.fault}\n  {finding.subject.compressor} {finding.subject.shape} {finding.subject.dtype}")
             print(f"  {finding.data.hex()}")
     rate = options.inputs / (time.perf_counter() - started)
-    decoders = len(subjects(options.seed))
+    decoders = len(set(map(id, subjects(options.seed))))
     print(f"{options.inputs:,} inputs to {decoders} decoders, seed {options.seed}: {faults} faults, {rate:,.0f} a second")
     sys.exit(min(faults, 1))
 

@@ -100,7 +100,9 @@ def test_subsets_are_counted() -> None:
 def test_the_cost_is_that_of_real_payloads(compressor: Compressor) -> None:
     shape = (20, 50) if compressor.wants_matrices else (1000,)
     cost = uplink(compressor, 200, shape)
-    size = struct.calcsize(compressor.header) + compressor.body_size_of(shape, torch.float32)
+    size = struct.calcsize(compressor.header) + getattr(compressor, "quantised_size", compressor.body_size_of)(
+        shape, torch.float32
+    )
     assert cost.packed == 200 * size
     assert size >= len(wire.pack(compressor.compress(gaussian(1000).reshape(shape), rng()), compressor).data)
     assert cost.dense == 200 * 4000

@@ -1,12 +1,12 @@
-"""The compression mod and its error feedback (Algorithm 3; Karimireddy et al. 2019)."""
+"""The compression mod: from a training function's arrays to a packed reply."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import numpy as np
-from flwr.app import ArrayRecord, ConfigRecord, Context, Message
+from flwr.app import Array, ArrayRecord, ConfigRecord, Context, Message
 from flwr.clientapp.typing import ClientAppCallable
 from torch import Tensor
 
@@ -16,85 +16,27 @@ from flwr_robustcomp.clients.exchange import Exchange, TrainingMod
 from flwr_robustcomp.clients.mods.flower_privacy import check_mod_order, within_clip
 from flwr_robustcomp.clients.node import clipping_norm, is_training, partition_of, report_delta, round_of, seed_of
 from flwr_robustcomp.clients.state.estimate import KeptEstimate
-from flwr_robustcomp.clients.state.node_vector import NodeVector
+from flwr_robustcomp.clients.state.residual import RESIDUAL, compress_with_feedback, feedback_helps, hold_back
+from flwr_robustcomp.clients.trained import Trained
 from flwr_robustcomp.clients.update import (
     Reply,
     check_finite_update,
     check_names,
-    missing_entries,
-    read_aside,
-    read_update,
-    tied_arrays,
 )
-from flwr_robustcomp.compressors import NORM_ORDERS, Choice, Compressor, Identity, Payload, vector_norm
+from flwr_robustcomp.compressors import NORM_ORDERS, Arraywise, Choice, Compressor, Payload, vector_norm
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.estimates import ESTIMATE
 from flwr_robustcomp.old_api import SECAGG_CONFIG, SECAGG_REFUSED
 from flwr_robustcomp.packing import RARELY_SAMPLED, Granularity, Packing
-from flwr_robustcomp.packing.spans import Span, compress_rows, measured_deltas, parts_of
+from flwr_robustcomp.packing.spans import Part, Span, compress_rows, measured_deltas, parts_of
 from flwr_robustcomp.randomness import generator
+from flwr_robustcomp.wire import offer
 from flwr_robustcomp.wire.dense import VectorBuffer
 
 __all__ = ["RESIDUAL", "CompressionMod", "Packed", "compress_with_feedback", "feedback_helps"]
 
-RESIDUAL = NodeVector("robustcomp.residual", "e", "Residual")
-"""e, which a node keeps between rounds."""
-
-
-def feedback_helps(compressors: Iterable[Compressor]) -> bool:
-    """Return whether error feedback is known to help: every lossy compressor is a contraction, and none is unbiased.
-
-    An unbiased compressor loses nothing on average, and one without a delta can let the residual grow without bound
-    (Karimireddy et al. 2019, section 3).
-
-    Examples
-    --------
-    >>> from flwr_robustcomp.compressors import Drive, Identity, TernGrad
-    >>> feedback_helps([Drive()]), feedback_helps([TernGrad()]), feedback_helps([Identity()])
-    (True, False, False)
-    """
-    lossy = [q for q in compressors if not isinstance(q, Identity)]
-    return bool(lossy) and all(q.contracts and not q.unbiased for q in lossy)
-
-
-def compress_with_feedback(
-    rows: Tensor,
-    residuals: Sequence[Tensor | None],
-    spans: Sequence[Span],
-    rngs: Sequence[np.random.Generator | None],
-    *,
-    in_place: bool = False,
-) -> tuple[list[tuple[Payload, ...]], Tensor]:
-    """Take one step of error feedback for k nodes.
-
-    Parameters
-    ----------
-    rows : Tensor, shape (k, d)
-        The updates x. They become p = x + e in place.
-    residuals : sequence of Tensor, shape (d,), or None; k of them
-        e, what earlier rounds dropped; None stands for zero.
-    spans : sequence of Span
-        The vectors that are compressed.
-    rngs : sequence of numpy.random.Generator or None; k of them
-        For randomized compressors.
-    in_place : bool
-        Whether the rows go on to become e', where nobody needs p.
-
-    Returns
-    -------
-    payloads : list of tuple of Payload
-        Q(p) of each node, one payload for each span.
-    residuals : Tensor, shape (k, d)
-        e' = p - Q(p), so that sent + e' = x + e to the rounding of one addition.
-    """
-    for row, residual in zip(rows, residuals, strict=True):
-        if residual is not None:
-            row.add_(residual)
-    payloads = compress_rows(rows, spans, rngs)
-    dropped = rows if in_place else rows.clone()
-    for i, span in enumerate(spans):
-        span.compressor.subtract(dropped[:, span.start : span.stop], [packed[i] for packed in payloads])
-    return payloads, dropped
+_OUR_KEYS = {RARELY_SAMPLED, offer.READS}
+"""Keys that a server may add to the app's own config."""
 
 
 @mod_aliases
@@ -144,8 +86,8 @@ class CompressionMod(TrainingMod):
     Examples
     --------
     >>> from flwr.clientapp import ClientApp
-    >>> from flwr_robustcomp import CompressionMod, Drive
-    >>> app = ClientApp(mods=[CompressionMod(Drive())])
+    >>> from flwr_robustcomp import Arraywise, CompressionMod
+    >>> app = ClientApp(mods=[CompressionMod(Arraywise())])
     """
 
     hidden = (ESTIMATE, wire.ROUND_RECORD)
@@ -175,6 +117,7 @@ class CompressionMod(TrainingMod):
         self.seed = seed
         self.report_delta = report_delta
         moving = [q for q in self.packing.compressors if not (q.keeps_zeros or q.wants_non_zeros or q.wants_matrices)]
+        moving = [q for q in moving if not isinstance(q, Arraywise)]
         named = ", ".join(map(repr, moving))
         require(not (partial and moving), "partial", partial, f"False with {named}, which moves what a reply leaves out")
         self.partial = partial
@@ -201,99 +144,101 @@ class CompressionMod(TrainingMod):
     def for_message(self, message: Message) -> tuple[Packing, bool]:
         """Return how to pack the reply to a message, and whether with error feedback.
 
-        `Drive` sends 2/pi of an update at once, and a node that is seldom sampled never sends the rest. So it takes the
-        unbiased scale instead and keeps no residual, unless the user has set ``error_feedback``.
+        `Arraywise` gives way to `Drive` unless the server offers it. `Drive` sends 2/pi of an update at once, and a node that
+        is seldom sampled never sends the rest. So it takes the unbiased scale instead and keeps no residual, unless the user
+        has set ``error_feedback``.
         """
-        rare = any(config.get(RARELY_SAMPLED) is True for config in message.content.config_records.values())
-        needs_contraction = ESTIMATE in message.content or clipping_norm(message) is not None
-        if rare and self._server_may_choose and not needs_contraction and self.packing.unbiased is not None:
-            return self.packing.unbiased, False
-        return self.packing, self.error_feedback
+        packing, feedback, content = self.packing, self.error_feedback, message.content
+        if isinstance(packing.compressor, Arraywise) and not offer.reads(content, wire.stype_of(packing.compressor)):
+            packing, feedback = packing.fallback, feedback or self._server_may_choose
+        rare = offer.offered(content, RARELY_SAMPLED) is True
+        needs_contraction = ESTIMATE in content or clipping_norm(message) is not None
+        if rare and self._server_may_choose and not needs_contraction and packing.unbiased is not None:
+            return packing.unbiased, False
+        return packing, feedback
 
     def ask(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
         """Return what the node replies; its config has the keys that it has under `FedAvg`, and none of ours."""
-        marked = {name: config for name, config in message.content.config_records.items() if RARELY_SAMPLED in config}
+        marked = {name: config for name, config in message.content.config_records.items() if _OUR_KEYS & config.keys()}
         for name, config in marked.items():
-            message.content[name] = ConfigRecord({key: value for key, value in config.items() if key != RARELY_SAMPLED})
+            message.content[name] = ConfigRecord({key: value for key, value in config.items() if key not in _OUR_KEYS})
         try:
             return super().ask(message, context, call_next)
         finally:
             message.content.update(marked)
 
     def rewrite(self, exchange: Exchange, context: Context) -> None:
-        """Form x, add the residual, compress, keep what was dropped; replace the model's arrays by packed ones.
+        """Replace the model's arrays by their packed update.
 
-        The arrays go part by part (`parts_of`), and what was read of the reply is let go: beyond the reply and the residual, a
-        part is in memory, and not the model.
+        The arrays go part by part (`parts_of`), and what was read of the reply is let go.
         """
-        layout, model, server_round = exchange.layout, exchange.model, round_of(exchange.message)
+        check_names(exchange.layout, exchange.arrays, partial=self.partial)
         bound = clipping_norm(exchange.message)
-        needs_all = self.report_norm is not None or self.report_delta or bound is not None
-        packing, feedback = self.for_message(exchange.message)
-        parts = parts_of(packing.spans(layout, server_round), layout.compressed, whole=needs_all)
-        rng = None
-        if self.packing.randomized:
-            rng = self.generator(seed_of(context, self.seed), server_round, partition_of(context))
-        check_names(layout, exchange.arrays, partial=self.partial)
-        exact, replied = self.exact_arrays(exchange), exchange.take()
-        names, buffers = set(replied), read_aside(layout, model, replied)
-        for name in exact:
-            del replied[name]  # so its update is zero
-        # Copying one array over another could lengthen a clipped update.
-        tied = tied_arrays(layout, model, replied) if self.reply == "weights" and bound is None else {}
-        before: Sequence[Tensor] | None = None
-        estimate = None
-        # A clipped update is sent as it is: its bound says nothing of a difference.
-        if bound is None and ESTIMATE in exchange.message.content:
-            estimate = KeptEstimate.agreed(exchange.message, context.state, self.packing, layout, parts)
-        feedback = feedback and estimate is None
-        if feedback:
-            before = RESIDUAL.load_parts(context.state, [p.stop - p.start for p in parts], layout.working_dtype)
+        trained = Trained.taken(exchange, self.reply, self.exact_arrays(exchange), clipped=bound is not None)
+        plan = self._plan(trained, bound, context)
+        encoded = [self._encode(trained, plan, index) for index in range(len(plan.parts))]
+        sent = {name: array for part in encoded for name, array in part.arrays.items()}
+        self._write(trained, sent, encoded[-1])
+        # Last: had anything above raised, nothing would have been sent, and what a node keeps must stay.
+        if plan.estimate is not None:
+            plan.estimate.keep(sent, round_of(exchange.message), exchange.answer.content, context.state)
+        if residuals := [part.residual for part in encoded if part.residual is not None]:
+            context.state[RESIDUAL.record] = RESIDUAL.record_of(residuals)
 
-        arrays, dropped = ArrayRecord(), []
-        for i, part in enumerate(parts):
-            buffer = VectorBuffer(part.stop - part.start, layout.working_dtype)  # x, then x + e, then the new residual
-            x = buffer.view()
-            for slot in reversed(part.slots):  # malloc gives memory back from the end of its heap
-                read_update(layout, [slot], model, replied, self.reply, out=x[slot.start - part.start : slot.stop - part.start])
-                replied.pop(slot.name, None)
-            residual, held = None if before is None else before[i], None
-            if residual is not None and self.partial:
-                held = residual * missing_entries(part.slots, names)  # what these arrays lack waits until they are sent again
-                residual = residual - held
-            if bound is not None:
-                x, residual = within_clip(bound, model, x, buffers | exact, residual, spans=part.spans, rng=rng), None
-            if estimate is not None:
-                x = estimate.difference(x, i)
-            try:
-                packed = self.pack(x[None], [residual] if feedback else None, part.spans, [rng], consume=True)
-            except ConfigurationError:
-                check_finite_update(part.slots, x)  # names the array, which a compressor cannot
-                raise
-            for span, payload in zip(part.spans, packed.payloads[0], strict=True):
-                arrays[span.name or wire.MODEL_ARRAY] = wire.pack(payload, span.compressor)
-            if packed.residuals is not None:
-                _store(buffer.view(), packed.residuals[0], held)
-            norms, deltas = packed.norms, packed.deltas
-            del x, packed, residual, held  # the next part comes in their place, not beside them
-            if feedback:
-                dropped.append(buffer.finish())
-            del buffer
-        sent = dict(arrays)
-        for name, tensor in buffers.items():
-            arrays[name] = wire.to_array(tensor)
+    def _plan(self, trained: Trained, bound: float | None, context: Context) -> _Plan:
+        message, layout = trained.exchange.message, trained.exchange.layout
+        packing, feedback = self.for_message(message)
+        estimates = bound is None and ESTIMATE in message.content  # a clipped update's bound says nothing of a difference
+        spans = trained.prepare(
+            packing.spans(layout, round_of(message)),
+            feedback=feedback or estimates,
+        )
+        parts = parts_of(spans, layout.compressed, whole=self.report_norm is not None or self.report_delta or bound is not None)
+        plan = _Plan(parts, bound)
+        if packing.randomized:
+            plan.rng = self.generator(seed_of(context, self.seed), round_of(message), partition_of(context))
+        if estimates:
+            plan.estimate = KeptEstimate.agreed(message, context.state, self.packing, layout, parts)
+        elif feedback:
+            sizes = [part.stop - part.start for part in parts]
+            plan.residuals = RESIDUAL.load_parts(context.state, sizes, layout.working_dtype) or [None] * len(parts)
+        return plan
+
+    def _encode(self, trained: Trained, plan: _Plan, index: int) -> _Encoded:
+        """Take one part through the steps: update, privacy, estimate or residual, compression, new residual."""
+        part, exchange = plan.parts[index], trained.exchange
+        buffer = VectorBuffer(part.stop - part.start, exchange.layout.working_dtype)  # x, then x + e, then the new residual
+        x = trained.take_update(part, buffer.view())
+        residual, held = hold_back(x, plan.residuals[index] if plan.residuals else None, part.slots)
+        if plan.bound is not None:
+            buffers = trained.buffers | trained.exact
+            x, residual = within_clip(plan.bound, exchange.model, x, buffers, residual, spans=part.spans, rng=plan.rng), None
+        if plan.estimate is not None:
+            x = plan.estimate.difference(x, index)
+        try:
+            packed = self.pack(x[None], [residual] if plan.residuals else None, part.spans, [plan.rng], consume=True)
+        except ConfigurationError:
+            check_finite_update(part.slots, x)  # names the array, which a compressor cannot
+            raise
+        pairs = zip(part.spans, packed.payloads[0], strict=True)
+        arrays = {span.name or wire.MODEL_ARRAY: wire.pack(payload, span.compressor) for span, payload in pairs}
+        encoded = _Encoded(arrays, packed.norms, packed.deltas)
+        if packed.residuals is not None:
+            _store(buffer.view(), packed.residuals[0], held)
+            del x, packed  # a buffer that is still viewed would be copied
+            encoded.residual = buffer.finish()
+        return encoded
+
+    def _write(self, trained: Trained, sent: dict[str, Array], measured: _Encoded) -> None:
+        exchange, arrays = trained.exchange, ArrayRecord()
+        arrays.update({**sent, **wire.to_arrays(trained.buffers)})
         exchange.write(arrays)
         content = exchange.answer.content
-        wire.exact.write(content, arrays, layout, exact, tied)
+        wire.exact.write(content, arrays, exchange.layout, trained.exact, trained.tied)
         if self.report_norm is not None:
-            content[wire.NORM_RECORD] = ConfigRecord({wire.norm_key(self.report_norm): norms[0]})
+            content[wire.NORM_RECORD] = ConfigRecord({wire.norm_key(self.report_norm): measured.norms[0]})
         if self.report_delta:
-            report_delta(content, deltas[0])
-        # Last: had anything above raised, nothing would have been sent, and what a node keeps must stay.
-        if estimate is not None:
-            estimate.keep(sent, server_round, content, context.state)
-        if feedback:
-            context.state[RESIDUAL.record] = RESIDUAL.record_of(dropped)
+            report_delta(content, measured.deltas[0])
 
     @staticmethod
     def generator(seed: int, round_: int, partition: int) -> np.random.Generator:
@@ -337,6 +282,27 @@ class CompressionMod(TrainingMod):
             norms=[] if order is None else [vector_norm(row, order) for row in rows],
             deltas=measured_deltas(rows, payloads, spans, dropped) if self.report_delta else [],
         )
+
+
+@dataclass
+class _Plan:
+    """How one reply is packed. With error feedback there is a residual, or None, for each part."""
+
+    parts: Sequence[Part]
+    bound: float | None
+    rng: np.random.Generator | None = None
+    estimate: KeptEstimate | None = None
+    residuals: Sequence[Tensor | None] = ()
+
+
+@dataclass
+class _Encoded:
+    """One part of a reply. Where a norm or a delta is reported, it is the only part."""
+
+    arrays: dict[str, Array]
+    norms: list[float]
+    deltas: list[float]
+    residual: Array | None = None
 
 
 def _store(out: Tensor, residual: Tensor, held: Tensor | None) -> None:

@@ -36,7 +36,7 @@ class ClientSettings(BaseModel):
 
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True)
 
-    compressor: Component = Component(name="drive")
+    compressor: Component = Component(name="arraywise")
     strategy: Component = Component(name="robust-compressed")
     error_feedback: bool | None = None
     granularity: Granularity = "model"
@@ -44,7 +44,7 @@ class ClientSettings(BaseModel):
     key: str | None = None
     partial: bool = False
     uncompressed: str = ",".join(DEFAULT_UNCOMPRESSED)
-    downlink: Component = Component(name="dense")
+    downlink: Component = Component(name="auto")
     step: Component | None = None
     policy: dict[str, Any] = Field(default_factory=dict)
     arrivals: dict[str, Any] = Field(default_factory=dict)
@@ -52,7 +52,12 @@ class ClientSettings(BaseModel):
     @model_validator(mode="before")
     @classmethod
     def _compressor_of_the_strategy(cls, fields: Any) -> Any:
-        return with_own_compressor(fields)
+        return _with_own_downlink(with_own_compressor(fields))
+
+    @field_validator("compressor", mode="before")
+    @classmethod
+    def _changed_compressor(cls, value: Any) -> Any:
+        return {"name": "arraywise", **value} if isinstance(value, Mapping) else value
 
     @field_validator("strategy", mode="before")
     @classmethod
@@ -111,6 +116,13 @@ class ClientSettings(BaseModel):
             key=self.key,
             partial=self.partial,
         )
+
+
+def _with_own_downlink(fields: Any) -> Any:
+    """Let a table that names another compressor than the default, and no downlink, send the dense model."""
+    compressor = fields.get("compressor") if isinstance(fields, Mapping) else None
+    name = compressor.get("name") if isinstance(compressor, Mapping) else getattr(compressor, "name", compressor)
+    return fields if name in (None, "arraywise") else {"downlink": "dense", **fields}
 
 
 def configured_mod(message: Message, context: Context, call_next: ClientAppCallable) -> Message:

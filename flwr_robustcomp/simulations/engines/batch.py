@@ -22,10 +22,11 @@ from torch import Tensor
 from flwr_robustcomp import wire
 from flwr_robustcomp.clients import ClientMomentum, CompressionMod, LabelAttack, LocalPrivacy, Poison, UpdateAttack
 from flwr_robustcomp.clients.incoming import ARRAYS, Received, Unreadable, receive
-from flwr_robustcomp.clients.mods.compression import RESIDUAL
 from flwr_robustcomp.clients.mods.momentum import MOMENTUM
 from flwr_robustcomp.clients.node import is_training, round_of
-from flwr_robustcomp.downlink.records import HEADER, HELD
+from flwr_robustcomp.clients.state.residual import RESIDUAL, hold_back
+from flwr_robustcomp.compressors import Arraywise
+from flwr_robustcomp.downlink.records import HELD, has_downlink
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.estimates import ESTIMATE
 from flwr_robustcomp.flower.quick_reply import quick_reply
@@ -65,12 +66,13 @@ def train_batch(messages: Sequence[Message], contexts: Sequence[Context]) -> lis
     """Return the training replies of many nodes; None where only the one-by-one path will do.
 
     That is: evaluation, replies of weights, an adversary behind the compressor, arrays that travel uncompressed, an update that
-    is not finite, a packed model that one of the nodes cannot read, a server that keeps an estimate of each node.
+    is not finite, a packed model that one of the nodes cannot read, a server that keeps an estimate of each node, a second
+    training, and `Arraywise`, under which each node chooses its exact arrays.
     """
     setup = setup_of(contexts[0].run_config)
     mods = _mods(setup)
     content = messages[0].content
-    if ESTIMATE in content:
+    if ESTIMATE in content or wire.offer.offered(content, wire.offer.TRAINING):
         return None
     arrived = _received(content, contexts)
     if arrived is None:
@@ -80,7 +82,7 @@ def train_batch(messages: Sequence[Message], contexts: Sequence[Context]) -> lis
         return None
     model = wire.shared_tensors(record)
     layout = mods.compression.packing.layout(model)
-    if layout.uncompressed:
+    if layout.uncompressed or any(isinstance(q, Arraywise) for q in mods.compression.packing.compressors):
         return None
     replies: list[Message] = []
     states: list[_States] = []
@@ -111,7 +113,7 @@ def _received(content: RecordDict, contexts: Sequence[Context]) -> list[Received
     What is received follows from the message and from what the node keeps of the replica. Nodes that keep the same records,
     which they have had from here, receive the same.
     """
-    if HEADER not in content:
+    if not has_downlink(content):
         return [None] * len(contexts)
     known: dict[tuple[int, ...], Received | None] = {}
     arrived: list[Received | None] = []
@@ -169,13 +171,14 @@ def _answer(
     packing, feedback = compression.for_message(messages[0])
     spans = packing.spans(layout, server_round)
     rngs = [compression.generator(seed, server_round, one) if compression.packing.randomized else None for one in partitions]
-    before: list[Tensor | None] | None = None
-    if feedback:
-        before = [RESIDUAL.load(context.state, layout.dim, rows.dtype) for context in contexts]
-    packed = compression.pack(rows, before, spans, rngs)
+    split = [
+        hold_back(row, RESIDUAL.load(context.state, layout.dim, rows.dtype), layout.compressed)
+        for row, context in (zip(rows, contexts, strict=True) if feedback else ())
+    ]
+    packed = compression.pack(rows, [residual for residual, _ in split] or None, spans, rngs)
     if packed.residuals is not None:
-        for kept, residual in zip(states, packed.residuals, strict=True):
-            kept[RESIDUAL.record] = RESIDUAL.kept(residual)
+        for kept, residual, (_, held) in zip(states, packed.residuals, split, strict=True):
+            kept[RESIDUAL.record] = RESIDUAL.kept(residual if held is None else residual + held)
 
     now, replies = time.time(), []
     for i, (message, partition) in enumerate(zip(messages, partitions, strict=True)):

@@ -172,7 +172,8 @@ def app_settings(scenario: Scenario) -> RunConfig:
         _check_filtering(scenario, "strategy.roster", "left out", "which takes no roster", True)
         scenario.partition_ids("strategy.trusted", strategy.pop("trusted", []))
     table: dict[str, Any] = {}
-    defaults = {"compressor": None, "downlink": "dense", "step": "plain", "error_feedback": "auto", "granularity": "model"}
+    downlink = "auto" if scenario.compressor.name == "arraywise" else "dense"
+    defaults = {"compressor": None, "downlink": downlink, "step": "plain", "error_feedback": "auto", "granularity": "model"}
     for field, default in defaults.items():
         if isinstance(value := getattr(scenario, field), Component):
             value = value.model_dump() if value.params else value.name

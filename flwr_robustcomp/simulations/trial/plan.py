@@ -74,7 +74,7 @@ def plan(app: dict[str, Any], nodes: int, seeds: int) -> Trial:
         "title": f"Trial of {read_manifest(Path(resolved.path), {}).name}",
         "base": base,
         "strategies": _recipes(facts),
-        "compressors": ["drive"],
+        "compressors": ["arraywise"],
         "attacks": _ATTACKS,
         "byzantine": [0, max(1, nodes // 5)],
         "seeds": list(range(seeds)),
@@ -83,19 +83,16 @@ def plan(app: dict[str, Any], nodes: int, seeds: int) -> Trial:
 
 
 def _recipes(facts: Survey) -> list[dict[str, Any]]:
-    default = {"name": "robust-compressed"}
-    packed = {**default, "roster": True, "downlink": "dense" if facts.old_api else "replica"}
-    sparse = {**packed, "compressor": {"name": "top-k", "ratio": 0.025, "values": "eden"}}
-    unbiased = {**packed, "compressor": {"name": "drive", "unbiased_scale": True}}
+    default = {"name": "robust-compressed", "downlink": "auto"}
+    sparse = {**default, "roster": True, "compressor": {"name": "top-k", "ratio": 0.025, "values": "eden"}}
     if facts.sampled >= 5:  # as Krum needs; it also works where honest updates are nearly orthogonal
-        sparse["filters"], unbiased["filters"] = "multi-krum", "norm-clipping+multi-krum"
+        sparse["filters"] = "multi-krum"
     # NormThreshold has no server optimiser; the filter "norm" is the same rule.
-    threshold = {**default, "filters": "norm"} if facts.has_optimiser else {"name": "norm-threshold"}
+    threshold = {"name": "robust-compressed", "filters": "norm"} if facts.has_optimiser else {"name": "norm-threshold"}
     return [
         {"label": f"your {facts.strategy}", "name": UNCHANGED},
         {"label": "default", **default},
-        {"label": "roster" if facts.old_api else "roster+downlink", **packed},
-        {"label": "unbiased", **unbiased},
+        {"label": "roster", **default, "roster": True},
         {"label": "sparse", **sparse},
         {"label": "norm-threshold", **threshold, "trim": 0.2, "compressor": "l1-sign"},
     ]

@@ -41,6 +41,8 @@ class Nodes:
         self._read: dict[str, set[int]] = {}
         self._blind: dict[str, set[int]] = {}
         self._taken: Counter[tuple[str, int]] = Counter()
+        self._losses: Counter[int] = Counter()
+        self._pauses: Counter[int] = Counter()
 
     def moves(self, arrays: ArrayRecord) -> bool:
         """Whether this is another model than the last one; it is the last one from now on."""
@@ -65,6 +67,25 @@ class Nodes:
         """Take down what a node said in its reply to a message of a kind."""
         self._versions[node] = version
         self._read.setdefault(kind, set()).add(node)
+
+    @property
+    def versions(self) -> set[int]:
+        """The versions that nodes said they hold."""
+        return set(self._versions.values())
+
+    def keeps(self, node: int, kind: str, version: int) -> None:
+        """Take down that a node has kept the dense model of a message of a kind."""
+        self.says(node, f"{kind}.dense", version)
+
+    def built_on_replica(self, node: int, *, could: bool) -> None:
+        """Take down whether a node could read changes. One that keeps losing its replica is tried ever more rarely."""
+        self._pauses[node] = 0 if could else 4 ** self._losses[node] - 1
+        self._losses[node] = 0 if could else self._losses[node] + 1
+
+    def takes_changes(self, node: int, kind: str) -> bool:
+        """Whether the negotiated downlink may pack a node's next message of a kind; to be asked once for each."""
+        self._pauses[node] -= 1
+        return self._pauses[node] < 0 and self.reads(node, f"{kind}.dense")
 
     def lose_versions(self) -> None:
         """Forget which version each node holds: they are of another replica."""

@@ -1,7 +1,7 @@
 """The messages of a round on their way out, and the replies on their way in: packed, counted, and sent again where need be.
 
-This is not a Grid wrapper, because custom loops bring their own Grid. The first message to a node is already packed: asking
-first would cost a dense model, and an app that cannot unpack gets one in the same round. Arrays are packed separately, so
+This is not a Grid wrapper, because custom loops bring their own Grid. Unless the downlink negotiates, the first message to a
+node is already packed, and an app that cannot unpack gets a dense model in the same round. Arrays are packed separately, so
 that a node without state needs no description of the model.
 """
 
@@ -20,7 +20,9 @@ from flwr_robustcomp.downlink import Downlink, Form, cheapest
 from flwr_robustcomp.downlink.records import HELD, NOTHING, RESEND, Held, Resend, array_bytes
 from flwr_robustcomp.errors import printable, require
 from flwr_robustcomp.flower import LOG, Metadata, addressed, answering, sent_again
+from flwr_robustcomp.packing.spared import is_small_model
 from flwr_robustcomp.strategies.downlink.contents import Contents, Sent, carries
+from flwr_robustcomp.strategies.downlink.negotiated import NegotiatedContents
 from flwr_robustcomp.strategies.downlink.nodes import Debts, Nodes
 from flwr_robustcomp.strategies.nodes.history import RunHistory
 from flwr_robustcomp.strategies.replies.common import sender
@@ -121,6 +123,9 @@ class Outgoing:
         The model of the last messages, in its forms.
     paused : bool
         Whether `pack` leaves messages as they are, because a subclass of the strategy may still change them.
+    private : bool
+        Whether the nodes clip for differential privacy. A wrapper may then add noise to the model, and the length of the step
+        before the noise must not show in the choice of a form.
 
     Notes
     -----
@@ -137,6 +142,8 @@ class Outgoing:
     integers a node, and sends it at most ``1 + resends`` models in a round.
     """
 
+    private = False
+
     def __init__(self, downlink: Downlink | None, key: str, history: RunHistory) -> None:
         require(downlink is None or isinstance(downlink, Downlink), "downlink", downlink, "a Downlink, or None")
         self.downlink = downlink
@@ -144,7 +151,7 @@ class Outgoing:
         self.history = history
         self.timeout: float | None = 3600.0  # as Flower's
         self.traffic = Traffic()
-        self.contents = Contents(downlink, key)
+        self.contents = (NegotiatedContents if self.negotiates else Contents)(downlink, key)
         self.paused = False
         self._restored = False
         self._nodes, self._debts = Nodes(), Debts()
@@ -152,6 +159,11 @@ class Outgoing:
         self._sent: dict[int, Sent] = {}
         self._behind: dict[int, int] = {}
         self._deadline: float | None = None
+
+    @property
+    def negotiates(self) -> bool:
+        """Whether nodes get the dense model until they have shown that they keep it."""
+        return self.downlink is not None and self.downlink.negotiates
 
     def begin(self, timeout: float | None) -> None:
         """Begin a run: forget what an earlier one left, unless it goes on from a checkpoint."""
@@ -183,11 +195,15 @@ class Outgoing:
             return plain
         self.traffic, self._sent = Traffic(), {}
         self._deadline = None if self.timeout is None else time.monotonic() + self.timeout
-        if self.downlink is None or not isinstance(grid, Grid) or not plain:  # the old API's is none
+        small = self.negotiates and is_small_model(array.shape for array in arrays.values())
+        if self.downlink is None or small or not plain or not isinstance(grid, Grid):  # the old API's is none
             self.traffic.count([message.content for message in plain], [message.content for message in plain])
             return plain
         self._grid = grid
-        if self.contents.take(arrays, moved=self._nodes.moves(arrays), step=self.history.longest_step):
+        if isinstance(self.contents, NegotiatedContents):
+            self.contents.ring.in_use = self._nodes.versions
+        step = None if self.private and self.negotiates else self.history.longest_step
+        if self.contents.take(arrays, moved=self._nodes.moves(arrays), step=step):
             self._nodes.lose_versions()
         packed: list[Message] = []
         contents: dict[tuple[int, Form, Held | None], RecordDict] = {}  # nodes that get the same share it
@@ -196,7 +212,7 @@ class Outgoing:
             held, sent = self._held(node), Sent(message, content, None)
             once = node not in self._sent  # of more messages to a node, only the first is packed
             reads = once and carries(content, self.key, arrays) and not self._nodes.is_blind(node, sent.kind)
-            form = self._debts.form(node, held, self.contents) if reads else Form.DENSE
+            form = self._form(sent, held) if reads else Form.DENSE
             self._tell_missed(node, form)
             sent.base = held if form is Form.REPLICA else None
             which = (id(content), form, sent.base)
@@ -254,6 +270,11 @@ class Outgoing:
 
     # -- what a node gets -------------------------------------------------------------------------------------------------
 
+    def _form(self, sent: Sent, held: Held) -> Form:
+        if not self.negotiates:
+            return self._debts.form(sent.node, held, self.contents)
+        return cheapest(self.contents.sizes(held)) if self._nodes.takes_changes(sent.node, sent.kind) else Form.DENSE
+
     def _held(self, node: int) -> Held:
         """Return the version that a node holds, as far as that is known and of use."""
         ring = self.contents.ring
@@ -284,13 +305,16 @@ class Outgoing:
             if reply.has_error():
                 return self._erred(sent, reply.error.code)
             content = reply.content
+            if self.negotiates and sent.packed:
+                self._nodes.built_on_replica(node, could=RESEND not in content)
             if RESEND in content:
                 asks = Resend.read(content[RESEND])
                 self._nodes.says(node, kind, self._known(asks))
                 return printable(asks.why, 200)
             if HELD in content:
                 said = Held.read(content.pop(HELD))
-                self._nodes.says(node, kind, self._known(said))
+                take_down = self._nodes.keeps if self.negotiates and not sent.packed else self._nodes.says
+                take_down(node, kind, self._known(said))
                 if (ring := self.contents.ring) is not None and not ring.made(said):
                     LOG.warning("\t> node %d says that it holds %s, which was never sent: it gets the whole model", node, said)
         except Exception:  # noqa: BLE001 (as above)

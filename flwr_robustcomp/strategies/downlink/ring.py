@@ -6,13 +6,13 @@ import math
 from collections.abc import Mapping
 from typing import Annotated, Self
 
-import torch
 from flwr.app import ArrayRecord, RecordDict
 from pydantic import Field, model_validator
 from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp._internal.one_slot import OneSlot
+from flwr_robustcomp.compressors import vector_norm
 from flwr_robustcomp.downlink import Downlink
 from flwr_robustcomp.downlink.records import (
     NOTHING,
@@ -218,6 +218,6 @@ def distance(model: Mapping[str, Tensor], arrays: Mapping[str, Tensor]) -> float
     for name, tensor in model.items():
         if tensor.is_floating_point() and tensor.numel():
             gap = tensor.detach().to(arrays[name].dtype) - arrays[name]
-            norm = float(torch.linalg.vector_norm(gap, dtype=torch.float64))
+            norm = vector_norm(gap, 2)
             total += 0.0 if math.isnan(norm) else norm**2  # an array with NaN or infinity travels exactly
     return math.sqrt(total)

@@ -273,6 +273,8 @@ class DecompressedFit(OldApiStrategy):
             }
             self._asked["train"] = requests
             self.receiver.ask(server_round, model_of(parameters), requests.values())
+            if offer := self.receiver.offer:
+                asked = [(proxy, replace(ins, config={**ins.config, **offer})) for proxy, ins in asked]
         return asked
 
     def aggregate_fit(

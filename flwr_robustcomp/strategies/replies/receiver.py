@@ -11,6 +11,7 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp._compat.strategies import receiver_aliases
+from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower import LOG, Metadata, addressed
 from flwr_robustcomp.flower.announced import Most
@@ -47,7 +48,7 @@ def with_round(message: Message, server_round: int, *, override: bool) -> Messag
         return message
     added = {wire.ROUND_RECORD: ConfigRecord({"server-round": server_round})}
     # A client reads the first record that names a round.
-    records = {**message.content, **added} if named is None else {**added, **message.content}
+    records = {**message.content, **added} if named is None else {**added, **message.content} | added
     return addressed(RecordDict(records), message.metadata)
 
 
@@ -70,7 +71,11 @@ class UpdateReceiver:
         The order of the norm that the strategy sorts updates by, None where it sorts by none: as `models_per_reply`.
     asked_at : float
         When the round began, by `time.monotonic`.
+    training : int
+        How many trainings came before this one on the same nodes.
     """
+
+    training = 0
 
     def __init__(
         self,
@@ -96,8 +101,16 @@ class UpdateReceiver:
         self._round: int | None = None
         self._checked: Layout | None = None
 
+    @property
+    def offer(self) -> dict[str, str | int]:
+        """What the nodes are told in each training round (`wire.offer`)."""
+        offer: dict[str, str | int] = {wire.offer.TRAINING: self.training} if self.training else {}
+        if isinstance(self.packing.compressor, Arraywise):
+            offer[wire.offer.READS] = wire.stype_of(self.packing.compressor)
+        return offer
+
     def ask(self, server_round: int, arrays: ArrayRecord, messages: Iterable[Message]) -> list[Message]:
-        """Remember the round, the nodes and the model that each is sent; return the messages, which now tell the round.
+        """Remember the round, the nodes and the model that each is sent; return the messages, with the round and the offer.
 
         w_t is the model in the messages. Where they hold different ones, it is ``arrays``, and each reply is read against the
         model of its own node. A second call for a round replaces the first.
@@ -105,6 +118,10 @@ class UpdateReceiver:
         sent = list(messages)
         if self.packing.changing or self.packing.randomized:
             sent = [with_round(message, server_round, override=bool(self.packing.changing)) for message in sent]
+        if offer := self.offer:
+            contents = {id(message.content): message.content for message in sent}  # those that were shared stay so
+            offering = {identity: wire.offer.with_offer(content, offer) for identity, content in contents.items()}
+            sent = [addressed(offering[id(message.content)], message.metadata) for message in sent]
         requests = {message.metadata.dst_node_id: message.metadata for message in sent}
         if len(requests) < len(sent):
             LOG.warning("configure_train asks a node twice, and both its replies will be rejected: sample without replacement")

@@ -60,6 +60,7 @@ def test_blocks_of_rows_change_nothing(compressor: Compressor, monkeypatch: pyte
 @pytest.mark.parametrize("compressor", SOME, ids=repr)
 @pytest.mark.parametrize("d", [640, 1003])
 def test_a_sketch_is_unbiased(compressor: Compressor, d: int) -> None:
+    d += 1024 * (compressor.name == "arraywise")  # shorter vectors are exact, and so are their products
     payloads, _ = _payloads(compressor, d)
     runs = products.runs_of(d)
     sketches = [compressor.inner_products(payloads, np.array([run])) for run in range(runs)]

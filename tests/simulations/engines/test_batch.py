@@ -68,7 +68,7 @@ def _assert_same(scenario: Scenario) -> list[Any]:
     one_by_one, kept, calls = _play(scenario, batched=False)
     assert not any(calls)
     batched, kept_in_batch, calls = _play(scenario, batched=True)
-    assert calls == [True] * ROUNDS
+    assert calls == [scenario.compressor.name != "arraywise"] * ROUNDS
     assert batched == one_by_one
     assert kept_in_batch == kept
     assert len(kept) == scenario.nodes

@@ -18,7 +18,7 @@ def test_a_trial_from_inside_the_app_leaves_it_untouched(tmp_path, monkeypatch, 
     )
     assert result.returncode == 0, result.stderr
     assert contents(folder) == before
-    assert [len(curve) for curve in read_curves(out).values()] == [3] * 24
+    assert [len(curve) for curve in read_curves(out).values()] == [3] * 20
     assert any(diff.read_text() in result.stdout for diff in out.glob("*.diff"))
     assert "training\n" not in result.stdout
     assert "configured_strategy" in (out / "report.html").read_text("utf-8")

@@ -20,7 +20,7 @@ REQUIREMENT = "flwr-robustcomp @ file:///plugin"
     ("recipe", "old", "changes"),
     [
         ("default", False, {"\n": "\r\n", "[project]": "\ufeff[project]", "from flwr.app ": "\ufefffrom flwr.app "}),
-        ("roster+downlink", False, {"ClientApp()": "ClientApp(mods=None)", "rounds = 3\n": "rounds = 3"}),
+        ("roster", False, {"ClientApp()": "ClientApp(mods=None)", "rounds = 3\n": "rounds = 3"}),
         ("sparse", False, {"ClientApp()": "é = ClientApp(mods=[lambda m, c, f: f(m, c)])", '["flwr"]': '[ # a\n "flwr"]'}),
         ("norm-threshold", False, {"FedAvg": "FedAdam", "context": "c", 'dependencies = ["flwr"]': ""}),
         ("norm-threshold", True, {}),

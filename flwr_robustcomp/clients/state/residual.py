@@ -1,0 +1,99 @@
+"""Error feedback: the residual that a node adds to its next update (Algorithm 3; Karimireddy et al. 2019)."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from flwr_robustcomp.clients.state.node_vector import NodeVector
+from flwr_robustcomp.compressors import Arraywise, Compressor, Identity, Payload
+from flwr_robustcomp.compressors.coding.masks import Floats
+from flwr_robustcomp.compressors.ops.norms import array_norm
+from flwr_robustcomp.packing.layout import Slot
+from flwr_robustcomp.packing.spans import Span, compress_rows
+
+__all__ = ["RESIDUAL", "compress_with_feedback", "feedback_helps", "hold_back"]
+
+RESIDUAL = NodeVector("robustcomp.residual", "e", "Residual")
+"""e, which a node keeps between rounds."""
+
+
+def feedback_helps(compressors: Iterable[Compressor]) -> bool:
+    """Return whether error feedback is known to help: every lossy compressor is a contraction, and none is unbiased.
+
+    An unbiased compressor loses nothing on average, and one without a delta can let the residual grow without bound
+    (Karimireddy et al. 2019, section 3). `Arraywise` delivers the whole update at once, and does not count.
+
+    Examples
+    --------
+    >>> from flwr_robustcomp.compressors import Drive, Identity, TernGrad
+    >>> feedback_helps([Drive()]), feedback_helps([TernGrad()]), feedback_helps([Identity()])
+    (True, False, False)
+    """
+    lossy = [q for q in compressors if not isinstance(q, Identity | Arraywise)]
+    return bool(lossy) and all(q.contracts and not q.unbiased for q in lossy)
+
+
+def compress_with_feedback(
+    rows: Tensor,
+    residuals: Sequence[Tensor | None],
+    spans: Sequence[Span],
+    rngs: Sequence[np.random.Generator | None],
+    *,
+    in_place: bool = False,
+) -> tuple[list[tuple[Payload, ...]], Tensor]:
+    """Take one step of error feedback for k nodes.
+
+    Parameters
+    ----------
+    rows : Tensor, shape (k, d)
+        The updates x. They become p = x + e in place.
+    residuals : sequence of Tensor, shape (d,), or None; k of them
+        e, what earlier rounds dropped; None stands for zero.
+    spans : sequence of Span
+        The vectors that are compressed.
+    rngs : sequence of numpy.random.Generator or None; k of them
+        For randomized compressors.
+    in_place : bool
+        Whether the rows go on to become e', where nobody needs p.
+
+    Returns
+    -------
+    payloads : list of tuple of Payload
+        Q(p) of each node, one payload for each span.
+    residuals : Tensor, shape (k, d)
+        e' = p - Q(p), so that sent + e' = x + e to the rounding of one addition.
+    """
+    for row, residual in zip(rows, residuals, strict=True):
+        if residual is not None:
+            row.add_(residual)
+    payloads = compress_rows(rows, spans, rngs)
+    dropped = rows if in_place else rows.clone()
+    for i, span in enumerate(spans):
+        span.compressor.subtract(dropped[:, span.start : span.stop], [packed[i] for packed in payloads])
+    return payloads, dropped
+
+
+def hold_back(x: Tensor, residual: Tensor | None, slots: Sequence[Slot]) -> tuple[Tensor | None, Tensor | None]:
+    """Split the residual of neighbouring arrays into what is sent now and what waits; None stands for zero.
+
+    The residual of an array waits while its update is zero, because it is frozen or left out of the reply.
+    """
+    if residual is None:
+        return None, None
+    places = (slice(slot.start - slots[0].start, slot.stop - slots[0].start) for slot in slots)
+    idle = [place for place in places if _is_zero(x.numpy()[place]) and not _is_zero(residual.numpy()[place])]
+    if not idle:
+        return residual, None
+    held = torch.zeros_like(residual)
+    for place in idle:
+        held[place] = residual[place]
+    return residual - held, held
+
+
+def _is_zero(x: Floats) -> bool:
+    return not x[x.size // 2] and array_norm(x, math.inf) == 0

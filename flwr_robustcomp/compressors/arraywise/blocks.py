@@ -1,0 +1,113 @@
+"""The blocks of a model's arrays. They follow from the shapes alone, so all nodes and the server agree on them."""
+
+from __future__ import annotations
+
+import functools
+import math
+from dataclasses import dataclass
+
+import numpy as np
+
+from flwr_robustcomp.compressors.coding.masks import Integers, Mask, Runs, Segments
+from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, block_sizes
+
+__all__ = ["SMALL_ARRAY", "WORD", "Blocks", "Piece", "blocks_of"]
+
+SMALL_ARRAY = 1024
+"""Entries up to which an array has no blocks, and travels exactly."""
+
+WORD = 64
+"""The smallest block. The entries after an array's last whole word travel exactly: so few do not become normal when rotated."""
+
+_PIECE = 64 * MAX_BLOCK
+"""Coordinates that are worked on at a time: 1 MiB in single precision."""
+
+
+@dataclass(frozen=True)
+class Piece:
+    """Neighbouring blocks of one array.
+
+    Attributes
+    ----------
+    array : int
+        The array's number.
+    coordinates, blocks : slice
+        Their place in the flat vector, and among all blocks.
+    """
+
+    array: int
+    coordinates: slice
+    blocks: slice
+
+    @property
+    def size(self) -> int:
+        """Number of coordinates."""
+        return int(self.coordinates.stop - self.coordinates.start)
+
+    @property
+    def sizes(self) -> tuple[int, ...]:
+        """Of its blocks."""
+        return block_sizes(self.size)
+
+    @property
+    def first_sign(self) -> int:
+        """Where its signs begin among those of the round's rotation."""
+        return int(self.blocks.start) * MAX_BLOCK
+
+
+class Blocks:
+    """The blocks of arrays that lie end to end, none of them empty. No block mixes two arrays.
+
+    Attributes
+    ----------
+    edges : numpy.ndarray, shape (arrays + 1,)
+        The first coordinate of each array, then d.
+    bodies, tails : Runs
+        For each array, the coordinates that lie in blocks, and the rest. A small array is all tail.
+    rows : Segments
+        The rows along each array's first dimension. A vector or a small array is one row.
+    pieces : list of Piece
+        They cover the bodies.
+    sizes, arrays : numpy.ndarray, shape (blocks,)
+        The size of each block, and the number of its array.
+    """
+
+    def __init__(self, shapes: tuple[tuple[int, ...], ...]) -> None:
+        counts = np.array([math.prod(shape) for shape in shapes], np.int64)
+        self.edges: Integers = np.append(0, np.cumsum(counts))
+        starts, in_blocks = self.edges[:-1], np.where(counts > SMALL_ARRAY, counts - counts % WORD, 0)
+        self.bodies, self.tails = Runs(starts, in_blocks), Runs(starts + in_blocks, counts - in_blocks)
+
+        rows = np.where(in_blocks, [shape[0] if len(shape) > 1 else 1 for shape in shapes], 1)
+        widths = np.repeat(counts // rows, rows)
+        owners = np.repeat(np.arange(len(shapes)), rows)
+        self.rows = Segments(np.append(0, np.cumsum(widths)), widths, owners, np.cumsum(rows) - rows)
+
+        self.pieces: list[Piece] = []
+        table: list[tuple[int, int]] = []
+        for array, (start, stop) in enumerate(zip(starts.tolist(), self.tails.starts.tolist(), strict=True)):
+            for first in range(start, stop, _PIECE):
+                sizes = block_sizes(min(_PIECE, stop - first))
+                self.pieces.append(Piece(array, slice(first, first + sum(sizes)), slice(len(table), len(table) + len(sizes))))
+                table += [(size, array) for size in sizes]
+        self.sizes, self.arrays = np.array(table, np.int64).reshape(-1, 2).T.copy()
+        ends = np.cumsum(self.sizes) + (np.cumsum(self.tails.lengths) - self.tails.lengths)[self.arrays]
+        self._first_rows = np.searchsorted(self.rows.edges, ends - self.sizes, side="right") - 1
+        self._end_rows = np.searchsorted(self.rows.edges, ends)
+
+    def touched_by(self, rows: Mask | None) -> tuple[Mask, Mask]:
+        """Return which arrays and which blocks meet one of these rows; None stands for all rows."""
+        if rows is None:
+            return np.ones(self.edges.size - 1, np.bool_), np.ones(self.sizes.size, np.bool_)
+        before = np.append(0, np.cumsum(rows))
+        return np.logical_or.reduceat(rows, self.rows.firsts), before[self._end_rows] > before[self._first_rows]
+
+    def untouched_in(self, piece: Piece, rows: Mask) -> Runs:
+        """Return the coordinates of a piece outside these rows, counted from its start."""
+        first, end = self._first_rows[piece.blocks.start], self._end_rows[piece.blocks.stop - 1]
+        changes = np.flatnonzero(np.diff(rows[first:end], prepend=True, append=True))
+        bounds = np.clip(self.rows.edges[first + changes] - piece.coordinates.start, 0, piece.size)
+        return Runs(bounds[::2].copy(), bounds[1::2] - bounds[::2])
+
+
+blocks_of = functools.lru_cache(maxsize=256)(Blocks)

@@ -1,0 +1,218 @@
+"""The bytes of `Arraywise`, written from and read into NumPy arrays.
+
+    numbers of the exact arrays | mask of the touched rows | tails | bodies of the exact arrays | block norms | planes
+
+Arrays and blocks without a touched row are left out. docs/wire-format.md has the details.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Collection
+from dataclasses import dataclass
+from typing import Any, cast
+
+import numpy as np
+import numpy.typing as npt
+
+from flwr_robustcomp.compressors.arraywise.blocks import WORD, Blocks, Piece
+from flwr_robustcomp.compressors.arraywise.planes import Doubles, Planes, level_norms, quantise
+from flwr_robustcomp.compressors.coding.masks import Floats, Mask, read_mask, write_mask
+from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, rotate, unrotate
+from flwr_robustcomp.compressors.ops.norms import array_norm, total, wide_squares
+from flwr_robustcomp.errors import WireError, require
+
+__all__ = ["QUIET", "Coded", "Form", "exact_numbers"]
+
+QUIET = 1e-4
+"""A row with less than this share of its neighbours' mean square counts as untouched."""
+
+_PEAKS = (1e-20, 1e30)
+"""An array whose largest entry lies outside travels exactly, so that no rotation overflows or loses digits."""
+
+_GROWTH = 2 * math.sqrt(MAX_BLOCK)
+"""Bounds the norm of a quantised block, in largest entries."""
+
+
+@dataclass(frozen=True, eq=False)
+class Coded:
+    """One vector, parsed. Its large fields are views of the payload's bytes.
+
+    Attributes
+    ----------
+    blocks : Blocks
+        Of the model.
+    rows : numpy.ndarray of bool, or None
+        The touched rows; None for all.
+    tails : numpy.ndarray
+        The entries of all `Blocks.tails`, end to end.
+    exact : dict of int to numpy.ndarray
+        The bodies of the arrays that travel exactly, by ascending number.
+    sent : numpy.ndarray of bool, shape (blocks,)
+        The blocks that are quantised.
+    norms, planes : numpy.ndarray
+        Of these blocks alone.
+    """
+
+    blocks: Blocks
+    rows: Mask | None
+    tails: Floats
+    exact: dict[int, Floats]
+    sent: Mask
+    norms: Floats
+    planes: Planes
+
+    def values(self, piece: Piece) -> Floats | None:
+        """Return the entries of a piece that travels exactly."""
+        if (body := self.exact.get(piece.array)) is None:
+            return None
+        return body[piece.coordinates.start - self.blocks.edges[piece.array] :][: piece.size]
+
+    def quantised(self, piece: Piece) -> tuple[Planes, Doubles] | None:
+        """Return the planes and scales of a piece, unless none of its blocks is quantised."""
+        start, stop = self._words[piece.blocks.start], self._words[piece.blocks.stop]
+        if start == stop:
+            return None
+        planes = self.planes[:, start:stop]
+        if stop - start < piece.size // WORD:
+            planes = np.zeros((len(planes), piece.size // WORD), np.uint64)
+            planes[:, np.repeat(self.sent[piece.blocks], self.blocks.sizes[piece.blocks] // WORD)] = self.planes[:, start:stop]
+        return planes, self._scales[piece.blocks]
+
+    @functools.cached_property
+    def norm(self) -> float:
+        """The l2 norm, before the mask applies."""
+        return math.hypot(*map(array_norm, (self.tails, self.norms, *self.exact.values())))
+
+    @functools.cached_property
+    def _words(self) -> npt.NDArray[np.int64]:
+        return np.append(0, np.cumsum(self.blocks.sizes // WORD * self.sent))
+
+    @functools.cached_property
+    def _scales(self) -> Doubles:
+        scales = np.zeros(self.sent.size)
+        scales[self.sent] = self.norms / level_norms(self.planes, self.blocks.sizes[self.sent])
+        return scales
+
+
+@dataclass(frozen=True)
+class Form:
+    """Codes the vectors of one model in one round. ``dtype`` names the model's; half types are worked on as float32."""
+
+    blocks: Blocks
+    dtype: str
+    bits: int
+    seed: int
+    round_: int
+
+    def rotate(self, x: Floats, piece: Piece) -> Floats:
+        """Return the entries of a piece in the round's shared basis."""
+        return rotate(x, self.seed, self.round_, first=piece.first_sign)
+
+    def unrotate(self, y: Floats, piece: Piece, factors: Floats | None = None) -> None:
+        """Rotate them back in place, and multiply each block by a factor."""
+        unrotate(y, self.seed, self.round_, first=piece.first_sign, factors=factors, out=y)
+
+    def encode(self, x: Floats, exact: Collection[int] = (), *, least_error: bool = False) -> Coded:
+        """Quantise a vector, shape (d,), except the arrays with these numbers; ValueError if it is not finite."""
+        blocks, rows = self.blocks, self.blocks.rows.touched(x)
+        tails, bodies = blocks.tails.gather(x), {}
+        _peak(tails)
+        for array in np.flatnonzero(blocks.touched_by(rows)[0] & (blocks.bodies.lengths > 0)).tolist():
+            entries, first = x[blocks.edges[array] : blocks.edges[array + 1]], blocks.rows.firsts[array]
+            if not _PEAKS[0] <= _peak(entries) <= self._largest_norm / _GROWTH or array in exact:
+                bodies[array] = entries[: blocks.bodies.lengths[array]]
+            elif (width := blocks.rows.lengths[first]) < 2 * MAX_BLOCK:  # a wider row has blocks to itself
+                rows[first : first + entries.size // width] &= ~_quiet_rows(entries.reshape(-1, width))
+        sent = blocks.touched_by(rows)[1] & ~np.isin(blocks.arrays, [*bodies])
+        planes, norms = [np.empty((self.bits, 0), np.uint64)], np.zeros(sent.size, np.float32)
+        for piece in blocks.pieces:
+            if (wanted := sent[piece.blocks]).any():
+                rotated = self.rotate(x[piece.coordinates], piece)
+                words, norms[piece.blocks] = quantise(rotated, self.bits, least_error=least_error)
+                planes.append(words if wanted.all() else words[:, np.repeat(wanted, blocks.sizes[piece.blocks] // WORD)])
+        return Coded(blocks, None if rows.all() else rows, tails, bodies, sent, norms[sent], np.concatenate(planes, axis=1))
+
+    def write(self, coded: Coded) -> tuple[int, int, bytes]:
+        """Return the number of exact arrays, the bytes of the mask, and the body."""
+        mask = b"" if coded.rows is None else write_mask(coded.rows)
+        tails = coded.tails[np.repeat(self.blocks.touched_by(coded.rows)[0], self.blocks.tails.lengths)]
+        fields = [*map(self._narrowed, (tails, *coded.exact.values())), coded.norms.astype("<f4"), coded.planes.ravel()]
+        numbers = np.array(list(coded.exact), "<u4").tobytes()
+        return len(coded.exact), len(mask), b"".join([numbers, mask, *cast("list[bytes]", fields)])
+
+    def read(self, exact_count: int, mask_size: int, body: bytes) -> Coded:
+        """Parse what `write` returned; `WireError` for anything that it cannot return."""
+        blocks, numbers = self.blocks, exact_numbers(exact_count, body)
+        cursor = _Cursor(body, 4 * exact_count)
+        rows = read_mask(cursor.take(mask_size, "u1").tobytes(), len(blocks.rows)) if mask_size else None
+        arrays, sent = blocks.touched_by(rows)
+        if exact_count:
+            if not np.isin(numbers, blocks.arrays).all() or not arrays[numbers].all() or (numbers[1:] <= numbers[:-1]).any():
+                raise WireError(f"exact arrays must be ascending, large and touched, got {numbers[:8].tolist()}")
+            sent &= ~np.isin(blocks.arrays, numbers)
+        in_tails = np.repeat(arrays, blocks.tails.lengths)
+        entries = self._take_entries(cursor, int(np.count_nonzero(in_tails)))
+        tails = np.zeros(in_tails.size, entries.dtype)
+        tails[in_tails] = entries
+        bodies = {array: self._take_entries(cursor, int(blocks.bodies.lengths[array])) for array in numbers.tolist()}
+        words = blocks.sizes[sent] // WORD
+        norms = cursor.take(words.size, "<f4").copy()
+        planes = cursor.take(self.bits * int(words.sum()), "u8").reshape(self.bits, -1)
+        if cursor.offset != len(body):
+            raise WireError(f"the body must be {cursor.offset} bytes, got {len(body)}")
+        if np.signbit(norms).any() or not (norms <= self._largest_norm).all():
+            raise WireError(f"block norms must be in [0, {self._largest_norm:g}]")
+        if not norms.all() and planes[:, np.repeat(norms == 0, words)].any():
+            raise WireError("a block of norm zero must have no bit set")
+        return Coded(blocks, rows, tails, bodies, sent, norms, planes)
+
+    @property
+    def _largest_norm(self) -> float:
+        """Of a block. No entry is larger than its block's norm, so none overflows."""
+        return float(np.finfo(np.float16).max) if self.dtype == "float16" else _GROWTH * _PEAKS[1]
+
+    def _narrowed(self, entries: Floats) -> npt.NDArray[Any]:
+        if self.dtype == "bfloat16":  # the upper half of a float32
+            return (entries.view(np.uint32) >> 16).astype("<u2")
+        return entries.astype(self.dtype, copy=False)
+
+    def _take_entries(self, cursor: _Cursor, count: int) -> Floats:
+        if self.dtype == "bfloat16":
+            return (cursor.take(count, "<u2").astype(np.uint32) << 16).view(np.float32)
+        with np.errstate(invalid="ignore"):  # a signalling NaN
+            return np.require(cursor.take(count, self.dtype), np.promote_types(self.dtype, np.float32), ["ALIGNED"])
+
+
+def exact_numbers(count: int, body: bytes) -> npt.NDArray[np.uint32]:
+    """Return the numbers of the arrays that a body says travel exactly."""
+    return _Cursor(body).take(count, "<u4")
+
+
+def _quiet_rows(rows: Floats) -> Mask:
+    """Return the rows that their neighbours' rounding errors would drown, so that zero is the better value.
+
+    The dead filters of a pretrained network move by weight decay alone. BatchNorm would amplify any noise in them.
+    """
+    energies, group = wide_squares(rows), MAX_BLOCK // rows.shape[1] + 2
+    means = total(np.pad(energies, (0, -len(rows) % group), "reflect").reshape(-1, group).T) / group
+    return energies < QUIET * np.repeat(means, group)[: len(rows)]
+
+
+def _peak(x: Floats) -> float:
+    peak = array_norm(x, math.inf)
+    require(math.isfinite(peak), "x", "NaN or inf", "finite")
+    return peak
+
+
+@dataclass
+class _Cursor:
+    body: bytes
+    offset: int = 0
+
+    def take(self, count: int, dtype: str) -> npt.NDArray[Any]:
+        start, self.offset = self.offset, self.offset + count * np.dtype(dtype).itemsize
+        if self.offset > len(self.body):
+            raise WireError(f"the body must be at least {self.offset} bytes, got {len(self.body)}")
+        return np.frombuffer(self.body, dtype, count, start)

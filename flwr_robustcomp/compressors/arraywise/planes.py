@@ -1,0 +1,90 @@
+"""A uniform quantiser of b bits whose levels are sums of signs: q = s_0 + 2 s_1 + ... + 2^(b-1) s_(b-1).
+
+Each s_k is stored as a bitmap, a *plane*. So the kernels for packed signs also give sums and inner products of several bits.
+At two bits, uniform levels have 1 % more error than Lloyd-Max levels. All arithmetic gives the same bits on every processor.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Sequence
+from typing import cast
+
+import numpy as np
+import numpy.typing as npt
+
+from flwr_robustcomp.compressors.arraywise.blocks import WORD
+from flwr_robustcomp.compressors.coding.masks import Floats, Integers
+from flwr_robustcomp.compressors.ops.hadamard import block_sizes, runs_of_blocks
+from flwr_robustcomp.compressors.ops.norms import magnitudes, squares
+
+__all__ = ["STEPS", "Doubles", "Planes", "bitmaps_of", "level_norms", "quantise", "worst_error"]
+
+Planes = npt.NDArray[np.uint64]
+"""Shape (b, coordinates / 64)."""
+
+Doubles = npt.NDArray[np.float64]
+
+STEPS = {1: 1.5958, 2: 0.9957, 3: 0.5860, 4: 0.3352}
+"""By the number of bits, the distance between levels with the least error for a standard normal variable (Max 1960)."""
+
+_MAX_GAIN = 1.75
+"""The largest ratio of the scale to the scale of least error. One bit needs pi/2, and from 2 on nothing would contract."""
+
+_NEGLIGIBLE = 1e-35
+"""A root mean square whose reciprocal single precision can just hold. Blocks below it send nothing."""
+
+
+def quantise(y: Floats, bits: int, *, least_error: bool) -> tuple[Planes, Doubles]:
+    """Round a rotated vector, block by block; return the planes of q, and the norm of c q in each block.
+
+    The scale c = ||y||^2 / <y, q> makes <c q, y> = ||y||^2, so the whole update arrives at once (Vargaftik et al. 2022).
+    The scale of least error is <y, q> / ||q||^2.
+    """
+    sizes, half = block_sizes(y.size), 2 ** (bits - 1)
+    codes, energies, products = np.empty(y.size, np.uint8), np.empty(len(sizes)), np.empty(len(sizes))
+    for first, part, count in runs_of_blocks(sizes, most=16):
+        blocks, rows = slice(first, first + count), y[part].reshape(count, -1)
+        energies[blocks] = squares(rows)
+        spread = np.sqrt(energies[blocks] / rows.shape[1])
+        cells = rows * (1 / (STEPS[bits] * np.maximum(spread, _NEGLIGIBLE))).astype(y.dtype)[:, None]
+        np.clip(np.floor(cells, out=cells), -half, half - 1, out=cells)
+        codes[part] = (cells.astype(np.int8) + half).reshape(-1).view(np.uint8)
+        cells += 0.5  # q / 2
+        cells *= rows
+        products[blocks] = 2 * magnitudes(cells) * (spread > _NEGLIGIBLE)
+    planes = np.stack([np.packbits(codes & (1 << k), bitorder="little") for k in range(bits)]).view(np.uint64)
+    if not products.all():
+        planes[:, np.repeat(products == 0, np.array(sizes) // WORD)] = 0
+    projections = products / level_norms(planes, np.array(sizes))
+    if least_error:
+        return planes, projections
+    return planes, np.minimum(energies / np.where(products > 0, projections, 1.0), _MAX_GAIN * projections)
+
+
+def level_norms(planes: Planes, sizes: Integers) -> Doubles:
+    """Return ||q|| of each block, from the Hamming distances between its planes."""
+    starts, total = (np.cumsum(sizes) - sizes) // WORD, sizes * (2 ** len(planes) - 1) ** 2
+    for j, k in itertools.combinations(range(len(planes)), 2):
+        distances = np.add.reduceat(np.bitwise_count(planes[j] ^ planes[k]), starts, dtype=np.uint16)
+        total -= distances.astype(np.int64) << (j + k + 2)
+    return np.asarray(np.sqrt(total))
+
+
+def bitmaps_of(vectors: Sequence[tuple[Planes, Doubles]]) -> tuple[list[bytes], Doubles]:
+    """Return m vectors, given by planes and scales, as m b bitmaps and their weights, shape (m b, blocks)."""
+    bitmaps = [cast("bytes", memoryview(plane)) for planes, _ in vectors for plane in planes.view(np.uint8)]
+    powers = 2.0 ** np.arange(len(bitmaps) // len(vectors))
+    return bitmaps, (np.array([scales for _, scales in vectors])[:, None] * powers[:, None]).reshape(len(bitmaps), -1)
+
+
+def worst_error(bits: int) -> float:
+    """Return a bound of E||c q - y||^2 / ||y||^2 for every vector, in expectation over the rotation.
+
+    The scale of least error loses a share e. With at most G times that scale, at most G e is lost. For one bit E e <= 1/2, as
+    for `Drive`. Otherwise let z be a rotated entry of variance 1, D the step and L the top level. Then
+    (z - q)^2 <= D^2 / 4 + z^4 / (16 L^2), and a Rademacher sum has E z^4 <= 3.
+    """
+    step = STEPS[bits]
+    top = step * (2**bits - 1) / 2
+    return float(_MAX_GAIN * min(0.5, step**2 / 4 + 3 / (16 * top**2)))

@@ -1,0 +1,138 @@
+"""Sums, norms and inner products of `Coded` vectors. They go piece by piece, so that no vector becomes dense."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterable, Sequence
+from typing import TypeVar
+
+import numpy as np
+import numpy.typing as npt
+
+from flwr_robustcomp.compressors.arraywise.blocks import WORD, Piece
+from flwr_robustcomp.compressors.arraywise.form import Coded, Form
+from flwr_robustcomp.compressors.arraywise.planes import Doubles, Planes, bitmaps_of
+from flwr_robustcomp.compressors.coding.masks import Floats
+from flwr_robustcomp.compressors.ops.columns import Signs
+from flwr_robustcomp.compressors.ops.norms import array_norm
+from flwr_robustcomp.compressors.ops.products import dense_dots, scale_of
+from flwr_robustcomp.compressors.ops.signs import accumulate_block_signs, accumulate_signs, sign_dots, sign_products
+
+__all__ = ["accumulate", "array_norms", "decode", "dots", "exact_entries", "gram"]
+
+_COLUMNS = 1 << 13
+"""Exact entries of each vector that are widened to double precision at a time."""
+
+T = TypeVar("T")
+
+
+def decode(form: Form, vector: Coded) -> Floats:
+    """Return the dense vector. Levels are small integers and are scaled last, so every processor finds the same bits."""
+    out = np.zeros(form.blocks.edges[-1], vector.tails.dtype)
+    form.blocks.tails.scatter(out, vector.tails)
+    for piece in form.blocks.pieces:
+        if (values := vector.values(piece)) is not None:
+            out[piece.coordinates] = values
+        elif (quantised := vector.quantised(piece)) is not None:
+            accumulate_signs(out[piece.coordinates], bitmaps_of([quantised])[0], 2.0 ** np.arange(form.bits))
+            form.unrotate(out[piece.coordinates], piece, quantised[1].astype(out.dtype))
+            if vector.rows is not None:
+                form.blocks.untouched_in(piece, vector.rows).clear(out[piece.coordinates])
+    return out
+
+
+def exact_entries(vector: Coded, array: int) -> Floats | None:
+    """Return the entries of one array, unless it is quantised."""
+    blocks = vector.blocks
+    if vector.sent[blocks.arrays == array].any():
+        return None
+    tail = vector.tails[blocks.tails.lengths[:array].sum() :][: blocks.tails.lengths[array]]
+    return np.concatenate([vector.exact.get(array, np.zeros(blocks.bodies.lengths[array], tail.dtype)), tail])
+
+
+def array_norms(vector: Coded) -> Doubles:
+    """Return the l2 norm of each array, without reading a plane."""
+    blocks, count = vector.blocks, vector.blocks.edges.size - 1
+    owners = np.concatenate([np.repeat(np.arange(count), blocks.tails.lengths), blocks.arrays[vector.sent], [*vector.exact]])
+    parts = np.concatenate([vector.tails, vector.norms, [*map(array_norm, vector.exact.values())]], dtype=np.float64)
+    return np.sqrt(np.bincount(owners.astype(np.intp), np.square(parts), count))
+
+
+def accumulate(form: Form, out: Floats, vectors: Sequence[Coded], weights: Doubles) -> None:
+    """Add a sum with weights of shape (m,) or (m, arrays) to ``out``. Rows that no vector touches stay as they are."""
+    blocks, masks = form.blocks, [vector.rows for vector in vectors if vector.rows is not None]
+    touched = None if len(masks) < len(vectors) else functools.reduce(np.logical_or, masks)
+    weights = np.broadcast_to(weights.reshape(len(vectors), -1), (len(vectors), blocks.edges.size - 1))
+    tails = blocks.tails.gather(out).astype(np.float64)
+    for vector, weight in zip(vectors, weights, strict=True):
+        tails += np.repeat(weight, blocks.tails.lengths) * vector.tails
+    blocks.tails.scatter(out, tails.astype(out.dtype))
+    for piece in blocks.pieces:
+        if quantised := _present(Coded.quantised, vectors, piece):
+            total = np.zeros(piece.size, out.dtype)
+            bitmaps, scales = bitmaps_of([*quantised.values()])
+            scales *= np.repeat(weights[[*quantised], piece.array], form.bits)[:, None]
+            accumulate_block_signs(total, bitmaps, scales, piece.sizes)
+            form.unrotate(total, piece)
+            if touched is not None:
+                blocks.untouched_in(piece, touched).clear(total)
+            out[piece.coordinates] += total
+        for i, values in _present(Coded.values, vectors, piece).items():
+            out[piece.coordinates] += float(weights[i, piece.array]) * values
+
+
+def dots(form: Form, vectors: Sequence[Coded], x: Floats) -> Doubles:
+    """Return the inner products with a dense vector, shape (m,)."""
+    products = dense_dots((vector.tails for vector in vectors), form.blocks.tails.gather(x).astype(np.float64))
+    for piece in form.blocks.pieces:
+        if quantised := _present(Coded.quantised, vectors, piece):
+            products[[*quantised]] += _quantised_dots(form, piece, quantised.values(), x[piece.coordinates])
+        if exact := _present(Coded.values, vectors, piece):
+            products[[*exact]] += dense_dots(exact.values(), x[piece.coordinates].astype(np.float64))
+    return products
+
+
+def gram(form: Form, vectors: Sequence[Coded], chosen: npt.NDArray[np.intp] | None = None) -> Doubles:
+    """Return all inner products, shape (m, m). A sketch of ``chosen`` runs estimates those between quantised blocks."""
+    products = _dense_gram([vector.tails for vector in vectors])
+    for piece in form.blocks.pieces:
+        quantised, exact = _present(Coded.quantised, vectors, piece), _present(Coded.values, vectors, piece)
+        if quantised:
+            products[np.ix_([*quantised], [*quantised])] += _quantised_gram(form, piece, quantised.values(), chosen)
+            for i, values in exact.items():
+                products[i, [*quantised]] += 2 * _quantised_dots(form, piece, quantised.values(), values)  # for both triangles
+        if exact:
+            products[np.ix_([*exact], [*exact])] += _dense_gram([*exact.values()])
+    return (products + products.T) / 2
+
+
+def _present(part: Callable[[Coded, Piece], T | None], vectors: Sequence[Coded], piece: Piece) -> dict[int, T]:
+    return {i: content for i, vector in enumerate(vectors) if (content := part(vector, piece)) is not None}
+
+
+def _quantised_dots(form: Form, piece: Piece, vectors: Iterable[tuple[Planes, Doubles]], x: Floats) -> Doubles:
+    bitmaps, scales = bitmaps_of([*vectors])
+    rotated = np.asarray(form.rotate(x.astype(np.float64), piece), np.float64)
+    return np.asarray((scales * sign_dots(bitmaps, rotated, piece.sizes)).reshape(len(bitmaps) // form.bits, -1).sum(axis=1))
+
+
+def _quantised_gram(
+    form: Form, piece: Piece, vectors: Iterable[tuple[Planes, Doubles]], chosen: npt.NDArray[np.intp] | None
+) -> Doubles | float:
+    runs = None
+    if chosen is not None:
+        runs = chosen - piece.coordinates.start // WORD
+        if not (runs := runs[(runs >= 0) & (runs < piece.size // WORD)]).size:
+            return 0.0
+    bitmaps, scales = bitmaps_of([*vectors])
+    pairs, b = sign_products(Signs(scales, piece.sizes, bitmaps), runs), form.bits  # (m b, m b)
+    factor = scale_of(int(form.blocks.edges[-1]), chosen) / scale_of(piece.size, runs)
+    return factor * sum(pairs[j::b, k::b] for j in range(b) for k in range(b))
+
+
+def _dense_gram(rows: Sequence[Floats]) -> Doubles:
+    products = np.zeros((len(rows), len(rows)))
+    for start in range(0, rows[0].size, _COLUMNS):
+        columns = np.array([row[start : start + _COLUMNS] for row in rows], np.float64)
+        products += columns @ columns.T
+    return products
