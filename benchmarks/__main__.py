@@ -9,7 +9,13 @@ from rich.console import Console
 from benchmarks.harness.machine import describe
 from benchmarks.speed import arriving, downlink, figure4, recipe, regression, rounds, signs, superlink
 
-_RECIPE = {"server": recipe.server, "client": recipe.client, "costly": recipe.costly, "scaling": recipe.scaling}
+_RECIPE = {
+    "server": recipe.server,
+    "both-ways": recipe.both_ways,
+    "client": recipe.client,
+    "costly": recipe.costly,
+    "scaling": recipe.scaling,
+}
 _SUBJECTS = {
     **_RECIPE,
     "superlink": superlink.measure,

@@ -75,9 +75,9 @@ FEDERATIONS = {
 REALISTIC = tuple(FEDERATIONS)[:8]
 
 
-def _recipe(downlink: str = "dense", root_samples: int = 0, **strategy: Any) -> Fields:
+def _recipe(root_samples: int = 0, **strategy: Any) -> Fields:
     """Return what an app gets from `Settings`; the defaults of a scenario are the paper's."""
-    fields = {"compressor": "drive", "error_feedback": "auto", "downlink": downlink, "root_samples": root_samples}
+    fields = {"compressor": "arraywise", "error_feedback": "auto", "downlink": "auto", "root_samples": root_samples}
     return fields | {"strategy": {"name": "robust-compressed", **strategy}}
 
 
@@ -87,7 +87,6 @@ SERVERS: dict[str, Fields] = {
     "default": _recipe(),
     "roster": _recipe(roster=True),
     "switzerland-trusted": _recipe(roster=True, trusted=[2]),
-    "replica": _recipe("replica"),
     "trim-5": _recipe(trim=5),
     **{name: _recipe(filters=name) for name in FILTERS},
     "fools-gold": _recipe(filters="fools-gold", memory=0.9),
@@ -126,11 +125,11 @@ def cells(federation: str) -> Iterator[Cell]:
         if FEDERATIONS[federation]["problem"]["data"] != "csv":
             yield from (Cell(federation, server, "backdoor") for server in ("fedavg", "roster"))
     if federation == "equal":
-        yield from (Cell(federation, "replica"), Cell(federation, "fedavg", "scaling"))
+        yield Cell(federation, "fedavg", "scaling")
     if federation == "hospitals":
         yield Cell(federation, "switzerland-trusted")
     if federation == "non-iid":
-        yield from (Cell(federation, server) for server in ("fedavg", "default", "replica"))
+        yield from (Cell(federation, server) for server in ("fedavg", "default"))
         yield Cell(federation, "fedavg", "absent")
         yield from (
             Cell(federation, server, "backdoor") for server in ("fedavg", "default", "fools-gold", "fl-trust", *FILTERS)

@@ -2,29 +2,27 @@
 
 from __future__ import annotations
 
+import importlib
 import json
+import sys
 import tomllib
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 RESULTS = Path(__file__).parents[1] / "results"
 
 RECIPES: dict[str, dict[str, Any]] = {
     "fedavg": {},
-    "default": {"compressor": "drive"},
-    "replica": {"compressor": "drive", "downlink": "replica"},
-    "unbiased": {"compressor.name": "drive", "compressor.unbiased_scale": True, "strategy.filters": "norm-clipping+multi-krum"},
-    "two-bit": {"compressor": "eden", "strategy.length_screen": 2},
-    "two-bit-replica": {"compressor": "eden", "strategy.length_screen": 2, "downlink.name": "replica", "downlink.bits": 4},
-    "sparse": {
-        "compressor.name": "top-k",
-        "compressor.ratio": 0.025,
-        "compressor.values": "eden",
-        "strategy.filters": "multi-krum",
-    },
+    "default": {},
 }
 """The robustcomp table of each recipe; "fedavg" is the app without the plugin."""
+
+
+def table_of(recipe: str) -> dict[str, Any]:
+    """Return a recipe as keys of a run config."""
+    return {f"robustcomp.{key}": value for key, value in RECIPES[recipe].items()}
 
 
 @dataclass(frozen=True)
@@ -36,12 +34,17 @@ class App:
     dataset: str
     learning_rate: float
 
+    def module(self, name: str) -> Any:
+        """Import one of the app's modules."""
+        with mock.patch("sys.path", [str(self.folder), *sys.path]):
+            return importlib.import_module(f"{self.package}.{name}")
+
     def run_config(self, data: Path, recipe: str) -> dict[str, Any]:
         """Return the app's defaults with its data set and a recipe."""
         if not (dataset := data.resolve() / self.dataset).is_dir():
             raise SystemExit(f"--data must hold the folder {self.dataset}, got {data}")
         manifest = tomllib.loads((self.folder / "pyproject.toml").read_text(encoding="utf-8"))
-        table = {f"robustcomp.{key}": value for key, value in RECIPES[recipe].items()}
+        table = table_of(recipe)
         return {**manifest["tool"]["flwr"]["app"]["config"], "data": str(dataset), "learning-rate": self.learning_rate, **table}
 
 

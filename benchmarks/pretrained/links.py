@@ -101,7 +101,7 @@ def estimate(data: Path) -> dict[str, Any]:
     """Simulate both recipes on seed 0, as `robustcomp trial` does; return its estimate of the saving, and the accuracies."""
     trial = plan({"path": str(APP.folder), "run_config": APP.run_config(data, "fedavg") | _SCHEDULE}, NODES, seeds=1)
     scenarios = {cell.group.strategy: cell.scenario for cell in trial.suite.cells() if not cell.scenario.byzantine}
-    dense, packed = (run_scenario(scenarios[label]) for label in ("your FedAvg", "roster+downlink"))
+    dense, packed = (run_scenario(scenarios[label]) for label in ("your FedAvg", "default"))
     return {
         "saving": asdict(saving(dense, packed, trial.notes(None).import_seconds)),
         "accuracies": [[round(record["server.accuracy"], 4) for record in run] for run in (dense, packed)],
@@ -134,7 +134,7 @@ def main() -> None:
     parser.add_argument("--out", type=Path, default=RESULTS / "links.jsonl")
     parser.add_argument("--mbit", type=float, nargs="+", default=[10, 100], help="of each node, in each direction")
     options = parser.parse_args()
-    for recipe, mbit in itertools.product(("fedavg", "replica", "two-bit-replica"), options.mbit):
+    for recipe, mbit in itertools.product(("fedavg", "default"), options.mbit):
         case = {"recipe": recipe, "mbit": mbit}
         if not read_runs(options.out, **case):
             config = APP.run_config(options.data, recipe) | _SCHEDULE | {"seed": SEED}
@@ -146,7 +146,7 @@ def main() -> None:
     predicted = Saving(**read_runs(options.out, recipe="trial")[0]["saving"])
     for mbit in options.mbit:
         seconds = {run["recipe"]: sum(map(_overhead, run["rounds"])) for run in read_runs(options.out, mbit=mbit)}
-        saved = seconds["fedavg"] - seconds["replica"]
+        saved = seconds["fedavg"] - seconds["default"]
         print(f"{mbit:g} Mbit/s, equal rounds: {saved:.0f} s saved; the trial estimates {predicted.seconds(mbit):.0f} s")
 
 

@@ -1,17 +1,18 @@
 """The default recipe on trained updates, beside Flower's dense strategies: the server's round and the client's exchange.
 
-Both sides come from ``Settings.from_run_config({})``. Every reply is a node's second, so it has a residual in it.
+Both sides come from ``Settings.from_run_config({})``.
 """
 
 from __future__ import annotations
 
 import copy
+import itertools
+import logging
 import statistics
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from typing import Any
 
-import numpy as np
 import torch
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
@@ -22,15 +23,14 @@ from torch import Tensor
 from benchmarks.harness import trained
 from benchmarks.harness.report import Section, Table, milliseconds, times
 from benchmarks.harness.worker import Measurement, Step, Worker
-from flwr_robustcomp import CompressionMod, Drive, NonZeros, Settings, wire
-from flwr_robustcomp.compressors.masked_drive import segments_of
-from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK
-from flwr_robustcomp.flower import private_copy
+from flwr_robustcomp import Arraywise, CompressionMod, Drive, NonZeros, Settings, wire
+from flwr_robustcomp.clients.node import round_of
+from flwr_robustcomp.flower import addressed, private_copy
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.runs.run import quiet_flower
 
-__all__ = ["client", "costly", "prepare_client", "prepare_server", "scaling", "server"]
+__all__ = ["both_ways", "client", "costly", "prepare_round", "prepare_server", "scaling", "server"]
 
 Weights = dict[str, Tensor]
 
@@ -41,7 +41,7 @@ _STRATEGIES = {
 }
 _FEDERATIONS = {"mlp-1000": 200, "resnet18": 20, "minilm": 20}
 _QUICK = {"mlp-100": 20}
-_COSTLY = ("sparse chunks", "every second row", "largest scales", "subnormal scales")
+_COSTLY = {"exact arrays": Arraywise(), "drive": Drive(), "non-zeros of drive": NonZeros(Drive())}
 _REPETITIONS = 5
 
 
@@ -57,11 +57,10 @@ def server(quick: bool) -> Section:
 
 
 def costly(quick: bool) -> Section:
-    """Measure rounds in which some nodes send the costliest well-formed replies that we know, or the earlier wire form."""
+    """Measure rounds in which some nodes send the costliest well-formed replies that we know."""
     tables = []
     for model, nodes in (_QUICK if quick else {"mlp-1000": 200, "resnet18": 20}).items():
         cases: dict[str, dict[str, Any]] = {"clean": {}} | {kind: {"odd": nodes // 5, "kind": kind} for kind in _COSTLY}
-        cases |= {f"{n} in the earlier form": {"odd": n, "kind": "earlier"} for n in (nodes // 20, nodes // 10, nodes // 5)}
         tables.append(_compared(f"{model}, {nodes} replies", "server", cases, model=model, nodes=nodes))
     return _section("Costly replies from a fifth of the nodes, one thread", tables)
 
@@ -76,9 +75,18 @@ def scaling(quick: bool) -> Section:
 
 def client(quick: bool) -> Section:
     """Measure a ClientApp that loads the model and replies with trained weights, without and with the mod."""
-    cases = {"dense": {"packed": False}, "default": {"packed": True}}
-    tables = [_compared(model, "client", cases, model=model) for model in (_QUICK if quick else _FEDERATIONS)]
-    return _section("The client's exchange, one thread; memory includes the residual that it has kept", tables)
+    return _section("The client's exchange, one thread; memory includes the state that it has kept", _rounds(quick, "client"))
+
+
+def both_ways(quick: bool) -> Section:
+    """Measure a server that aggregates five replies and packs the next model."""
+    return _section("The server's round with the downlink, one thread", _rounds(quick, "server"))
+
+
+def _rounds(quick: bool, timed: str) -> list[Table]:
+    drive = {"robustcomp.compressor": "drive", "robustcomp.downlink": "replica"}
+    cases = {"default": {"table": {}}, "drive with replica": {"table": drive}, "FedAvg": {"table": None}}
+    return [_compared(model, "round", cases, model=model, timed=timed) for model in (_QUICK if quick else _FEDERATIONS)]
 
 
 def _section(title: str, tables: Sequence[Table]) -> Section:
@@ -92,7 +100,7 @@ def _compared(title: str, side: str, cases: Mapping[str, Mapping[str, Any]], **s
         workers = {}
         for name, case in cases.items():
             arguments = {**shared, **case}
-            trained.train(arguments["model"], arguments.get("nodes", 2))
+            trained.train(arguments["model"], arguments.get("nodes", 5))
             workers[name] = stack.enter_context(Worker(f"benchmarks.speed.recipe:prepare_{side}", **arguments))
         for worker in workers.values():
             worker.measure()  # warm up
@@ -114,21 +122,18 @@ def prepare_server(model: str, nodes: int, strategy: str = "default", threads: i
     start, server_ = trained.weights(model), _STRATEGIES[strategy]()
     layout, arrays, grid = Layout.of(start), ArrayRecord(start), InProcessGrid(ClientApp(), nodes)
     with quiet_flower():
-        requests = [list(server_.configure_train(round_, arrays, ConfigRecord(), grid)) for round_ in (1, 2)]
+        requests = list(server_.configure_train(2, arrays, ConfigRecord(), grid))
     replies = []
-    for node, (first, second) in enumerate(zip(*requests, strict=True)):
+    for node, request in enumerate(requests):
         local = trained.weights(model, node)
         if strategy != "default":
-            replies.append(_reply(second, local))
+            replies.append(_reply(request, local))
             continue
-        earlier, context = node < odd and kind == "earlier", _context()
-        mod = CompressionMod(NonZeros(Drive())) if earlier else Settings.from_run_config({}).make_mod()
-        for request, state in ((first, trained.weights(model, (node + 1) % nodes)), (second, local)):
-            reply = mod(request, context, lambda message, _, state=state: _reply(message, state))
-        if node < odd and not earlier:
-            q = server_.receiver.expected.spans[0].compressor
-            x = _costly(kind, layout.flatten(start) - layout.flatten(local), layout)
-            reply.content["arrays"][wire.MODEL_ARRAY] = wire.pack(q.compress(x), q)
+        mod = CompressionMod(_COSTLY[kind] if node < odd else Arraywise())
+        reply = mod(request, _context(), lambda message, _, local=local: _reply(message, local))
+        if node < odd and kind == "exact arrays":
+            q = server_.receiver.expected.spans[0].compressor.sparing(range(len(layout.compressed)))
+            reply.content["arrays"][wire.MODEL_ARRAY] = wire.pack(q.compress(layout.flatten(start) - layout.flatten(local)), q)
         replies.append(reply)
     sent = statistics.mean(_bytes(reply.content) for reply in replies)
     threadpool_limits(threads)
@@ -151,42 +156,44 @@ def prepare_server(model: str, nodes: int, strategy: str = "default", threads: i
     return arm
 
 
-def _costly(kind: str, x: Tensor, layout: Layout) -> Tensor:
-    """Return a vector whose payload makes work, in the place of the update x."""
-    noise = torch.randn(x.numel(), generator=torch.Generator().manual_seed(0))
-    if kind.endswith("scales"):  # the largest are decoded, to see whether an entry overflows
-        return noise * (1e37 if kind == "largest scales" else 1e-41)
-    segments = segments_of(layout.shapes)
-    touched = np.arange(len(segments)) % 2 == 0
-    if kind == "sparse chunks":  # as many as the rows allow, each as full as it can be: the server computes their signs
-        room = np.full(len(segments.firsts), MAX_BLOCK // 5)
-        for i in np.argsort(-segments.lengths):
-            touched[i] = segments.lengths[i] <= room[segments.chunks[i]]
-            room[segments.chunks[i]] -= touched[i] * segments.lengths[i]
-    segments.runs(~touched).clear(noise.numpy())
-    return noise * (x.norm() / noise.norm())
+def prepare_round(model: str, table: dict[str, str] | None, timed: str) -> Step:
+    """Prepare rounds of five nodes, of which one side is timed; without a table they are FedAvg's.
 
-
-def prepare_client(model: str, packed: bool) -> Step:
-    """Prepare a node; the step is an exchange without the training."""
+    The server's step is to aggregate and to pack the next model. A client's is an exchange without the training.
+    """
     torch.set_num_threads(1)
-    start, local, context = trained.weights(model), trained.weights(model, 0), _context()
-    arrays, grid, d = ArrayRecord(start), InProcessGrid(ClientApp(), 1), Layout.of(start).dim
-    app, rounds = ClientApp(mods=[Settings.from_run_config({}).make_mod()] if packed else []), iter(range(1, 1000))
+    settings, start, contexts = Settings.from_run_config(table or {}), trained.weights(model), [_context() for _ in range(5)]
+    updates = [{name: w - start[name] for name, w in trained.weights(model, node).items()} for node in range(5)]
+    server_ = FedAvg() if table is None else settings.make_strategy()
+    app, grid = ClientApp(mods=[] if table is None else [settings.make_mod()]), InProcessGrid(ClientApp(), 5)
+    d, turns, rounds, requests = Layout.of(start).dim, itertools.cycle(updates), itertools.count(1), []
 
     @app.train()
     def train(message: Message, _: Context) -> Message:
-        for name, tensor in message.content["arrays"].to_torch_state_dict().items():
-            start[name].copy_(tensor)  # as load_state_dict does
-        return _reply(message, local)
+        state, update = message.content["arrays"].to_torch_state_dict(), next(turns)
+        return _reply(message, {name: w.add_(update[name]) for name, w in state.items()})
 
-    def arm() -> Callable[[], tuple[int, int, int]]:
-        content = RecordDict({"arrays": arrays, "config": ConfigRecord({"server-round": next(rounds)})})
-        request, kept = Message(content, next(iter(grid.get_node_ids())), "train"), _bytes(context.state)
-        wire.shared_tensors(ArrayRecord())  # a process remembers the last model that it has read
-        return lambda: (d, _bytes(app(request, context).content), kept)
+    def ask(arrays: ArrayRecord) -> tuple[int, int, int]:
+        sent = server_.configure_train(next(rounds), arrays, ConfigRecord(), grid)
+        requests[:] = sorted(sent, key=lambda message: message.metadata.dst_node_id)
+        return d, _bytes(requests[0].content), 0
 
-    return arm
+    def answer(node: int, context: Context) -> Message:
+        return app(addressed(requests[node].content.copy(), requests[node].metadata), context)
+
+    def arm_server() -> Callable[[], tuple[int, int, int]]:
+        replies = list(itertools.starmap(answer, enumerate(contexts)))
+        return lambda: ask(server_.aggregate_train(round_of(requests[0]), replies)[0])
+
+    def arm_client() -> Callable[[], tuple[int, int, int]]:
+        arm_server()()
+        context = _context()
+        context.state.update(contexts[0].state)
+        return lambda: (d, _bytes(answer(0, context).content), _bytes(contexts[0].state))
+
+    logging.getLogger("flwr").setLevel(logging.ERROR)
+    ask(ArrayRecord(start))
+    return arm_server if timed == "server" else arm_client
 
 
 def _context() -> Context:

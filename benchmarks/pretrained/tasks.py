@@ -1,0 +1,122 @@
+"""The trainings that the benchmark adds to the two example apps: LoRA, a small transformer, and a CNN with BatchNorm."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
+from torch import Tensor, nn
+from torch.nn import functional
+
+from benchmarks.pretrained.apps import APPS
+
+_CONTEXT, _WIDTH, _RANK = 32, 64, 8
+
+
+@dataclass
+class Task:
+    """A model that nodes train with AdamW. ``predict`` maps example numbers to logits and labels."""
+
+    model: nn.Module
+    predict: Callable[[Any], tuple[Tensor, Tensor]]
+    shares: list[Any]
+    held_out: Any
+    rates: list[float]
+    steps: int
+    seed: int
+
+    def arrays(self) -> ArrayRecord:
+        """Return what travels: everything but frozen parameters."""
+        frozen = {name for name, parameter in self.model.named_parameters() if not parameter.requires_grad}
+        return ArrayRecord({name: tensor for name, tensor in self.model.state_dict().items() if name not in frozen})
+
+    def train(self, message: Message, context: Context) -> Message:
+        """Take a few steps on a node's share."""
+        node, server_round = context.node_config["partition-id"], message.content["config"]["server-round"]
+        self.model.train().load_state_dict(message.content["arrays"].to_torch_state_dict(), strict=False)
+        rng = np.random.default_rng([self.seed, server_round, node])
+        torch.manual_seed(rng.integers(2**32))
+        optimiser = torch.optim.AdamW(self.model.parameters(), self.rates[server_round - 1], fused=True)
+        for batch in rng.choice(self.shares[node], (self.steps, 16)):
+            optimiser.zero_grad()
+            functional.cross_entropy(*self.predict(batch)).backward()
+            optimiser.step()
+        metrics = MetricRecord({"num-examples": len(self.shares[node])})
+        return Message(RecordDict({"arrays": self.arrays(), "metrics": metrics}), reply_to=message)
+
+    @torch.no_grad()
+    def evaluate(self, server_round: int, arrays: ArrayRecord) -> MetricRecord:
+        """Test the server's model."""
+        self.model.eval().load_state_dict(arrays.to_torch_state_dict(), strict=False)
+        logits, labels = map(torch.cat, zip(*map(self.predict, np.array_split(self.held_out, 10)), strict=True))
+        return MetricRecord({"accuracy": (logits.argmax(dim=1) == labels).float().mean().item()})
+
+
+def cnn(data: Path, seed: int) -> Task:
+    """Fashion-MNIST on ten unequal nodes, each class divided by a Dirichlet distribution with alpha = 0.5."""
+    images, labels = APPS["resnet18"].module("task").load_data(str(data / "fashion-mnist"), train=True)
+    rng = np.random.default_rng(seed)
+    owners = np.empty(50_000, int)
+    for label in range(10):
+        rows = np.flatnonzero(labels[: len(owners)] == label)
+        owners[rows] = rng.choice(10, len(rows), p=rng.dirichlet([0.5] * 10))
+    blocks = [nn.Sequential(nn.Conv2d(a, b, 3, 2, 1), nn.BatchNorm2d(b), nn.ReLU()) for a, b in ((1, 16), (16, 32), (32, 64))]
+    model = nn.Sequential(*blocks, nn.Flatten(), nn.Linear(1024, 64), nn.ReLU(), nn.Linear(64, 10))
+    shares, held_out = [np.flatnonzero(owners == node) for node in range(10)], np.arange(50_000, 52_000)
+    return Task(model, lambda rows: (model(images[rows, None] / 255), labels[rows]), shares, held_out, [0.002] * 15, 5, seed)
+
+
+class _Transformer(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.tokens, self.positions = nn.Embedding(128, _WIDTH), nn.Embedding(_CONTEXT, _WIDTH)
+        self.encoder = nn.TransformerEncoder(nn.TransformerEncoderLayer(_WIDTH, 4, 2 * _WIDTH, 0.0, batch_first=True), 2)
+        self.head = nn.Linear(_WIDTH, 128)
+
+    def forward(self, letters: Tensor) -> Tensor:
+        mask = nn.Transformer.generate_square_subsequent_mask(_CONTEXT)
+        return self.head(self.encoder(self.tokens(letters) + self.positions.weight, mask, is_causal=True))
+
+
+def transformer(data: Path, seed: int) -> Task:
+    """Predict Shakespeare's next letter on five nodes."""
+    text, model = torch.tensor(list((data / "shakespeare" / "plays.txt").read_bytes())), _Transformer()
+    windows = text.unfold(0, _CONTEXT + 1, _CONTEXT)
+    order = np.random.default_rng(seed).permutation(len(windows))
+
+    def predict(rows: Any) -> tuple[Tensor, Tensor]:
+        return model(windows[rows, :-1]).flatten(0, 1), windows[rows, 1:].flatten()
+
+    return Task(model, predict, np.array_split(order[300:], 5), order[:300], [0.003] * 15, 4, seed)
+
+
+class _Adapted(nn.Module):
+    def __init__(self, base: nn.Linear) -> None:
+        super().__init__()
+        self.base, self.a, self.b = base, nn.Linear(base.in_features, _RANK, False), nn.Linear(_RANK, base.out_features, False)
+        nn.init.zeros_(self.b.weight)
+
+    def forward(self, x: Tensor) -> Tensor:
+        return self.base(x) + 2 * self.b(self.a(x))
+
+
+def lora(data: Path, seed: int) -> Task:
+    """Adapt MiniLM's queries and values to Banking77 on five nodes, with a rate that decays linearly."""
+    app, folder = APPS["minilm"].module("task"), str(data / "banking77")
+    model = app.Classifier("sentence-transformers/all-MiniLM-L6-v2", folder, 16)
+    model.initialise_head()
+    for layer in model.encoder.requires_grad_(False).encoder.layer:
+        attention = layer.attention.self
+        attention.query, attention.value = _Adapted(attention.query), _Adapted(attention.value)
+    examples = app.load_data(folder, train=True)
+    order, rates = np.random.default_rng(seed).permutation(len(examples)), [0.003 * (1 - t / 8) for t in range(8)]
+    shares = np.array_split(order[1000:], 5)
+    return Task(model, lambda rows: model([examples[row] for row in rows]), shares, order[:1000], rates, 2, seed)
+
+
+TASKS = {"lora": lora, "transformer": transformer, "cnn": cnn}
