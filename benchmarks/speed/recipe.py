@@ -36,6 +36,7 @@ Weights = dict[str, Tensor]
 
 _STRATEGIES = {
     "default": lambda: Settings.from_run_config({}).make_strategy(),
+    "drive": lambda: Settings.from_run_config({"robustcomp.compressor": "drive"}).make_strategy(),
     "FedAvg": FedAvg,
     "FedTrimmedAvg": FedTrimmedAvg,
 }
@@ -49,7 +50,8 @@ def server(quick: bool) -> Section:
     """Measure `aggregate_train` of the default and of Flower's strategies."""
     tables = []
     for model, nodes in (_QUICK if quick else _FEDERATIONS).items():
-        cases = {"default": {"threads": 2}, "default, one thread": {}, "FedAvg": {"strategy": "FedAvg", "threads": 2}}
+        cases = {"default": {"threads": 2}, "default, one thread": {}, "drive, one thread": {"strategy": "drive"}}
+        cases |= {"FedAvg": {"strategy": "FedAvg", "threads": 2}}
         if model.startswith("mlp"):
             cases["FedTrimmedAvg"] = {"strategy": "FedTrimmedAvg", "threads": 2}
         tables.append(_compared(f"{model}, {nodes} replies", "server", cases, model=model, nodes=nodes))
@@ -126,7 +128,7 @@ def prepare_server(model: str, nodes: int, strategy: str = "default", threads: i
     replies = []
     for node, request in enumerate(requests):
         local = trained.weights(model, node)
-        if strategy != "default":
+        if strategy.startswith("Fed"):
             replies.append(_reply(request, local))
             continue
         mod = CompressionMod(_COSTLY[kind] if node < odd else Arraywise())

@@ -18,7 +18,7 @@ from flwr_robustcomp.compressors.coding.values import as_numpy
 from flwr_robustcomp.packing.buffers import same_values
 from flwr_robustcomp.packing.layout import Slot
 from flwr_robustcomp.packing.spans import Part, Span
-from flwr_robustcomp.packing.spared import is_non_negative, spared_arrays
+from flwr_robustcomp.packing.spared import is_fragile, is_non_negative, spared_arrays
 
 __all__ = ["Trained"]
 
@@ -64,7 +64,7 @@ class Trained:
         slots = {slot.name: slot for slot in self.exchange.layout.compressed}
         shapes = {name: tuple(slot.shape) for name, slot in slots.items()}
         moved = [name for name, slot in slots.items() if self._moved(slot)]
-        spared = spared_arrays(shapes, moved, lambda name: self._is_non_negative(slots[name]))
+        spared = spared_arrays(shapes, moved, lambda name: self._is_fragile(slots[name]))
 
         def prepared(span: Span) -> Span:
             if not isinstance(span.compressor, Arraywise):
@@ -81,7 +81,7 @@ class Trained:
         for slot in reversed(part.slots):  # malloc gives memory back from the end of its heap
             x = out[slot.start - part.start : slot.stop - part.start]
             read_update(self.exchange.layout, [slot], self.exchange.model, self.arrays, self.reply, out=x)
-            if keeps_range and self._is_non_negative(slot):
+            if keeps_range and slot.name in self.arrays:
                 self._keep_positive(slot, x)
             self.arrays.pop(slot.name, None)
         return out
@@ -94,14 +94,16 @@ class Trained:
             return bool(replied.any())
         return not same_values(as_numpy(self.exchange.model[slot.name]), replied)
 
-    def _is_non_negative(self, slot: Slot) -> bool:
+    def _is_fragile(self, slot: Slot) -> bool:
+        before = as_numpy(self.exchange.model[slot.name])
         if self.reply == "update":  # the node's new values depend on the server's step
-            return is_non_negative(as_numpy(self.exchange.model[slot.name]))
-        return slot.name in self.arrays and is_non_negative(replied_values(self.arrays[slot.name], slot))
+            return is_fragile(before, before)
+        return is_fragile(before, replied_values(self.arrays[slot.name], slot))
 
     def _keep_positive(self, slot: Slot, x: Tensor) -> None:
-        """Round x down where a positive entry shrank so much that w_t - x would be zero."""
-        before = self.exchange.model[slot.name].reshape(-1)
-        positive = replied_values(self.arrays[slot.name], slot).reshape(-1) > 0
+        """Round x down where an entry of a non-negative array shrank so much that w_t - x would be zero."""
+        if not is_non_negative(after := replied_values(self.arrays[slot.name], slot)):
+            return
+        before, positive = self.exchange.model[slot.name].reshape(-1), after.reshape(-1) > 0
         if (lost := np.flatnonzero(positive & (as_numpy(x.to(slot.dtype)) >= as_numpy(before)))).size:
             x[lost] = torch.nextafter(before[lost], before.new_tensor(-torch.inf)).to(x.dtype)

@@ -20,7 +20,7 @@ from flwr_robustcomp.compressors import DTYPES, Arraywise, Compressor, Payload, 
 from flwr_robustcomp.compressors.coding.values import as_numpy, is_finite, values_in_bytes
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.packing.buffers import is_mask, same_values, statistics_of
-from flwr_robustcomp.packing.spared import is_non_negative, spared_arrays
+from flwr_robustcomp.packing.spared import is_fragile, spared_arrays
 
 __all__ = [
     "Added",
@@ -203,7 +203,7 @@ def arraywise_change(
     old = replica.arrays
     moved = {name: tensor for name, tensor in model.items() if not _is_kept_as(tensor, old[name])}
     shapes = {name: tuple(tensor.shape) for name, tensor in model.items() if tensor.dtype in _COMPRESSIBLE}
-    exact = spared_arrays(shapes, moved.keys() & shapes, lambda name: is_non_negative(as_numpy(model[name])))
+    exact = spared_arrays(shapes, moved.keys() & shapes, lambda name: is_fragile(old[name].numpy(), as_numpy(model[name])))
     exact = exact.union(resting, exact_arrays(model, uncompressed), model.keys() - shapes)
     parts: dict[str, Part] = {}
     for name, tensor in moved.items():

@@ -8,14 +8,19 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import accumulate
 from typing import Any
 
+import numpy as np
 import numpy.typing as npt
 
 from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY
+from flwr_robustcomp.compressors.ops.norms import array_norm
 
-__all__ = ["SMALL_MODEL", "is_non_negative", "is_small_model", "spared_arrays"]
+__all__ = ["SMALL_MODEL", "is_fragile", "is_non_negative", "is_small_model", "spared_arrays"]
 
 SMALL_MODEL = 16_384
 """Entries up to which a whole model travels exactly. In single precision they take 52 ms at 10 Mbit/s."""
+
+_SAMPLE = np.arange(2048) * 2_147_483_647
+"""Places in an array, modulo its size. A prime stride does not line up with the rows."""
 
 
 def is_small_model(shapes: Iterable[Sequence[int]]) -> bool:
@@ -28,20 +33,33 @@ def is_non_negative(values: npt.NDArray[Any]) -> bool:
     return bool(values.flat[:64].min(initial=0) >= 0 and values.min(initial=0) >= 0)
 
 
-def spared_arrays(
-    shapes: Mapping[str, tuple[int, ...]], moved: Collection[str], non_negative: Callable[[str], bool]
-) -> set[str]:
-    """Return the arrays that are small, or that have the shape of a moved, non-negative one.
+def is_fragile(before: npt.NDArray[Any], after: npt.NDArray[Any]) -> bool:
+    """Whether rounding an array's change could ruin it. Rounding errors are as large for tiny entries as for the others.
+
+    That holds if it has one sign, as variances, counts and log-probabilities do. It also holds if a tenth of its entries
+    move and are under a 16th of the change's root mean square, as with coefficients and covariances of raw features. Normally
+    distributed weights are twice that large even if they begin at zero.
+    """
+    places = _SAMPLE % after.size
+    old, new = before.flat[places].astype(np.float64), after.flat[places].astype(np.float64)
+    if is_non_negative(after) or (new.max() <= 0 and after.max() <= 0):
+        return True
+    with np.errstate(over="ignore", invalid="ignore"):
+        drowned = (new != old) & (np.maximum(abs(old), abs(new)) < array_norm(new - old) / math.sqrt(places.size) / 16)
+    return bool(10 * np.count_nonzero(drowned) > places.size)
+
+
+def spared_arrays(shapes: Mapping[str, tuple[int, ...]], moved: Collection[str], fragile: Callable[[str], bool]) -> set[str]:
+    """Return the arrays that are small, or that have the shape of a moved, fragile one.
 
     Small are all arrays of a small model, and the smallest of any other, up to a 256th of what moved. Those tend to be the
     first and the last layer, which rounding harms most.
 
-    Rounding errors are as large for an array's tiny entries as for the others, so clamping a variance at zero would not make
-    it usable. Nor may what is divided by it be rounded: Adam's first moment, or a mean. Those have the variance's shape.
+    What is divided by a variance must not be rounded either: Adam's first moment, or a mean. Those have the variance's shape.
     """
     if is_small_model(shapes.values()):
         return set(shapes)
     sizes = sorted(size for name in moved if (size := math.prod(shapes[name])) > SMALL_ARRAY)
     large = sizes[bisect_right(list(accumulate(sizes)), sum(sizes) / 256)] if sizes else math.inf
-    ranged = {shapes[name] for name in moved if math.prod(shapes[name]) >= large and non_negative(name)}
+    ranged = {shapes[name] for name in moved if math.prod(shapes[name]) >= large and fragile(name)}
     return {name for name, shape in shapes.items() if math.prod(shape) < large or shape in ranged}

@@ -116,3 +116,19 @@ def test_the_smallest_arrays_of_a_large_model_travel_exactly():
     federation = Federation(lambda model, *_: {name: w / 2 for name, w in model.items()}, nodes=2)
     start = {"head": noise(0, shape=(10, 200)), "body": noise(1, shape=(800, 800))}
     np.testing.assert_array_equal(federation.run(start, 2)["head"], start["head"] / 4)
+
+
+@pytest.mark.parametrize(
+    "fitted", [-np.exp(noise(3)), noise(3) * np.logspace(-3, 3, SHAPE[1])], ids=["logarithms", "raw features"]
+)
+def test_a_large_array_that_rounding_would_ruin_travels_exactly(fitted):
+    federation = Federation(lambda model, node, _: {"w": fitted * (0.8 + 0.1 * node)}, strategy={"trim": 0})
+    for model in (federation.run({"w": 0 * fitted}), federation.received["train", 2, 0]):
+        np.testing.assert_allclose(model["w"], fitted, rtol=1e-5)
+
+
+def test_weights_that_begin_at_zero_are_packed():
+    federation = Federation()
+    federation.run({"w": 0 * noise(0)}, 2)
+    first, second = federation.strategy.reports
+    assert max(first.bytes_received, second.bytes_sent) < first.bytes_dense / 15
