@@ -16,7 +16,7 @@ from fnmatch import fnmatchcase
 import torch
 from torch import Tensor
 
-from flwr_robustcomp.compressors import DTYPES, Arraywise, Compressor, Payload, working_dtype
+from flwr_robustcomp.compressors import DTYPES, Arraywise, Compressor, Payload, vector_norm, working_dtype
 from flwr_robustcomp.compressors.coding.values import as_numpy, is_finite, values_in_bytes
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.packing.buffers import is_mask, same_values, statistics_of
@@ -248,4 +248,7 @@ def _packed(tensor: Tensor, old: Tensor | None, compressor: Compressor) -> Added
     if not is_finite(x.reshape(-1)):
         return None
     added = Added(compressor, compressor.compress(x))
+    if isinstance(compressor, Arraywise) and old is not None:  # its norm is at hand, which spares a decoding
+        if compressor.norm(added.payload) + vector_norm(old, torch.inf) < torch.finfo(dtype).max / 2:
+            return added
     return added if is_finite(added.onto(old).to(dtype).reshape(-1)) else None

@@ -19,7 +19,7 @@ __all__ = ["SMALL_MODEL", "is_fragile", "is_non_negative", "is_small_model", "sp
 SMALL_MODEL = 16_384
 """Entries up to which a whole model travels exactly. In single precision they take 52 ms at 10 Mbit/s."""
 
-_SAMPLE = np.arange(2048) * 2_147_483_647
+_SAMPLE = np.arange(2048) * 2_654_435_761
 """Places in an array, modulo its size. A prime stride does not line up with the rows."""
 
 

@@ -48,8 +48,10 @@ class NegotiatedRing(Ring):
         self._resting: set[str] = set()
 
     def advance(self, model: Mapping[str, Tensor], step: float | None, whole: int) -> None:
-        """Follow the model, and keep only the changes that a node can use."""
+        """Follow the model if it has moved, and keep only the changes that a node can use."""
         checksums = tuple(zlib.crc32(values_in_bytes(tensor.reshape(-1))) for tensor in model.values())
+        if checksums == self._checksums.arrays:
+            return
         self._resting = {name for name, now, last in zip(model, checksums, self._checksums.arrays, strict=False) if now == last}
         self._checksums = _Checksums(arrays=checksums)
         if not (usable := self.in_use & self._digests.keys() - {0}):

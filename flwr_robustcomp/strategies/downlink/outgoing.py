@@ -203,7 +203,8 @@ class Outgoing:
         if isinstance(self.contents, NegotiatedContents):
             self.contents.ring.in_use = self._nodes.versions
         step = None if self.private and self.negotiates else self.history.longest_step
-        if self.contents.take(arrays, moved=self._nodes.moves(arrays), step=step):
+        moved = self.negotiates or self._nodes.moves(arrays)  # a negotiated ring tells that itself
+        if self.contents.take(arrays, moved=moved, step=step):
             self._nodes.lose_versions()
         packed: list[Message] = []
         contents: dict[tuple[int, Form, Held | None], RecordDict] = {}  # nodes that get the same share it
