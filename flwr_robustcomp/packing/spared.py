@@ -36,9 +36,9 @@ def is_non_negative(values: npt.NDArray[Any]) -> bool:
 def is_fragile(before: npt.NDArray[Any], after: npt.NDArray[Any]) -> bool:
     """Whether rounding an array's change could ruin it. Rounding errors are as large for tiny entries as for the others.
 
-    That holds if it has one sign, as variances, counts and log-probabilities do. It also holds if a tenth of its entries
+    That holds if it has one sign, as variances, counts and log-probabilities do. It also holds if a quarter of its entries
     move and are under a 16th of the change's root mean square, as with coefficients and covariances of raw features. Normally
-    distributed weights are twice that large even if they begin at zero.
+    distributed weights have a twentieth of such entries even if they begin at zero, and layers with dead filters a few more.
     """
     places = _SAMPLE % after.size
     old, new = before.flat[places].astype(np.float64), after.flat[places].astype(np.float64)
@@ -46,7 +46,7 @@ def is_fragile(before: npt.NDArray[Any], after: npt.NDArray[Any]) -> bool:
         return True
     with np.errstate(over="ignore", invalid="ignore"):
         drowned = (new != old) & (np.maximum(abs(old), abs(new)) < array_norm(new - old) / math.sqrt(places.size) / 16)
-    return bool(10 * np.count_nonzero(drowned) > places.size)
+    return bool(4 * np.count_nonzero(drowned) > places.size)
 
 
 def spared_arrays(shapes: Mapping[str, tuple[int, ...]], moved: Collection[str], fragile: Callable[[str], bool]) -> set[str]:
