@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import importlib.util
 import os
 import platform
@@ -29,12 +28,15 @@ def describe() -> list[str]:
 
 
 def free_ports(count: int) -> list[int]:
-    """Return ports of the loopback interface that nobody listens on at the moment."""
-    with contextlib.ExitStack() as stack:
-        sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
-        for one in sockets:
-            one.bind(("127.0.0.1", 0))
-        return [int(one.getsockname()[1]) for one in sockets]
+    """Return ports of the loopback interface that the system gives to nobody else for a minute."""
+    return [_reserved_port() for _ in range(count)]
+
+
+def _reserved_port() -> int:
+    """Leave a connection in TIME_WAIT on a free port. A server that asks for it with SO_REUSEADDR, as Flower's do, gets it."""
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()):
+        server.accept()[0].close()
+        return int(server.getsockname()[1])
 
 
 def _processor() -> str:

@@ -55,12 +55,24 @@ class _Logged:
 
 
 class Node(_Logged):
-    """A SuperNode."""
+    """A SuperNode, given the function that starts it."""
+
+    def __init__(self, start: Callable[[], tuple[subprocess.Popen[bytes] | Forked, Path]]) -> None:
+        super().__init__(*start())
+        self._start, self._give_up = start, time.monotonic() + 60
 
     @property
     def connected(self) -> bool:
-        """Whether the SuperLink has let it in."""
-        return "SuperNode ID:" in self.log
+        """Whether the SuperLink has let it in. Flower ends a node whose port or first request fails: that one starts again."""
+        ended = self.process.poll() is not None
+        if "SuperNode ID:" in self.log:
+            return True
+        if ended:
+            if time.monotonic() > self._give_up:
+                raise RuntimeError(f"the SuperNode ended before it connected:\n{self.log[-3000:]}")
+            print(f"a SuperNode starts again, after:\n{self.log[-1000:]}")
+            self.process, _ = self._start()
+        return False
 
     def stop(self) -> None:
         """Ask it to end, and wait: it says goodbye to the SuperLink."""
@@ -193,13 +205,12 @@ class Deployment:
     ) -> Node:
         """Start a SuperNode with the key of a name; ``port`` may be a relay's, ``home`` names an empty home of its own."""
         config = " ".join(f"{key}={toml_value(value)}" for key, value in node_config.items())
-        (runtime_port,) = free_ports(1)
         command = ["flower-supernode", "--root-certificates", str(self.certificates.authority)]
         command += ["--superlink", f"127.0.0.1:{port or self.port}", "--node-config", config]
         command += ["--auth-supernode-private-key", str(self.folder / f"{name}.key")]
-        command += ["--host", "127.0.0.1", "--port", str(runtime_port)]
+        command += ["--host", "127.0.0.1", "--port"]
         own = {} if home is None else {"FLWR_HOME": str(self.folder / home)}
-        return Node(*self._start(f"supernode-{home or name}", command, own))
+        return Node(lambda: self._start(f"supernode-{home or name}", [*command, str(*free_ports(1))], own))
 
     def run(self, app: Path, run_config: Mapping[str, ConfigValue]) -> Run:
         """Start a run of an app and stream its log."""
