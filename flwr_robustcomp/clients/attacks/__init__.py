@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from flwr_robustcomp.clients.attacks.base import ALWAYS, Attack, Kind, Schedule
+from flwr_robustcomp.clients.attacks.gradients import FewWeights, GradientAscent, Overshoot
 from flwr_robustcomp.clients.attacks.labels import (
     BackdoorTrigger,
     FlippedLabels,
@@ -11,6 +12,7 @@ from flwr_robustcomp.clients.attacks.labels import (
     RandomLabels,
     ShiftedLabels,
 )
+from flwr_robustcomp.clients.attacks.poisoned_fl import PoisonedFL
 from flwr_robustcomp.clients.attacks.updates import GaussianNoise, Scaling, SignFlip, UpdateAttack, Zero
 
 __all__ = [
@@ -18,11 +20,15 @@ __all__ = [
     "ATTACK_MODS",
     "Attack",
     "BackdoorTrigger",
+    "FewWeights",
     "FlippedLabels",
     "GaussianNoise",
+    "GradientAscent",
     "Kind",
     "LabelAttack",
+    "Overshoot",
     "Poison",
+    "PoisonedFL",
     "RandomLabels",
     "Scaling",
     "Schedule",
@@ -34,8 +40,12 @@ __all__ = [
 
 ATTACK_MODS: dict[str, type[UpdateAttack] | type[LabelAttack]] = {
     "backdoor": BackdoorTrigger,
+    "few-weights": FewWeights,
     "flipped-labels": FlippedLabels,
     "gaussian-noise": GaussianNoise,
+    "gradient-ascent": GradientAscent,
+    "overshoot": Overshoot,
+    "poisoned-fl": PoisonedFL,
     "random-labels": RandomLabels,
     "scaling": Scaling,
     "shifted-labels": ShiftedLabels,

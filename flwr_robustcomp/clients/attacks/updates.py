@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from abc import abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, ClassVar
 
 import numpy as np
@@ -23,6 +23,8 @@ from flwr_robustcomp.packing.layout import DEFAULT_UNCOMPRESSED, Layout
 from flwr_robustcomp.randomness import generator
 
 __all__ = ["GaussianNoise", "Scaling", "SignFlip", "UpdateAttack", "Zero"]
+
+_Transform = Callable[[Tensor, np.random.Generator], Tensor]
 
 
 class UpdateAttack(Attack, TrainingMod):
@@ -60,6 +62,8 @@ class UpdateAttack(Attack, TrainingMod):
     """
 
     kind: ClassVar[Kind] = "update"
+    batches: ClassVar[bool] = True
+    """Whether `transform` is all that it does, so that `falsify` can stand in for the mod."""
 
     def __init__(
         self,
@@ -81,18 +85,22 @@ class UpdateAttack(Attack, TrainingMod):
         return self.lies_to(message, context)
 
     def rewrite(self, exchange: Exchange, context: Context) -> None:
-        """Transform the update, packed or not."""
+        """Transform the update."""
+        self.replace(exchange, context, self.transform)
+
+    def replace(self, exchange: Exchange, context: Context, transform: _Transform) -> None:
+        """Replace the update, packed or not, by a function of it."""
         layout, model, arrays = exchange.layout, exchange.model, exchange.arrays
         rng = self.generator(seed_of(context, self.seed), round_of(exchange.message), partition_of(context))
         if packed := packed_names(arrays, layout):
-            x = self._repack(arrays, packed, layout, rng)
+            x = _repack(arrays, packed, layout, transform, rng)
             if isinstance(norms := exchange.answer.content.get(wire.NORM_RECORD), ConfigRecord):
                 # A Byzantine client that wants to be believed reports the norm of what it pretends to have compressed.
                 for name in norms:
                     norms[name] = vector_norm(x, float(name.removeprefix("norm-")))
         else:
             x, buffers = dense_update(layout, model, arrays, self.reply)
-            exchange.write(with_update(layout, model, self.transform(x, rng), buffers, self.reply))
+            exchange.write(with_update(layout, model, transform(x, rng), buffers, self.reply))
 
     def generator(self, seed: int, round_: int, partition: int) -> np.random.Generator:
         """Return what a node draws from in a round."""
@@ -114,14 +122,17 @@ class UpdateAttack(Attack, TrainingMod):
             if self.lies(partition, round_, seed):
                 row.copy_(self.transform(row, self.generator(seed, round_, partition)))
 
-    def _repack(self, arrays: ArrayRecord, names: Sequence[str], layout: Layout, rng: np.random.Generator) -> Tensor:
-        """Transform the named, packed Arrays in place; return the transformed vector before it was packed again."""
-        x, packed = packed_update(arrays, names, layout)
-        x = self.transform(x, rng)
-        pieces = torch.split(x, [payload.size for _, payload in packed])
-        for name, (compressor, payload), piece in zip(names, packed, pieces, strict=True):
-            arrays[name] = wire.pack(compressor.compress(piece.to(payload.dtype).reshape(payload.shape), rng), compressor)
-        return x
+
+def _repack(
+    arrays: ArrayRecord, names: Sequence[str], layout: Layout, transform: _Transform, rng: np.random.Generator
+) -> Tensor:
+    """Transform the named, packed Arrays in place; return the transformed vector before it was packed again."""
+    x, packed = packed_update(arrays, names, layout)
+    x = transform(x, rng)
+    pieces = torch.split(x, [payload.size for _, payload in packed])
+    for name, (compressor, payload), piece in zip(names, packed, pieces, strict=True):
+        arrays[name] = wire.pack(compressor.compress(piece.to(payload.dtype).reshape(payload.shape), rng), compressor)
+    return x
 
 
 class Scaling(UpdateAttack):

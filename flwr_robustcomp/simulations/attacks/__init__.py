@@ -11,6 +11,7 @@ from flwr_robustcomp.simulations.attacks.against_coordinates import HiddenTails,
 from flwr_robustcomp.simulations.attacks.against_norms import ClipAware, Spike, UnderThreshold
 from flwr_robustcomp.simulations.attacks.against_spectral import Cliques, ClusterMimic, Decoys, Spread, UnderEigenvalue
 from flwr_robustcomp.simulations.attacks.base import Collusion, Seen
+from flwr_robustcomp.simulations.attacks.hidden_ascent import HiddenAscent
 from flwr_robustcomp.simulations.attacks.outliers import CancellingPairs, Rod, RodWithResiduals, Swamp
 from flwr_robustcomp.simulations.attacks.over_time import Bounce, Drift, ResidualPumping, SlowDrift, WarmUp
 from flwr_robustcomp.simulations.attacks.published import InnerProduct, LittleIsEnough, Mimic, MinMax, MinSum
@@ -27,6 +28,7 @@ __all__ = [
     "Collusion",
     "Decoys",
     "Drift",
+    "HiddenAscent",
     "HiddenTails",
     "InnerProduct",
     "LittleIsEnough",
@@ -56,6 +58,7 @@ COLLUSIONS: dict[str, type[Collusion]] = {
     "cluster-mimic": ClusterMimic,
     "decoys": Decoys,
     "drift": Drift,
+    "hidden-ascent": HiddenAscent,
     "hidden-tails": HiddenTails,
     "inner-product": InnerProduct,
     "little-is-enough": LittleIsEnough,

@@ -44,6 +44,8 @@ class Seen:
         What the server's roster declares of the h honest and then the b Byzantine nodes; empty without a roster.
     total_size : float
         The declared size of all nodes, sampled or not; 0 without a roster.
+    array_sizes : tuple of int
+        Of the model's arrays, which add up to d; empty if unknown.
     """
 
     honest: Tensor
@@ -58,6 +60,7 @@ class Seen:
     sizes: tuple[float, ...] = ()
     trusted: tuple[bool, ...] = ()
     total_size: float = 0.0
+    array_sizes: tuple[int, ...] = ()
 
     @property
     def m(self) -> int:
@@ -80,6 +83,8 @@ class Collusion(ABC):
 
     name: ClassVar[str]
     kind: ClassVar[str] = "colluding"
+    needs_gradient: ClassVar[bool] = False
+    """Whether the Byzantine nodes must run `GradientAscent`, so that `Seen.own` points uphill."""
 
     def init(self) -> Any:
         """Return what the adversary knows before its first round; None for those that remember nothing."""

@@ -317,6 +317,7 @@ class ColludingGrid(Grid):
             () if self._roster is None else tuple(map(self._roster.weight, nodes)),
             () if self._roster is None else tuple(self._roster[node].trusted for node in nodes),
             0.0 if self._roster is None else sum(map(self._roster.weight, self.get_node_ids())),
+            tuple(slot.stop - slot.start for slot in form.layout.compressed),
         )
         try:
             x, self._state = crafted(self._attack, seen, known.state)

@@ -240,7 +240,7 @@ def _mods(setup: Setup) -> _Mods | None:
     match [mod for mod in setup.mods if mod is not momentum and mod is not privacy]:
         case [CompressionMod() as compression]:
             return _Mods(compression, None, momentum, privacy)
-        case [CompressionMod() as compression, (UpdateAttack() | LabelAttack()) as attack]:
+        case [CompressionMod() as compression, (UpdateAttack(batches=True) | LabelAttack()) as attack]:
             return _Mods(compression, attack, momentum, privacy)
         case [Accomplice() as attack, CompressionMod() as compression]:
             return _Mods(compression, attack, momentum, privacy)

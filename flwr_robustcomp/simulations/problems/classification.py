@@ -51,7 +51,7 @@ class Classification:
     samples : int, optional
         Share out so many training examples, drawn by the seed; by default all.
     model : str
-        "mlp", "logistic", "cnn", "resnet", or "package.module:attribute".
+        "mlp", "logistic", "cnn", "batch-norm-cnn", "resnet", "transformer", or "package.module:attribute".
     hidden, width, blocks : int
         Of the models; see `ModelSpec`.
     partition : str
@@ -61,7 +61,7 @@ class Classification:
     training : {"gradient", "minibatch", "local", "newton", "cubic"}
         What nodes reply with: a gradient; or weights, after local epochs or one step of second order. The strategy's step_size
         is then 1.
-    epochs, batch_size, learning_rate, momentum
+    epochs, batch_size, learning_rate, momentum, optimizer
         Of "local"; see `LocalSGD`. "minibatch" has ``batch_size`` images, drawn anew in each round.
     damping, smoothness, products
         Of "newton" and "cubic"; see `SecondOrderStep`.
@@ -107,6 +107,7 @@ class Classification:
         batch_size: int = 32,
         learning_rate: float = 0.1,
         momentum: float = 0.0,
+        optimizer: Literal["sgd", "adam"] = "sgd",
         damping: float = 1.0,
         smoothness: float = 1.0,
         products: int = 20,
@@ -125,7 +126,10 @@ class Classification:
             rare_nodes=rare_nodes,
             rare_classes=rare_classes,
         )
-        self._sgd = LocalSGD(epochs=epochs, batch_size=batch_size, learning_rate=learning_rate, momentum=momentum)
+        self._sgd = LocalSGD(
+            epochs=epochs, batch_size=batch_size, learning_rate=learning_rate, momentum=momentum, optimizer=optimizer
+        )
+        require(optimizer == "sgd" or training == "local", "problem.optimizer", optimizer, 'given with training = "local" only')
         order: Literal["newton", "cubic"] = "newton" if training == "newton" else "cubic"
         self._step = SecondOrderStep(order=order, damping=damping, smoothness=smoothness, products=products)
         self._device = _device(device)
@@ -140,7 +144,7 @@ class Classification:
             shares = sites.shares
         else:
             shares = _shares(self._images.train.labels, nodes, seed, spec, samples)
-        if self._images.flat and model in ("cnn", "resnet"):
+        if self._images.flat and model in ("cnn", "batch-norm-cnn", "resnet", "transformer"):
             raise ConfigurationError(
                 f"problem.model {model!r} needs images, got rows of {self._images.shape[2]} values, whose shape is ambiguous: "
                 "save them as (n, height, width, channels)"

@@ -80,7 +80,7 @@ class ModelSpec:
     hidden : int
         Of mlp: the width of its hidden layer.
     width : int
-        Of cnn and resnet: the channels of the first convolution.
+        The channels of the first convolution; a transformer has four heads of this size.
     blocks : int
         Of resnet: residual blocks in each of its three stages, 6 blocks + 2 layers in all.
     """
@@ -156,14 +156,42 @@ def _cnn(spec: ModelSpec, shape: tuple[int, int, int], classes: int) -> nn.Modul
     )
 
 
+def _batch_norm_cnn(spec: ModelSpec, shape: tuple[int, int, int], classes: int) -> nn.Module:
+    """Return two 3 x 3 convolutions of stride 2 with batch normalisation, and two linear layers."""
+    (channels, height, width), wide = shape, 4 * spec.width
+    return nn.Sequential(
+        *(nn.Conv2d(channels, spec.width, 3, 2, 1, bias=False), nn.BatchNorm2d(spec.width), nn.ReLU()),
+        *(nn.Conv2d(spec.width, wide, 3, 2, 1, bias=False), nn.BatchNorm2d(wide), nn.ReLU()),
+        *(nn.Flatten(), nn.Linear(wide * -(-height // 4) * -(-width // 4), wide), nn.ReLU(), nn.Linear(wide, classes)),
+    )
+
+
+class _Transformer(nn.Module):
+    """Two encoder layers that read an image row by row."""
+
+    def __init__(self, spec: ModelSpec, shape: tuple[int, int, int], classes: int) -> None:
+        super().__init__()
+        (channels, height, width), size = shape, 4 * spec.width
+        self.rows, self.positions = nn.Linear(channels * width, size), nn.Embedding(height, size)
+        self.layers = nn.Sequential(*(nn.TransformerEncoderLayer(size, 4, 2 * size, 0.0, batch_first=True) for _ in range(2)))
+        self.head = nn.Linear(size, classes)
+
+    def forward(self, images: Tensor) -> Tensor:
+        tokens = self.rows(images.transpose(1, 2).flatten(2)) + self.positions.weight  # (n, height, size)
+        logits: Tensor = self.head(self.layers(tokens).mean(dim=1))
+        return logits
+
+
 def _resnet(spec: ModelSpec, shape: tuple[int, int, int], classes: int) -> nn.Module:
     return resnet(shape[0], classes, width=spec.width, blocks=spec.blocks)
 
 
 MODELS: dict[str, Callable[[ModelSpec, tuple[int, int, int], int], nn.Module]] = {
+    "batch-norm-cnn": _batch_norm_cnn,
     "cnn": _cnn,
     "logistic": _logistic,
     "mlp": _mlp,
     "resnet": _resnet,
+    "transformer": _Transformer,
 }
 """Every network by the name that scenarios use: (spec, shape of an image, classes) -> module."""

@@ -18,7 +18,7 @@ from torch.nn import functional
 from flwr_robustcomp.clients import cubic_weights, newton_weights
 from flwr_robustcomp.clients.second_order.cubic import check_smoothness
 from flwr_robustcomp.clients.second_order.newton import check_newton
-from flwr_robustcomp.errors import require
+from flwr_robustcomp.errors import require, require_one_of
 
 __all__ = ["LocalSGD", "SecondOrderStep", "gradient", "local_weights", "stacked_gradients"]
 
@@ -37,12 +37,15 @@ class LocalSGD:
         Of the node; the strategy's step_size then is 1.
     momentum : float
         In [0, 1), torch's heavy ball, started anew in every round. `ClientMomentum` is the one that lasts.
+    optimizer : {"sgd", "adam"}
+        Adam also starts anew in every round, and takes no ``momentum``.
     """
 
     epochs: int = 1
     batch_size: int = 32
     learning_rate: float = 0.1
     momentum: float = 0.0
+    optimizer: Literal["sgd", "adam"] = "sgd"
 
     def __post_init__(self) -> None:
         require(self.epochs >= 1, "problem.epochs", self.epochs, "at least 1")
@@ -50,6 +53,8 @@ class LocalSGD:
         rate = self.learning_rate
         require(0 < rate < float("inf"), "problem.learning_rate", rate, "positive and finite")
         require(0 <= self.momentum < 1, "problem.momentum", self.momentum, "in [0, 1)")
+        require_one_of(("sgd", "adam"), "problem.optimizer", self.optimizer)
+        require(self.optimizer == "sgd" or not self.momentum, "problem.momentum", self.momentum, '0 with the optimizer "adam"')
 
 
 def gradient(module: nn.Module, model: Mapping[str, Tensor], images: Tensor, labels: Tensor) -> dict[str, Tensor]:
@@ -122,7 +127,11 @@ def local_weights(
         Of the order of images, anew in every epoch.
     """
     module.load_state_dict(dict(model))
-    optimizer = torch.optim.SGD(module.parameters(), lr=sgd.learning_rate, momentum=sgd.momentum)
+    optimizer = (
+        torch.optim.Adam(module.parameters(), lr=sgd.learning_rate)
+        if sgd.optimizer == "adam"
+        else torch.optim.SGD(module.parameters(), lr=sgd.learning_rate, momentum=sgd.momentum)
+    )
     for _ in range(sgd.epochs):
         order = torch.from_numpy(rng.permutation(len(labels))).to(labels.device)
         for batch in torch.split(order, sgd.batch_size):

@@ -23,6 +23,7 @@ from flwr_robustcomp.clients import (
     BackdoorTrigger,
     ClientMomentum,
     CompressionMod,
+    GradientAscent,
     LabelAttack,
     LocalPrivacy,
     Schedule,
@@ -328,6 +329,8 @@ def _around(compression: list[Mod], scenario: Scenario, reply: Reply) -> list[Mo
     if "claimed_examples" in scenario.attack.params:
         inner.insert(0, SizeClaim(cast("Attack", attack), scenario.attack.params["claimed_examples"]))
     if isinstance(attack, Accomplice):
+        if cast("type[Collusion]", _attack_type(scenario.attack)).needs_gradient:
+            inner.insert(0, GradientAscent("array", partitions=attack.partitions, schedule=attack.schedule, reply=reply))
         return [attack, *compression, *inner]  # a mark on the reply, whatever the adversary
     return [attack, *compression, *inner] if scenario.adversary == "arbitrary" else [*compression, attack, *inner]
 

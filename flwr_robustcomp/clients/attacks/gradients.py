@@ -1,0 +1,175 @@
+"""Attacks of honest length, which aim where a deep model is most sensitive. Each node needs only its own data."""
+
+from __future__ import annotations
+
+import copy
+import math
+import threading
+from collections.abc import Callable, Sequence
+from typing import Any, ClassVar, Literal, get_args
+
+import numpy as np
+import torch
+from flwr.app import Context, Message
+from flwr.clientapp.typing import ClientAppCallable
+from torch import Tensor
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from flwr_robustcomp.clients.attacks.updates import UpdateAttack
+from flwr_robustcomp.clients.exchange import Exchange
+from flwr_robustcomp.compressors import vector_norm
+from flwr_robustcomp.errors import require, require_one_of
+
+__all__ = ["FewWeights", "GradientAscent", "Overshoot", "Per", "with_length_of"]
+
+Per = Literal["update", "array", "coordinate"]
+"""The parts of an update whose lengths an attack keeps honest."""
+
+
+def with_length_of(direction: Tensor, x: Tensor) -> Tensor:
+    """Return a direction at the l2 length of x; zero stays zero."""
+    length = vector_norm(direction, 2)
+    return direction / length * vector_norm(x, 2) if length else torch.zeros_like(direction)
+
+
+class GradientAscent(UpdateAttack):
+    """Send the gradient of the node's own loss uphill, at the length of its honest update.
+
+    Parameters
+    ----------
+    per : {"update", "array", "coordinate"}
+        Which lengths are kept: that of the whole update, of each array, or of each coordinate.
+    factor : float
+        A positive multiple of these lengths.
+    **options
+        Those of `UpdateAttack`.
+
+    Notes
+    -----
+    Most of an honest update's length is harmless noise. This attack spends all of it on raising the loss.
+
+    It works on an unchanged app. The node trains a second time while its `torch.optim` optimisers only collect their
+    gradients. Where training uses no such optimiser, the honest update stands for the gradient.
+
+    Examples
+    --------
+    >>> import torch
+    >>> from flwr_robustcomp.clients import GradientAscent
+    >>> GradientAscent().aim(torch.tensor([3.0, 4.0]), gradient=torch.tensor([0.0, 0.1]), sizes=[2]).abs()
+    tensor([0., 5.])
+    """
+
+    name: ClassVar[str] = "gradient-ascent"
+    sign: ClassVar[int] = -1
+    batches: ClassVar[bool] = False
+
+    def __init__(self, per: Per = "update", factor: float = 1.0, **options: Any) -> None:
+        require_one_of(get_args(Per), "per", per)
+        require(0 < factor < math.inf, "factor", factor, "positive and finite")
+        super().__init__(**options)
+        self.per, self.factor = per, factor
+
+    def transform(self, x: Tensor, rng: np.random.Generator) -> Tensor:
+        """Attack with x as the gradient."""
+        return self.aim(x, x, [len(x)])
+
+    def aim(self, x: Tensor, gradient: Tensor, sizes: Sequence[int]) -> Tensor:
+        """Return the attack, given the honest update and the gradient, both of shape (d,), and the sizes of the arrays."""
+        if self.per == "coordinate":
+            aimed = gradient.sign() * x.abs()
+        else:
+            parts = list(sizes) if self.per == "array" else [len(x)]
+            aimed = torch.cat(list(map(with_length_of, torch.split(gradient, parts), torch.split(x, parts))))
+        return aimed.mul_(self.sign * self.factor)
+
+    def train(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
+        """Collect the gradient on a copy of the node's state, train honestly, and replace the update."""
+        rehearsal = copy.copy(context)
+        vars(rehearsal)["state"] = copy.deepcopy(context.state)
+        gradients = _collected(lambda: self.ask(message, rehearsal, call_next)) if self.reply == "weights" else []
+        answer = self.ask(message, context, call_next)
+        if not answer.has_error():
+            exchange = self.exchange(message, answer)
+            sizes = [slot.stop - slot.start for slot in exchange.layout.compressed]
+            self.replace(exchange, context, lambda x, _: self.aim(x, _laid_out(gradients, exchange, x), sizes))
+        return answer
+
+
+class Overshoot(GradientAscent):
+    """Send the gradient downhill at the length of the honest update: a step that looks helpful, and goes much too far.
+
+    Parameters
+    ----------
+    per, factor, **options
+        Those of `GradientAscent`.
+
+    Examples
+    --------
+    >>> import torch
+    >>> from flwr_robustcomp.clients import Overshoot
+    >>> Overshoot().aim(torch.tensor([3.0, 4.0]), gradient=torch.tensor([0.0, 0.1]), sizes=[2])
+    tensor([0., 5.])
+    """
+
+    name: ClassVar[str] = "overshoot"
+    sign: ClassVar[int] = 1
+
+
+class FewWeights(UpdateAttack):
+    """Put the whole length of the honest update on the last weights that training moved, usually a bias of the output.
+
+    Parameters
+    ----------
+    count : int
+        How many weights share it.
+    **options
+        Those of `UpdateAttack`.
+
+    Examples
+    --------
+    >>> import torch
+    >>> from flwr_robustcomp.clients import FewWeights
+    >>> FewWeights().transform(torch.tensor([3.0, 4.0, 0.0]), None)
+    tensor([ 0., -5.,  0.])
+    """
+
+    name: ClassVar[str] = "few-weights"
+
+    def __init__(self, count: int = 1, **options: Any) -> None:
+        require(type(count) is int and count >= 1, "count", count, "an integer from 1")
+        super().__init__(**options)
+        self.count = count
+
+    def transform(self, x: Tensor, rng: np.random.Generator) -> Tensor:
+        """Raise these weights."""
+        direction = torch.zeros_like(x)
+        direction[x.nonzero()[-self.count :]] = -1
+        return with_length_of(direction, x)
+
+
+def _collected(train: Callable[[], object]) -> list[tuple[Tensor, Tensor]]:
+    """Train without taking a step; return each parameter with the sum of its gradients."""
+    sums: dict[Tensor, Tensor] = {}
+    thread = threading.get_ident()
+
+    def collect(optimiser: torch.optim.Optimizer, *_: object) -> None:
+        for group in optimiser.param_groups if threading.get_ident() == thread else ():  # the hook is the whole process's
+            for parameter in group["params"]:
+                if parameter.grad is not None:
+                    gradient, parameter.grad = parameter.grad.detach().to_dense().cpu(), None
+                    sums[parameter] = sums[parameter] + gradient if parameter in sums else gradient
+
+    with register_optimizer_step_pre_hook(collect):
+        train()
+    return [(parameter.detach().cpu().clone(), gradient) for parameter, gradient in sums.items()]
+
+
+def _laid_out(gradients: Sequence[tuple[Tensor, Tensor]], exchange: Exchange, x: Tensor) -> Tensor:
+    """Return the gradients as one vector, or x if there are none. A parameter is the first trained array with its values."""
+    flat, trained = torch.zeros_like(x), [slot for slot in exchange.layout.compressed if x[slot.start : slot.stop].any()]
+    for parameter, gradient in gradients:
+        matches = (slot for slot in trained if torch.equal(exchange.model[slot.name].to(parameter.dtype), parameter))
+        if (slot := next(matches, None)) is not None:
+            flat[slot.start : slot.stop] = gradient.reshape(-1)
+            trained.remove(slot)
+    return flat if flat.any() else x
