@@ -23,9 +23,11 @@ from flwr_robustcomp.filters.length import Length
 from flwr_robustcomp.filters.multi_krum import MultiKrum
 from flwr_robustcomp.filters.nearest_neighbor_mixing import NearestNeighborMixing
 from flwr_robustcomp.filters.norm import Norm
+from flwr_robustcomp.filters.opposition import Opposition
 from flwr_robustcomp.filters.over_time import OverTime
+from flwr_robustcomp.filters.profile import Profile
 from flwr_robustcomp.filters.sign_guard import SignGuard
-from flwr_robustcomp.filters.spectral import Directions, Spectral, VectorSpread, spread_of, spread_seen
+from flwr_robustcomp.filters.spectral import Directions, Groups, Spectral, VectorSpread, spread_of, spread_seen
 from flwr_robustcomp.filters.vectors import Beside, Matrix, Root, Vectors
 from flwr_robustcomp.filters.zeno import Zeno
 
@@ -47,6 +49,7 @@ __all__ = [
     "Flame",
     "FoolsGold",
     "GeometricMedian",
+    "Groups",
     "Length",
     "LooseClipping",
     "Matrix",
@@ -54,7 +57,9 @@ __all__ = [
     "NearestNeighborMixing",
     "Norm",
     "NormClipping",
+    "Opposition",
     "OverTime",
+    "Profile",
     "Root",
     "SignGuard",
     "Spectral",
@@ -83,13 +88,16 @@ FILTERS: dict[str, type[Filter]] = {
     "flame": Flame,
     "fools-gold": FoolsGold,
     "geometric-median": GeometricMedian,
+    "groups": Groups,
     "length": Length,
     "loose-clipping": LooseClipping,
     "multi-krum": MultiKrum,
     "nearest-neighbor-mixing": NearestNeighborMixing,
     "norm": Norm,
     "norm-clipping": NormClipping,
+    "opposition": Opposition,
     "over-time": OverTime,
+    "profile": Profile,
     "sign-guard": SignGuard,
     "spectral": Spectral,
     "zeno": Zeno,

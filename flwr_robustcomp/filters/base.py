@@ -14,7 +14,7 @@ from flwr_robustcomp._compat.renamed import renamed_method
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.vectors import Matrix, Vectors
 
-__all__ = ["Filter", "check_trim", "kept_rows", "shortening", "trim_of"]
+__all__ = ["Filter", "all_but", "check_trim", "kept_rows", "shortening", "trim_of"]
 
 
 @renamed_method("reach", "norm_bound")
@@ -158,6 +158,15 @@ def kept_rows(kept: npt.NDArray[np.intp], m: int) -> Matrix:
     rows = np.zeros((kept.size, m))
     rows[np.arange(kept.size), kept] = 1.0
     return rows
+
+
+def all_but(vectors: Vectors, suspicion: Matrix | None, trim: int) -> Matrix:
+    """Return the coefficients that drop up to ``trim`` vectors of positive suspicion, the worst first, as weights allow."""
+    dropped: list[int] = []
+    for index in [] if suspicion is None else np.argsort(-suspicion, kind="stable")[: (suspicion > 0).sum()].tolist():
+        if len(dropped) < trim and (vectors.weights is None or vectors.weights.may_drop([*dropped, index])):
+            dropped.append(index)
+    return kept_rows(np.delete(np.arange(len(vectors)), dropped), len(vectors))
 
 
 def shortening(lengths: Matrix, radius: float) -> Matrix:

@@ -6,7 +6,7 @@ import itertools
 import math
 import operator
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 
@@ -95,11 +95,14 @@ class Walk:
         What `chain_as_left` returns.
     reduced_by : dict of int to str
         By index of a vector, the name of the last filter that dropped it or made it count less.
+    needs : dict of int to str
+        By index of a filter that yielded, what it needed.
     """
 
     rows: Matrix
     filters: list[Filter]
     reduced_by: dict[int, str]
+    needs: dict[int, str] = field(default_factory=dict)
 
 
 def walk(filters: Sequence[Filter], vectors: Vectors, yielding: Sequence[bool]) -> Walk:
@@ -107,16 +110,17 @@ def walk(filters: Sequence[Filter], vectors: Vectors, yielding: Sequence[bool]) 
     m = len(vectors)
     total: Matrix | None = None
     relief: Matrix | None = None
-    spent, worked, counted = 0, [], np.ones(m)
+    spent, counted = 0, np.ones(m)
+    worked: list[Filter] = []
     reduced_by: dict[int, str] = {}
+    needs: dict[int, str] = {}
     for stage, yields in zip(filters, yielding, strict=True):
         taken = spent if stage.shares else 0
         trim, left = max(0, trim_of(stage.trim, m) - taken), len(vectors)
         if left < stage.least(trim):
+            needs[len(worked)] = f"{stage.name!r} with trim {trim} needs at least {stage.least(trim)} updates, got {left}"
             if not yields:
-                raise ConfigurationError(
-                    f"{stage.name!r} with trim {trim} needs at least {stage.least(trim)} updates, got {left}"
-                )
+                raise ConfigurationError(needs[len(worked)])
             trim = next((t for t in range(trim, 0, -1) if stage.least(t) <= left), 0)
             stage = replace(stage, trim=trim and trim + taken)
         worked.append(stage)
@@ -140,7 +144,7 @@ def walk(filters: Sequence[Filter], vectors: Vectors, yielding: Sequence[bool]) 
             vectors = vectors.combined(step) if picked is None else vectors.subset(picked)
     if total is None:
         return Walk(np.eye(m), worked, reduced_by)
-    return Walk(total if relief is None else total * relief[:, None], worked, reduced_by)
+    return Walk(total if relief is None else total * relief[:, None], worked, reduced_by, needs)
 
 
 def fitted(filters: Sequence[Filter], m: int, shares: Sequence[bool] | None = None) -> list[Filter]:

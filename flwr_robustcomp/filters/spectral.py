@@ -13,9 +13,13 @@ import numpy.typing as npt
 
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.base import Filter, kept_rows
+from flwr_robustcomp.filters.chains import walk
 from flwr_robustcomp.filters.vectors import Beside, Matrix, Vectors, centred, is_rounding
 
-__all__ = ["Directions", "Spectral", "VectorSpread", "eigenvalue_ratio", "spread_of", "spread_seen"]
+__all__ = ["Directions", "Groups", "Spectral", "VectorSpread", "eigenvalue_ratio", "spread_of", "spread_seen"]
+
+_COPY = 0.05
+"""Two directions are nearly copies if their squared distance is at most this share of the median one."""
 
 _STEPS = 8
 """A budget is spent in about as many steps; one vector at a time was no better on the paper's regression, and slower."""
@@ -255,6 +259,54 @@ class Directions(Filter):
         """Let `Spectral` look at the unit vectors."""
         units = Vectors.of_gram(vectors.cosines, Beside(weights=vectors.weights, dimension=vectors.dimension))
         return Spectral(trim, self.slack, self.resume_slack).combine(units, trim)
+
+
+@dataclass(frozen=True)
+class Groups(Directions):
+    """`Directions` with a threshold that non-IID honest nodes do not reach.
+
+    Where two vectors are nearly copies, it is `Directions` and then `Spectral`, both with their usual threshold.
+
+    Parameters
+    ----------
+    trim : int or float
+        t, the number of Byzantine vectors to expect: the most that is dropped.
+    slack, resume_slack : float
+        As for `Directions`.
+    wide_slack : float
+        Takes the place of ``slack`` where no two vectors are nearly copies.
+
+    Notes
+    -----
+    Among 20 nodes with Dirichlet(0.5) labels, the honest ratio of eigenvalues lies between 3 and 6. Colluders do most harm by
+    sending the same vector, and honest nodes do not do that. Those who differ on purpose meet ``wide_slack``, and need another
+    bound, as clipping by array and by coordinate gives it.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> from flwr_robustcomp.filters import Groups, Vectors, chain
+    >>> x = np.vstack([10 + np.eye(5), [[9.0, -9.0, 0.0, 0.0, 0.0]] * 2])
+    >>> chain([Groups(trim=2)], Vectors.of_gram(x @ x.T)).round(1)
+    array([0.2, 0.2, 0.2, 0.2, 0.2, 0. , 0. ])
+    """
+
+    wide_slack: float = 8.0
+
+    name: ClassVar[str] = "groups"
+    shares: ClassVar[bool] = True
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        require(self.slack <= self.wide_slack < math.inf, "wide_slack", self.wide_slack, f"finite and at least {self.slack}")
+
+    def combine(self, vectors: Vectors, trim: int) -> Matrix:
+        """Choose the threshold."""
+        gaps = 1 - vectors.cosines[np.triu_indices(len(vectors), 1)]
+        if trim and gaps.min() <= _COPY * np.median(gaps):
+            both = [kind(trim, self.slack, self.resume_slack) for kind in (Directions, Spectral)]
+            return walk(both, vectors, [True, True]).rows
+        return Directions(trim, self.wide_slack, self.resume_slack).combine(vectors, trim)
 
 
 _QUANTILES = (0.05, 0.5, 0.95)

@@ -20,6 +20,7 @@ __all__ = [
     "Matrix",
     "Root",
     "Vectors",
+    "agreement_of",
     "centred",
     "is_rounding",
     "scaled_vectors",
@@ -75,6 +76,10 @@ class Beside:
         None where all vectors weigh the same and none is trusted.
     dimension : float
         d; infinite if unknown.
+    array_norms : callable or None
+        Returns the l2 norm of each array of each vector, shape (m, arrays), float64.
+    agreement : callable or None
+        Returns each node's `agreement_of`, averaged over the last rounds, shape (m,), float64.
 
     Examples
     --------
@@ -92,6 +97,8 @@ class Beside:
     losses: Callable[[Matrix], Matrix] | None = None
     weights: Weights | None = None
     dimension: float = math.inf
+    array_norms: Callable[[], Matrix] | None = None
+    agreement: Callable[[], Matrix] | None = None
 
 
 class Vectors:
@@ -142,6 +149,8 @@ class Vectors:
         """
         products = rows @ rows.T if gram is None else gram
         beside = Beside(signs=lambda: signs_of(rows), history=lambda: products)
+        plain = cls.of_gram(products)
+        beside = replace(beside, array_norms=lambda: plain.norms[:, None], agreement=lambda: agreement_of(plain.cosines, 0))
         if root is not None:
             root_view = Root(float(np.linalg.norm(root)), rows @ root)
             losses = functools.partial(_distance_losses, rows, root)
@@ -183,7 +192,7 @@ class Vectors:
         Raises
         ------
         ConfigurationError
-            If nobody knows them: of vectors that a filter has mixed, or of a Gram matrix alone. So do the next two.
+            If nobody knows them: of vectors that a filter has mixed, or of a Gram matrix alone. So do the next four.
         """
         return _known(self._beside.signs, "signs")()
 
@@ -191,6 +200,16 @@ class Vectors:
     def history(self) -> Matrix:
         """Inner products of the fading means of each node's updates over the rounds, shape (m, m)."""
         return _known(self._beside.history, "history")()
+
+    @functools.cached_property
+    def array_norms(self) -> Matrix:
+        """The l2 norm of each array, shape (m, arrays)."""
+        return _known(self._beside.array_norms, "array_norms")()
+
+    @functools.cached_property
+    def agreement(self) -> Matrix:
+        """Each node's mean cosine with the majority, averaged over the last rounds, shape (m,)."""
+        return _known(self._beside.agreement, "agreement")()
 
     @functools.cached_property
     def root(self) -> Root:
@@ -243,6 +262,8 @@ class Vectors:
             losses=_composed(side.losses, chosen),
             weights=side.weights and side.weights.subset(picked),
             dimension=self.dimension,
+            array_norms=side.array_norms and (lambda: self.array_norms[picked] * scales[:, None]),
+            agreement=side.agreement and (lambda: self.agreement[picked]),
         )
 
     def _mixed(self, coefficients: Matrix) -> Beside:
@@ -262,6 +283,13 @@ def scaled_vectors(coefficients: Matrix) -> tuple[npt.NDArray[np.intp], Matrix] 
         return None
     picked = np.asarray(coefficients.argmax(axis=1))
     return picked, coefficients[np.arange(picked.size), picked]
+
+
+def agreement_of(cosines: Matrix, trim: int) -> Matrix:
+    """Return each vector's mean cosine with the majority, which is the m - t most agreeing vectors; shape (m,)."""
+    others = cosines - np.diag(np.diag(cosines))
+    majority = np.isin(np.arange(len(others)), np.argsort(others.sum(axis=1), kind="stable")[trim:])
+    return np.asarray(others[:, majority].sum(axis=1) / np.maximum(1, majority.sum() - majority))
 
 
 def signs_of(rows: Matrix) -> Matrix:
@@ -336,4 +364,4 @@ def specimen(m: int) -> Vectors:
     root = Root(1.0, np.full(m, m**-0.5))
     signs = np.tile([0.0, 1 - 1 / m, 1 / m], (m, 1))
     beside = Beside(lambda: signs, lambda: gram, lambda: root, lambda mixing: -mixing.sum(axis=1))
-    return Vectors.of_gram(gram, beside)
+    return Vectors.of_gram(gram, replace(beside, array_norms=lambda: np.ones((m, 1)), agreement=lambda: np.zeros(m)))

@@ -45,7 +45,7 @@ from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 from flwr_robustcomp.strategies.replies.metrics import median_metrics, medians
 from flwr_robustcomp.strategies.replies.screening import Screened
-from flwr_robustcomp.strategies.report import RoundReport
+from flwr_robustcomp.strategies.report import NO_GARBAGE, RoundReport
 from flwr_robustcomp.strategies.server_step import check_vectors
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 
@@ -302,6 +302,9 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         if (why := self.policy.shortfall(len(accepted), screened.voters)) is not None:
             return self._skip(report, screened, why, quorum=False)
         layout, spans = receiver.expected.layout, receiver.expected.spans
+        missing = screened.missing if self.arrivals.cuts else 0
+        garbage = {rejection.node_id for rejection in screened.rejected if rejection.reason not in NO_GARBAGE}
+        silent = {*screened.asked, *screened.late} - garbage - {update.node_id for update in accepted}
         round_ = Round(
             server_round,
             self.packing,
@@ -312,7 +315,8 @@ class CompressedStrategy(PackedStrategy, FedAvg):
             screened.rejected,
             self.policy,
             left_out=self.history.left_out,
-            missing=screened.missing if self.arrivals.cuts else 0,
+            missing=missing,
+            absent=max(0, len(silent) - missing) + self.history.resting,
             known_norms={} if receiver.sort_order is None else {receiver.sort_order: screened.norms},
         )
         try:
@@ -333,7 +337,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
             threshold=outcome.threshold,
             norms=dict(outcome.norms),
             delta=median_delta(accepted),
-            weakened=outcome.weakened,
+            weakened="; ".join(filter(None, (outcome.weakened, round_.budget.shortfall(self.trim)))) or None,
             filtered=dict(outcome.filtered),
             survived=dict(outcome.survived),
             spread=outcome.spread,

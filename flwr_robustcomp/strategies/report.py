@@ -152,13 +152,15 @@ class Verdict:
     Attributes
     ----------
     filter : str
-        A filter's name, ``"length-screen"`` or ``"sketch"``.
+        The stage: a filter's name, ``"length-screen"``, ``"sketch"``, ``"array-clipping"`` or ``"coordinate-clipping"``.
     share : float
         How much of the update counts: 0 if it was dropped.
     length : float or None
         Its length over the round's median, after what its node's size explains. None if the median is zero.
     distance : float or None
         Its distance from the mean of what was kept, over the median of such distances. None without inner products.
+    array : str or None
+        The array that the stage acted on most, if it works by array.
 
     Examples
     --------
@@ -171,12 +173,14 @@ class Verdict:
     share: float
     length: float | None = None
     distance: float | None = None
+    array: str | None = None
 
     def __str__(self) -> str:
         measures = {"length": self.length, "distance": self.distance}
         excess = ", ".join(f"{name} {ratio:.3g} x median" for name, ratio in measures.items() if ratio is not None)
         action = f"cut to {self.share:.0%}" if self.share else "dropped"
-        return f"{action} by {self.filter}" + (f" ({excess})" if excess else "")
+        where = "" if self.array is None else f", most of all in {printable(self.array)!r}"
+        return f"{action} by {self.filter}{where}" + (f" ({excess})" if excess else "")
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from logging import INFO
-from typing import ClassVar, Literal, Self, Unpack, get_args
+from typing import ClassVar, Literal, Self, Unpack, cast, get_args
 
 import numpy as np
 import torch
@@ -18,6 +18,7 @@ from flwr_robustcomp import wire
 from flwr_robustcomp._compat.renamed import renamed_method
 from flwr_robustcomp._compat.strategies import robust_aliases
 from flwr_robustcomp.component import resolve
+from flwr_robustcomp.compressors import Arraywise, Identity
 from flwr_robustcomp.compressors.ops.products import RUN
 from flwr_robustcomp.errors import ConfigurationError, require, require_one_of
 from flwr_robustcomp.filters import Beside, Bounds, Filter, Matrix, Norm, Vectors, bounds_of, chain_rows, fitted, spread_seen
@@ -34,10 +35,8 @@ from flwr_robustcomp.rules.base import surviving_shares
 from flwr_robustcomp.strategies.base import CompressedStrategy, SharedOptions
 from flwr_robustcomp.strategies.core.filtering import (
     FEWEST_DEFENDED,
-    LONGEST,
     WeightedUpdates,
     Weighting,
-    apply_filters,
     check_leaves,
     check_served,
     checked_length_screen,
@@ -45,25 +44,39 @@ from flwr_robustcomp.strategies.core.filtering import (
     federation_sizes,
     longest_left,
     named_filters,
+    split_filters,
     verdicts,
 )
 from flwr_robustcomp.strategies.core.guarantee import length_line
 from flwr_robustcomp.strategies.core.memory import Memory, checked_memory, memory_in
 from flwr_robustcomp.strategies.core.next_model import PackedSum
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
-from flwr_robustcomp.strategies.core.sketch import Runs, choose_runs, misleading, shown
+from flwr_robustcomp.strategies.defence.agreement import RECORD as AGREEMENT_RECORD
+from flwr_robustcomp.strategies.defence.agreement import Agreement
+from flwr_robustcomp.strategies.defence.clipping import (
+    CLIPPING,
+    ArrayClipping,
+    CoordinateClipping,
+    clipped_sum,
+    silenced_arrays,
+)
+from flwr_robustcomp.strategies.defence.stages import FilterChain, LengthScreen, Sketch, Stage
+from flwr_robustcomp.strategies.defence.survivors import Survivors
 from flwr_robustcomp.strategies.nodes.diagnostics import uncovered_warning
 from flwr_robustcomp.strategies.nodes.sampling import Need
 from flwr_robustcomp.strategies.replies.screening import Screened
 from flwr_robustcomp.strategies.report import listed, node_label
 from flwr_robustcomp.strategies.server_step import Plain, ServerStep, StepState
-from flwr_robustcomp.strategies.trusted_root import AskedRoot, RootFunction, TrustedRoot, checked_root
+from flwr_robustcomp.strategies.trusted_root import RootFunction, TrustedRoot, checked_root
 from flwr_robustcomp.theory import Adversary
 
-__all__ = ["RECIPE", "RobustCompressed"]
+__all__ = ["DEFENCE", "RECIPE", "RobustCompressed"]
 
 RECIPE = "loose-clipping+directions+spectral"
-"""The default filters: clip the longest updates, drop directions that stand out, drop what else stands out."""
+"""The default filters where updates cannot be read array by array, or the rule is not the mean."""
+
+DEFENCE = "loose-clipping+profile+opposition+groups+array-clipping+coordinate-clipping"
+"""The default filters under `Arraywise` and `Identity`."""
 
 _SCREEN = 5.0
 """The default length screen, in median norms."""
@@ -80,6 +93,11 @@ _WANTED_NODES = 5
 _UNDEFENDED = (
     f"none, because it takes {FEWEST_DEFENDED} nodes to outvote a Byzantine one. Updates are still compressed and screened. "
     "Sample more nodes, or set strategy.trim = 0 if all are honest"
+)
+
+_SILENCED = (
+    "array-clipping keeps %s unchanged, because no more than `trim` nodes move them: %s. "
+    "If these nodes are meant to train them alone, mark them trusted = true in strategy.roster"
 )
 
 _MANY = 1000
@@ -162,6 +180,9 @@ class RobustCompressed(CompressedStrategy):
 
     seed: int
     memory: Memory | None = None
+    clipping: tuple[ArrayClipping | CoordinateClipping, ...] = ()
+    _agreement = Agreement()
+    _default_filters = False
 
     state_record: ClassVar[str] = "robustcomp.step"
     seed_record: ClassVar[str] = "robustcomp.sketch"
@@ -196,15 +217,14 @@ class RobustCompressed(CompressedStrategy):
         super().__init__(weight_required=weighting == "examples", **options)
         self.receiver.sort_order = 2
         self.trim = trim
-        if filters is None:
-            filters = RECIPE if root is None else "fl-trust"
-        self.filters = named_filters(filters, trim)
-        self.root = checked_root(root, self.filters)
         self.rule = rule if isinstance(rule, Rule) else resolve("rule", RULES, rule, base=Rule)()
+        self._default_filters = filters is None and root is None
+        self._use(filters if filters is not None else self._defaults() if root is None else "fl-trust")
+        self.root = checked_root(root, self.filters)
         self.memory = checked_memory(memory, self.filters)
         check_served(self.rule, self.packing, trim, dense=self.sees_dense)
         for stage in self.filters:
-            missing = [what for what in stage.looks_at if what not in self.shows()]
+            missing = [what for what in stage.looks_at if what not in (*self.shows(), "array_norms", "agreement")]
             require(not missing, "filters", stage.name, f"one that works without {' and '.join(missing)}, which is not set up")
         dropping = [stage for stage in own_budgets(self.filters) if stage.left(_MANY, trim_of(stage.trim, _MANY)) < _MANY]
         share = sum(stage.trim for stage in dropping if isinstance(stage.trim, float))
@@ -228,6 +248,21 @@ class RobustCompressed(CompressedStrategy):
         self._auto_screen = length_screen == "auto"
         self.sketch = sketch
         self.seed = secret_seed() if seed is None else seed
+
+    def _defaults(self) -> str:
+        by_array = all(isinstance(compressor, Arraywise | Identity) for compressor in self.packing.compressors)
+        return DEFENCE if by_array and type(self.rule) is Mean and not self.sees_dense else RECIPE
+
+    def _use(self, filters: str | Filter | Sequence[Filter | str]) -> None:
+        """Set the filters, and the clipping that ends their chain."""
+        chain = list(split_filters(filters))
+        last = [name for name in CLIPPING if name in chain]
+        first = chain[: len(chain) - len(last)]
+        ordered = chain[len(first) :] == last and not any(name in first for name in last)
+        require(ordered, "filters", filters, f"a chain with {'+'.join(last)} at its end")
+        require(not last or type(self.rule) is Mean, "rule", self.rule.name, f"mean with the filters {'+'.join(last)}")
+        self.filters = named_filters(first, self.trim)
+        self.clipping = tuple(CLIPPING[name](self.trim) for name in last)
 
     @property
     def _trims(self) -> list[int | float]:
@@ -294,7 +329,11 @@ class RobustCompressed(CompressedStrategy):
         """Log the configuration."""
         LOG.info("\t├──> RobustCompressed settings:")
         LOG.info("\t│\t├── Compressor: %s", self.packing)
-        LOG.info("\t│\t├── Filters: %s | rule: %s", ", then ".join(map(str, self.filters)) or "none", self.rule.name)
+        LOG.info(
+            "\t│\t├── Filters: %s | rule: %s",
+            ", then ".join(map(str, (*self.filters, *self.clipping))) or "none",
+            self.rule.name,
+        )
         screen = "none" if self.length_screen is None else f"{self.length_screen:g} times the median norm"
         kept = "none" if self.memory is None else f"{self.memory.keep:g}"
         LOG.info("\t│\t├── Length screen: %s | sketch: %s | memory: %s", screen, self.sketch or "none", kept)
@@ -347,75 +386,90 @@ class RobustCompressed(CompressedStrategy):
             LOG.warning("%s", warning)
 
     def aggregate(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
-        """Weigh, set aside what is too long, filter by inner products, aggregate straight from the bits, step."""
-        trim = max(trim_of(round_.counted(trim), len(round_)) for trim in self._trims) if self._trims else 0
+        """Take the updates through the stages, combine what survives, and step."""
+        trim = max((round_.budget.expected(trim) for trim in self._trims), default=0)
+        survivors = Survivors(round_, self._weighted(round_, trim), round_.budget)
+        lengths = survivors.by_node(survivors.updates.lengths)
+        try:
+            for stage in self._stages(trim, max(len(round_), self._asked)):
+                survivors = stage(survivors)
+            check_leaves(self.rule, survivors.budget.left(self.trim), len(survivors.round_))
+        except ConfigurationError as error:
+            stopped = {node: lengths[node] for node in lengths if node not in survivors.round_.nodes}
+            causes = {node: survivors.causes[node].stage for node in stopped}
+            raise SkippedRound(
+                str(error), norms=lengths, trimmed=stopped, filtered=verdicts(causes, lengths, {}, {})
+            ) from error
+        return self._outcome(survivors, lengths, trim, dict(state))
+
+    def _stages(self, trim: int, asked: int) -> list[Stage]:
+        """Return the defence of a round of so many nodes, for the largest of the trims."""
+        return [
+            LengthScreen(trim, self._screen_for(asked)),
+            Sketch(self.sketch, self.seed, may_drop=lambda node: bool(trim) and not self.roster[node].trusted),
+            FilterChain(self.filters, self.root, self._histories, asked),
+            *self.clipping,
+        ]
+
+    def _weighted(self, round_: Round, trim: int) -> WeightedUpdates:
         believed = round_.updates if self.weighting == "examples" else ()
         sizes = federation_sizes([*self._connected, *round_.nodes], self.roster, believed)
         if believed:
             self._check_coverage(sizes, len(round_))
-        updates = WeightedUpdates.of(round_, self.roster, sizes, trim, rescale=self.root is None)
-        norms, lengths = _by_node(round_, updates.norms), _by_node(round_, updates.lengths)
-        causes = dict.fromkeys(updates.overlong(trim, self._screen_for(max(len(round_), self._asked))), "length-screen")
-        runs, hidden = self._sketch(round_.without(causes), norms)
-        causes |= dict.fromkeys(hidden, "sketch")
-        stopped = {node: lengths[node] for node in causes}
-        left, updates = round_.without(stopped), updates.without(stopped)
-        try:
-            require(len(left) > 0, "updates left by the length screen", 0, "at least 1")
-            root = None if self.root is None else self.root.asked(left, self.filters, LONGEST)
-            beside = Beside(signs=left.signs, history=self.remember(left), weights=updates.weights, dimension=round_.layout.dim)
-            beside = beside if root is None else root.beside(beside)
-            vectors = updates.rescaled(Vectors(updates.norms, lambda: left.gram(runs), beside))
-            result, weakened = apply_filters(self.filters, vectors, round_, len(stopped), max(len(round_), self._asked))
-            expected = max(0, trim_of(round_.left_to_trim(self.trim), len(round_)) - len(stopped))
-            check_leaves(self.rule, expected, len(left))
-        except ConfigurationError as error:
-            raise SkippedRound(
-                str(error), norms=lengths, trimmed=stopped, filtered=verdicts(causes, lengths, {}, {})
-            ) from error
-        if self._trims and max(len(round_), self._asked) < FEWEST_DEFENDED and self.root is None:
-            weakened = _UNDEFENDED
-        rows, survived = (result.rows, None) if updates.weights is None else updates.weights.average(result.rows)
-        step, state, uncut = self._step(left, rows, expected, root, dict(state))
-        survived = surviving_shares(rows, uncut) if survived is None else survived
-        nothing = dict.fromkeys(round_.nodes, 0.0)
-        causes |= {updates.nodes[i]: name for i, name in result.reduced_by.items()}
+        return WeightedUpdates.of(round_, self.roster, sizes, trim, rescale=self.root is None)
+
+    def _histories(self, survivors: Survivors, vectors: Vectors) -> Beside:
+        """Add the screened updates to the histories that a filter looks at."""
+        round_, trims = survivors.round_, [stage.trim for stage in self.filters if stage.trim and "agreement" in stage.looks_at]
+        if trims:
+            trim = min(survivors.budget.left(trims[0]), (len(round_) - 1) // 2)
+            self._agreement = self._agreement.after(round_.number, round_.nodes, vectors, trim, round_.layout.dim)
+        return Beside(history=self.remember(round_), agreement=lambda: self._agreement.of(round_.nodes))
+
+    def _outcome(self, survivors: Survivors, lengths: dict[int, float], trim: int, state: StepState) -> Outcome:
+        """Combine the survivors, step, and account for every node."""
+        left, root, rows = survivors.round_, survivors.root, survivors.combinations
+        total: Tensor | None = None
+        uncut, unclipped, causes = np.ones(len(rows)), np.ones(len(left)), survivors.causes
+        if survivors.array_factors is not None or survivors.coordinate_clipping is not None:
+            clipped = clipped_sum(survivors)
+            total, unclipped, causes = clipped.total, clipped.shares, {**causes, **clipped.causes}
+            self._warn_of_silenced(silenced_arrays(survivors))
+        elif type(self.rule) is not Mean or type(self.step) is not Plain or root is not None:
+            total, uncut = left.combine(self.rule, rows, survivors.budget.left(self.trim))
+        step: Tensor | PackedSum
+        if total is None:  # one sum, which nobody needs as a whole
+            step = left.packed_sum(survivors.weights.tolist(), self.step.step_size)
+        elif type(self.step) is Plain and root is None:
+            step = total.mul_(self.step.step_size)
+        else:
+            step, state = self.step.apply(total if root is None else root.joined(total), state, left.number)
+        weights, vectors = survivors.updates.weights, cast("Vectors", survivors.vectors)
+        filtered = surviving_shares(rows, uncut) if weights is None else survivors.shares
+        nothing, survived = dict.fromkeys(lengths, 0.0), survivors.by_node(filtered * unclipped)
+        stages = {node: cause.stage for node, cause in causes.items()}
+        judged = verdicts(stages, lengths, survived, survivors.by_node(distances(vectors, filtered)))
+        undefended = self._trims and max(len(lengths), self._asked) < FEWEST_DEFENDED and root is None
         return Outcome(
             step,
-            list((nothing | _by_node(left, (rows * uncut[:, None]).mean(axis=0))).values()),
+            list((nothing | survivors.by_node((rows * uncut[:, None]).mean(axis=0))).values()),
             norms=lengths,
-            threshold=longest_left(lengths, stopped),
+            threshold=longest_left(lengths, lengths.keys() - left.nodes),
             state=state,
-            weakened=weakened,
-            survived=nothing | _by_node(left, survived),
-            spread=spread_seen(self.filters, vectors, max(0, trim - len(stopped))),
+            weakened=_UNDEFENDED if undefended else survivors.weakened,
+            survived=nothing | survived,
+            spread=spread_seen(self.filters, vectors, max(0, trim - survivors.budget.spent)),
             buffers=None if root is None else root.aside,
-            filtered=verdicts(causes, lengths, _by_node(left, survived), _by_node(left, distances(vectors, survived))),
+            filtered={node: replace(verdict, array=causes[node].array) for node, verdict in judged.items()},
         )
 
-    def _step(
-        self, left: Round, rows: Matrix, trim: int, root: AskedRoot | None, state: StepState
-    ) -> tuple[Tensor | PackedSum, StepState, Matrix]:
-        """Return what moves the model, what is carried on, and which share of each of the k combinations went into it."""
-        if type(self.rule) is Mean and type(self.step) is Plain and root is None:  # one sum, which nobody needs as a whole
-            return left.packed_sum(rows.mean(axis=0).tolist(), self.step.step_size), state, np.ones(len(rows))
-        total, shares = left.combine(self.rule, rows, trim)
-        moves, state = self.step.apply(total if root is None else root.joined(total), state, left.number)
-        return moves, state, shares
-
-    def _sketch(self, round_: Round, norms: Mapping[int, float]) -> tuple[list[Runs] | None, dict[int, float]]:
-        """Return the runs that inner products come from, None for all, and the norms of the updates that these misrepresent."""
-        compressors, sizes = [s.compressor for s in round_.spans], [s.stop - s.start for s in round_.spans]
-        runs = choose_runs(sizes, self.sketch, self.seed, round_.number)
-        if runs is None or all(compressor.flat for compressor in compressors) or not round_.updates:
-            return runs, {}
-        lengths = np.array([norms[node] for node in round_.nodes])
-        hidden = misleading(lengths, shown(compressors, [update.payloads for update in round_.updates], runs))
-        if hidden is None:
-            return None, {}
-        misled = {node: norms[node] for node, out in zip(round_.nodes, hidden, strict=True) if out}
-        must_stay = any(not self._trims or self.roster[node].trusted for node in misled)
-        return (None, {}) if must_stay else (runs, misled)
+    def _warn_of_silenced(self, silenced: Mapping[str, list[int]]) -> None:
+        if names := [name for name in silenced if f"array {name}" not in self._warned]:
+            self._warned |= {f"array {name}" for name in names}
+            nodes = sorted({node for name in names for node in silenced[name]})
+            LOG.warning(
+                _SILENCED, listed([repr(name) for name in names]), listed([node_label(n, self.roster.names) for n in nodes])
+            )
 
     def remember(self, round_: Round) -> Callable[[], Matrix] | None:
         """Add the screened updates to the memory, if any; return the lazy Gram matrix of their nodes' histories."""
@@ -431,23 +485,26 @@ class RobustCompressed(CompressedStrategy):
         state = super().state()
         if self.memory is not None:
             state[self.memory_record] = wire.to_arrays(self.memory.state())
+        if any("agreement" in stage.looks_at for stage in self.filters):
+            state[AGREEMENT_RECORD] = self._agreement.record()
         return state
 
     def restore(self, state: RecordDict) -> None:
-        """Resume from `state`; a checkpoint without a memory gives an empty one."""
-        memory = memory_in(state, self.memory_record, self.seed_record, self.memory)
+        """Resume from `state`; a checkpoint without a memory gives an empty one. A run keeps the default that it began with."""
+        memory, agreement = memory_in(state, self.memory_record, self.seed_record, self.memory), Agreement.restored(state)
         super().restore(state)
-        self.memory = memory
+        self.memory, self._agreement = memory, agreement
+        if self._default_filters:
+            if AGREEMENT_RECORD not in state and self.clipping:
+                LOG.warning("The checkpoint's run began with the filters %s, and goes on with them", RECIPE)
+            self._use(self._defaults() if AGREEMENT_RECORD in state else RECIPE)
 
     def check_state(self, state: RecordDict, model: ArrayRecord) -> None:
         """Raise `ConfigurationError` unless this is the state of a run of this model."""
         super().check_state(state, model)
+        Agreement.restored(state)
         memory_in(state, self.memory_record, self.seed_record, self.memory, self.packing.layout(wire.from_arrays(model)).dim)
 
     def check_carried(self, state: Mapping[str, Tensor], d: int | None = None, dtype: torch.dtype | None = None) -> None:
         """Refuse what the step cannot have left: momentum, or the moments of Adam."""
         self.step.check_state(dict(state), d, dtype)
-
-
-def _by_node(round_: Round, values: Matrix | None) -> dict[int, float]:
-    return {} if values is None else dict(zip(round_.nodes, values.tolist(), strict=True))

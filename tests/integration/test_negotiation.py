@@ -18,6 +18,7 @@ from flwr_robustcomp import (
     wire,
 )
 from flwr_robustcomp.downlink.records import HELD
+from flwr_robustcomp.strategies.robust_compressed import RECIPE
 from tests.support import old_apps
 from tests.support.federation import Federation, descend, noise, record, values
 
@@ -56,7 +57,8 @@ def test_without_an_offer_on_either_side_the_run_is_that_of_drive(fraction):
     expected = Federation(nodes=12, compressor="drive").run(fraction_train=fraction)
     silent = RobustCompressed(compressor=Drive(), fraction_train=fraction, fraction_evaluate=0.0)
     np.testing.assert_array_equal(Federation(nodes=12).run(strategy=silent)["w"], expected["w"])
-    np.testing.assert_array_equal(Federation(nodes=12, mod=deaf).run(fraction_train=fraction)["w"], expected["w"])
+    old_clients = Federation(nodes=12, mod=deaf, strategy={"filters": RECIPE})
+    np.testing.assert_array_equal(old_clients.run(fraction_train=fraction)["w"], expected["w"])
 
 
 def test_a_site_upgrades_in_the_middle_of_a_run():

@@ -133,7 +133,7 @@ def test_the_report_says_that_filters_were_weakened() -> None:
     strategy = RobustCompressed(compressor=Identity(), **SAMPLING)
     replies = answers(strategy, updates(7), Identity())
     _, metrics = strategy.aggregate_train(1, replies[:6])
-    assert strategy.reports[-1].weakened == "directions for 1 of 2, spectral for 1 of 2"
+    assert strategy.reports[-1].weakened == "groups for 1 of 2"
     assert metrics is not None and metrics["robustcomp.weakened"] == 1
     _, metrics = strategy.aggregate_train(1, replies)
     assert strategy.reports[-1].weakened is None and metrics is not None and "robustcomp.weakened" not in metrics

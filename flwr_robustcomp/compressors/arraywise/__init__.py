@@ -147,7 +147,7 @@ class Arraywise(Compressor):
 
     def encode_array(self, array: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
         """Pack a model's flat vector, or one array."""
-        form = self._form(array)
+        form = self.form(array)
         *lengths, body = form.write(form.encode(as_numpy(array.reshape(-1)), self.exact, least_error=self.least_error))
         return (*self._parameters(array.shape), *lengths), body
 
@@ -163,7 +163,7 @@ class Arraywise(Compressor):
         if (got := payload.scalars[:4]) != (wanted := self._parameters(payload.shape)):
             raise WireError(f"(seed, round, bits, arrays) must be {wanted}, as configured, got {got}")
         with np.errstate(invalid="ignore"):
-            norm = self._coded(payload).norm
+            norm = self.coded(payload).norm
         if not math.isfinite(norm * norm):
             raise WireError("an entry is NaN or infinite, or the norm overflows")
 
@@ -171,22 +171,22 @@ class Arraywise(Compressor):
         """Unpack, with the same bits on every machine."""
         if _is_drive(payload):
             return self._drive.decode(payload)
-        return torch.from_numpy(queries.decode(self._form(payload), self._coded(payload))).to(payload.dtype)
+        return torch.from_numpy(queries.decode(self.form(payload), self.coded(payload))).to(payload.dtype)
 
     def exact_entries(self, payload: Payload, array: int) -> Floats | None:
         """Return the entries of the array with this number, unless it was quantised."""
-        return None if _is_drive(payload) else queries.exact_entries(self._coded(payload), array)
+        return None if _is_drive(payload) else queries.exact_entries(self.coded(payload), array)
 
     def norm(self, payload: Payload, order: float = 2) -> float:
         """Return ||Q(x)||_q; for q = 2 from the norms of the blocks."""
         if _is_drive(payload):
             return self._drive.norm(payload, order)
-        coded = self._coded(payload)
-        return coded.norm if order == 2 else array_norm(queries.decode(self._form(payload), replace(coded, rows=None)), order)
+        coded = self.coded(payload)
+        return coded.norm if order == 2 else array_norm(queries.decode(self.form(payload), replace(coded, rows=None)), order)
 
     def array_norms(self, payload: Payload) -> Doubles:
         """Return the l2 norm of each array."""
-        return queries.array_norms(self._coded(payload))
+        return queries.array_norms(self.coded(payload))
 
     # -- the replies of a round -------------------------------------------------------------------------------------------
 
@@ -196,8 +196,8 @@ class Arraywise(Compressor):
         with np.errstate(over="ignore", invalid="ignore"):  # a strategy refuses a step that is not finite
             for group in (current, *([i] for i in drive if factors.ndim == 2)):
                 if counted := [i for i in group if factors[i].any()]:
-                    vectors = [self._coded(payloads[i]) for i in counted]
-                    queries.accumulate(self._form(payloads[0]), out.numpy(), vectors, factors[counted])
+                    vectors = [self.coded(payloads[i]) for i in counted]
+                    queries.accumulate(self.form(payloads[0]), out.numpy(), vectors, factors[counted])
         if drive and factors.ndim == 1:
             self._drive.accumulate(out, [payloads[i] for i in drive], factors[drive].tolist())
 
@@ -207,7 +207,7 @@ class Arraywise(Compressor):
         if drive:
             products[np.ix_(drive, drive)] = self._drive.inner_products([payloads[i] for i in drive], chosen)
         if current:
-            form, vectors = self._form(payloads[0]), [self._coded(payloads[i]) for i in current]
+            form, vectors = self.form(payloads[0]), [self.coded(payloads[i]) for i in current]
             products[np.ix_(current, current)] = queries.gram(form, vectors, chosen)
             for i in drive:
                 products[i, current] = products[current, i] = queries.dots(form, vectors, self._drive.unmasked(payloads[i]))
@@ -220,7 +220,7 @@ class Arraywise(Compressor):
             products[drive] = self._drive.dot([payloads[i] for i in drive], x)
         if current:
             dense = as_numpy(x.detach().cpu().reshape(-1).contiguous())
-            products[current] = queries.dots(self._form(payloads[0]), [self._coded(payloads[i]) for i in current], dense)
+            products[current] = queries.dots(self.form(payloads[0]), [self.coded(payloads[i]) for i in current], dense)
         return products
 
     # -- forms ------------------------------------------------------------------------------------------------------------
@@ -238,14 +238,20 @@ class Arraywise(Compressor):
     def _drive(self) -> MaskedDrive:
         return _drive_reader(self.round_, self.shapes)
 
-    def _coded(self, payload: Payload) -> Coded:
+    def is_own(self, payload: Payload) -> bool:
+        """Whether a payload has this form, and none of `Drive`."""
+        return not _is_drive(payload)
+
+    def coded(self, payload: Payload) -> Coded:
+        """Return a payload, parsed."""
         if _is_drive(payload):  # as exact arrays, which are too large to keep
-            return self._form(payload).encode(as_numpy(self.decode(payload)), range(len(self._shapes(payload.shape))))
+            return self.form(payload).encode(as_numpy(self.decode(payload)), range(len(self._shapes(payload.shape))))
         if "coded" not in payload.notes:
-            payload.notes["coded"] = self._form(payload).read(int(payload.scalars[4]), int(payload.scalars[5]), payload.body)
+            payload.notes["coded"] = self.form(payload).read(int(payload.scalars[4]), int(payload.scalars[5]), payload.body)
         return cast("Coded", payload.notes["coded"])
 
-    def _form(self, like: Payload | Tensor) -> Form:
+    def form(self, like: Payload | Tensor) -> Form:
+        """Return the coder of such vectors in this round."""
         return Form(blocks_of(self._shapes(like.shape)), dtype_name(like.dtype), self.bits, self.seed, self.round_)
 
     def _shapes(self, shape: Sequence[int]) -> tuple[tuple[int, ...], ...]:

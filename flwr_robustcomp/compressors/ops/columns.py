@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import mmap
 import shutil
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -18,7 +19,7 @@ from torch import Tensor
 from flwr_robustcomp.compressors.coding.values import values_in_bytes
 from flwr_robustcomp.compressors.payload import Payload, working_dtype
 
-__all__ = ["Columns", "Signs", "column_blocks"]
+__all__ = ["Columns", "Signs", "column_blocks", "decoded_rows"]
 
 _BLOCK_BYTES = 32 << 20  # of a block of columns, of which a rule makes another of the same size
 
@@ -131,6 +132,18 @@ def column_blocks(
                     file.seek((i * size + start) * dtype.itemsize)
                     file.readinto(cast("memoryview", block[i].numpy()))
             yield start, block
+
+
+def decoded_rows(decode: Callable[[Payload], Tensor], payloads: Sequence[Payload]) -> list[npt.NDArray[np.floating]]:
+    """Return m decoded vectors in working precision. Beyond 32 MiB they are views of a temporary file, if it has room."""
+    dtype = working_dtype(payloads[0].dtype)
+    size = len(payloads) * payloads[0].size * dtype.itemsize
+    if size > _BLOCK_BYTES:
+        with _spooled((decode(payload).to(dtype) for payload in payloads), size) as file:
+            if file is not None:
+                mapped = mmap.mmap(file.fileno(), size, access=mmap.ACCESS_READ)
+                return list(np.frombuffer(mapped, f"f{dtype.itemsize}").reshape(len(payloads), -1))
+    return [decode(payload).to(dtype).numpy() for payload in payloads]
 
 
 @contextlib.contextmanager

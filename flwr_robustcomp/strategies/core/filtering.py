@@ -1,8 +1,7 @@
-"""The stages of a round's defence: weights, length screen, filter chain, and the rule's preconditions."""
+"""What the stages are built from: weights, lengths, the chain of filters, and the rule's preconditions."""
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import math
 import statistics
@@ -15,7 +14,7 @@ import numpy as np
 from flwr_robustcomp._internal.user_files import MAX_NESTING
 from flwr_robustcomp.component import resolve
 from flwr_robustcomp.errors import ConfigurationError, printable, require
-from flwr_robustcomp.filters import FILTERS, Filter, Matrix, OverTime, Vectors, chain_rows
+from flwr_robustcomp.filters import FILTERS, Filter, Matrix, OverTime, Vectors
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.filters.chains import Walk, walk
 from flwr_robustcomp.filters.length import length_limit, overlong
@@ -25,6 +24,7 @@ from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.packing import Packing
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.rules import Rule
+from flwr_robustcomp.strategies.core.budget import FEWEST_DEFENDED, Budget
 from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.report import Verdict
@@ -43,6 +43,8 @@ __all__ = [
     "filtered",
     "longest_left",
     "named_filters",
+    "run_filters",
+    "split_filters",
     "stopped_by_length",
     "verdicts",
 ]
@@ -172,28 +174,13 @@ class WeightedUpdates:
         return vectors if self.weights is None else vectors.scaled(1 / self.scales)
 
 
-FEWEST_DEFENDED = 3
-"""The fewest nodes among which the honest ones outnumber a Byzantine one."""
+def run_filters(filters: Sequence[Filter], vectors: Vectors, budget: Budget, asked: int) -> tuple[Walk, str | None]:
+    """Walk the chain once; return what it leaves, and a description of any trims that had to be reduced.
 
-
-def filtered(filters: Sequence[Filter], vectors: Vectors, round_: Round, stopped: int) -> tuple[Matrix, str | None]:
-    """Return what `apply_filters` does, with the coefficients alone, shape (k, m)."""
-    result, weakened = apply_filters(filters, vectors, round_, stopped, len(round_) + round_.missing + len(round_.rejected))
-    return result.rows, weakened
-
-
-def apply_filters(
-    filters: Sequence[Filter], vectors: Vectors, round_: Round, stopped: int, asked: int
-) -> tuple[Walk, str | None]:
-    """Return what filters leave, and a description of any trims that had to be reduced.
-
-    Where they have too few, faulty replies spend the trim. Where that is not enough, shares fit what is left, as long as one of
-    the filters still works against somebody. A count is a number of nodes that somebody fears, and more replies are asked for
-    it. But where enough came, and an earlier filter has left too few of them, it fits as well: otherwise whoever can make that
-    filter drop many could hold up the run.
-
-    Byzantine nodes are never late, so with nodes missing one filter must still work against all that were expected. Only a
-    round of at most three nodes goes on with no filter at work: it has no reply to spare.
+    A filter that is left with too few updates works for a smaller trim. Faulty replies pay for that first. Beyond them, a
+    fractional trim is reduced as long as one filter still works against somebody, or against everybody if nodes are late.
+    An integer trim is reduced only if enough updates came and an earlier filter left too few. Otherwise whoever can make that
+    filter drop many could hold up the run. A round of at most three nodes has no reply to spare, and goes on undefended.
 
     Parameters
     ----------
@@ -201,35 +188,46 @@ def apply_filters(
         With the trims of the configuration.
     vectors : Vectors
         m of them.
-    round_ : Round
-        All that was accepted.
-    stopped : int
-        How many of it a screen has dropped already.
+    budget : Budget
+        What the screens have left.
     asked : int
         How many nodes were asked and did not abstain.
 
     Raises
     ------
     ConfigurationError
-        If the filters need more than came.
+        If the filters need more updates than came.
     """
-    count, strict = len(round_), [False] * len(filters)
-
-    def spent(*, short: bool) -> list[Filter]:
-        trims = [trim_of(round_.left_to_trim(stage.trim, short=short), count) for stage in filters]
-        return [replace(stage, trim=max(0, trim - stopped)) for stage, trim in zip(filters, trims, strict=True)]
-
-    for short in (False, True):
-        with contextlib.suppress(ConfigurationError):
-            return walk(spent(short=short), vectors, strict), None
-    wanted = spent(short=True)
-    enough = _work_on(wanted, len(vectors))
-    result = walk(wanted, vectors, [enough or isinstance(filter_.trim, float) for filter_ in filters])
-    pairs = list(zip(result.filters, wanted, strict=True))
-    defended = any(used.trim and (enough or not round_.missing or used == full) for used, full in pairs)
+    full, charged = ([replace(stage, trim=budget.left(stage.trim, scarce=s)) for stage in filters] for s in (False, True))
+    wanted = full if full == charged or _are_enough(len(vectors), full) else charged
+    result = walk(wanted, vectors, [True] * len(filters))
+    if not result.needs:
+        return result, None
+    enough, pairs = _are_enough(len(vectors), wanted), list(zip(result.filters, wanted, strict=True))
+    if not enough and (counts := [need for i, need in result.needs.items() if isinstance(filters[i].trim, int)]):
+        raise ConfigurationError(counts[0])
+    defended = any(used.trim and (enough or not budget.missing or used == stage) for used, stage in pairs)
     if not defended and asked > FEWEST_DEFENDED:
-        return walk(wanted, vectors, strict), None  # raises, with what the filters need
-    return result, ", ".join(f"{used.name} for {used.trim} of {full.trim}" for used, full in pairs if used != full)
+        raise ConfigurationError(next(iter(result.needs.values())))
+    return result, ", ".join(f"{used.name} for {used.trim} of {stage.trim}" for used, stage in pairs if used != stage)
+
+
+def _are_enough(m: int, filters: Sequence[Filter]) -> bool:
+    """Whether filters can work on m updates of which none stands out."""
+    return not walk(filters, specimen(m), [True] * len(filters)).needs
+
+
+def apply_filters(
+    filters: Sequence[Filter], vectors: Vectors, round_: Round, stopped: int, asked: int
+) -> tuple[Walk, str | None]:
+    """Return `run_filters` for a round of which a screen has ``stopped`` some updates."""
+    return run_filters(filters, vectors, round_.budget.charged(stopped), asked)
+
+
+def filtered(filters: Sequence[Filter], vectors: Vectors, round_: Round, stopped: int) -> tuple[Matrix, str | None]:
+    """Return what `apply_filters` does, with the coefficients alone, shape (k, m)."""
+    result, weakened = apply_filters(filters, vectors, round_, stopped, len(round_) + round_.missing + len(round_.rejected))
+    return result.rows, weakened
 
 
 def distances(vectors: Vectors, survived: Matrix) -> Matrix | None:
@@ -253,20 +251,13 @@ def verdicts(
     }
 
 
-def _work_on(filters: Sequence[Filter], m: int) -> bool:
-    """Whether filters can work on m updates of which none stands out."""
-    with contextlib.suppress(ConfigurationError):
-        chain_rows(filters, specimen(m))
-        return True
-    return False
-
-
 def named_filters(filters: str | Filter | Sequence[Filter | str], trim: int | float) -> tuple[Filter, ...]:
     """Return the filters that a configuration names, joined by ``+`` or one by one; those without a trim get this one."""
-    return tuple(_filter(stage, trim) for stage in _named(filters))
+    return tuple(_filter(stage, trim) for stage in split_filters(filters))
 
 
-def _named(filters: str | Filter | Sequence[Filter | str]) -> Sequence[Filter | str]:
+def split_filters(filters: str | Filter | Sequence[Filter | str]) -> Sequence[Filter | str]:
+    """Return the members of a configured chain."""
     if isinstance(filters, str):
         return [name.strip() for name in filters.split("+")] if filters else []
     if isinstance(filters, Filter):

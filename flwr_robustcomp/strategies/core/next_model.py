@@ -226,6 +226,8 @@ def next_model(
     arrays: dict[str, Array] = {name: wire.to_array(tensor) for name, tensor in aside.items()}
     distances: list[float] = []
     parts = parts_of(spans, layout.compressed, whole=radius is not None)
+    if radius is None and not isinstance(step, PackedSum):  # no need for a second whole vector
+        parts = [Part(0, slot.start, slot.stop, (), (slot,)) for slot in layout.compressed]
     # Memory from numpy, which asks the system for huge pages: faults of small ones would take longer than the sum.
     size = max(part.stop - part.start for part in parts)
     room = torch.from_numpy(np.empty(size, f"f{layout.working_dtype.itemsize}"))

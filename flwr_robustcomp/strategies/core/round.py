@@ -13,13 +13,14 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp._compat.renamed import renamed_field
+from flwr_robustcomp.compressors.by_array import array_norms
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters import Matrix, VectorSpread
-from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.packing import Packing
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.packing.spans import Span, decompress_spans
 from flwr_robustcomp.rules import Rule
+from flwr_robustcomp.strategies.core.budget import Budget
 from flwr_robustcomp.strategies.core.next_model import PackedSum
 from flwr_robustcomp.strategies.core.sketch import Runs
 from flwr_robustcomp.strategies.policy import Policy
@@ -59,6 +60,8 @@ class Round:
         How many nodes were asked and not waited for (`Arrivals`).
     known_norms : mapping of float to mapping of int to float
         Norms that were computed as the updates came: by order, then by node id.
+    absent : int
+        How many other nodes sent no update and no garbage: they abstained, failed, or were given up on.
 
     Examples
     --------
@@ -83,6 +86,7 @@ class Round:
     left_out: int = 0
     missing: int = 0
     known_norms: Mapping[float, Mapping[int, float]] = field(default_factory=dict)
+    absent: int = 0
 
     def __len__(self) -> int:
         return len(self.updates)
@@ -96,9 +100,14 @@ class Round:
         """Return the same round without the updates of some nodes."""
         return replace(self, updates=[update for update in self.updates if update.node_id not in nodes])
 
+    @property
+    def budget(self) -> Budget:
+        """How many of the updates may be Byzantine."""
+        return Budget(len(self), self.missing, self.absent, self.left_out, self.rejected, self.policy)
+
     def counted(self, trim: int | float) -> int | float:
-        """Return a trim; where nodes are missing, a share counts over all nodes, as attackers are never late."""
-        return trim_of(trim, len(self) + self.missing) if self.missing else trim
+        """Return a trim; a fraction also applies to the nodes that sent no update (`Budget.counted`)."""
+        return self.budget.counted(trim)
 
     def to_trim(self, trim: int | float) -> int:
         """Return how many updates a trim stands for, as the policy counts (`Policy.to_trim`)."""
@@ -129,6 +138,30 @@ class Round:
             else sort_norm(list(zip(compressors, update.payloads, strict=True)), order, update.reported_norm)
             for update in self.updates
         ]
+
+    @property
+    def arrays_by_span(self) -> list[slice]:
+        """The places of each span's arrays in ``layout.compressed``."""
+        whole = self.spans[0].name is None
+        return [slice(None)] if whole else [slice(i, i + 1) for i in range(len(self.spans))]
+
+    def array_norms(self) -> Matrix:
+        """Return the l2 norm of each array of each update, shape (m, arrays), float64; not to be written to."""
+        return self._array_norms
+
+    @functools.cached_property
+    def _array_norms(self) -> Matrix:
+        spans = [
+            (span.compressor, self.layout.shapes[arrays]) for span, arrays in zip(self.spans, self.arrays_by_span, strict=True)
+        ]
+        return np.array(
+            [
+                np.concatenate(
+                    [array_norms(q, payload, shapes) for (q, shapes), payload in zip(spans, update.payloads, strict=True)]
+                )
+                for update in self.updates
+            ]
+        )
 
     def gram(self, runs: Sequence[Runs | None] | None = None) -> Matrix:
         """Return the inner products of the updates, shape (m, m), float64, from the packed form.

@@ -69,6 +69,7 @@ class RunHistory:
         self.ledger = Ledger(self.policy)
         self.reports: list[RoundReport] = []
         self.left_out = 0
+        self.resting = 0  # nodes that the round leaves out because they kept failing
         self.sampling_seed: int | None = None
         self.metric_names = MetricNames()
         self.roster: Roster | None = None
@@ -125,7 +126,7 @@ class RunHistory:
             quorum = Need(f"policy.quorum = {self.policy.quorum}", self._check_quorum)
             messages = ask_enough(draw, (need, quorum), view, sampling)
         if len({message.metadata.dst_node_id for message in messages}) < len(list(view.get_node_ids())):
-            self.left_out = 0  # a trim is about the nodes that are asked: those left out count only where all others are
+            self.left_out = self.resting = 0  # those left out count only where all others are asked
         return messages
 
     def _draw(self, server_round: int, sample: Callable[[Grid], Iterable[Message]], view: Grid) -> list[Message]:
@@ -164,6 +165,7 @@ class RunHistory:
             self._connected = len(connected)  # nodes register while sampling waits
             sampled = self.ledger.available(server_round, connected, needed)
             self.left_out = self.ledger.garbage_senders(set(connected) - set(sampled))
+            self.resting = len(connected) - len(sampled) - self.left_out
             return sampled
 
         return SamplingView(grid, available)

@@ -1,0 +1,131 @@
+"""Many `Coded` vectors on the model's own coordinates, a few blocks at a time, so that none of them becomes dense."""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Callable, Container, Iterator, Sequence
+from itertools import groupby
+from operator import attrgetter
+from typing import NamedTuple
+
+import numpy as np
+
+from flwr_robustcomp import kernels
+from flwr_robustcomp.compressors.arraywise.blocks import WORD, Piece
+from flwr_robustcomp.compressors.arraywise.form import Coded, Form
+from flwr_robustcomp.compressors.arraywise.planes import Doubles, Planes
+from flwr_robustcomp.compressors.coding.masks import Floats, Integers, Mask
+from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, unrotate
+from flwr_robustcomp.randomness import signs_seed
+
+__all__ = ["Window", "windows"]
+
+_ENTRIES = 1 << 18
+"""Of a window: 1 MiB in single precision, which stays in a core's cache."""
+
+
+class Window(NamedTuple):
+    """Neighbouring coordinates of one array, in m vectors.
+
+    Attributes
+    ----------
+    array : int
+        The array's number.
+    coordinates : slice
+        Their place in the flat vector.
+    values : numpy.ndarray, shape (m, n)
+        Contiguous, and valid until the next window. As in a packed sum, a row that any vector touches has the rounding errors
+        of all.
+    rare : numpy.ndarray of bool, shape (n,)
+        The coordinates in rows that at most half of the vectors touch.
+    """
+
+    array: int
+    coordinates: slice
+    values: Floats
+    rare: Mask
+
+
+def windows(
+    form: Form, vectors: Sequence[Coded], factors: Doubles, dtype: np.dtype[np.floating], arrays: Container[int]
+) -> Iterator[Window]:
+    """Yield some arrays of vectors, in order and times factors of shape (m, arrays). What no vector touches may be skipped."""
+    blocks, m = form.blocks, len(vectors)
+    touches = np.zeros(len(blocks.rows), np.int64)
+    for vector in vectors:
+        touches += 1 if vector.rows is None else vector.rows
+    room = np.empty((m, max(1, _ENTRIES // (m * MAX_BLOCK)) * MAX_BLOCK), dtype)
+    pieces = {array: list(group) for array, group in groupby(blocks.pieces, attrgetter("array"))}
+    tails = np.split(np.array([vector.tails for vector in vectors], dtype), np.cumsum(blocks.tails.lengths)[:-1], axis=1)
+    for array, (start, tail) in enumerate(zip(blocks.tails.starts.tolist(), tails, strict=True)):
+        if array not in arrays:
+            continue
+        for piece in pieces.get(array, ()):
+            yield from _of_piece(form, piece, vectors, factors[:, array], touches, room)
+        if size := tail.shape[1]:
+            values = tail * factors[:, array, None].astype(dtype)
+            yield Window(array, slice(start, start + size), values, np.zeros(size, np.bool_))
+
+
+def _of_piece(
+    form: Form, piece: Piece, vectors: Sequence[Coded], factors: Doubles, touches: Integers, room: Floats
+) -> Iterator[Window]:
+    """Yield the windows of a piece in ``room``, given how many vectors touch each row."""
+    (m, width), first = room.shape, piece.coordinates.start
+    quantised = [vector.quantised(piece) for vector in vectors]
+    exact = {i: entries for i, vector in enumerate(vectors) if (entries := vector.values(piece)) is not None}
+    silent = [i for i in range(m) if quantised[i] is None and i not in exact]
+    unpack = _unpacker(form, piece, quantised, factors, room.dtype)
+    touched, rare = _inside(form, piece, touches > 0), ~_inside(form, piece, 2 * touches > m)
+    for start in range(0, piece.size, width):
+        part = slice(start, min(start + width, piece.size))
+        if not touched[part].any():
+            continue
+        values = room.reshape(-1)[: m * (part.stop - start)].reshape(m, -1)
+        unpack(values, start)
+        for i, entries in exact.items():
+            np.multiply(entries[part], room.dtype.type(factors[i]), out=values[i])
+        if silent:
+            values[silent] = 0
+        if not touched[part].all():
+            values *= touched[part]
+        yield Window(piece.array, slice(first + start, first + part.stop), values, rare[part])
+
+
+def _inside(form: Form, piece: Piece, rows: Mask) -> Mask:
+    """Return which coordinates of a piece lie in these rows."""
+    inside, outside = np.ones(piece.size, np.bool_), form.blocks.untouched_in(piece, rows)
+    for start, length in zip(outside.starts.tolist(), outside.lengths.tolist(), strict=True):
+        inside[start : start + length] = False
+    return inside
+
+
+def _unpacker(
+    form: Form, piece: Piece, vectors: Sequence[tuple[Planes, Doubles] | None], factors: Doubles, dtype: np.dtype[np.floating]
+) -> Callable[[Floats, int], None]:
+    """Return a function that decodes the quantised vectors of a piece into their rows, from a multiple of `MAX_BLOCK` on."""
+    planes, scales = {}, np.zeros((len(vectors), len(piece.sizes)), dtype)
+    for i, vector in enumerate(vectors):
+        if vector is not None:
+            planes[i], scales[i] = vector[0], factors[i] * vector[1]
+    kernel, seed = kernels.kernel(f"unpack_planes_f{8 * dtype.itemsize}"), signs_seed(form.seed, form.round_)
+    pointers = (ctypes.c_void_p * (len(vectors) * form.bits))()
+    for i, rows in planes.items():
+        first = kernels.address(rows[0])
+        pointers[i * form.bits : (i + 1) * form.bits] = [first + k * rows.strides[0] for k in range(form.bits)]
+
+    def unpack(out: Floats, start: int) -> None:
+        m, n = out.shape
+        if kernel is not None:
+            places = (kernels.address(out), pointers, kernels.address(scales))
+            kernel(*places, m, form.bits, scales.shape[1], start, n, piece.first_sign, seed)
+            return
+        for i, rows in planes.items():
+            words = np.ascontiguousarray(rows[:, start // WORD : (start + n) // WORD])
+            bits = np.unpackbits(words.view(np.uint8), axis=1, bitorder="little")
+            out[i] = sum(plane << k + 1 for k, plane in enumerate(bits))
+            out[i] -= 2**form.bits - 1
+            block_scales = scales[i, start // MAX_BLOCK :]
+            unrotate(out[i], form.seed, form.round_, first=piece.first_sign + start, factors=block_scales, out=out[i])
+
+    return unpack

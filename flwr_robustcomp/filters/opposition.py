@@ -1,0 +1,71 @@
+"""The opposition filter: drop a node that keeps pulling against the others."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import ClassVar
+
+import numpy as np
+
+from flwr_robustcomp.errors import require
+from flwr_robustcomp.filters.base import Filter, all_but
+from flwr_robustcomp.filters.vectors import Matrix, Vectors
+
+__all__ = ["Opposition"]
+
+
+_MIRROR = 0.2
+"""How much of the typical agreement a node must reverse. A site with data of its own is nearer to zero than an attacker."""
+
+
+@dataclass(frozen=True)
+class Opposition(Filter):
+    """Drop the nodes whose agreement with the majority is negative, and far below everybody else's.
+
+    Parameters
+    ----------
+    trim : int or float
+        t, the number of Byzantine vectors to expect: the most that is dropped.
+    deviations : float
+        How far below the median of the m - t most agreeing nodes, in their standard deviations.
+
+    Notes
+    -----
+    A node's agreement is its mean cosine with the majority, averaged over the last rounds (`Vectors.agreement`). In a deep
+    model honest cosines are small, so that no eigenvalue shows a single attacker. But they are very much alike, and whoever
+    goes uphill has the opposite sign. It bounds no length.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> from flwr_robustcomp.filters import Beside, Opposition, Vectors, chain
+    >>> beside = Beside(agreement=lambda: np.array([0.04, 0.05, 0.04, 0.05, -0.04]))
+    >>> chain([Opposition(trim=1)], Vectors.of_gram(np.eye(5), beside))
+    array([0.25, 0.25, 0.25, 0.25, 0.  ])
+    """
+
+    deviations: float = 3.0
+
+    name: ClassVar[str] = "opposition"
+    spends: ClassVar[bool] = True
+    shares: ClassVar[bool] = True
+    looks_at: ClassVar[tuple[str, ...]] = ("agreement",)
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        require(0 < self.deviations < math.inf, "deviations", self.deviations, "positive and finite")
+
+    def left(self, m: int, trim: int) -> int:
+        """Return m - t."""
+        return m - trim
+
+    def combine(self, vectors: Vectors, trim: int) -> Matrix:
+        """Drop those that agree least."""
+        return all_but(vectors, self.excess(vectors.agreement, trim, vectors.dimension) if trim else None, trim)
+
+    def excess(self, agreement: Matrix, trim: int, dimension: float) -> Matrix:
+        """Return how far each node's agreement lies below the limit, shape (m,); positive for those that oppose."""
+        majority = np.sort(agreement)[trim:]
+        typical, spread = float(np.median(majority)), max(float(majority.std()), dimension**-0.5)
+        return np.asarray(min(-_MIRROR * abs(typical), typical - self.deviations * spread) - agreement)

@@ -1,0 +1,117 @@
+"""The default defence over several rounds: single attackers, absent nodes, sampling and checkpoints."""
+
+import numpy as np
+import pytest
+from flwr.app import ConfigRecord
+
+from flwr_robustcomp import Checkpointed, Settings, configured_mod
+from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.simulations import Scenario, run_scenario
+from flwr_robustcomp.strategies.defence.agreement import RECORD, Agreement
+from flwr_robustcomp.strategies.robust_compressed import RECIPE
+from tests.support.federation import Federation, noise
+
+
+def drifting(attackers, factor=-1.0, signal=0.25):
+    """Nearly orthogonal steps with a small common part, which attackers reverse."""
+
+    def fit(model, node, round_):
+        return {"w": model["w"] + np.float32(factor if node < attackers else 1) * (signal + noise(node, round_))}
+
+    return fit
+
+
+def dropped(federation):
+    return [sorted(federation.grid.partition_of[node] for node in report.trimmed) for report in federation.strategy.reports]
+
+
+@pytest.mark.parametrize("table", [{}, {"compressor": "identity"}, {"strategy.weighting": "examples"}], ids=str)
+@pytest.mark.parametrize(("nodes", "attackers"), [(3, 1), (5, 1), (10, 2), (5, 0), (3, 0)])
+def test_a_node_that_opposes_nearly_orthogonal_ones_is_dropped_and_nobody_else(nodes, attackers, table):
+    federation = Federation(drifting(attackers), nodes=nodes, **table)
+    federation.run()
+    assert dropped(federation) == [list(range(attackers))] * 4 and not federation.faults
+    report = federation.strategy.reports[-1]
+    assert all(report.filtered[node].filter == "opposition" for node in report.trimmed) and not report.weakened
+
+
+def test_sampled_attackers_are_dropped_and_the_history_stays_small():
+    federation = Federation(drifting(4), nodes=100)
+    federation.run(rounds=30, fraction_train=0.05)
+    sampled = [sorted(node for kind, t, node in federation.wire if t == round_ and node < 4) for round_ in range(1, 31)]
+    assert any(sampled) and all(out == there for out, there in zip(dropped(federation), sampled, strict=True) if len(there) < 2)
+    assert len(Agreement.restored(federation.strategy.state()).nodes) < 80
+
+
+def test_a_site_whose_data_are_unrelated_to_the_others_stays():
+    federation = Federation(lambda model, node, round_: drifting(0, signal=0.3 * bool(node))(model, node, round_))
+    federation.run()
+    assert not any(dropped(federation))
+
+
+@pytest.mark.parametrize("how", ["abstain", "fail"])
+@pytest.mark.parametrize("absent", [3, 5, 6])
+def test_absent_nodes_do_not_lower_the_trim_or_the_report_says_so(how, absent):
+    def mod(message, context, call_next):
+        reply = configured_mod(message, context, call_next)
+        if context.node_config["partition-id"] >= 10 - absent:
+            if how == "fail":
+                raise RuntimeError("out of memory")
+            reply.content["metrics"]["num-examples"] = 0
+        return reply
+
+    federation = Federation(drifting(2, factor=-4, signal=3.0), nodes=10, mod=mod)
+    final = federation.run(rounds=6)  # failing nodes are in quarantine after three rounds
+    if absent == 6:
+        assert all("trim 1 of 2" in report.weakened for report in federation.strategy.reports)
+    else:
+        assert dropped(federation) == [[0, 1]] * 6 and final["w"].mean() > 15
+
+
+def test_a_checkpoint_keeps_who_has_opposed(tmp_path):
+    def reformed(model, node, round_):
+        return drifting(1, factor=-1 if round_ < 4 else 0.01, signal=0.25 * (round_ < 4 or node > 0))(model, node, round_)
+
+    for rounds in (3, 4):
+        (federation := Federation(reformed)).run(rounds=rounds, wrap=lambda strategy: Checkpointed(strategy, tmp_path))
+    assert dropped(federation)[-1] == [0]
+
+
+@pytest.mark.parametrize(("first", "later", "drops"), [(0.3, -0.4, False), (0.3, -2.0, True), (1.0, -0.4, True)])
+def test_an_unusual_site_may_come_to_oppose_a_little_and_an_ordinary_one_not_suddenly(first, later, drops):
+    def fit(model, node, round_):
+        return drifting(0, signal=0.4 * (1 if node else first if round_ < 4 else later))(model, node, round_)
+
+    (federation := Federation(fit)).run(rounds=10)
+    assert dropped(federation)[-3:] == [[0] * drops] * 3
+
+
+def test_a_second_training_forgets_who_has_opposed():
+    first, second = Federation(drifting(1)), Federation(lambda m, node, t: drifting(0, signal=0.25 * bool(node))(m, node, t))
+    first.run()
+    second.run(strategy=first.strategy, rounds=1)
+    assert not first.strategy.reports[-1].trimmed
+
+
+def test_a_checkpoint_from_before_this_default_goes_on_with_its_filters(tmp_path):
+    for rounds, table in ((2, {"strategy.filters": RECIPE}), (3, {}), (4, {})):
+        final = Federation(drifting(1), **table).run(rounds=rounds, wrap=lambda strategy: Checkpointed(strategy, tmp_path))
+    np.testing.assert_array_equal(final["w"], Federation(drifting(1), **{"strategy.filters": RECIPE}).run()["w"])
+
+
+@pytest.mark.parametrize("text", ["", '{"nodes": {"1": [NaN, 1, true]}}', '{"nodes": {"1": [0, -1, true]}}'])
+def test_a_damaged_history_is_refused(text):
+    strategy = Settings().make_strategy()
+    state = strategy.state()
+    state[RECORD] = ConfigRecord({"json": text})
+    with pytest.raises(ConfigurationError, match=RECORD):
+        strategy.restore(state)
+
+
+@pytest.mark.parametrize("model", ["transformer", "batch-norm-cnn"])
+def test_gradient_ascent_ruins_a_mean_of_five_and_not_the_default(model):
+    problem = {"model": model, "width": 12, "training": "local", "optimizer": "adam", "learning_rate": 0.003, "batch_size": 64}
+    base = {"nodes": 5, "rounds": 5, "problem": {"name": "classification", "eval_examples": 300, **problem}}
+    base |= {"compressor": "arraywise", "byzantine": 1, "attack": {"name": "gradient-ascent", "factor": 1.4}}
+    ours, mean = (run_scenario(Scenario.parse(base | {"strategy": name}))[-1] for name in ("robust-compressed", "fed-avg"))
+    assert ours["accuracy"] > mean["accuracy"] + 0.05

@@ -1,0 +1,184 @@
+"""The default defence bounds each array and each coordinate, in whatever form an attacker sends its update."""
+
+import tracemalloc
+
+import numpy as np
+import pytest
+import torch
+
+from flwr_robustcomp import Arraywise, Drive, Identity, RobustCompressed, kernels, wire
+from flwr_robustcomp.compressors.by_array import DOUBLINGS, Clipping, PackedArrays
+from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.packing.layout import Layout
+from flwr_robustcomp.strategies.defence.clipping import ArrayClipping, CoordinateClipping
+from tests.strategies.rounds import SAMPLING, answer, ask, moved
+from tests.support.effort import effort
+
+SHAPES = {"conv": (72, 200), "bias": (7,), "mask": (40, 40), "head": (9, 130)}
+MODEL = {name: torch.zeros(shape) for name, shape in SHAPES.items()}
+LAYOUT = Layout.of(MODEL)
+PLACES = {slot.name: slice(slot.start, slot.stop) for slot in LAYOUT.compressed}
+FORMS = ("arraywise", "exact", "drive", "identity", "per array")
+
+
+def honest(rng):
+    x = rng.standard_normal(LAYOUT.dim) + 0.3
+    x[PLACES["conv"]] *= 100
+    x[PLACES["mask"]] = 0
+    return x
+
+
+def play(rows, form="arraywise", attackers=0, **options):
+    """Return the strategy, its step, and the decoded updates. The first nodes use the form, if their server reads another."""
+    ours, granularity = Identity() if form == "identity" else Arraywise(), "array" if form == "per array" else "model"
+    strategy = RobustCompressed(compressor=ours, granularity=granularity, **options, **SAMPLING)
+    theirs = {"exact": Arraywise().sparing(range(len(SHAPES))), "drive": Drive()}.get(form, ours)
+    replies = [
+        answer(message, torch.tensor(x).float(), theirs if i < attackers else ours, model=MODEL, granularity=granularity)
+        for i, (message, x) in enumerate(zip(ask(strategy, len(rows), MODEL), rows, strict=True))
+    ]
+    packed = [map(wire.unpack_trusted, reply.content["arrays"].values(), [LAYOUT.shapes] * 4) for reply in replies[attackers:]]
+    decoded = np.array([torch.cat([q.decode(payload) for q, payload in arrays]) for arrays in packed])
+    step = moved(strategy, replies, MODEL).numpy()
+    assert not strategy.reports[-1].rejected
+    return strategy, step, decoded
+
+
+@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("seed", range(effort(12, 400)))
+def test_no_array_and_no_coordinate_moves_much_further_than_an_honest_node_moves_it(form, seed):
+    rng = np.random.default_rng(seed)
+    m = int(rng.choice([3, 4, 5, 7, 10, 16]))
+    trim = -(-m // 5)
+    rows = [honest(rng) for _ in range(m)]
+    for x in rows[:trim]:  # move a share of the length to one array, or to few of its weights
+        place, length = PLACES[rng.choice(list(SHAPES))], np.linalg.norm(x) * rng.choice([0.03, 0.3, 0.6, 4])
+        aimed = rng.choice(np.arange(place.start, place.stop), rng.choice([1, 5, 5000]))
+        x[aimed] = length / np.sqrt(np.unique(aimed).size)
+    _, step, decoded = play(rows, form, trim)
+    for place in PLACES.values():
+        assert np.linalg.norm(step[place]) <= ArrayClipping.margins[1] * np.linalg.norm(decoded[:, place], axis=1).max()
+    common = 2 * np.count_nonzero(decoded, axis=0) > m
+    assert (abs(step) <= 1.0001 * CoordinateClipping.widest * 2**DOUBLINGS * abs(decoded).max(axis=0))[common].all()
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_one_node_of_five_gains_nothing_by_aiming_an_arrays_length_at_one_weight(form):
+    rng = np.random.default_rng(0)
+    rows, first = [honest(rng) for _ in range(5)], PLACES["head"].start
+    rows[0][first] = 30
+    _, step, decoded = play(rows, form, 1)
+    assert abs(step[first]) <= abs(decoded[:, first]).max()
+
+
+@pytest.mark.parametrize(("name", "stage"), [("bias", "array-clipping"), ("conv", "coordinate-clipping")])
+def test_the_report_and_the_log_name_the_stage_the_node_and_the_array(name, stage, caplog):
+    rng = np.random.default_rng(0)
+    rows = [honest(rng) for _ in range(5)]
+    rows[0][PLACES[name]] = 0
+    rows[0][PLACES[name]][:3] = 6000 if name == "conv" else 100
+    with caplog.at_level("INFO", logger="flwr"):
+        strategy, _, _ = play(rows, "identity")
+    verdict = strategy.reports[-1].filtered[1000]
+    assert (verdict.filter, verdict.array) == (stage, name) and 0 < verdict.share < 1
+    assert f"1000 {verdict}" in caplog.text and repr(name) in str(verdict)
+
+
+def test_an_update_with_its_length_in_another_array_is_dropped():
+    rng = np.random.default_rng(0)
+    rows = [honest(rng) for _ in range(5)]
+    rows[0][PLACES["conv"]] /= 2
+    rows[0][PLACES["head"]] *= 300
+    rows[1][PLACES["conv"]] = 0  # freezing a layer is no excess
+    report = play(rows)[0].reports[-1]
+    assert list(report.trimmed) == [1000] and (report.filtered[1000].filter, report.filtered[1000].array) == ("profile", "head")
+
+
+@pytest.mark.parametrize("trusted", [False, True])
+def test_an_array_that_one_site_trains_needs_trust_or_gets_a_warning(trusted, caplog):
+    rng = np.random.default_rng(0)
+    rows = [honest(rng) for _ in range(5)]
+    rows[0][PLACES["mask"]] = 5.0
+    _, step, _ = play(rows, "identity", roster={1000: {"trusted": trusted, "name": "Oslo"}})
+    np.testing.assert_allclose(step[PLACES["mask"]], float(trusted), rtol=1e-6)
+    warnings = [record.getMessage() for record in caplog.records if "'mask'" in record.getMessage() and record.levelno > 20]
+    assert len(warnings) == (not trusted) and all("Oslo" in warning for warning in warnings)
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_a_row_that_one_node_touches_trains(form):
+    rng = np.random.default_rng(0)
+    rows = [honest(rng) for _ in range(5)]
+    for node, x in enumerate(rows):
+        x[PLACES["mask"]].reshape(40, 40)[[node, 39]] = 1.0
+    table = play(rows, form)[1][PLACES["mask"]].reshape(40, 40)
+    np.testing.assert_allclose(table[:5].mean(axis=1), 0.2, atol=0.05)
+    assert not table[5:39].any()
+
+
+def test_large_values_that_most_nodes_have_somewhere_are_honest_signal():
+    rows = 0.15 + 0.02 * np.random.default_rng(0).standard_normal((5, LAYOUT.dim))
+    for node, x in enumerate(rows):
+        x[node::5] = 1.0
+    assert play(rows, "identity")[1][PLACES["conv"]].mean() > 0.9 * rows.mean()
+
+
+@pytest.mark.parametrize("bits", [1, 2, 3, 4])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
+def test_every_kernel_gives_the_clipped_sum_of_the_decoded_vectors(bits, dtype):
+    rng, shapes = np.random.default_rng(bits), ((70, 4001), (5,), (30, 50))
+    q, d = Arraywise(bits).for_shapes(shapes).for_round(3), 70 * 4001 + 1505
+    payloads = [(q.sparing([2]) if i else q).compress(torch.from_numpy(rng.standard_t(5, d)).to(dtype)) for i in range(7)]
+    factors, weights, spared = rng.uniform(0.5, 1, (7, 3)), rng.uniform(0, 1, 7), np.arange(7) == 2
+    rows = np.array([q.decode(payload).double() for payload in payloads]) * np.repeat(factors, [70 * 4001, 5, 1500], axis=1)
+    low, high = np.sort(rows, axis=0)[[2, -3]]
+    room = np.where(spared[:, None], np.inf, 0.5 * np.maximum(abs(low), abs(high)))
+    results = []
+    for target in kernels.available():
+        with kernels.using(target):
+            out = torch.zeros(d, dtype=torch.promote_types(dtype, torch.float32))
+            shares = PackedArrays(q, payloads, shapes).write_clipped(out, factors, weights, spared, Clipping(2, 1.5, 1.0))
+        results.append((out.numpy().tobytes(), shares.tobytes()))
+    assert len(set(results)) == 1
+    wrong = ~np.isclose(
+        out,
+        weights @ np.clip(rows, np.minimum(low - room, 0), np.maximum(high + room, 0)),
+        atol=0.2 if dtype == torch.bfloat16 else 1e-4,
+    )
+    assert wrong.mean() < 1e-4  # a decoded value can be exactly zero, which counts as untouched
+
+
+def test_clipping_coordinates_makes_no_reply_dense():
+    q, d = Arraywise().for_shapes([(1000, 2000)]), 2_000_000
+    packed, out = PackedArrays(q, [q.compress(torch.randn(d))] * 8, q.shapes), torch.zeros(d)
+    tracemalloc.start()
+    try:
+        packed.write_clipped(out, np.ones((8, 1)), np.ones(8), np.zeros(8, bool), Clipping(2, 2.0, 1.0))
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert out.any() and peak < 4 * d * (2 if kernels.in_use() == kernels.NUMPY else 0.5)
+
+
+@pytest.mark.parametrize(
+    ("options", "field"),
+    [
+        ({"filters": "array-clipping+spectral"}, "filters"),
+        ({"filters": "coordinate-clipping+array-clipping"}, "filters"),
+        ({"filters": "array-clipping", "rule": "median"}, "rule"),
+    ],
+)
+def test_clipping_must_end_a_chain_and_needs_the_mean(options, field):
+    with pytest.raises(ConfigurationError, match=f"^{field} must be"):
+        RobustCompressed(compressor=Arraywise(), **options)
+
+
+def test_clipping_by_array_alone_equals_the_dense_computation():
+    rng = np.random.default_rng(0)
+    rows = [honest(rng) for _ in range(5)]
+    rows[0][PLACES["head"]] *= 10
+    for form in ("arraywise", "identity"):
+        _, step, decoded = play(rows, form, filters="array-clipping")
+        head = decoded[:, PLACES["head"]]
+        norms = np.linalg.norm(head, axis=1)
+        np.testing.assert_allclose(step[PLACES["head"]], np.minimum(1, 1.1 * np.sort(norms)[-2] / norms) @ head / 5, atol=1e-4)
