@@ -20,7 +20,7 @@ from flwr_robustcomp.settings import Settings
 from flwr_robustcomp.strategies import Arrivals, Policy, RobustCompressed
 from flwr_robustcomp.strategies.flower.builtin import FLOWER_STRATEGIES
 from flwr_robustcomp.strategies.registry import OURS, STEPS, settable
-from flwr_robustcomp.strategies.robust_compressed import RECIPE
+from flwr_robustcomp.strategies.robust_compressed import DEFENCE
 
 __all__ = ["TABLES", "descriptions", "written"]
 
@@ -72,7 +72,7 @@ _OTHERS = {name: cls for name, cls in OURS.items() if cls is not RobustCompresse
 
 TABLES: dict[str, tuple[tuple[str, ...], Callable[[], Rows]]] = {
     "keys": (("key", "default", "meaning"), _keys),
-    "default-strategy": (_PARAMETER, partial(_parameters, RobustCompressed, settable("robust-compressed"), filters=RECIPE)),
+    "default-strategy": (_PARAMETER, partial(_parameters, RobustCompressed, settable("robust-compressed"), filters=DEFENCE)),
     "strategies": (_NAME, partial(_members, _OTHERS, _added)),
     "flower-strategies": (("name", "parameters (default)"), _flower_strategies),
     "compressors": (_NAME, partial(_members, COMPRESSORS)),

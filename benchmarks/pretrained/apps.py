@@ -1,7 +1,8 @@
-"""The apps, their data and the recipes that both benchmarks use."""
+"""The apps, their data, and the files of results."""
 
 from __future__ import annotations
 
+import argparse
 import importlib
 import json
 import sys
@@ -12,17 +13,6 @@ from typing import Any
 from unittest import mock
 
 RESULTS = Path(__file__).parents[1] / "results"
-
-RECIPES: dict[str, dict[str, Any]] = {
-    "fedavg": {},
-    "default": {},
-}
-"""The robustcomp table of each recipe; "fedavg" is the app without the plugin."""
-
-
-def table_of(recipe: str) -> dict[str, Any]:
-    """Return a recipe as keys of a run config."""
-    return {f"robustcomp.{key}": value for key, value in RECIPES[recipe].items()}
 
 
 @dataclass(frozen=True)
@@ -39,13 +29,12 @@ class App:
         with mock.patch("sys.path", [str(self.folder), *sys.path]):
             return importlib.import_module(f"{self.package}.{name}")
 
-    def run_config(self, data: Path, recipe: str) -> dict[str, Any]:
-        """Return the app's defaults with its data set and a recipe."""
+    def run_config(self, data: Path) -> dict[str, Any]:
+        """Return the app's defaults with its data set."""
         if not (dataset := data.resolve() / self.dataset).is_dir():
             raise SystemExit(f"--data must hold the folder {self.dataset}, got {data}")
         manifest = tomllib.loads((self.folder / "pyproject.toml").read_text(encoding="utf-8"))
-        table = table_of(recipe)
-        return {**manifest["tool"]["flwr"]["app"]["config"], "data": str(dataset), "learning-rate": self.learning_rate, **table}
+        return {**manifest["tool"]["flwr"]["app"]["config"], "data": str(dataset), "learning-rate": self.learning_rate}
 
 
 _EXAMPLES = Path(__file__).parents[2] / "examples" / "pretrained"
@@ -53,6 +42,15 @@ APPS = {
     "resnet18": App(_EXAMPLES / "resnet18", "resnet_app", "fashion-mnist", 0.003),
     "minilm": App(_EXAMPLES / "minilm", "minilm_app", "banking77", 0.05),
 }
+
+
+def parse_options(benchmark: str, description: str) -> argparse.Namespace:
+    """Read the command line of a benchmark of accuracy."""
+    parser = argparse.ArgumentParser(prog=f"python -m benchmarks.pretrained.{benchmark}", description=description)
+    parser.add_argument("--data", type=Path, default=Path("data"), help="holds fashion-mnist, banking77 and shakespeare")
+    parser.add_argument("--out", type=Path, default=RESULTS / f"{benchmark}.jsonl")
+    parser.add_argument("--only", default="", help="a regular expression for APP/SERVER/ATTACK")
+    return parser.parse_args()
 
 
 def read_runs(file: Path, **fields: object) -> list[dict[str, Any]]:

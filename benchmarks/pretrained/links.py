@@ -99,7 +99,7 @@ def measure(config: dict[str, Any], recipe: str, mbit: float) -> list[dict[str, 
 
 def estimate(data: Path) -> dict[str, Any]:
     """Simulate both recipes on seed 0, as `robustcomp trial` does; return its estimate of the saving, and the accuracies."""
-    trial = plan({"path": str(APP.folder), "run_config": APP.run_config(data, "fedavg") | _SCHEDULE}, NODES, seeds=1)
+    trial = plan({"path": str(APP.folder), "run_config": APP.run_config(data) | _SCHEDULE}, NODES, seeds=1)
     scenarios = {cell.group.strategy: cell.scenario for cell in trial.suite.cells() if not cell.scenario.byzantine}
     dense, packed = (run_scenario(scenarios[label]) for label in ("your FedAvg", "default"))
     return {
@@ -137,7 +137,7 @@ def main() -> None:
     for recipe, mbit in itertools.product(("fedavg", "default"), options.mbit):
         case = {"recipe": recipe, "mbit": mbit}
         if not read_runs(options.out, **case):
-            config = APP.run_config(options.data, recipe) | _SCHEDULE | {"seed": SEED}
+            config = APP.run_config(options.data) | _SCHEDULE | {"seed": SEED}
             machine = {"machine": describe(), "load": round(os.getloadavg()[0], 1)}
             append_run(options.out, case | machine | {"rounds": measure(config, recipe, mbit)})
         show(*read_runs(options.out, **case))

@@ -65,9 +65,22 @@ def cnn(data: Path, seed: int) -> Task:
     for label in range(10):
         rows = np.flatnonzero(labels[: len(owners)] == label)
         owners[rows] = rng.choice(10, len(rows), p=rng.dirichlet([0.5] * 10))
+    shares = [np.flatnonzero(owners == node) for node in range(10)]
+    return _cnn_task(images, labels, shares, seed)
+
+
+def odd_site(data: Path, seed: int) -> Task:
+    """Fashion-MNIST on five equal nodes. The last one's images are transposed, as is a fifth of the held-out ones."""
+    images, labels = APPS["resnet18"].module("task").load_data(str(data / "fashion-mnist"), train=True)
+    images = images.clone()
+    images[4::5] = images[4::5].mT.clone()
+    return _cnn_task(images, labels, [np.arange(node, 50_000, 5) for node in range(5)], seed)
+
+
+def _cnn_task(images: Tensor, labels: Tensor, shares: list[Any], seed: int) -> Task:
     blocks = [nn.Sequential(nn.Conv2d(a, b, 3, 2, 1), nn.BatchNorm2d(b), nn.ReLU()) for a, b in ((1, 16), (16, 32), (32, 64))]
     model = nn.Sequential(*blocks, nn.Flatten(), nn.Linear(1024, 64), nn.ReLU(), nn.Linear(64, 10))
-    shares, held_out = [np.flatnonzero(owners == node) for node in range(10)], np.arange(50_000, 52_000)
+    held_out = np.arange(50_000, 52_000)
     return Task(model, lambda rows: (model(images[rows, None] / 255), labels[rows]), shares, held_out, [0.002] * 15, 5, seed)
 
 
@@ -119,4 +132,4 @@ def lora(data: Path, seed: int) -> Task:
     return Task(model, lambda rows: model([examples[row] for row in rows]), shares, order[:1000], rates, 2, seed)
 
 
-TASKS = {"lora": lora, "transformer": transformer, "cnn": cnn}
+TASKS = {"lora": lora, "transformer": transformer, "cnn": cnn, "odd-site": odd_site}

@@ -29,13 +29,16 @@ from flwr_robustcomp.flower import addressed, private_copy
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.runs.run import quiet_flower
+from flwr_robustcomp.strategies.robust_compressed import DEFENCE
 
 __all__ = ["both_ways", "client", "costly", "prepare_round", "prepare_server", "scaling", "server"]
 
 Weights = dict[str, Tensor]
 
+_PACKED_STAGES = DEFENCE.removesuffix("+coordinate-clipping")
 _STRATEGIES = {
     "default": lambda: Settings.from_run_config({}).make_strategy(),
+    "packed": lambda: Settings.from_run_config({"robustcomp.strategy.filters": _PACKED_STAGES}).make_strategy(),
     "drive": lambda: Settings.from_run_config({"robustcomp.compressor": "drive"}).make_strategy(),
     "FedAvg": FedAvg,
     "FedTrimmedAvg": FedTrimmedAvg,
@@ -51,7 +54,10 @@ def server(quick: bool) -> Section:
     tables = []
     for model, nodes in (_QUICK if quick else _FEDERATIONS).items():
         cases = {"default": {"threads": 2}, "default, one thread": {}, "drive, one thread": {"strategy": "drive"}}
-        cases |= {"FedAvg": {"strategy": "FedAvg", "threads": 2}}
+        cases |= {
+            "without coordinate-clipping": {"strategy": "packed", "threads": 2},
+            "FedAvg": {"strategy": "FedAvg", "threads": 2},
+        }
         if model.startswith("mlp"):
             cases["FedTrimmedAvg"] = {"strategy": "FedTrimmedAvg", "threads": 2}
         tables.append(_compared(f"{model}, {nodes} replies", "server", cases, model=model, nodes=nodes))

@@ -24,10 +24,13 @@ _BRANCHES = ("matrices", "vectors", "large", "small", "matching", "others")
 
 def with_former_defaults(settings: Mapping[str, Any], release: Release) -> dict[str, Any]:
     """Return the compressor and the strategy of a scenario or a run config, written out to behave as in a release."""
-    return {field: _component(settings[field], release) for field in ("compressor", "strategy") if field in settings}
+    rooted = bool(settings.get("root_samples"))
+    return {
+        field: _component(settings[field], release, rooted=rooted) for field in ("compressor", "strategy") if field in settings
+    }
 
 
-def _component(written: Any, release: Release) -> dict[str, Any]:
+def _component(written: Any, release: Release, *, rooted: bool = False) -> dict[str, Any]:
     table = dict(written) if isinstance(written, Mapping) else {"name": written}
     name = str(table.get("name"))
     nested = ("values", "vectors") if release == "0.1.0" else _BRANCHES
@@ -36,6 +39,8 @@ def _component(written: Any, release: Release) -> dict[str, Any]:
         return _FIRST.get(name, {}) | table
     if name == "drive" and table.get("rotate", True):
         return {"name": "non-zeros", "values": table}
+    if name == "robust-compressed" and not rooted:
+        table = {"filters": "loose-clipping+directions+spectral"} | table
     if name in _SCREENED and table.get("trim") in (0, "byzantine"):
         return {"length_screen": 5} | table
     return table

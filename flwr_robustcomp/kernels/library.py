@@ -31,8 +31,6 @@ VARIABLE = "ROBUSTCOMP_KERNELS"
 
 _TYPES = {"p": ctypes.c_void_p, "n": ctypes.c_size_t, "u": ctypes.c_uint64}
 _ARGUMENTS = {
-    "add_clipped_sum_f32": "ppppppppnnn",
-    "add_clipped_sum_f64": "ppppppppnnn",
     "add_entries_f32": "pppnp",
     "add_entries_f64": "pppnp",
     "add_signs_f32": "pnnpnppn",
@@ -43,6 +41,8 @@ _ARGUMENTS = {
     "add_words_f64": "pnnnppppnn",
     "any_in_runs_f32": "ppppn",
     "any_in_runs_f64": "ppppn",
+    "clipped_sum_f32": "pppnppppppnnn",
+    "clipped_sum_f64": "pppnppppppnnn",
     "copy_runs": "pppppnn",
     "count_codes": "ppnn",
     "count_levels": "ppnp",
@@ -72,8 +72,8 @@ _ARGUMENTS = {
     "squares_f32": "pppnn",
     "unpack_eden_f32": "ppnpn",
     "unpack_eden_f64": "ppnpn",
-    "unpack_planes_f32": "pppnnnnnnu",
-    "unpack_planes_f64": "pppnnnnnnu",
+    "unpack_planes_f32": "ppppnnnnnnu",
+    "unpack_planes_f64": "ppppnnnnnnu",
     "unpack_rotated_f32": "pppnnu",
     "unpack_rotated_f64": "pppnnu",
     "unpack_uints": "ppnnn",

@@ -1,4 +1,4 @@
-"""Robust aggregation in the compressed domain: a chain of filters on the inner products of packed updates."""
+"""`RobustCompressed`, the default strategy: its settings, and the stages that it runs on packed updates."""
 
 from __future__ import annotations
 
@@ -107,14 +107,14 @@ _MANY = 1000
 @renamed_method("reach", "norm_bound")
 @robust_aliases
 class RobustCompressed(CompressedStrategy):
-    """Filter packed updates by their norms and inner products, aggregate what is left, and step.
+    """Filter packed updates by their norms and inner products, clip and aggregate what is left, and step.
 
-    Nothing becomes dense: the m x m Gram matrix and the one weighted sum both come from the packed form.
+    No update becomes dense: the m x m Gram matrix comes from the packed form, and the sum decodes a few blocks at a time.
 
     Parameters
     ----------
     trim : int or float
-        How many Byzantine nodes to expect: a count, or a fraction in [0, 0.5) of the accepted replies, rounded up. With
+        How many Byzantine nodes to expect: a count, or a fraction in [0, 0.5) of the nodes that a round asks, rounded up. With
         unequal weights, t of m replies stand for t/m of the connected nodes' weight.
     roster : mapping or str or Path, optional
         ``{node_id: {"name": ..., "examples": ..., "trusted": ...}}``, each field optional, or the path of a TOML or CSV file.
@@ -124,7 +124,9 @@ class RobustCompressed(CompressedStrategy):
         "examples" uses reported sizes where the roster declares none. A Byzantine node can then take all the weight.
     filters : str or Filter or sequence of them
         Names or import paths joined by "+", or `Filter` objects, applied in order. They inherit ``trim`` unless they set it.
-        The default is `RECIPE`, or "fl-trust" with a ``root``; empty for none.
+        "array-clipping" and "coordinate-clipping" may end the chain. Empty for none. With another compressor than
+        ``arraywise`` or ``identity``, or another rule, the default is "loose-clipping+directions+spectral", and with a
+        ``root`` it is "fl-trust".
     rule : str or Rule
         How the kept updates are combined: "mean", "trimmed-mean", "median", an import path or a `Rule`.
     root : callable or TrustedRoot, optional
@@ -294,6 +296,7 @@ class RobustCompressed(CompressedStrategy):
         """Return this strategy, and all of its filters, for another number of Byzantine nodes."""
         other = super().with_trim(trim)
         other.filters = tuple(replace(stage, trim=trim) for stage in self.filters)
+        other.clipping = tuple(replace(stage, trim=trim) for stage in self.clipping)
         return other
 
     def norm_bound(self, nodes: int) -> float:

@@ -24,6 +24,11 @@ _ENTRIES = 1 << 18
 """Of a window: 1 MiB in single precision, which stays in a core's cache."""
 
 
+_SIGNS = 2 * (np.arange(256)[:, None] >> np.arange(8) & 1) - 1
+_TRANSFORMED = np.array(_SIGNS @ np.where(np.bitwise_count(np.arange(8)[:, None] & np.arange(8)) % 2, -1, 1), np.int16)
+"""For the kernel: H times the signs that the bits of each byte are, shape (256, 8)."""
+
+
 class Window(NamedTuple):
     """Neighbouring coordinates of one array, in m vectors.
 
@@ -77,9 +82,10 @@ def _of_piece(
     silent = [i for i in range(m) if quantised[i] is None and i not in exact]
     unpack = _unpacker(form, piece, quantised, factors, room.dtype)
     touched, rare = _inside(form, piece, touches > 0), ~_inside(form, piece, 2 * touches > m)
+    whole = touched.all()
     for start in range(0, piece.size, width):
         part = slice(start, min(start + width, piece.size))
-        if not touched[part].any():
+        if not (whole or touched[part].any()):
             continue
         values = room.reshape(-1)[: m * (part.stop - start)].reshape(m, -1)
         unpack(values, start)
@@ -87,7 +93,7 @@ def _of_piece(
             np.multiply(entries[part], room.dtype.type(factors[i]), out=values[i])
         if silent:
             values[silent] = 0
-        if not touched[part].all():
+        if not (whole or touched[part].all()):
             values *= touched[part]
         yield Window(piece.array, slice(first + start, first + part.stop), values, rare[part])
 
@@ -110,6 +116,7 @@ def _unpacker(
             planes[i], scales[i] = vector[0], factors[i] * vector[1]
     kernel, seed = kernels.kernel(f"unpack_planes_f{8 * dtype.itemsize}"), signs_seed(form.seed, form.round_)
     pointers = (ctypes.c_void_p * (len(vectors) * form.bits))()
+    places = kernels.address(scales), kernels.address(_TRANSFORMED)
     for i, rows in planes.items():
         first = kernels.address(rows[0])
         pointers[i * form.bits : (i + 1) * form.bits] = [first + k * rows.strides[0] for k in range(form.bits)]
@@ -117,8 +124,7 @@ def _unpacker(
     def unpack(out: Floats, start: int) -> None:
         m, n = out.shape
         if kernel is not None:
-            places = (kernels.address(out), pointers, kernels.address(scales))
-            kernel(*places, m, form.bits, scales.shape[1], start, n, piece.first_sign, seed)
+            kernel(kernels.address(out), pointers, *places, m, form.bits, scales.shape[1], start, n, piece.first_sign, seed)
             return
         for i, rows in planes.items():
             words = np.ascontiguousarray(rows[:, start // WORD : (start + n) // WORD])

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import functools
+import math
+
 import numpy as np
 import numpy.typing as npt
 
@@ -10,11 +13,8 @@ from flwr_robustcomp.compressors.coding.masks import Floats, Mask
 
 __all__ = ["ClippedSum"]
 
-_TILE = 128
+_TILE = 32
 """As in kernels/clipping.c."""
-
-_MOST_RANKS = 100
-"""The kernel's time grows with the trim, and that of NumPy's sorting does not."""
 
 
 class ClippedSum:
@@ -47,9 +47,11 @@ class ClippedSum:
 
     def __init__(self, weights: Floats, spared: Mask, trim: int, margin: float) -> None:
         self._weights, self._spared, self._trim = weights, spared, trim
-        self._widening = np.array(margin - 1, weights.dtype)
-        self._sums, self._scratch = (np.zeros(shape, weights.dtype) for shape in ((weights.size, 2, _TILE), (trim + 1, _TILE)))
-        self._kernel = kernels.kernel(f"add_clipped_sum_f{8 * weights.itemsize}") if trim < _MOST_RANKS else None
+        m, self._widening = weights.size, np.array(margin - 1, weights.dtype)
+        self._sums, self._scratch = (_aligned(shape, weights.dtype) for shape in ((m, 2, _TILE), (2, m, _TILE)))
+        self._kernel, self._network = kernels.kernel(f"clipped_sum_f{8 * weights.itemsize}"), _network(m, trim)
+        fixed = (self._sums, self._scratch, weights, spared, self._widening, self._network)
+        self._arguments = (*map(kernels.address, fixed), len(self._network), m, trim)
 
     def take_shares(self) -> npt.NDArray[np.float64]:
         """Return how much of each vector's l1 norm clipping has left since the last call, shape (m,)."""
@@ -59,12 +61,11 @@ class ClippedSum:
 
     def write(self, out: Floats, values: Floats, exempt: Mask) -> None:
         """Write the sum of a window, shape (m, n) and contiguous, to ``out``; ``exempt`` coordinates are not clipped."""
-        out.fill(0)
         m, n = values.shape
         if self._kernel is not None:
-            arrays = (out, self._sums, self._scratch, values, self._weights, self._spared, exempt, self._widening)
-            self._kernel(*map(kernels.address, arrays), m, n, self._trim)
+            self._kernel(*map(kernels.address, (out, values, exempt)), n, *self._arguments)
             return
+        out.fill(0)
         low, high = np.sort(values, axis=0)[[self._trim, m - 1 - self._trim]]
         room = self._widening * np.maximum(high, -low)
         least = np.where(exempt | (2 * np.count_nonzero(values, axis=0) <= m), np.inf, 0).astype(values.dtype)
@@ -72,6 +73,29 @@ class ClippedSum:
         clipped = np.where(self._spared[:, None], values, limited)
         for weight, row in zip(self._weights, clipped, strict=True):
             out += weight * row
-        both = np.stack([np.abs(values), np.abs(clipped)], axis=1)  # (m, 2, n)
-        for start in range(0, n, _TILE):
-            self._sums[:, :, : n - start] += both[:, :, start : start + _TILE]
+        sizes = np.zeros((m, 2, 1 - n // -_TILE, _TILE), values.dtype)
+        sizes[:, :, 0] = self._sums
+        flat = sizes.reshape(m, 2, -1)[:, :, _TILE : _TILE + n]
+        flat[:, 0], flat[:, 1] = np.abs(values), np.abs(clipped)
+        self._sums[:] = np.cumsum(sizes, axis=2)[:, :, -1]  # tile by tile, in the kernel's order
+
+
+def _aligned(shape: tuple[int, ...], dtype: np.dtype[np.floating]) -> Floats:
+    """Return zeros that begin at a cache line."""
+    room = np.zeros(math.prod(shape) + 64, dtype)
+    return room[-kernels.address(room) % 64 // dtype.itemsize :][: math.prod(shape)].reshape(shape)
+
+
+@functools.lru_cache(maxsize=8)
+def _network(m: int, trim: int) -> npt.NDArray[np.uint32]:
+    """Return the comparators of Batcher's odd-even merge sort that the two ranks depend on, shape (comparators, 2)."""
+    places, needed, layers = np.arange(m, dtype=np.uint32), np.zeros(m, np.bool_), []
+    needed[[trim, m - 1 - trim]] = True
+    for p in (1 << k for k in reversed(range((m - 1).bit_length()))):  # from the last layer to the first
+        for gap in (1 << k for k in range(p.bit_length())):
+            low = places[: m - gap]
+            low = low[(low // gap % 2 == (gap < p)) & (low // (2 * p) == (low + gap) // (2 * p))]
+            low = low[needed[low] | needed[low + gap]]
+            needed[low] = needed[low + gap] = True
+            layers.append(np.stack([low, low + gap], axis=1))
+    return np.concatenate([np.empty((0, 2), np.uint32), *reversed(layers)])

@@ -95,7 +95,7 @@ def orthonormal(seen: Seen, count: int) -> Tensor:
 
 
 CHAIN = "length+loose-clipping+directions+spectral"
-"""What the recommended recipe does before its rule; its length screen is a filter here."""
+"""The default filters on inner products alone (`RECIPE`); the length screen is a filter here."""
 
 LENGTH_SCREEN = 5.0
 """The factor of that screen."""

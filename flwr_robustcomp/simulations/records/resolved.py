@@ -24,7 +24,7 @@ from flwr_robustcomp.simulations.problems import PROBLEMS
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.strategies.flower.builtin import FLOWER_STRATEGIES
 from flwr_robustcomp.strategies.registry import OURS, STEPS, settable
-from flwr_robustcomp.strategies.robust_compressed import RECIPE
+from flwr_robustcomp.strategies.robust_compressed import DEFENCE, RECIPE
 
 __all__ = ["as_checkpointed", "as_recorded", "resolved"]
 
@@ -47,8 +47,16 @@ def resolved(scenario: Scenario) -> Tables:
     """Return a scenario's components with their defaults written out."""
     tables = {field: json.loads(_resolved(field, text)) for field, text in _written(scenario.model_dump())}
     if tables["strategy"].get("filters", "") is None and not scenario.root_samples:
-        tables["strategy"]["filters"] = RECIPE
+        tables["strategy"]["filters"] = _default_filters(tables)
     return tables
+
+
+def _default_filters(tables: Tables) -> str | None:
+    """Return what the strategy will choose; None under a choice of compressors, where that depends on its members."""
+    strategy, compressor = tables["strategy"], tables["compressor"]["name"]
+    if strategy["name"] != "robust-compressed" or strategy.get("rule") != "mean":
+        return RECIPE
+    return None if compressor in CHOICES else DEFENCE if compressor in ("arraywise", "identity") else RECIPE
 
 
 @functools.lru_cache(maxsize=256)

@@ -1,4 +1,4 @@
-"""The stages of a round, shared by the strategies."""
+"""The parts of a round that the strategies share."""
 
 from __future__ import annotations
 

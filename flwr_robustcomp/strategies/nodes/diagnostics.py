@@ -24,7 +24,7 @@ _LEVEL = 0.05
 _WARNING = (
     "the filters dropped nodes in {drops} of the last {rounds} rounds, and no node more often than chance would have it: they "
     "seem to trim honest minorities. Fewer are dropped with a smaller trim or a larger slack, and, if you changed them, with "
-    "the default rule and filters (mean, loose-clipping+directions+spectral)"
+    "the default rule and filters"
 )
 
 Drops = tuple[frozenset[int], frozenset[int]]

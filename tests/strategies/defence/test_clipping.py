@@ -8,6 +8,7 @@ import torch
 
 from flwr_robustcomp import Arraywise, Drive, Identity, RobustCompressed, kernels, wire
 from flwr_robustcomp.compressors.by_array import DOUBLINGS, Clipping, PackedArrays
+from flwr_robustcomp.compressors.ops.clipping import ClippedSum
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies.defence.clipping import ArrayClipping, CoordinateClipping
@@ -146,6 +147,15 @@ def test_every_kernel_gives_the_clipped_sum_of_the_decoded_vectors(bits, dtype):
         atol=0.2 if dtype == torch.bfloat16 else 1e-4,
     )
     assert wrong.mean() < 1e-4  # a decoded value can be exactly zero, which counts as untouched
+
+
+@pytest.mark.parametrize("m", [*range(1, 36), 64, 200])
+def test_the_range_is_that_of_a_full_sort_for_any_number_of_vectors(m):
+    values = np.random.default_rng(m).standard_normal((m, 333))
+    for trim in {0, m // 5, (m - 1) // 2}:
+        out, (low, high) = np.empty(333), np.sort(values, axis=0)[[trim, m - 1 - trim]]
+        ClippedSum(np.ones(m), np.zeros(m, bool), trim, 1.0).write(out, values, np.zeros(333, bool))
+        np.testing.assert_allclose(out, np.clip(values, np.minimum(low, 0), np.maximum(high, 0)).sum(axis=0), atol=1e-12)
 
 
 def test_clipping_coordinates_makes_no_reply_dense():

@@ -1,0 +1,118 @@
+"""One training of an app or a task in this process, under a server and an attack."""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import torch
+from flwr.app import Context, RecordDict
+from flwr.clientapp import ClientApp
+from flwr.serverapp.strategy import FedAvg, FedTrimmedAvg, MultiKrum
+
+from benchmarks.pretrained.apps import APPS
+from benchmarks.pretrained.tasks import TASKS
+from flwr_robustcomp import Settings, configured_mod
+from flwr_robustcomp.clients import FewWeights, GradientAscent, Overshoot, PoisonedFL, Schedule, SignFlip, Zero
+from flwr_robustcomp.simulations import InProcessGrid
+from flwr_robustcomp.simulations.attacks import Collusion, HiddenAscent
+from flwr_robustcomp.simulations.attacks.accomplice import Accomplice
+from flwr_robustcomp.simulations.attacks.colluding_grid import ColludingGrid
+from flwr_robustcomp.simulations.attacks.size_claim import SizeClaim
+from flwr_robustcomp.simulations.scenario.setup import knowledge_of
+
+APP_NODES = 5
+FIRST_SEED = 100
+"""Tuning uses the seeds below."""
+
+PLUGIN: dict[str, dict[str, Any]] = {
+    "default": {},
+    "norm-threshold": {
+        "robustcomp.compressor": "identity",
+        "robustcomp.strategy.name": "norm-threshold",
+        "robustcomp.strategy.trim": 0.2,
+    },
+}
+"""The run config of the servers that use the plugin."""
+
+FLOWER: dict[str, Callable[[int], Callable[..., Any]]] = {
+    "fedavg": lambda nodes: FedAvg,
+    "fed-trimmed-avg": lambda nodes: FedTrimmedAvg,
+    "multi-krum": lambda nodes: partial(MultiKrum, num_malicious_nodes=nodes // 5, num_nodes_to_select=nodes - nodes // 5),
+}
+
+OWN_DATA: dict[str, Callable[..., Any]] = {
+    "ascent": GradientAscent,
+    "ascent-by-array": partial(GradientAscent, "array"),
+    "ascent-by-coordinate": partial(GradientAscent, "coordinate"),
+    "few-weights": FewWeights,
+    "overshoot": partial(Overshoot, "array"),
+    "poisoned-fl": PoisonedFL,
+    "sign-flip": SignFlip,
+    "late-ascent": partial(GradientAscent, "array"),
+}
+OMNISCIENT: dict[str, Collusion] = {
+    "hidden-by-array": HiddenAscent(),
+    "hidden-by-coordinate": HiddenAscent("coordinate"),
+    "late-hidden": HiddenAscent(agreement=-0.5),
+}
+LATE = ("late-ascent", "late-hidden")
+"""These are honest in the first round, because the default is lenient with a node that once agreed. No peer has a memory."""
+
+
+def prepare_process() -> None:
+    """Silence Flower, and hide torchvision: it is unused here, and transformers fails on a build that does not fit torch."""
+    logging.getLogger("flwr").setLevel(logging.ERROR)
+    sys.modules.setdefault("torchvision", None)  # type: ignore[arg-type]
+
+
+def _mods(server: str, attack: str, attackers: range) -> list[Any]:
+    mods = [configured_mod] if server in PLUGIN else []
+    who = {"partitions": attackers, "schedule": Schedule(start=2 if attack in LATE else 1)}
+    if attack in OMNISCIENT:
+        return [Accomplice(**who), *mods, GradientAscent("array", **who)]
+    if attack == "absent":
+        return [*mods, SizeClaim(Zero(partitions=attackers), 0)]
+    return mods if attack == "none" else [*mods, OWN_DATA[attack](**who)]
+
+
+def measure(data: Path, app: str, server: str, attack: str, seed: int) -> dict[str, Any]:
+    """Train; return the accuracies, how many times fewer bytes travelled in both directions, and the dropped updates.
+
+    A fifth of the nodes attack; under "absent" they weigh nothing. The apps test every round only without an attack.
+    """
+    torch.manual_seed(seed)
+    task = TASKS[app](data, seed) if app in TASKS else None
+    nodes = APP_NODES if task is None else len(task.shares)
+    config = PLUGIN.get(server, {}) | {"seed": seed}
+    if task is None:
+        config = APPS[app].run_config(data) | config | {"min-nodes": nodes}
+        config |= {} if attack == "none" else {"evaluate-every": 1000}
+    make_strategy = Settings.from_run_config(config).make_strategy if server in PLUGIN else FLOWER[server](nodes)
+    strategy, results = make_strategy(fraction_evaluate=0.0), []
+    client_app = ClientApp(mods=_mods(server, attack, range(nodes // 5)))
+    client_app.train()(APPS[app].module("client_app").train if task is None else task.train)
+    with InProcessGrid(client_app, nodes, run_config=config) as honest_grid:
+        grid: Any = honest_grid
+        if attack in OMNISCIENT:
+            grid = ColludingGrid(grid, OMNISCIENT[attack], **(knowledge_of(strategy, nodes) if server in PLUGIN else {}))
+        if task is None:
+            server_app = APPS[app].module("server_app")
+            recording = mock.Mock(start=lambda **arguments: results.append(strategy.start(**arguments)) or results[0])
+            with mock.patch.object(server_app, "FedAvg", return_value=recording):
+                server_app.main(grid, Context(grid.run.run_id, 0, {}, RecordDict(), config))
+        else:
+            results.append(strategy.start(grid, task.arrays(), len(task.rates), evaluate_fn=task.evaluate))
+        reports, tests = getattr(strategy, "reports", []), results[0].evaluate_metrics_serverapp
+        trimmed = [honest_grid.partition_of[node] for report in reports for node in report.trimmed]
+    return {
+        "accuracy": [round(100 * metrics["accuracy"], 2) for round_, metrics in tests.items() if round_],
+        "fewer_bytes": [round(2 * report.bytes_dense / (report.bytes_sent + report.bytes_received), 2) for report in reports],
+        "trimmed": [trimmed.count(partition) for partition in range(nodes)],
+        "rejected": sum(len(report.rejected) for report in reports),
+    }
