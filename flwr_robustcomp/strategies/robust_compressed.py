@@ -44,7 +44,6 @@ from flwr_robustcomp.strategies.core.filtering import (
     federation_sizes,
     longest_left,
     named_filters,
-    split_filters,
     verdicts,
 )
 from flwr_robustcomp.strategies.core.guarantee import length_line
@@ -59,6 +58,7 @@ from flwr_robustcomp.strategies.defence.clipping import (
     CoordinateClipping,
     clipped_sum,
     silenced_arrays,
+    without_clipping,
 )
 from flwr_robustcomp.strategies.defence.stages import FilterChain, LengthScreen, Sketch, Stage
 from flwr_robustcomp.strategies.defence.survivors import Survivors
@@ -96,8 +96,8 @@ _UNDEFENDED = (
 )
 
 _SILENCED = (
-    "array-clipping keeps %s unchanged, because no more than `trim` nodes move them: %s. "
-    "If these nodes are meant to train them alone, mark them trusted = true in strategy.roster"
+    "array-clipping keeps these arrays unchanged: %s. Only these nodes move them, and trim allows for so many attackers: %s. "
+    "If they are meant to train an array alone, mark them trusted = true in strategy.roster"
 )
 
 _MANY = 1000
@@ -257,11 +257,7 @@ class RobustCompressed(CompressedStrategy):
 
     def _use(self, filters: str | Filter | Sequence[Filter | str]) -> None:
         """Set the filters, and the clipping that ends their chain."""
-        chain = list(split_filters(filters))
-        last = [name for name in CLIPPING if name in chain]
-        first = chain[: len(chain) - len(last)]
-        ordered = chain[len(first) :] == last and not any(name in first for name in last)
-        require(ordered, "filters", filters, f"a chain with {'+'.join(last)} at its end")
+        first, last = without_clipping(filters)
         require(not last or type(self.rule) is Mean, "rule", self.rule.name, f"mean with the filters {'+'.join(last)}")
         self.filters = named_filters(first, self.trim)
         self.clipping = tuple(CLIPPING[name](self.trim) for name in last)
@@ -342,7 +338,8 @@ class RobustCompressed(CompressedStrategy):
         LOG.info("\t│\t├── Length screen: %s | sketch: %s | memory: %s", screen, self.sketch or "none", kept)
         weights = "as declared" if self.roster.smallest else "equal, whatever 'num-examples' says"
         weights = "as reported, unless declared" if self.weighting == "examples" else weights
-        LOG.info("\t│\t├── Weights: %s | nodes in the roster: %d", weights, len(self.roster.sites))
+        trusted = sum(site.trusted for site in self.roster.sites.values())
+        LOG.info("\t│\t├── Weights: %s | nodes in the roster: %d, %d trusted", weights, len(self.roster.sites), trusted)
         LOG.info("\t│\t└── Step: %s | radius: %s", self.step, self.radius)
         super().summary()
 
@@ -488,7 +485,7 @@ class RobustCompressed(CompressedStrategy):
         state = super().state()
         if self.memory is not None:
             state[self.memory_record] = wire.to_arrays(self.memory.state())
-        if any("agreement" in stage.looks_at for stage in self.filters):
+        if self.clipping or any("agreement" in stage.looks_at for stage in self.filters):
             state[AGREEMENT_RECORD] = self._agreement.record()
         return state
 
@@ -497,10 +494,10 @@ class RobustCompressed(CompressedStrategy):
         memory, agreement = memory_in(state, self.memory_record, self.seed_record, self.memory), Agreement.restored(state)
         super().restore(state)
         self.memory, self._agreement = memory, agreement
-        if self._default_filters:
-            if AGREEMENT_RECORD not in state and self.clipping:
-                LOG.warning("The checkpoint's run began with the filters %s, and goes on with them", RECIPE)
-            self._use(self._defaults() if AGREEMENT_RECORD in state else RECIPE)
+        began_with = self._defaults() if AGREEMENT_RECORD in state else RECIPE
+        if self._default_filters and bool(self.clipping) != (began_with == DEFENCE):
+            LOG.warning("The checkpoint's run began with the filters %s, and goes on with them", began_with)
+            self._use(began_with)
 
     def check_state(self, state: RecordDict, model: ArrayRecord) -> None:
         """Raise `ConfigurationError` unless this is the state of a run of this model."""

@@ -115,3 +115,26 @@ def test_gradient_ascent_ruins_a_mean_of_five_and_not_the_default(model):
     base |= {"compressor": "arraywise", "byzantine": 1, "attack": {"name": "gradient-ascent", "factor": 1.4}}
     ours, mean = (run_scenario(Scenario.parse(base | {"strategy": name}))[-1] for name in ("robust-compressed", "fed-avg"))
     assert ours["accuracy"] > mean["accuracy"] + 0.05
+
+
+@pytest.mark.parametrize("start", [0.0, 0.01])
+def test_a_trusted_site_may_take_its_own_array_below_zero(start):
+    def fit(model, node, round_):
+        return model | drifting(0)(model, node, round_) | {"head": model["head"] + np.float32([0.5, -0.5]) * (node == 0)}
+
+    strategy = Settings().make_strategy(roster={"partition-0": {"trusted": True}})
+    final = Federation(fit).run({"w": noise(0), "head": np.full(2, start, np.float32)}, strategy=strategy)
+    np.testing.assert_allclose(final["head"], [start + 0.4, start - 0.4], rtol=1e-5)
+
+
+def test_no_stage_is_blamed_for_what_clipping_takes_from_everybody():
+    (federation := Federation(drifting(0))).run()
+    assert all(not report.filtered and max(report.survived.values()) < 1 for report in federation.strategy.reports)
+
+
+@pytest.mark.parametrize(
+    ("name", "hint"), [("cordinate-clipping", "did you mean 'coordinate-clipping'"), ("length-screen", "length_screen")]
+)
+def test_a_wrong_name_of_a_stage_leads_to_the_right_one(name, hint):
+    with pytest.raises(ConfigurationError, match=hint):
+        Settings.from_run_config({"robustcomp.strategy.filters": name})

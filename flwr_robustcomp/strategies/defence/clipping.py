@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import ClassVar, cast
 
@@ -10,13 +11,17 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
+from flwr_robustcomp.component import resolve
 from flwr_robustcomp.compressors.by_array import Clipping, PackedArrays
-from flwr_robustcomp.filters import Matrix, Vectors
+from flwr_robustcomp.errors import require
+from flwr_robustcomp.filters import FILTERS, Filter, Matrix, Vectors
 from flwr_robustcomp.filters.vectors import agreement_of
 from flwr_robustcomp.packing.spared import is_small_model
+from flwr_robustcomp.strategies.core.filtering import split_filters
+from flwr_robustcomp.strategies.defence.stages import LengthScreen
 from flwr_robustcomp.strategies.defence.survivors import Cause, Survivors
 
-__all__ = ["CLIPPING", "ArrayClipping", "Clipped", "CoordinateClipping", "clipped_sum", "silenced_arrays"]
+__all__ = ["CLIPPING", "ArrayClipping", "Clipped", "CoordinateClipping", "clipped_sum", "silenced_arrays", "without_clipping"]
 
 _REPORTED = 0.5
 """Clipping touches most honest updates a little. It gets a verdict where it leaves less than this of an array."""
@@ -41,12 +46,14 @@ class ArrayClipping:
 
     def __call__(self, survivors: Survivors) -> Survivors:
         """Find the factors."""
-        if not (trim := _trim(survivors, self.trim, len(survivors.round_))):
+        m, budget = len(survivors.round_), survivors.budget
+        if not (most := min(budget.expected(self.trim), (m - 1) // 2)):
             return survivors
         norms = survivors.round_.array_norms() * _as_judged(survivors)[:, None]  # (m, arrays)
-        rank, median = np.sort(norms, axis=0)[[-1 - trim, (len(norms) - 1) // 2]]
+        rank, median = np.sort(norms, axis=0)[[-1 - _trim(survivors, self.trim, m), (m - 1) // 2]]
         spread = np.divide(rank, np.maximum(median, rank / 2), out=np.ones_like(rank), where=rank > 0)
         radii = rank * (self.widest if _is_small(survivors) else np.clip(np.square(spread), *self.margins))
+        radii[np.count_nonzero(norms, axis=0) <= most] = 0  # even if a screen has spent the trim on a long honest update
         factors = np.divide(radii, norms, out=np.ones_like(norms), where=(norms > radii) & ~_spared(survivors)[:, None])
         return replace(survivors, array_factors=factors) if (factors < 1).any() else survivors
 
@@ -79,6 +86,20 @@ CLIPPING: dict[str, type[ArrayClipping | CoordinateClipping]] = {
     stage.name: stage for stage in (ArrayClipping, CoordinateClipping)
 }
 """By the names that end a chain of filters, in their order."""
+
+
+def without_clipping(filters: str | Filter | Sequence[Filter | str]) -> tuple[list[Filter | str], list[str]]:
+    """Split a configured chain into its filters, and the names in `CLIPPING` that end it."""
+    chain = list(split_filters(filters))
+    require(LengthScreen.name not in chain, "filters", filters, "a chain without length-screen, which length_screen sets")
+    for name in chain:
+        if isinstance(name, str) and ":" not in name:
+            resolve("filters", {**FILTERS, **CLIPPING}, name)  # names the nearest one
+    last = [name for name in CLIPPING if name in chain]
+    first = chain[: len(chain) - len(last)]
+    ordered = chain[len(first) :] == last and not any(name in first for name in last)
+    require(ordered, "filters", filters, f"a chain with {'+'.join(last)} at its end")
+    return first, last
 
 
 def _trim(survivors: Survivors, trim: int | float, m: int) -> int:

@@ -93,5 +93,6 @@ class FilterChain:
         if profiled := [i for i, name in result.reduced_by.items() if name == Profile.name]:
             worst = np.argmax(excess(vectors.array_norms, len(profiled)), axis=1)
             causes |= {round_.nodes[i]: Cause(Profile.name, round_.layout.compressed[worst[i]].name) for i in profiled}
-        causes = {**survivors.causes, **causes}
-        return replace(survivors, root=root, vectors=vectors, rows=result.rows, weakened=weakened, causes=causes)
+        survivors = replace(survivors, root=root, vectors=vectors, rows=result.rows, weakened=weakened)
+        shares = survivors.by_node(survivors.shares)  # a filter may give back in the end what it hid from the next
+        return replace(survivors, causes={**survivors.causes, **{n: c for n, c in causes.items() if shares[n] < 1 - 1e-9}})

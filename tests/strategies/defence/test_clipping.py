@@ -192,3 +192,12 @@ def test_clipping_by_array_alone_equals_the_dense_computation():
         head = decoded[:, PLACES["head"]]
         norms = np.linalg.norm(head, axis=1)
         np.testing.assert_allclose(step[PLACES["head"]], np.minimum(1, 1.1 * np.sort(norms)[-2] / norms) @ head / 5, atol=1e-4)
+
+
+def test_a_constant_array_stays_although_a_long_honest_update_has_used_up_the_trim():
+    rng = np.random.default_rng(0)
+    rows = [honest(rng) for _ in range(5)]
+    rows[0][PLACES["mask"]] = 1e-6
+    rows[4] *= 10
+    strategy, step, _ = play(rows)
+    assert list(strategy.reports[-1].trimmed) == [1004] and not step[PLACES["mask"]].any()
