@@ -87,6 +87,7 @@ SERVERS: dict[str, Fields] = {
     "default": _recipe(),
     "roster": _recipe(roster=True),
     "switzerland-trusted": _recipe(roster=True, trusted=[2]),
+    "trim-0": _recipe(trim=0),
     "trim-5": _recipe(trim=5),
     **{name: _recipe(filters=name) for name in FILTERS},
     "fools-gold": _recipe(filters="fools-gold", memory=0.9),
@@ -129,7 +130,7 @@ def cells(federation: str) -> Iterator[Cell]:
     if federation == "hospitals":
         yield Cell(federation, "switzerland-trusted")
     if federation == "non-iid":
-        yield from (Cell(federation, server) for server in ("fedavg", "default"))
+        yield from (Cell(federation, server) for server in ("fedavg", "default", "trim-0"))
         yield Cell(federation, "fedavg", "absent")
         yield from (
             Cell(federation, server, "backdoor") for server in ("fedavg", "default", "fools-gold", "fl-trust", *FILTERS)

@@ -29,6 +29,14 @@ from tests.deployment.deployment import Deployment, wait_for
 
 APP, NODES, SEED, TARGET = APPS["resnet18"], 3, 1, 0.70
 _SCHEDULE = {"num-server-rounds": 4, "local-steps": 12, "min-nodes": NODES}
+RECIPES: dict[str, dict[str, Any]] = {
+    "fedavg": {},
+    "default": {},
+    "replica": {"compressor": "drive", "downlink": "replica"},
+    "two-bit-replica": {"compressor": "eden", "strategy.length_screen": 2, "downlink.name": "replica", "downlink.bits": 4},
+}
+"""The robustcomp table of each recipe; "fedavg" is the app without the plugin."""
+
 _COMMANDS = ("flower-superlink", "flwr-serverapp", "flower-supernode", "flower-superexec", "flwr-clientapp")
 _COMPLETE = re.compile(rf"aggregate_train: (?:Received {NODES} results and 0 failures|kept \d+, trimmed \d+, rejected 0 )")
 
@@ -134,10 +142,11 @@ def main() -> None:
     parser.add_argument("--out", type=Path, default=RESULTS / "links.jsonl")
     parser.add_argument("--mbit", type=float, nargs="+", default=[10, 100], help="of each node, in each direction")
     options = parser.parse_args()
-    for recipe, mbit in itertools.product(("fedavg", "default"), options.mbit):
+    for recipe, mbit in itertools.product(RECIPES, options.mbit):
         case = {"recipe": recipe, "mbit": mbit}
         if not read_runs(options.out, **case):
             config = APP.run_config(options.data) | _SCHEDULE | {"seed": SEED}
+            config |= {f"robustcomp.{key}": value for key, value in RECIPES[recipe].items()}
             machine = {"machine": describe(), "load": round(os.getloadavg()[0], 1)}
             append_run(options.out, case | machine | {"rounds": measure(config, recipe, mbit)})
         show(*read_runs(options.out, **case))
