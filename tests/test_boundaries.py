@@ -38,6 +38,7 @@ READS_BYTES = {
         *("wire/dense.py", "simulations/engines/parcel.py", _FOLDER, "randomness.py", "compressors/arraywise/form.py"),
         *("compressors/coding/bits.py", "compressors/coding/entropy.py", "compressors/coding/ternary.py"),
         *("compressors/coding/levels.py", "compressors/_rotated.py", "compressors/coding/positions.py"),
+        "compressors/coding/values.py",
     },
     "torch.frombuffer": {"compressors/coding/values.py", "strategies/research/node_vectors.py"},
     "np.load": set(),

@@ -17,12 +17,12 @@ from flwr_robustcomp.compressors.arraywise.planes import Doubles
 from flwr_robustcomp.compressors.arraywise.windows import windows
 from flwr_robustcomp.compressors.base import Compressor
 from flwr_robustcomp.compressors.coding.masks import Floats, Mask
-from flwr_robustcomp.compressors.coding.values import as_numpy
+from flwr_robustcomp.compressors.coding.values import as_numpy, values_view
 from flwr_robustcomp.compressors.identity import Identity
 from flwr_robustcomp.compressors.ops.clipping import ClippedSum
 from flwr_robustcomp.compressors.ops.columns import decoded_rows
 from flwr_robustcomp.compressors.ops.norms import array_norm
-from flwr_robustcomp.compressors.payload import Payload, dtype_name
+from flwr_robustcomp.compressors.payload import Payload
 
 __all__ = ["DOUBLINGS", "Clipping", "PackedArrays", "array_norms"]
 
@@ -110,7 +110,7 @@ def _is_plain(compressor: Compressor, payload: Payload) -> bool:
 def _values(compressor: Compressor, payload: Payload) -> Floats:
     """Return a decoded vector in working precision; a view, if the payload holds it as it is."""
     if _is_plain(compressor, payload):
-        return np.require(np.frombuffer(payload.body, dtype_name(payload.dtype)), requirements=["ALIGNED"])
+        return values_view(payload.body, payload.dtype)
     return as_numpy(compressor.decode(payload))
 
 

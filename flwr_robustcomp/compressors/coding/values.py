@@ -22,6 +22,7 @@ __all__ = [
     "values_from_bytes",
     "values_in_bytes",
     "values_to_bytes",
+    "values_view",
 ]
 
 
@@ -54,6 +55,11 @@ def values_in_bytes(flat: Tensor) -> memoryview:
     if flat.numel() < 2:  # torch calls any stride of these contiguous, and cannot view them as bytes
         flat = flat.clone(memory_format=torch.contiguous_format)
     return memoryview(flat.contiguous().view(torch.uint8).numpy())  # type: ignore[arg-type]  # as numpy is typed
+
+
+def values_view(body: bytes, dtype: torch.dtype) -> npt.NDArray[np.floating]:
+    """Return packed float32 or float64 values for reading, without a copy unless they are misaligned."""
+    return np.require(np.frombuffer(body, f"<f{dtype.itemsize}"), requirements=["ALIGNED"])
 
 
 def values_from_bytes(body: bytes, dtype: torch.dtype) -> Tensor:

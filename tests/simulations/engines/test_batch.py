@@ -68,11 +68,12 @@ def _assert_same(scenario: Scenario) -> list[Any]:
     one_by_one, kept, calls = _play(scenario, batched=False)
     assert not any(calls)
     batched, kept_in_batch, calls = _play(scenario, batched=True)
-    assert calls == [scenario.compressor.name != "arraywise"] * ROUNDS
+    needs_the_node = scenario.attack.name in ("gradient-ascent", "hidden-ascent", "overshoot", "poisoned-fl")
+    assert calls == [scenario.compressor.name != "arraywise" and not needs_the_node] * ROUNDS
     assert batched == one_by_one
     assert kept_in_batch == kept
     assert len(kept) == scenario.nodes
-    assert all(state == [] for state in kept) != scenario.error_feedback
+    assert all(state == [] for state in kept) != (scenario.error_feedback or scenario.attack.name == "poisoned-fl")
     assert not any("error" in reply for replies in batched for reply in replies)
     return batched
 

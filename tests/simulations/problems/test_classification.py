@@ -233,7 +233,7 @@ def test_making_a_model_leaves_torchs_generator_alone() -> None:
 @pytest.mark.parametrize(
     ("problem", "words"),
     [
-        ({"model": "transformer"}, ["problem.model", "cnn, logistic, mlp, resnet", "package.module:attribute"]),
+        ({"model": "lstm"}, ["problem.model", "cnn, logistic, mlp, resnet", "package.module:attribute"]),
         ({"model": "no_such_package:Net"}, ["problem.model", "no_such_package", "ModuleNotFoundError"]),
         ({"model": f"{__name__}:NoSuchNet"}, ["problem.model", "NoSuchNet", "AttributeError"]),
         ({"model": "builtins:dict"}, ["torch.nn.Module", "a dict"]),

@@ -63,7 +63,7 @@ def test_the_warning_says_what_to_change() -> None:
     *_, warning = (watch.judge(NODES - {t}, {t}) for t in range(10))
     assert warning is not None
     assert "in 10 of the last 10 rounds" in warning
-    for advice in ("loose-clipping+directions+spectral", "larger slack", "smaller trim"):
+    for advice in ("default rule and filters", "larger slack", "smaller trim"):
         assert advice in warning
 
 
