@@ -16,7 +16,7 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from flwr_robustcomp.compressors.coding.values import values_in_bytes
+from flwr_robustcomp.compressors.coding.values import values_in_bytes, values_view
 from flwr_robustcomp.compressors.payload import Payload, working_dtype
 
 __all__ = ["Columns", "Signs", "column_blocks", "decoded_rows"]
@@ -142,7 +142,7 @@ def decoded_rows(decode: Callable[[Payload], Tensor], payloads: Sequence[Payload
         with _spooled((decode(payload).to(dtype) for payload in payloads), size) as file:
             if file is not None:
                 mapped = mmap.mmap(file.fileno(), size, access=mmap.ACCESS_READ)
-                return list(np.frombuffer(mapped, f"f{dtype.itemsize}").reshape(len(payloads), -1))
+                return list(values_view(cast("bytes", mapped), dtype).reshape(len(payloads), -1))
     return [decode(payload).to(dtype).numpy() for payload in payloads]
 
 
