@@ -201,3 +201,15 @@ def test_a_constant_array_stays_although_a_long_honest_update_has_used_up_the_tr
     rows[4] *= 10
     strategy, step, _ = play(rows)
     assert list(strategy.reports[-1].trimmed) == [1004] and not step[PLACES["mask"]].any()
+
+
+@pytest.mark.parametrize("seed", range(effort(10, 200)))
+def test_a_small_model_has_the_wide_bound_for_each_array(seed):
+    rng, model = np.random.default_rng(seed), {"w": torch.zeros(200), "bias": torch.zeros(3), "mask": torch.zeros(4)}
+    rows = rng.standard_normal((5, 207)) * np.repeat([100, 0.01, 0], [200, 3, 4])
+    rows[0, 200:] = rng.standard_normal(7) * rng.choice([1e-6, 1, 100])
+    strategy = RobustCompressed(compressor=Arraywise(), **SAMPLING)
+    requests = zip(ask(strategy, 5, model), torch.tensor(rows).float(), strict=True)
+    step = moved(strategy, [answer(message, x, Arraywise(), model=model) for message, x in requests], model).numpy()
+    assert np.linalg.norm(step[200:203]) <= ArrayClipping.widest * np.linalg.norm(rows[1:, 200:203], axis=1).max()
+    assert not step[203:].any()
