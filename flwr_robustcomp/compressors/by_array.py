@@ -5,16 +5,17 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import accumulate, groupby
-from operator import attrgetter
+from functools import partial
+from itertools import accumulate, dropwhile
 
 import numpy as np
 from torch import Tensor
 
+from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.arraywise import Arraywise
 from flwr_robustcomp.compressors.arraywise.form import Coded, Form
 from flwr_robustcomp.compressors.arraywise.planes import Doubles
-from flwr_robustcomp.compressors.arraywise.windows import windows
+from flwr_robustcomp.compressors.arraywise.windows import Windows
 from flwr_robustcomp.compressors.base import Compressor
 from flwr_robustcomp.compressors.coding.masks import Floats, Mask
 from flwr_robustcomp.compressors.coding.values import as_numpy, values_view
@@ -52,6 +53,10 @@ class Clipping:
     margin: float
     tolerance: float = 0.4
 
+    def allows(self, shares: Doubles, margin: float) -> bool:
+        """Whether a margin that leaves these shares of an array, shape (m,), is wide enough."""
+        return bool(1 - np.sort(shares)[self.trim] <= self.tolerance / margin**2)
+
 
 @dataclass(frozen=True)
 class PackedArrays:
@@ -79,20 +84,11 @@ class PackedArrays:
         numpy.ndarray, shape (m, arrays)
             The share of each array that clipping left, by the l1 norm.
         """
-        total, shares, pending = out.numpy(), np.ones_like(factors), set(range(len(self.shapes)))
-        form, vectors = self._coded()
-        with np.errstate(all="ignore"):  # a strategy refuses a step that is not finite
-            for margin in clipping.margin * 2.0 ** np.arange(DOUBLINGS + 1):
-                summed = ClippedSum(weights.astype(total.dtype), spared, clipping.trim, margin)
-                for array, parts in groupby(windows(form, vectors, factors, total.dtype, pending), attrgetter("array")):
-                    for window in parts:
-                        summed.write(total[window.coordinates], window.values, window.rare)
-                    shares[:, array] = summed.take_shares()
-                lost = 1 - np.sort(shares, axis=0)[clipping.trim]
-                pending &= set(np.flatnonzero(lost > clipping.tolerance / margin**2).tolist())
-                if not pending:
-                    break
-        return shares
+        total = out.numpy()
+        write = partial(
+            _write_array, total, Windows(*self._coded(), factors, total.dtype), weights.astype(total.dtype), spared, clipping
+        )
+        return np.array(kernels.mapped(write, range(len(self.shapes)), steps=len(self.payloads) * total.size)).T
 
     def _coded(self) -> tuple[Form, list[Coded]]:
         """Return all vectors as `Arraywise` parses them; those in another form are decoded, and count as exact arrays."""
@@ -101,6 +97,23 @@ class PackedArrays:
         parsed = {i: q.coded(payload) for i, payload in enumerate(payloads) if isinstance(q, Arraywise) and q.is_own(payload)}
         rows = iter(_dense(q, [payload for i, payload in enumerate(payloads) if i not in parsed]))
         return form, [parsed.get(i) or form.encode(next(rows), range(len(self.shapes))) for i in range(len(payloads))]
+
+
+def _write_array(total: Floats, windows: Windows, weights: Floats, spared: Mask, clipping: Clipping, array: int) -> Doubles:
+    """Write one array at the first margin that leaves enough of it, and return the shares that are left, shape (m,)."""
+    *narrow, widest = (clipping.margin * 2.0**doubling for doubling in range(DOUBLINGS + 1))
+    probes = {margin: ClippedSum(weights, spared, clipping.trim, margin) for margin in narrow}
+    with np.errstate(all="ignore"):  # a strategy refuses a step that is not finite
+        for window in windows.sample(array):  # saves whole passes at margins that are too narrow
+            for margin in narrow:
+                probes[margin].write(total[window.coordinates], window.values, window.rare)
+        for margin in [*dropwhile(lambda margin: not clipping.allows(probes[margin].take_shares(), margin), narrow), widest]:
+            summed = ClippedSum(weights, spared, clipping.trim, margin)
+            for window in windows.of(array):
+                summed.write(total[window.coordinates], window.values, window.rare)
+            if clipping.allows(shares := summed.take_shares(), margin):
+                break
+    return shares
 
 
 def _is_plain(compressor: Compressor, payload: Payload) -> bool:

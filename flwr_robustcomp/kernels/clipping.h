@@ -48,29 +48,49 @@ static inline REAL NAME(size_of)(REAL x) { return sizeof x == 4 ? (REAL)__builti
 static inline REAL NAME(larger)(REAL x, REAL y) { return x > y ? x : y; }
 static inline REAL NAME(smaller)(REAL x, REAL y) { return x < y ? x : y; }
 
+/* Integers in the order of the reals, and back. Compilers sort integers without a branch, which they do not do for reals. */
+static inline WORD NAME(flipped)(WORD bits) {
+  return bits ^ (bits >> (8 * sizeof bits - 1) & (WORD)(sizeof bits == 4 ? INT32_MAX : INT64_MAX));
+}
+
+static inline WORD NAME(key_of)(REAL x) {
+  WORD bits;
+  memcpy(&bits, &x, sizeof x);
+  return NAME(flipped)(bits);
+}
+
+static inline REAL NAME(real_of)(WORD key) {
+  const WORD bits = NAME(flipped)(key);
+  REAL x;
+  memcpy(&x, &bits, sizeof x);
+  return x;
+}
+
 /* Puts two rows of a tile in order. The rows differ, which gcc forgets when it inlines. */
-static inline void NAME(order)(REAL *restrict low, REAL *restrict high) {
+static inline void NAME(order)(WORD *restrict low, WORD *restrict high) {
 #if !defined(__clang__)
 #pragma GCC ivdep
 #endif
   for (size_t j = 0; j < TILE; j++) {
-    const REAL x = low[j], y = high[j];
-    low[j] = NAME(smaller)(x, y), high[j] = NAME(larger)(y, x);
+    const WORD x = low[j], y = high[j];
+    low[j] = x < y ? x : y, high[j] = x < y ? y : x;
   }
 }
 
 /* Writes the clipped sum of a tile, shape (m, TILE), and adds its magnitudes before and after to sums, shape (m, 2, TILE). */
-static inline void NAME(clip_tile)(REAL *restrict out, REAL *restrict sums, const REAL *restrict tile, REAL *restrict sorted,
+static inline void NAME(clip_tile)(REAL *restrict out, REAL *restrict sums, const REAL *restrict tile, WORD *restrict sorted,
                                    const REAL *weights, const uint8_t *spared, const uint8_t *exempt, const uint32_t *network,
                                    size_t comparators, size_t m, size_t trim, REAL widening) {
-  WORD moved[TILE] = {0};
+  WORD moved[TILE] = {0}, unclipped[TILE];
   REAL above[TILE], below[TILE];
+  for (size_t j = 0; j < TILE; j++) unclipped[j] = exempt[j];
   for (size_t i = 0; i < m; i++)
-    for (size_t j = 0; j < TILE; j++) moved[j] += (sorted[i * TILE + j] = tile[i * TILE + j]) != 0;
+    for (size_t j = 0; j < TILE; j++) sorted[i * TILE + j] = NAME(key_of)(tile[i * TILE + j]), moved[j] += tile[i * TILE + j] != 0;
   for (size_t k = 0; k < comparators; k++) NAME(order)(sorted + network[2 * k] * TILE, sorted + network[2 * k + 1] * TILE);
   for (size_t j = 0; j < TILE; j++) {
-    const REAL high = sorted[(m - 1 - trim) * TILE + j], low = sorted[trim * TILE + j], room = widening * NAME(larger)(high, -low);
-    const REAL least = (2 * moved[j] > (WORD)m) & !exempt[j] ? 0 : (REAL)__builtin_inf();
+    const REAL high = NAME(real_of)(sorted[(m - 1 - trim) * TILE + j]), low = NAME(real_of)(sorted[trim * TILE + j]);
+    const REAL room = widening * NAME(larger)(high, -low);
+    const REAL least = (2 * moved[j] > (WORD)m) & !unclipped[j] ? 0 : (REAL)__builtin_inf();
     above[j] = NAME(larger)(high + room, least), below[j] = NAME(larger)(room - low, least), out[j] = 0;
   }
   for (size_t i = 0; i < m; i++, tile += TILE, sums += 2 * TILE) {
@@ -83,24 +103,24 @@ static inline void NAME(clip_tile)(REAL *restrict out, REAL *restrict sums, cons
   }
 }
 
-/* Writes the clipped sum of values, shape (m, count), to out. scratch has shape (2, m, TILE). The network lists pairs of rows
+/* Writes the clipped sum of values, shape (m, count), to out. tile and sorted are room, shape (m, TILE). The network lists pairs of rows
  * which, put in order one after the other, bring the ranks trim and m - 1 - trim into place. */
-RC_EXPORT void RC(NAME(clipped_sum))(REAL *out, const REAL *values, const uint8_t *exempt, size_t count, REAL *sums, REAL *scratch,
-                                     const REAL *weights, const uint8_t *spared, const REAL *widening, const uint32_t *network,
-                                     size_t comparators, size_t m, size_t trim) {
+RC_EXPORT void RC(NAME(clipped_sum))(REAL *out, const REAL *values, const uint8_t *exempt, size_t count, REAL *sums, REAL *tile,
+                                     WORD *sorted, const REAL *weights, const uint8_t *spared, const REAL *widening,
+                                     const uint32_t *network, size_t comparators, size_t m, size_t trim) {
   for (size_t c = 0; c < count; c += TILE) {
     const size_t n = count - c < TILE ? count - c : TILE;
     REAL total[TILE];
     uint8_t unclipped[TILE] = {0};
     if (n == TILE) { /* copies of a constant length are inlined */
-      for (size_t i = 0; i < m; i++) memcpy(scratch + i * TILE, values + i * count + c, sizeof total);
-      NAME(clip_tile)(out + c, sums, scratch, scratch + m * TILE, weights, spared, exempt + c, network, comparators, m, trim, *widening);
+      for (size_t i = 0; i < m; i++) memcpy(tile + i * TILE, values + i * count + c, sizeof total);
+      NAME(clip_tile)(out + c, sums, tile, sorted, weights, spared, exempt + c, network, comparators, m, trim, *widening);
       continue;
     }
-    memset(scratch, 0, m * sizeof total);
-    for (size_t i = 0; i < m; i++) memcpy(scratch + i * TILE, values + i * count + c, n * sizeof(REAL));
+    memset(tile, 0, m * sizeof total);
+    for (size_t i = 0; i < m; i++) memcpy(tile + i * TILE, values + i * count + c, n * sizeof(REAL));
     memcpy(unclipped, exempt + c, n);
-    NAME(clip_tile)(total, sums, scratch, scratch + m * TILE, weights, spared, unclipped, network, comparators, m, trim, *widening);
+    NAME(clip_tile)(total, sums, tile, sorted, weights, spared, unclipped, network, comparators, m, trim, *widening);
     memcpy(out + c, total, n * sizeof(REAL));
   }
 }

@@ -9,10 +9,11 @@ from __future__ import annotations
 import ctypes
 import os
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from threading import Thread
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -21,7 +22,9 @@ import torch
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.kernels.build import LIBRARY, TARGETS, digest
 
-__all__ = ["NUMPY", "VARIABLE", "Kernel", "address", "addresses", "available", "in_parts", "in_use", "kernel", "using"]
+__all__ = ["NUMPY", "VARIABLE", "Kernel", "address", "addresses", "available", "in_parts", "in_use", "kernel", "mapped", "using"]
+
+T = TypeVar("T")
 
 NUMPY = "numpy"
 """What stands in for the kernels."""
@@ -41,8 +44,8 @@ _ARGUMENTS = {
     "add_words_f64": "pnnnppppnn",
     "any_in_runs_f32": "ppppn",
     "any_in_runs_f64": "ppppn",
-    "clipped_sum_f32": "pppnppppppnnn",
-    "clipped_sum_f64": "pppnppppppnnn",
+    "clipped_sum_f32": "pppnpppppppnnn",
+    "clipped_sum_f64": "pppnpppppppnnn",
     "copy_runs": "pppppnn",
     "count_codes": "ppnn",
     "count_levels": "ppnp",
@@ -201,3 +204,11 @@ def in_parts(work: Callable[[int, int], None], size: int, steps: int, unit: int 
         work(*part)
     for thread in helpers:
         thread.join()
+
+
+def mapped(work: Callable[[int], T], items: range, steps: int) -> list[T]:
+    """Return ``work`` of each item, from as many threads as torch was told to use; ``steps`` is as for `in_parts`."""
+    if (count := min(torch.get_num_threads(), steps // _LEAST, len(items))) < 2:
+        return [*map(work, items)]
+    with ThreadPoolExecutor(count) as pool:
+        return [*pool.map(work, items)]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Callable, Container, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import groupby
 from operator import attrgetter
 from typing import NamedTuple
@@ -14,15 +14,17 @@ from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.arraywise.blocks import WORD, Piece
 from flwr_robustcomp.compressors.arraywise.form import Coded, Form
 from flwr_robustcomp.compressors.arraywise.planes import Doubles, Planes
-from flwr_robustcomp.compressors.coding.masks import Floats, Integers, Mask
+from flwr_robustcomp.compressors.coding.masks import Floats, Mask
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, unrotate
 from flwr_robustcomp.randomness import signs_seed
 
-__all__ = ["Window", "windows"]
+__all__ = ["Window", "Windows"]
 
 _ENTRIES = 1 << 18
 """Of a window: 1 MiB in single precision, which stays in a core's cache."""
 
+_SAMPLED = 16
+"""A sample takes one block in so many, from every second piece."""
 
 _SIGNS = 2 * (np.arange(256)[:, None] >> np.arange(8) & 1) - 1
 _TRANSFORMED = np.array(_SIGNS @ np.where(np.bitwise_count(np.arange(8)[:, None] & np.arange(8)) % 2, -1, 1), np.int16)
@@ -34,8 +36,6 @@ class Window(NamedTuple):
 
     Attributes
     ----------
-    array : int
-        The array's number.
     coordinates : slice
         Their place in the flat vector.
     values : numpy.ndarray, shape (m, n)
@@ -45,57 +45,63 @@ class Window(NamedTuple):
         The coordinates in rows that at most half of the vectors touch.
     """
 
-    array: int
     coordinates: slice
     values: Floats
     rare: Mask
 
 
-def windows(
-    form: Form, vectors: Sequence[Coded], factors: Doubles, dtype: np.dtype[np.floating], arrays: Container[int]
-) -> Iterator[Window]:
-    """Yield some arrays of vectors, in order and times factors of shape (m, arrays). What no vector touches may be skipped."""
-    blocks, m = form.blocks, len(vectors)
-    touches = np.zeros(len(blocks.rows), np.int64)
-    for vector in vectors:
-        touches += 1 if vector.rows is None else vector.rows
-    room = np.empty((m, max(1, _ENTRIES // (m * MAX_BLOCK)) * MAX_BLOCK), dtype)
-    pieces = {array: list(group) for array, group in groupby(blocks.pieces, attrgetter("array"))}
-    tails = np.split(np.array([vector.tails for vector in vectors], dtype), np.cumsum(blocks.tails.lengths)[:-1], axis=1)
-    for array, (start, tail) in enumerate(zip(blocks.tails.starts.tolist(), tails, strict=True)):
-        if array not in arrays:
-            continue
-        for piece in pieces.get(array, ()):
-            yield from _of_piece(form, piece, vectors, factors[:, array], touches, room)
+class Windows:
+    """The arrays of m vectors, times factors of shape (m, arrays). Several threads may read at once."""
+
+    def __init__(self, form: Form, vectors: Sequence[Coded], factors: Doubles, dtype: np.dtype[np.floating]) -> None:
+        self._form, self._vectors, self._factors, self._dtype = form, vectors, factors, dtype
+        blocks, touches = form.blocks, np.zeros(len(form.blocks.rows), np.int64)
+        for vector in vectors:
+            touches += 1 if vector.rows is None else vector.rows
+        self._touched, self._common = touches > 0, 2 * touches > len(vectors)
+        self._pieces = {array: list(group) for array, group in groupby(blocks.pieces, attrgetter("array"))}
+        tails = np.array([vector.tails for vector in vectors], dtype)
+        self._tails = np.split(tails, np.cumsum(blocks.tails.lengths)[:-1], axis=1)
+
+    def of(self, array: int) -> Iterator[Window]:
+        """Yield an array in order. What no vector touches may be skipped."""
+        m, tail, start = len(self._vectors), self._tails[array], int(self._form.blocks.tails.starts[array])
+        room = np.empty((m, max(1, _ENTRIES // (m * MAX_BLOCK)) * MAX_BLOCK), self._dtype)
+        for piece in self._pieces.get(array, ()):
+            yield from self._of_piece(piece, room, step=room.shape[1])
         if size := tail.shape[1]:
-            values = tail * factors[:, array, None].astype(dtype)
-            yield Window(array, slice(start, start + size), values, np.zeros(size, np.bool_))
+            values = tail * self._factors[:, array, None].astype(self._dtype)
+            yield Window(slice(start, start + size), values, np.zeros(size, np.bool_))
 
+    def sample(self, array: int) -> Iterator[Window]:
+        """Yield evenly spaced blocks of a large array, and nothing of a small one."""
+        if len(pieces := self._pieces.get(array, [])) > 1:
+            room = np.empty((len(self._vectors), MAX_BLOCK), self._dtype)
+            for piece in pieces[::2]:
+                yield from self._of_piece(piece, room, step=_SAMPLED * MAX_BLOCK)
 
-def _of_piece(
-    form: Form, piece: Piece, vectors: Sequence[Coded], factors: Doubles, touches: Integers, room: Floats
-) -> Iterator[Window]:
-    """Yield the windows of a piece in ``room``, given how many vectors touch each row."""
-    (m, width), first = room.shape, piece.coordinates.start
-    quantised = [vector.quantised(piece) for vector in vectors]
-    exact = {i: entries for i, vector in enumerate(vectors) if (entries := vector.values(piece)) is not None}
-    silent = [i for i in range(m) if quantised[i] is None and i not in exact]
-    unpack = _unpacker(form, piece, quantised, factors, room.dtype)
-    touched, rare = _inside(form, piece, touches > 0), ~_inside(form, piece, 2 * touches > m)
-    whole = touched.all()
-    for start in range(0, piece.size, width):
-        part = slice(start, min(start + width, piece.size))
-        if not (whole or touched[part].any()):
-            continue
-        values = room.reshape(-1)[: m * (part.stop - start)].reshape(m, -1)
-        unpack(values, start)
-        for i, entries in exact.items():
-            np.multiply(entries[part], room.dtype.type(factors[i]), out=values[i])
-        if silent:
-            values[silent] = 0
-        if not (whole or touched[part].all()):
-            values *= touched[part]
-        yield Window(piece.array, slice(first + start, first + part.stop), values, rare[part])
+    def _of_piece(self, piece: Piece, room: Floats, step: int) -> Iterator[Window]:
+        """Yield windows of a piece in ``room``, one every ``step`` coordinates."""
+        (m, width), first, factors = room.shape, piece.coordinates.start, self._factors[:, piece.array]
+        quantised = [vector.quantised(piece) for vector in self._vectors]
+        exact = {i: entries for i, vector in enumerate(self._vectors) if (entries := vector.values(piece)) is not None}
+        silent = [i for i in range(m) if quantised[i] is None and i not in exact]
+        unpack = _unpacker(self._form, piece, quantised, factors, room.dtype)
+        touched, rare = _inside(self._form, piece, self._touched), ~_inside(self._form, piece, self._common)
+        whole = touched.all()
+        for start in range(0, piece.size, step):
+            part = slice(start, min(start + width, piece.size))
+            if not (whole or touched[part].any()):
+                continue
+            values = room.reshape(-1)[: m * (part.stop - start)].reshape(m, -1)
+            unpack(values, start)
+            for i, entries in exact.items():
+                np.multiply(entries[part], room.dtype.type(factors[i]), out=values[i])
+            if silent:
+                values[silent] = 0
+            if not (whole or touched[part].all()):
+                values *= touched[part]
+            yield Window(slice(first + start, first + part.stop), values, rare[part])
 
 
 def _inside(form: Form, piece: Piece, rows: Mask) -> Mask:

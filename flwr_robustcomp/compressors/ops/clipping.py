@@ -50,7 +50,7 @@ class ClippedSum:
         m, self._widening = weights.size, np.array(margin - 1, weights.dtype)
         self._sums, self._scratch = (_aligned(shape, weights.dtype) for shape in ((m, 2, _TILE), (2, m, _TILE)))
         self._kernel, self._network = kernels.kernel(f"clipped_sum_f{8 * weights.itemsize}"), _network(m, trim)
-        fixed = (self._sums, self._scratch, weights, spared, self._widening, self._network)
+        fixed = (self._sums, *self._scratch, weights, spared, self._widening, self._network)
         self._arguments = (*map(kernels.address, fixed), len(self._network), m, trim)
 
     def take_shares(self) -> npt.NDArray[np.float64]:

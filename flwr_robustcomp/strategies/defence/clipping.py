@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import ClassVar, cast
@@ -13,6 +14,7 @@ from torch import Tensor
 
 from flwr_robustcomp.component import resolve
 from flwr_robustcomp.compressors.by_array import Clipping, PackedArrays
+from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters import FILTERS, Filter, Matrix, Vectors
 from flwr_robustcomp.filters.vectors import agreement_of
@@ -25,6 +27,9 @@ __all__ = ["CLIPPING", "ArrayClipping", "Clipped", "CoordinateClipping", "clippe
 
 _REPORTED = 0.5
 """Clipping touches most honest updates a little. It gets a verdict where it leaves less than this of an array."""
+
+_SHORTEST = 0.85
+"""Where honest updates cancel, their mean is no measure for the length of a step."""
 
 
 @dataclass(frozen=True)
@@ -161,6 +166,8 @@ def clipped_sum(survivors: Survivors) -> Clipped:
             by_coordinate[kept, arrays] = packed.write_clipped(
                 out, judged[:, None] * factors, weights / judged, spared, clipping
             )
+    if survivors.coordinate_clipping is not None:
+        total *= _shortening(survivors, vector_norm(total, 2), survivors.coordinate_clipping.trim)
     left, causes = by_array * by_coordinate, {}
     for i in kept[left[kept].min(axis=1) < _REPORTED].tolist():
         worst = int(left[i].argmin())
@@ -168,6 +175,22 @@ def clipped_sum(survivors: Survivors) -> Clipped:
         causes[round_.nodes[i]] = Cause(stage.name, round_.layout.compressed[worst].name)
     before, after = np.hypot.reduce(norms, axis=1), np.hypot.reduce(norms * left, axis=1)
     return Clipped(total, np.divide(after, before, out=np.ones_like(before), where=before > 0), causes)
+
+
+def _shortening(survivors: Survivors, length: float, trim: int) -> float:
+    """Return the factor that takes a sum with clipped coordinates back to the length of the plain mean.
+
+    Adam moves most weights by about its full rate, so clipping a minority's sign to zero lengthens their mean by a tenth.
+    BatchNorm's statistics then lag behind the weights. The ``trim`` updates that agree least count as agreeing like the next,
+    so that attackers cannot shorten the step by cancelling the mean.
+    """
+    kept = np.flatnonzero(survivors.weights)
+    weights, gram = (survivors.weights * survivors.updates.scales)[kept], cast("Vectors", survivors.vectors).gram
+    products = gram[np.ix_(kept, kept)] * weights
+    agreements = products.sum(axis=1) - products.diagonal()
+    lifts = np.maximum(np.sort(agreements)[trim] - agreements, 0)
+    plain = math.sqrt(max(0.0, float(weights @ (products.sum(axis=1) + 2 * lifts))))
+    return max(plain / length, _SHORTEST) if plain < length else 1.0
 
 
 def silenced_arrays(survivors: Survivors) -> dict[str, list[int]]:

@@ -124,6 +124,39 @@ def test_large_values_that_most_nodes_have_somewhere_are_honest_signal():
     assert play(rows, "identity")[1][PLACES["conv"]].mean() > 0.9 * rows.mean()
 
 
+def adam_like(rng):
+    """Five updates that move every weight by the same amount, mostly in one direction."""
+    return np.sign(rng.standard_normal((5, LAYOUT.dim)) + 0.6 * rng.standard_normal(LAYOUT.dim))
+
+
+def test_clipping_a_minoritys_signs_does_not_lengthen_the_step():
+    rows = adam_like(np.random.default_rng(0))
+    assert np.linalg.norm(play(rows, "identity")[1]) == pytest.approx(np.linalg.norm(rows.mean(axis=0)), rel=0.01)
+
+
+def test_a_node_that_cancels_the_mean_does_not_set_the_length_of_the_step():
+    rows = adam_like(np.random.default_rng(0))
+    rows[0] = -rows[1]
+    step = play(rows, "identity", filters="coordinate-clipping")[1]
+    low, high = np.sort(rows, axis=0)[[1, -2]]
+    np.testing.assert_allclose(step, np.clip(rows, np.minimum(low, 0), np.maximum(high, 0)).mean(axis=0), rtol=0.06)
+
+
+@pytest.mark.parametrize("heavy_tails", [False, True])
+def test_a_large_array_is_decoded_about_once_at_any_margin_and_on_any_number_of_threads(heavy_tails, monkeypatch):
+    rng, shapes, written = np.random.default_rng(0), ((600, 1000), (300, 1000)), []
+    q, write = Arraywise().for_shapes(shapes), ClippedSum.write
+    rows = rng.standard_normal((10, 900_000)) * rng.lognormal(0, 1.2 * heavy_tails, (10, 900_000))
+    packed = PackedArrays(q, [q.sparing([0, 1]).compress(torch.tensor(x).float()) for x in rows], shapes)
+    monkeypatch.setattr(ClippedSum, "write", lambda self, out, *rest: written.append(out.size) or write(self, out, *rest))
+    outs = torch.zeros(2, 900_000)
+    for threads, out in enumerate(outs, 1):
+        monkeypatch.setattr(torch, "get_num_threads", lambda threads=threads: threads)
+        shares = packed.write_clipped(out, np.ones((10, 2)), np.ones(10), np.zeros(10, bool), Clipping(2, 1.0))
+    assert sum(written) < 1.2 * outs.numel() and torch.equal(*outs)
+    assert shares.min() > 0.9 if heavy_tails else shares.max() < 0.8
+
+
 @pytest.mark.parametrize("bits", [1, 2, 3, 4])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
 def test_every_kernel_gives_the_clipped_sum_of_the_decoded_vectors(bits, dtype):
