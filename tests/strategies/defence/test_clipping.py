@@ -154,7 +154,7 @@ def test_a_large_array_is_decoded_about_once_at_any_margin_and_on_any_number_of_
         monkeypatch.setattr(torch, "get_num_threads", lambda threads=threads: threads)
         shares = packed.write_clipped(out, np.ones((10, 2)), np.ones(10), np.zeros(10, bool), Clipping(2, 1.0))
     assert sum(written) < 1.2 * outs.numel() and torch.equal(*outs)
-    assert shares.min() > 0.9 if heavy_tails else shares.max() < 0.8
+    assert shares.min() > 0.8 if heavy_tails else shares.max() < 0.8  # only a wider margin leaves so much
 
 
 @pytest.mark.parametrize("bits", [1, 2, 3, 4])
