@@ -21,6 +21,7 @@ from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies.base import CompressedStrategy, SharedOptions
 from flwr_robustcomp.strategies.core.filtering import Weighting, verdicts
 from flwr_robustcomp.strategies.core.guarantee import guarantee_line
+from flwr_robustcomp.strategies.core.order import in_content_order
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
 from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.server_step import check_step_size
@@ -149,6 +150,7 @@ class NormThreshold(CompressedStrategy):
                 LOG.log(*line)
         return messages
 
+    @in_content_order
     def aggregate(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
         """Sort by norm, keep the smallest, average straight from the bits (line 6)."""
         trim, m = round_.to_trim(self.trim), len(round_)

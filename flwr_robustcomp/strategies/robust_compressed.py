@@ -49,6 +49,7 @@ from flwr_robustcomp.strategies.core.filtering import (
 from flwr_robustcomp.strategies.core.guarantee import length_line
 from flwr_robustcomp.strategies.core.memory import Memory, checked_memory, memory_in
 from flwr_robustcomp.strategies.core.next_model import PackedSum
+from flwr_robustcomp.strategies.core.order import in_content_order
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
 from flwr_robustcomp.strategies.defence.agreement import RECORD as AGREEMENT_RECORD
 from flwr_robustcomp.strategies.defence.agreement import Agreement
@@ -385,6 +386,7 @@ class RobustCompressed(CompressedStrategy):
             self._warned.add(topic)
             LOG.warning("%s", warning)
 
+    @in_content_order
     def aggregate(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
         """Take the updates through the stages, combine what survives, and step."""
         trim = max((round_.budget.expected(trim) for trim in self._trims), default=0)

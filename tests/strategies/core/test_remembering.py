@@ -63,7 +63,8 @@ def test_filters_see_the_fading_means_of_what_was_sent(compressor: Compressor, g
             x = np.stack([q(x, compressor, i).double().numpy() for i, x in enumerate(xs)])
             sums = x if number == 0 else 0.5 * sums + x
             mean = sums / (2 - 0.5**number)
-            np.testing.assert_allclose(seen[-1], mean @ mean.T, rtol=1e-5, atol=1e-4)
+            by_length = [gram[np.ix_(*[np.argsort(gram.diagonal())] * 2)] for gram in (seen[-1], mean @ mean.T)]
+            np.testing.assert_allclose(*by_length, rtol=1e-5, atol=1e-4)
     assert len(seen) == 3 and strategy.reports[-1].kept == tuple(range(1000, 1000 + M))
 
 

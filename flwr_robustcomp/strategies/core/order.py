@@ -1,0 +1,67 @@
+"""An order of a round's updates that follows from their bytes alone.
+
+Flower draws node ids at random. Sums in the order of the ids would round differently in each deployment, and training
+magnifies that.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from typing import TypeVar
+
+from torch import Tensor
+
+from flwr_robustcomp.strategies.core.round import Outcome, Round
+from flwr_robustcomp.strategies.replies.screening import Update
+
+__all__ = ["by_content", "in_content_order"]
+
+S = TypeVar("S")
+
+_SAMPLE = 256
+"""Bytes of a payload that are hashed. The rest is read only to tell updates apart that agree in these."""
+
+
+def by_content(updates: Sequence[Update]) -> list[Update]:
+    """Return the updates in an order that does not depend on their senders.
+
+    Each place depends on all updates. So a client cannot choose its place, and win the ties of a filter, by trying out replies.
+    """
+    digests = [_digest(update, sampled=True) for update in updates]
+    counts = Counter(digests)
+    digests = [_digest(update, sampled=False) if counts[key] > 1 else key for key, update in zip(digests, updates, strict=True)]
+    salt = hashlib.sha256(b"".join(sorted(digests))).digest()
+    return [updates[i] for i in sorted(range(len(updates)), key=lambda i: hashlib.sha256(salt + digests[i]).digest())]
+
+
+def _digest(update: Update, *, sampled: bool) -> bytes:
+    digest = hashlib.sha256(repr(update.reported_norm).encode())
+    for payload in update.payloads:
+        digest.update(repr(payload.scalars).encode())
+        digest.update(bytes(payload.body[:: len(payload.body) // _SAMPLE | 1]) if sampled else payload.body)
+    return digest.digest()
+
+
+def in_content_order(
+    aggregate: Callable[[S, Round, Mapping[str, Tensor]], Outcome],
+) -> Callable[[S, Round, Mapping[str, Tensor]], Outcome]:
+    """Let a strategy's ``aggregate`` see the updates `by_content`. Its callers keep the order of the node ids."""
+
+    @functools.wraps(aggregate)
+    def reordered(self: S, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
+        ordered = replace(round_, updates=by_content(round_.updates))
+        outcome = aggregate(self, ordered, state)
+        weights = dict(zip(ordered.nodes, outcome.weights, strict=True))
+        return replace(
+            outcome,
+            weights=[weights[node] for node in round_.nodes],
+            norms=dict(sorted(outcome.norms.items())),
+            survived=dict(sorted(outcome.survived.items())),
+            filtered=dict(sorted(outcome.filtered.items())),
+        )
+
+    return reordered
