@@ -53,6 +53,7 @@ READS_BYTES = {
 
 TOUCHES_ARRAY_DATA = {
     *(
+        "wire/bundle.py",
         "wire/packed.py",
         "wire/dense.py",
         "wire/shared.py",

@@ -13,6 +13,7 @@ from flwr.clientapp.typing import ClientAppCallable
 from torch import Tensor
 
 from flwr_robustcomp import wire
+from flwr_robustcomp.clients import bundling
 from flwr_robustcomp.clients.incoming import with_model
 from flwr_robustcomp.clients.node import array_records, is_training, model_keys
 from flwr_robustcomp.clients.old_api import explain, through_old_api
@@ -114,6 +115,11 @@ class TrainingMod(ABC):
         ConfigurationError
             If the model cannot be found in the message or in the reply.
         """
+        if bundling.is_offered(message):
+            return bundling.with_bundles(message, lambda plain: self._with_state(plain, context, call_next))
+        return self._with_state(message, context, call_next)
+
+    def _with_state(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
         try:
             if is_training(message) or has_downlink(message.content):
                 return with_vectors(context, lambda loaded: self._answer(message, loaded, call_next))

@@ -89,7 +89,7 @@ def with_model(message: Message, context: Context, handle: Callable[[Message], M
         LOG.warning("The model cannot be read, and is asked for again: %s", error)
         resend = Resend(version=error.held.version, digest=error.held.digest, why=str(error)[:200])
         return Message(RecordDict({RESEND: resend.record()}), reply_to=message)
-    _drop_keep(message.content)
+    wire.offer.withdraw(message.content, wire.offer.KEEP)
     if received is None:
         return handle(message)
     message.content[received.key] = private_copy(RecordDict({received.key: received.model}))[received.key]
@@ -132,14 +132,6 @@ def _read_kept(content: RecordDict) -> Received | None:
         LOG.debug("The model is not kept as a replica: %s", error)
         return None
     return replace(received, model=arrays)
-
-
-def _drop_keep(content: RecordDict) -> None:
-    """Take the request to keep the model out of a message, whose records other nodes may share."""
-    if wire.offer.KEEP in (offer := content.config_records.get(wire.ROUND_RECORD, ConfigRecord())):
-        content[wire.ROUND_RECORD] = ConfigRecord({key: value for key, value in offer.items() if key != wire.offer.KEEP})
-        if len(offer) == 1:
-            del content[wire.ROUND_RECORD]
 
 
 def _read_quantised(header: Header, arrays: ArrayRecord, held: Held, state: RecordDict) -> Received:

@@ -50,6 +50,10 @@ _UNAVAILABLE = 4
 _AT_ONCE = 256
 """Objects that Flower is asked for at once: it keeps a task for each, and 64 bytes are enough to name one more."""
 
+_PAUSE, _RATE = 0.5, 100
+"""Seconds between two requests for an object that is being uploaded, and such requests a second for all nodes together.
+A SuperNode uploads a reply's first object last, so with Flower's pauses of up to ten seconds a slow reply is noticed late."""
+
 _PIECE = f"{ArrayChunk.__qualname__} ".encode()
 """What the objects begin with that hold the data of arrays."""
 
@@ -87,9 +91,12 @@ class Announced:
         What the reply is to; kept as an attribute.
     most : Most
         Bytes that it may have.
+    pause : float
+        The most seconds between two requests for an object that is not uploaded yet.
     """
 
-    def __init__(self, grid: Any, client: Any, object_id: str, request: Metadata, most: Most) -> None:
+    def __init__(self, grid: Any, client: Any, object_id: str, request: Metadata, most: Most, pause: float = _PAUSE) -> None:
+        self._pause = pause
         self.request = request
         self._client = client
         self._address = {"node": grid.node, "run_id": grid.run.run_id}
@@ -132,7 +139,7 @@ class Announced:
         while left:
             now = left[-_AT_ONCE:]
             del left[-_AT_ONCE:]
-            came = pull_objects(now, pull)
+            came = pull_objects(now, pull, initial_backoff=_PAUSE / 4, backoff_cap=self._pause, max_tries_per_object=None)
             contents |= came
             new = {one for content in came.values() for one in get_object_head_values_from_object_content(content)[1]} - named
             named |= new
@@ -232,4 +239,4 @@ def _of_each_node(grid: Grid, name: str, requests: Mapping[str, Metadata], most:
             continue
         for message in () if question.answer is None else question.answer.messages_list:
             if (asked := requests.get(message.metadata.reply_to_message_id)) is not None:
-                yield Announced(grid, client, message.metadata.message_id, asked, most)
+                yield Announced(grid, client, message.metadata.message_id, asked, most, max(_PAUSE, len(of_node) / _RATE))

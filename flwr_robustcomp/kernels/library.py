@@ -22,7 +22,19 @@ import torch
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.kernels.build import LIBRARY, TARGETS, digest
 
-__all__ = ["NUMPY", "VARIABLE", "Kernel", "address", "addresses", "available", "in_parts", "in_use", "kernel", "mapped", "using"]
+__all__ = [
+    "NUMPY",
+    "VARIABLE",
+    "Kernel",
+    "address",
+    "addresses",
+    "available",
+    "in_parts",
+    "in_use",
+    "kernel",
+    "mapped",
+    "using",
+]
 
 T = TypeVar("T")
 

@@ -7,7 +7,7 @@ before it looks at, or allocates for, the content.
 
 from __future__ import annotations
 
-from flwr_robustcomp.wire import exact, offer
+from flwr_robustcomp.wire import bundle, exact, offer
 from flwr_robustcomp.wire.dense import (
     LazyArray,
     dense_values,
@@ -42,6 +42,7 @@ __all__ = [
     "ROUND_RECORD",
     "LazyArray",
     "PackedReader",
+    "bundle",
     "compressor_of",
     "dense_values",
     "exact",

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 
 from flwr.app import ConfigRecord, RecordDict
 
-__all__ = ["KEEP", "READS", "ROUND_RECORD", "TRAINING", "offered", "reads", "with_offer"]
+__all__ = ["BUNDLES", "KEEP", "READS", "ROUND_RECORD", "TRAINING", "offered", "reads", "with_offer", "withdraw"]
 
 ROUND_RECORD = "robustcomp.round"
 """Name of the ConfigRecord with the offer. It also tells the round, where a strategy's own message does not."""
@@ -24,10 +24,21 @@ TRAINING = "robustcomp.training"
 KEEP = "robustcomp.keep"
 """Says that the dense model in the message is a version of the replica: a downlink header, as JSON."""
 
+BUNDLES = "robustcomp.bundles"
+"""The version of `bundle` that the server reads."""
+
 
 def with_offer(content: RecordDict, offer: Mapping[str, str | int]) -> RecordDict:
     """Return a message's content with these keys added to its offer."""
     return RecordDict({**content, ROUND_RECORD: ConfigRecord({**content.config_records.get(ROUND_RECORD, {}), **offer})})
+
+
+def withdraw(content: RecordDict, key: str) -> None:
+    """Take a key out of a content's offer. The record is replaced, because other nodes may share it."""
+    if key in (offer := content.config_records.get(ROUND_RECORD, ConfigRecord())):
+        content[ROUND_RECORD] = ConfigRecord({name: value for name, value in offer.items() if name != key})
+        if len(offer) == 1:
+            del content[ROUND_RECORD]
 
 
 def offered(content: RecordDict, key: str) -> object:

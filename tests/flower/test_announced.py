@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import functools
 import gc
 import json
 import threading
 import time
 from collections.abc import Callable, Iterator
+from unittest import mock
 
 import pytest
 from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, MetricRecord, RecordDict
@@ -23,17 +23,11 @@ from flwr_robustcomp.strategies.streaming.grid import Downloads, Overdue
 from tests.flower.superlink import Superlink
 from tests.support.apps import app
 
-PAUSE = 0.1
-"""Seconds between two tries of Flower's for a missing object. It gives up after 500 of them, later than these tests do."""
-
 
 @pytest.fixture
-def link(monkeypatch: pytest.MonkeyPatch) -> Iterator[Superlink]:
-    """Let Flower ask again for missing objects without its pauses of seconds."""
+def link() -> Iterator[Superlink]:
     assume_identity(1)
     link = Superlink()
-    hurried = functools.partial(pull_objects, initial_backoff=PAUSE, backoff_cap=PAUSE)
-    monkeypatch.setattr(downloading, "pull_objects", hurried)
     yield link
     link.missing.clear()
     _wait(lambda: not _downloads())
@@ -93,6 +87,17 @@ def test_who_never_uploads_holds_up_nobody(link: Superlink) -> None:
     late: dict[str, bool] = {}
     _wait(lambda: late.update(_answered(downloads.pull(left))) or late)
     assert late == {"request-2": False}
+
+
+@pytest.mark.parametrize(("nodes", "pause"), [(3, 0.5), (200, 2.0)])
+def test_an_upload_is_asked_for_often_unless_there_are_many(
+    nodes: int, pause: float, link: Superlink, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(downloading, "pull_objects", pulling := mock.Mock(wraps=pull_objects))
+    requests = _ask(nodes)
+    link.announce(_reply(requests["request-1"]))
+    assert _answered(Downloads(link.grid()).pull(_metadata(requests))) == {"request-1": False}
+    assert (pulling.call_args.kwargs["backoff_cap"], pulling.call_args.kwargs["max_tries_per_object"]) == (pause, None)
 
 
 def test_a_reply_that_cannot_be_read_costs_itself(link: Superlink) -> None:
@@ -175,7 +180,7 @@ def test_a_node_has_one_download_at_most(link: Superlink) -> None:
 def test_a_node_whose_download_takes_long_holds_up_one_round(link: Superlink, monkeypatch: pytest.MonkeyPatch) -> None:
     downloads = Downloads(link.grid())
     link.open.clear()
-    for round_, longest in enumerate((PAUSE, 30.0)):
+    for round_, longest in enumerate((0.1, 30.0)):
         monkeypatch.setattr("flwr_robustcomp.strategies.streaming.grid._LONG", longest)
         requests = _ask(1, f"round {round_}")
         link.announce(_reply(requests[f"round {round_}-1"]))

@@ -15,7 +15,7 @@ import re
 import zlib
 from collections.abc import Callable, Collection, Mapping
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, Literal, Self, TypeVar, cast
 
@@ -24,6 +24,7 @@ from pydantic import Field
 
 from flwr_robustcomp._internal.files import open_regular, replacing
 from flwr_robustcomp._internal.user_files import user_path
+from flwr_robustcomp.clients.state.default_folder import SMALLEST, clean_up, count_loss, default_folder
 from flwr_robustcomp.downlink.records import array_bytes, shares_data
 from flwr_robustcomp.downlink.typed_record import TypedRecord
 from flwr_robustcomp.errors import UnknownKeyError, WireError, did_you_mean, require
@@ -151,7 +152,9 @@ SETTING = "robustcomp.state_folder"
 """The key of a SuperNode's ``--node-config`` that names the folder."""
 
 OPEN_FOLDER: ContextVar[Path | None] = ContextVar("state_folder", default=None)
-"""The folder inside `with_vectors`, which takes it out of the node's config so that inner mods do not load the files again."""
+"""The named folder inside `with_vectors`, which takes it out of the node's config so that inner mods do not open it again."""
+
+_INSIDE: ContextVar[bool] = ContextVar("inside_state_folder", default=False)
 
 _FORMAT = 1
 _FORMAT_FILE = "robustcomp.format-"
@@ -196,7 +199,8 @@ def with_vectors(context: Context, handle: Callable[[Context], T]) -> T:
     Parameters
     ----------
     context : Context
-        The node's. Its state holds no vectors afterwards, where the node's config names a folder.
+        The node's. Its state holds no vectors afterwards, where the node's config names a folder. A deployed node
+        without one keeps the large ones in its `default_folder`.
     handle : callable
         Gets a context whose state holds them. What it leaves there is kept, even if it raises.
 
@@ -206,7 +210,9 @@ def with_vectors(context: Context, handle: Callable[[Context], T]) -> T:
     vector. So that one stays until the next is written. A file that is missing, or not the one that was written, costs the
     vector, as if the state had been lost.
     """
-    folder = state_folder(context.node_config)
+    folder = named = state_folder(context.node_config)
+    if named is None and not _INSIDE.get():
+        folder = default_folder(context.state)
     names = {name.removesuffix(_FILED) for name in context.state if name.endswith(_FILED) and _OURS.fullmatch(name)}
     if folder is None and not names:
         return handle(context)
@@ -214,17 +220,25 @@ def with_vectors(context: Context, handle: Callable[[Context], T]) -> T:
         _check_format(folder)
     filed = _filed_in(context.state, names)
     begins = not any(map(_OURS.fullmatch, context.state))  # a run that lost its files, or had no space for them, goes on
-    files = _Files(folder, context.node_id, next((entry.run for entry in filed.values()), context.run_id), begins)
+    run = next((entry.run for entry in filed.values()), context.run_id)
+    files = _Files(folder, context.node_id, run, begins, smallest=1 if named else SMALLEST)
     vectors = {name: arrays for name, entry in filed.items() if (arrays := files.read(name, entry, context.state)) is not None}
+    if named is None and folder is not None:
+        if begins:
+            clean_up(folder, context.node_id)
+        if filed:
+            count_loss(context.state, lost=not vectors)
+            files = replace(files, folder=default_folder(context.state))
     loaded = copy.copy(context)
     loaded.node_config = {key: value for key, value in context.node_config.items() if not key.startswith("robustcomp")}
     emptied = names | {name + _FILED for name in names}
     loaded.state = RecordDict({**{name: record for name, record in context.state.items() if name not in emptied}, **vectors})
-    opened = OPEN_FOLDER.set(folder)
+    opened, inside = OPEN_FOLDER.set(named), _INSIDE.set(True)
     try:
         return handle(loaded)
     finally:
         OPEN_FOLDER.reset(opened)
+        _INSIDE.reset(inside)
         unchanged = {name: filed[name] for name, arrays in vectors.items() if _holds(loaded.state, name, arrays)}
         kept = files.put(loaded.state, filed, unchanged)
         for name in set(context.state) - set(kept):
@@ -268,6 +282,8 @@ class _Files:
     run: int
     begins: bool
     """Whether the run has kept nothing yet."""
+    smallest: int
+    """Bytes from which a record gets a file."""
 
     def name(self, record: str, version: int) -> str:
         """Return that of a file, which follows from numbers and a name of ours: a state cannot point elsewhere."""
@@ -298,7 +314,7 @@ class _Files:
             if not isinstance(record, ArrayRecord) or not _OURS.fullmatch(name):
                 continue
             filed = unchanged.get(name)
-            if filed is None and folder is not None and array_bytes(record):
+            if filed is None and folder is not None and array_bytes(record) >= self.smallest:
                 try:
                     if not cleared:
                         folder.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -82,6 +82,10 @@ class Nodes:
         self._pauses[node] = 0 if could else 4 ** self._losses[node] - 1
         self._losses[node] = 0 if could else self._losses[node] + 1
 
+    def losses(self, node: int) -> int:
+        """Return how many times in a row a node could not read changes."""
+        return self._losses[node]
+
     def takes_changes(self, node: int, kind: str) -> bool:
         """Whether the negotiated downlink may pack a node's next message of a kind; to be asked once for each."""
         self._pauses[node] -= 1

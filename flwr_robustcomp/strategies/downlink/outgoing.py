@@ -97,6 +97,14 @@ _PERHAPS_BLIND = (
     "its first answer to a packed one is an error; if its app does not unpack, list the mod for these messages, too"
 )
 
+_REPORTED_LOSSES = 2
+"""In a row; a restart costs one."""
+
+_LOSES_STATE = (
+    "\t> node %d keeps losing its state, so it mostly gets the dense model. If it does not restart, give it a "
+    "robustcomp.state_folder that lasts"
+)
+
 
 class Outgoing:
     """Packs the messages that a strategy sends, and reads what their replies say of it.
@@ -308,6 +316,8 @@ class Outgoing:
             content = reply.content
             if self.negotiates and sent.packed:
                 self._nodes.built_on_replica(node, could=RESEND not in content)
+                if self._nodes.losses(node) == _REPORTED_LOSSES:
+                    LOG.warning(_LOSES_STATE, node)
             if RESEND in content:
                 asks = Resend.read(content[RESEND])
                 self._nodes.says(node, kind, self._known(asks))

@@ -16,10 +16,11 @@ from torch import Tensor
 
 from flwr_robustcomp._compat.renamed import renamed_field
 from flwr_robustcomp.compressors import Payload
-from flwr_robustcomp.errors import in_words, where
+from flwr_robustcomp.errors import WireError, in_words, where
 from flwr_robustcomp.flower import LOG, SERVER_NODE_ID, Metadata
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies.report import Reason, Rejection
+from flwr_robustcomp.wire import bundle
 
 __all__ = [
     "EVALUATION",
@@ -340,13 +341,20 @@ def size_of(message: Message, limits: Limits) -> Size:
 
 
 def check_size(size: Size, limits: Limits) -> None:
-    """Reject a reply of too many records or bytes."""
+    """Reject a reply of too many records or bytes, and one with a bundle that was not opened when it came."""
     if size.records > _MAX_RECORDS:
         raise Rejected(Reason.RECORDS, f"a reply holds at most {_MAX_RECORDS} records, got {size.records}")
     if not size.within(limits):
         allowed = f"{limits.total} bytes, {limits.besides} of them outside of arrays"
         counted = f"{size.arrays} bytes in arrays and {size.besides} outside"
         raise Rejected(Reason.SIZE, f"this reply may have at most {allowed}, got {counted} when counting ended")
+    for record in filter(bundle.is_bundle, size.array_records.values()):
+        try:
+            bundle.read(record, limits.besides)
+        except WireError as error:
+            raise Rejected(Reason.WIRE, str(error)) from error
+    if any(map(bundle.is_bundle, size.array_records.values())):
+        raise Rejected(Reason.WIRE, "a reply may hold bundles only where the server offers to read them")
 
 
 def _list_bytes(values: Sequence[object], most: int) -> int:

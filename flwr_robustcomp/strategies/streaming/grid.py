@@ -17,6 +17,7 @@ from flwr_robustcomp.flower.announced import Announced, Most, announced
 from flwr_robustcomp.flower.grids import PassingGrid, grids_in, is_simulated
 from flwr_robustcomp.strategies.report import UNAVAILABLE
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals, Patience
+from flwr_robustcomp.strategies.streaming.bundling import Bundling
 from flwr_robustcomp.strategies.streaming.stream import Stream
 
 __all__ = ["Downloads", "GridStream", "LateReply", "Overdue", "StreamingGrid", "kind_of"]
@@ -284,6 +285,7 @@ class StreamingGrid(PassingGrid):
         super().__init__(grid)
         self.overdue = Overdue(keeps=arrivals.late == "next")
         self._downloads = Downloads(grid, largest)
+        self._bundling = Bundling(largest)
         self._arrivals = arrivals
         self._deliver = list if whole else deliver
         self._first = True
@@ -309,6 +311,7 @@ class StreamingGrid(PassingGrid):
             factor=None if simulated else arrivals.straggler_factor,
             retry_after=0.0 if simulated else max(timeout or 0.0, _RETRY),
             wait_for_busy=arrivals.cuts or arrivals.late == "next",
+            bundling=self._bundling,
         )
         self._first = False
         stream.push(list(messages))
@@ -336,6 +339,8 @@ class GridStream(Stream):
         As in `Overdue.busy`.
     wait_for_busy : bool
         Whether to wait for busy nodes, too: a deadline or a surplus leaves nodes behind that are about to finish.
+    bundling : Bundling, optional
+        Knows from earlier rounds which nodes read bundles.
 
     Attributes
     ----------
@@ -360,10 +365,12 @@ class GridStream(Stream):
         factor: float | None = None,
         retry_after: float = 0.0,
         wait_for_busy: bool = False,
+        bundling: Bundling | None = None,
     ) -> None:
         self._grid = grid
         self._downloads = downloads
         self._overdue = overdue
+        self._bundling = bundling or Bundling()
         self._begun = time.monotonic()
         self._timeout = math.inf if timeout is None else timeout
         self._end = self._begun + (math.inf if first is None else first)
@@ -392,7 +399,7 @@ class GridStream(Stream):
         for message in pending:
             (self.held if self._overdue.busy(message.metadata.dst_node_id, self._retry_after) else messages).append(message)
         count = len(messages)
-        ids = list(self._grid.push_messages(messages)) if messages else []
+        ids = list(self._grid.push_messages(self._bundling.outgoing(messages))) if messages else []
         if len(ids) != count:  # some were left out, and the others have their ids
             by_id = {message.metadata.message_id: message for message in messages}
             messages = [by_id[key] for key in ids]
@@ -439,7 +446,11 @@ class GridStream(Stream):
         return (self._begun if reply <= self._begun + self._timeout else reply) + self._timeout
 
     def _look(self) -> Iterator[list[Message]]:
-        for there in self._downloads.pull({**self._waiting, **self._overdue.requests()}):
+        requests = {**self._waiting, **self._overdue.requests()}
+        for there in self._downloads.pull(requests):
+            for reply in there:
+                if (request := requests.get(reply.metadata.reply_to_message_id)) is not None:
+                    self._bundling.incoming(request, reply)
             came = [reply for reply in there if not self._overdue.took(reply)]
             if came:
                 now = time.monotonic()

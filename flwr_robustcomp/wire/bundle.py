@@ -1,0 +1,81 @@
+"""All Arrays of a record as one Array, because Flower spends two requests on every Array.
+
+    4 bytes: the length of the index | the index, as JSON | the bytes of each Array, end to end
+
+The index lists ``[name, dtype, shape, stype, length]`` in the record's order. Safetensors would keep neither that order nor the
+stypes.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import struct
+from collections.abc import Sequence
+from typing import Annotated
+
+from flwr.app import Array, ArrayRecord
+from pydantic import Field, TypeAdapter, ValidationError
+
+from flwr_robustcomp.errors import WireError
+
+__all__ = ["STYPE", "Entry", "entries_of", "index_size", "is_bundle", "read", "write"]
+
+STYPE = "robustcomp/bundle/1"
+
+_NAME = "robustcomp.bundle"
+"""Of the only Array in a bundled record."""
+
+Entry = tuple[str, str, tuple[int, ...], str, bytes]
+"""An Array's name, dtype, shape, stype and bytes."""
+
+_Count = Annotated[int, Field(ge=0, lt=2**63)]
+_INDEX = TypeAdapter(list[tuple[str, str, tuple[_Count, ...], str, _Count]])
+_LENGTH = struct.Struct("<I")
+
+
+def entries_of(record: ArrayRecord) -> list[Entry]:
+    """Return what a bundle holds of a record; no bytes are copied."""
+    return [(name, array.dtype, tuple(array.shape), array.stype, array.data) for name, array in record.items()]
+
+
+def write(entries: Sequence[Entry]) -> ArrayRecord:
+    """Return a record whose only Array holds these."""
+    index = json.dumps([(*fields, len(data)) for *fields, data in entries], separators=(",", ":")).encode()
+    data = b"".join([_LENGTH.pack(len(index)), index, *(entry[-1] for entry in entries)])
+    return ArrayRecord({_NAME: Array("uint8", (len(data),), STYPE, data)})
+
+
+def is_bundle(record: ArrayRecord) -> bool:
+    """Whether a record claims to be a bundle."""
+    return _NAME in record
+
+
+def index_size(record: ArrayRecord) -> int:
+    """Return the bytes of a bundle's index, without reading it; `WireError` if the record is no bundle."""
+    array = record[_NAME]
+    if len(record) != 1 or (array.stype, array.dtype, tuple(array.shape)) != (STYPE, "uint8", (len(array.data),)):
+        raise WireError(f"a bundle must be one vector of bytes of stype {STYPE!r}, got {len(record)} of {array.stype[:64]!r}")
+    if len(array.data) < _LENGTH.size or (size := _LENGTH.unpack_from(array.data)[0]) > len(array.data) - _LENGTH.size:
+        raise WireError(f"a bundle must hold its whole index, got {len(array.data)} bytes")
+    return int(size)
+
+
+def read(record: ArrayRecord, largest_index: float = math.inf) -> ArrayRecord:
+    """Return the Arrays of a bundle; `WireError` if it is malformed. Together they are smaller than the bundle."""
+    size, data = index_size(record), record[_NAME].data
+    if size > largest_index:
+        raise WireError(f"the index of a bundle may have at most {largest_index:.0f} bytes, got {size}")
+    start = _LENGTH.size + size
+    try:
+        index = _INDEX.validate_json(data[_LENGTH.size : start], strict=True)
+    except ValidationError:
+        raise WireError("the index of a bundle must be a JSON list of [name, dtype, shape, stype, length]") from None
+    if (total := start + sum(entry[-1] for entry in index)) != len(data):
+        raise WireError(f"a bundle must have the {total} bytes that its index says, got {len(data)}")
+    arrays = ArrayRecord()
+    for name, dtype, shape, stype, length in index:
+        if name in arrays or name == _NAME:
+            raise WireError(f"a bundle must hold each array once, and no bundle, got {name[:64]!r}")
+        arrays[name], start = Array(dtype, shape, stype, data[start : start + length]), start + length
+    return arrays

@@ -1,0 +1,98 @@
+"""Messages travel as a handful of objects, and nobody but Flower notices."""
+
+import pytest
+import torch
+from flwr.app import Array, ArrayRecord
+from flwr.supercore.inflatable.inflatable_object import get_all_nested_objects
+from flwr.supercore.inflatable.inflatable_utils import inflate_object_from_contents
+
+from flwr_robustcomp import Settings, configured_mod, to_arrays
+from flwr_robustcomp.clients import bundling
+from flwr_robustcomp.simulations import InProcessGrid
+from flwr_robustcomp.strategies import Reason
+from flwr_robustcomp.wire import bundle
+from tests.support.apps import app
+
+GENERATOR = torch.Generator().manual_seed(0)
+MODEL = {f"{i}.{name}": torch.rand(800, generator=GENERATOR) for i in range(25) for name in ("weight", "running_var")}
+
+
+class Link:
+    """An outermost mod that serialises as a deployment does, and counts each exchange's objects."""
+
+    def __init__(self):
+        self.objects = {}
+
+    def __call__(self, message, context, call_next):
+        down = self.carry(message)
+        reply = call_next(message, context)
+        key = context.node_config["partition-id"], message.metadata.message_type
+        self.objects.setdefault(key, []).append(max(down, self.carry(reply)))
+        return reply
+
+    @staticmethod
+    def carry(message):
+        objects = {key: one.deflate() for key, one in get_all_nested_objects(message.content).items()}
+        count = len(objects) + 1
+        message.content = inflate_object_from_contents(message.content.object_id, objects)
+        return count
+
+
+def play(mods, config=None, rounds=3):
+    config = config or {}
+    strategy, client = Settings.from_run_config(config).make_strategy(), app(lambda w: {k: v * 0.9 for k, v in w.items()}, mods)
+    with InProcessGrid(client, 5, run_config=config) as grid:
+        result = strategy.start(grid, to_arrays(MODEL), rounds)
+        rejected = [[(grid.partition_of[one.node_id], one.reason) for one in report.rejected] for report in strategy.reports]
+    return bundle.entries_of(result.arrays), rejected
+
+
+def on_first_node(mod):
+    return lambda message, context, call_next: (
+        call_next(message, context) if context.node_config["partition-id"] else mod(message, context, call_next)
+    )
+
+
+@pytest.mark.parametrize("downlink", ["auto", "dense", "replica"])
+def test_after_the_first_round_every_message_is_a_handful_of_objects_and_the_model_is_the_same(downlink, monkeypatch):
+    link, config = Link(), {"robustcomp.downlink": downlink}
+    bundled = play([link, configured_mod], config)
+    assert len(link.objects) == 10 and all(first > 50 and max(later) <= 12 for first, *later in link.objects.values())
+    monkeypatch.setattr(bundling, "is_offered", lambda message: False)  # as clients of earlier releases
+    link = Link()
+    assert play([link, configured_mod], config) == bundled and not any(bundled[1])
+    assert min(link.objects[0, "train"]) > 50
+
+
+def test_the_app_and_the_mods_around_ours_see_arrays():
+    def outer(message, context, call_next):
+        reply = call_next(message, context)
+        assert "arrays" not in reply.content or "0.running_var" in reply.content["arrays"]
+        return reply
+
+    def inner(message, context, call_next):
+        assert list(message.content) == ["arrays", "config"] and type(message.content["arrays"]) is ArrayRecord
+        seen.append(list(message.content["arrays"]))
+        return call_next(message, context)
+
+    seen = []
+    assert not any(play([Link(), outer, configured_mod, inner])[1]) and seen == [list(MODEL)] * 30
+
+
+@pytest.mark.parametrize("key", ["arrays", "further"])
+def test_a_malformed_bundle_rejects_its_sender_alone(key):
+    def spoiling(message, context, call_next):
+        reply = call_next(message, context)
+        reply.content[key] = ArrayRecord({"robustcomp.bundle": Array("uint8", (3,), bundle.STYPE, b"bad")})
+        return reply
+
+    assert play([Link(), on_first_node(spoiling), configured_mod], rounds=1)[1] == [[(0, Reason.WIRE)]]
+
+
+def test_a_node_that_fails_on_bundles_gets_them_ever_more_rarely():
+    def reading(message, context, call_next):
+        message.content["arrays"]["0.weight"].numpy()
+        return call_next(message, context)
+
+    rejected = play([Link(), on_first_node(reading), configured_mod], {"robustcomp.downlink": "dense"}, rounds=9)[1]
+    assert [number for number, nodes in enumerate(rejected, 1) if nodes] == [2, 7]
