@@ -13,6 +13,7 @@ import time
 from contextlib import ExitStack
 from dataclasses import asdict
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 from huggingface_hub import hf_hub_download
@@ -22,20 +23,19 @@ from benchmarks.harness.run_config import run_config_toml
 from benchmarks.harness.tcp_counter import TcpCounter
 from benchmarks.harness.usage import Usage
 from benchmarks.pretrained.apps import APPS, RESULTS, append_run, read_runs
+from benchmarks.pretrained.training import FIRST_SEED
 from flwr_robustcomp.simulations import run_scenario
 from flwr_robustcomp.simulations.report.link_time import Saving, saving
 from flwr_robustcomp.simulations.trial.plan import plan
 from tests.deployment.deployment import Deployment, wait_for
 
-APP, NODES, SEED, TARGET = APPS["resnet18"], 3, 1, 0.70
+APP, NODES, TARGET = APPS["resnet18"], 3, 0.70
 _SCHEDULE = {"num-server-rounds": 4, "local-steps": 12, "min-nodes": NODES}
-RECIPES: dict[str, dict[str, Any]] = {
-    "fedavg": {},
-    "default": {},
-    "replica": {"compressor": "drive", "downlink": "replica"},
-    "two-bit-replica": {"compressor": "eden", "strategy.length_screen": 2, "downlink.name": "replica", "downlink.bits": 4},
-}
-"""The robustcomp table of each recipe; "fedavg" is the app without the plugin."""
+LATENCY = 0.05
+"""Seconds, each way."""
+
+RECIPES = ("fedavg", "default")
+"""The app as it is, and with the two lines of the README."""
 
 _COMMANDS = ("flower-superlink", "flwr-serverapp", "flower-supernode", "flower-superexec", "flwr-clientapp")
 _COMPLETE = re.compile(rf"aggregate_train: (?:Received {NODES} results and 0 failures|kept \d+, trimmed \d+, rejected 0 )")
@@ -76,11 +76,10 @@ def measure(config: dict[str, Any], recipe: str, mbit: float) -> list[dict[str, 
         times = folder / "times.json"
         app = _copy_app(folder / "app", config | {"model": str(weights), "times": str(times)}, plugin=recipe != "fedavg")
         deployment = stack.enter_context(Deployment(folder / "deployment"))
-        links = {f"node-{index}": stack.enter_context(TcpCounter(deployment.port, mbit)) for index in range(NODES)}
+        links = {f"node-{index}": stack.enter_context(TcpCounter(deployment.port, mbit, LATENCY)) for index in range(NODES)}
         deployment.register(*links)
-        node_config = {"num-partitions": NODES, "robustcomp.state_folder": str(folder / "state")}
         nodes = [
-            deployment.supernode(name, node_config | {"partition-id": index}, port=link.port, home=name)
+            deployment.supernode(name, {"num-partitions": NODES, "partition-id": index}, port=link.port, home=name)
             for index, (name, link) in enumerate(links.items())
         ]
         wait_for(lambda: all(node.connected for node in nodes), "the SuperNodes")
@@ -124,7 +123,7 @@ def show(run: dict[str, Any]) -> None:
     """Print where the time went, until the target accuracy and in the whole run."""
     rounds = run["rounds"]
     reached = next((number for number, record in enumerate(rounds, 1) if record["accuracy"] >= TARGET), None)
-    print(f"{run['recipe']} at {run['mbit']:g} Mbit/s reaches {TARGET:.0%} in round {reached}")
+    print(f"{run['recipe']} at {run['mbit']:g} Mbit/s, seed {run['seed']}, reaches {TARGET:.0%} in round {reached}")
     for count in sorted({reached or len(rounds), len(rounds)}):
         total = {field: sum(record[field] for record in rounds[:count]) for field in rounds[0]}
         transfer = 8 * (total["down"] + total["up"]) / (run["mbit"] * 1e6)
@@ -132,6 +131,11 @@ def show(run: dict[str, Any]) -> None:
             f"  {count} rounds, {rounds[count - 1]['accuracy']:.1%}: {total['seconds']:.0f} s, "
             f"{_overhead(total):.0f} s outside training and testing, {transfer:.0f} s of these on the link"
         )
+    later = {field: fmean(record[field] for record in rounds[1:]) for field in rounds[0]}
+    reported = f", {later['reported'] / 1e6:.2f} MB reported" if "reported" in later else ""
+    print(
+        f"  a later round: {_overhead(later):.1f} s outside, {(later['down'] + later['up']) / 1e6:.2f} MB on a socket{reported}"
+    )
     print("  processor seconds a round:", ", ".join(f"{name} {total[name] / len(rounds):.1f}" for name in _COMMANDS))
 
 
@@ -141,12 +145,12 @@ def main() -> None:
     parser.add_argument("--data", type=Path, default=Path("data"), help="holds the folder fashion-mnist")
     parser.add_argument("--out", type=Path, default=RESULTS / "links.jsonl")
     parser.add_argument("--mbit", type=float, nargs="+", default=[10, 100], help="of each node, in each direction")
+    parser.add_argument("--seeds", type=int, nargs="+", default=[FIRST_SEED])
     options = parser.parse_args()
-    for recipe, mbit in itertools.product(RECIPES, options.mbit):
-        case = {"recipe": recipe, "mbit": mbit}
+    for seed, mbit, recipe in itertools.product(options.seeds, options.mbit, RECIPES):
+        case = {"recipe": recipe, "mbit": mbit, "seed": seed}
         if not read_runs(options.out, **case):
-            config = APP.run_config(options.data) | _SCHEDULE | {"seed": SEED}
-            config |= {f"robustcomp.{key}": value for key, value in RECIPES[recipe].items()}
+            config = APP.run_config(options.data) | _SCHEDULE | {"seed": seed}
             machine = {"machine": describe(), "load": round(os.getloadavg()[0], 1)}
             append_run(options.out, case | machine | {"rounds": measure(config, recipe, mbit)})
         show(*read_runs(options.out, **case))
@@ -154,7 +158,8 @@ def main() -> None:
         append_run(options.out, {"recipe": "trial"} | estimate(options.data))
     predicted = Saving(**read_runs(options.out, recipe="trial")[0]["saving"])
     for mbit in options.mbit:
-        seconds = {run["recipe"]: sum(map(_overhead, run["rounds"])) for run in read_runs(options.out, mbit=mbit)}
+        runs = {recipe: read_runs(options.out, recipe=recipe, mbit=mbit) for recipe in RECIPES}
+        seconds = {recipe: fmean(sum(map(_overhead, run["rounds"])) for run in runs[recipe]) for recipe in RECIPES}
         saved = seconds["fedavg"] - seconds["default"]
         print(f"{mbit:g} Mbit/s, equal rounds: {saved:.0f} s saved; the trial estimates {predicted.seconds(mbit):.0f} s")
 

@@ -13,7 +13,7 @@ from flwr.serverapp.strategy import Result, Strategy
 
 
 def timed_start(strategy: Strategy, file: str, evaluate_fn: Callable[..., MetricRecord], **arguments: Any) -> Result:
-    """Start a strategy; write the end, the accuracy and the seconds of training and testing of each round, from round 0."""
+    """Start a strategy; write each round's end, accuracy, seconds of training and testing, and a node's reported bytes."""
     rounds: list[dict[str, Any]] = []
 
     def evaluate(server_round: int, arrays: ArrayRecord) -> MetricRecord:
@@ -26,5 +26,7 @@ def timed_start(strategy: Strategy, file: str, evaluate_fn: Callable[..., Metric
     result = strategy.start(evaluate_fn=evaluate, **arguments)
     for server_round, metrics in result.train_metrics_clientapp.items():
         rounds[server_round]["training"] = round(metrics["train_seconds"], 2)
+    for report in getattr(strategy, "reports", ()):
+        rounds[report.round_]["reported"] = (report.bytes_sent + report.bytes_received) // len(report.norms)
     Path(file).write_text(json.dumps(rounds), encoding="utf-8")
     return result

@@ -17,7 +17,7 @@ _LARGEST_INDEX = 1 << 26
 
 def is_offered(message: Message) -> bool:
     """Whether the server reads bundles, and may have sent some."""
-    return message.has_content() and message.content.config_records.get(offer.ROUND_RECORD, {}).get(offer.BUNDLES) == 1
+    return message.content.config_records.get(offer.ROUND_RECORD, ConfigRecord()).get(offer.BUNDLES) == 1
 
 
 def with_bundles(message: Message, handle: Callable[[Message], Message]) -> Message:

@@ -52,7 +52,7 @@ def count_loss(state: RecordDict, *, lost: bool) -> None:
 
 
 def _losses(state: RecordDict) -> int:
-    count = state.config_records.get(_LOSSES, {}).get("count")
+    count = state.config_records.get(_LOSSES, ConfigRecord()).get("count")
     return count if isinstance(count, int) else 0
 
 

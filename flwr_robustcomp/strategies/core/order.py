@@ -16,7 +16,7 @@ from typing import TypeVar
 from torch import Tensor
 
 from flwr_robustcomp.strategies.core.round import Outcome, Round
-from flwr_robustcomp.strategies.replies.screening import Update
+from flwr_robustcomp.strategies.replies.common import Update
 
 __all__ = ["by_content", "in_content_order"]
 
