@@ -133,9 +133,8 @@ def show(run: dict[str, Any]) -> None:
         )
     later = {field: fmean(record[field] for record in rounds[1:]) for field in rounds[0]}
     reported = f", {later['reported'] / 1e6:.2f} MB reported" if "reported" in later else ""
-    print(
-        f"  a later round: {_overhead(later):.1f} s outside, {(later['down'] + later['up']) / 1e6:.2f} MB on a socket{reported}"
-    )
+    megabytes = (later["down"] + later["up"]) / 1e6
+    print(f"  a later round: {_overhead(later):.1f} s outside training and testing, {megabytes:.2f} MB on a socket{reported}")
     print("  processor seconds a round:", ", ".join(f"{name} {total[name] / len(rounds):.1f}" for name in _COMMANDS))
 
 

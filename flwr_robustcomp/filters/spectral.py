@@ -351,6 +351,8 @@ class VectorSpread:
         """Return it as a few words for a log line."""
         ratios = " and ".join("?" if value is None else f"{value:.3g}" for value in (self.ratio, self.direction_ratio))
         cosines = "?" if self.cosines is None else " / ".join(f"{cosine:.2f}" for cosine in self.cosines)
+        if self.ratio is None and self.direction_ratio is None:  # as among three nodes
+            return f"cosines {cosines}"
         return f"spread {ratios} (of directions), cosines {cosines}"
 
 

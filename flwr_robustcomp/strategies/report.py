@@ -178,7 +178,7 @@ class Verdict:
     def __str__(self) -> str:
         measures = {"length": self.length, "distance": self.distance}
         excess = ", ".join(f"{name} {ratio:.3g} x median" for name, ratio in measures.items() if ratio is not None)
-        action = f"cut to {self.share:.0%}" if self.share else "dropped"
+        action = "dropped" if not self.share else f"cut to {self.share:.0%}" if self.share < 0.995 else "cut by under 1%"
         where = "" if self.array is None else f", most of all in {printable(self.array)!r}"
         return f"{action} by {self.filter}{where}" + (f" ({excess})" if excess else "")
 

@@ -81,7 +81,7 @@ def test_zeros_and_equal_vectors_have_no_ratio() -> None:
     same = spread_of(Vectors.of_gram(np.ones((8, 8))), 1)
     assert (same.ratio, same.direction_ratio, same.cosines) == (None, None, (1.0, 1.0, 1.0))
     assert eigenvalue_ratio(np.eye(3), 1) is None
-    assert str(zero) == "spread ? and ? (of directions), cosines ?"
+    assert str(zero) == "cosines ?"
 
 
 def _counted(x: Matrix) -> tuple[Vectors, list[int]]:

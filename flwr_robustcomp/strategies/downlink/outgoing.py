@@ -94,7 +94,7 @@ class Traffic:
 
 
 _PERHAPS_BLIND = (
-    "its first answer to a packed one is an error; if its app does not unpack, list the mod for these messages, too"
+    "it fails on its first packed model. List the mod for these messages, and before any mod that reads their arrays"
 )
 
 _REPORTED_LOSSES = 2

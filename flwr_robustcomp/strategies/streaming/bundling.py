@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-from collections import Counter
 from collections.abc import Callable, Sequence
 
 from flwr.app import Message, RecordDict
 
 from flwr_robustcomp import bundles
-from flwr_robustcomp.flower import Metadata, addressed
+from flwr_robustcomp.flower import LOG, Metadata, addressed
 from flwr_robustcomp.flower.announced import Most
 from flwr_robustcomp.strategies.report import UNAVAILABLE
 from flwr_robustcomp.wire import offer
@@ -18,6 +17,11 @@ __all__ = ["Bundling"]
 
 _Route = tuple[int, str]
 """A node and a message type. An app may list its mods for some types only."""
+
+_FAILS = (
+    "\t> node %d fails on its first bundle (%s), so it gets its arrays one by one, which is slower. "
+    "List the plugin's mod before any mod that reads them"
+)
 
 
 class Bundling:
@@ -33,8 +37,9 @@ class Bundling:
         self._largest = largest
         self._readers: set[_Route] = set()
         self._offered: set[_Route] = set()
-        self._errors: Counter[_Route] = Counter()
-        self._pauses: Counter[_Route] = Counter()
+        self._unproven: set[_Route] = set()  # their first bundle is under way
+        self._proven: set[_Route] = set()
+        self._failing: set[_Route] = set()
 
     def outgoing(self, messages: Sequence[Message]) -> list[Message]:
         """Return messages with the offer, and bundled where the node reads that. They share their metadata with the given."""
@@ -47,8 +52,9 @@ class Bundling:
                 sent.append(message)
                 continue
             self._offered.add(route)
-            self._pauses[route] -= 1
-            reads = route in self._readers and self._pauses[route] < 0
+            reads = route in self._readers and route not in self._failing and _has_many_arrays(content)
+            if reads and route not in self._proven:
+                self._unproven.add(route)
             if (which := (id(content), reads)) not in contents:
                 contents[which] = offer.with_offer(bundles.bundled(content, made) if reads else content, {offer.BUNDLES: 1})
             sent.append(addressed(contents[which], message.metadata))
@@ -56,9 +62,9 @@ class Bundling:
 
     def _offers(self, route: _Route, content: RecordDict) -> bool:
         """Whether to make the offer. An app that does not know it would see the record, so it joins one that is there."""
-        if route in self._readers:
+        if route in self._readers or route in self._proven:
             return True
-        if not any(len(record) >= bundles.FEWEST for record in content.array_records.values()):
+        if not _has_many_arrays(content):
             return False
         first_evaluation = route[1] == "evaluate" and route not in self._offered and (route[0], "train") in self._readers
         return first_evaluation or offer.ROUND_RECORD in content
@@ -75,15 +81,22 @@ class Bundling:
                 self._readers.discard(route)
             else:
                 self._readers.add(route)
-            if self._pauses[route] < 0:
-                self._errors[route] = 0
+            if route in self._unproven:
+                self._unproven.remove(route)
+                self._proven.add(route)
             reply.content = bundles.unbundled(reply.content, self._largest().besides)
 
     def _erred(self, route: _Route, code: int) -> None:
-        """Try bundles ever more rarely: the node may have been downgraded, or have a mod that reads arrays before ours."""
-        if code not in UNAVAILABLE and route in self._readers and self._pauses[route] < 0:
-            self._errors[route] += 1
-            self._pauses[route] = 4 ** self._errors[route]
+        """Send the next message unbundled, since the node may have been downgraded; all of them, if it never read a bundle."""
+        self._readers.discard(route)
+        if route in self._unproven and code not in UNAVAILABLE:
+            self._failing.add(route)
+            LOG.warning(_FAILS, *route)
+        self._unproven.discard(route)
+
+
+def _has_many_arrays(content: RecordDict) -> bool:
+    return any(len(record) >= bundles.FEWEST for record in content.array_records.values())
 
 
 def _route(request: Metadata) -> _Route:

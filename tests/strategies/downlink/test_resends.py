@@ -38,7 +38,7 @@ def test_an_app_that_does_not_unpack_gets_dense_models(caplog: pytest.LogCapture
     replies = run_round(outgoing, party, random_model(1), [1, 2])
     assert all(reply.has_content() for reply in replies)
     assert torch.equal(party.trained[1]["w"], random_model(1)["w"])
-    assert "if its app does not unpack" in caplog.text
+    assert "List the mod for these messages" in caplog.text
     caplog.clear()
     run_round(outgoing, party, random_model(2), [1, 2])
     assert outgoing.traffic.sent == outgoing.traffic.dense

@@ -89,10 +89,21 @@ def test_a_malformed_bundle_rejects_its_sender_alone(key):
     assert play([Link(), on_first_node(spoiling), configured_mod], rounds=1)[1] == [[(0, Reason.WIRE)]]
 
 
-def test_a_node_that_fails_on_bundles_gets_them_ever_more_rarely():
+@pytest.mark.parametrize(("downlink", "missed"), [("dense", [2]), ("auto", [3])])
+def test_a_node_that_fails_on_its_first_bundle_gets_no_more(downlink, missed, caplog):
     def reading(message, context, call_next):
         message.content["arrays"]["0.weight"].numpy()
         return call_next(message, context)
 
-    rejected = play([Link(), on_first_node(reading), configured_mod], {"robustcomp.downlink": "dense"}, rounds=9)[1]
-    assert [number for number, nodes in enumerate(rejected, 1) if nodes] == [2, 7]
+    rejected = play([Link(), on_first_node(reading), configured_mod], {"robustcomp.downlink": downlink}, rounds=8)[1]
+    assert [number for number, nodes in enumerate(rejected, 1) if nodes] == missed
+    assert caplog.text.count("fails on its first bundle (train)") == 1
+
+
+def test_a_node_that_fails_once_gets_bundles_again():
+    def failing(message, context, call_next):
+        assert (message.metadata.message_type, message.content["config"]["server-round"]) != ("train", 3)
+        return call_next(message, context)
+
+    play([link := Link(), on_first_node(failing), configured_mod], {"robustcomp.downlink": "dense"}, rounds=5)
+    assert [count <= 12 for count in link.objects[0, "train"]] == [False, True, False, True]
