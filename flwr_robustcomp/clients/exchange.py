@@ -13,6 +13,7 @@ from flwr.clientapp.typing import ClientAppCallable
 from torch import Tensor
 
 from flwr_robustcomp import wire
+from flwr_robustcomp._internal.device import on_cpu
 from flwr_robustcomp.clients import bundling
 from flwr_robustcomp.clients.incoming import with_model
 from flwr_robustcomp.clients.node import array_records, is_training, model_keys
@@ -145,7 +146,8 @@ class TrainingMod(ABC):
         """Let the node train, and rewrite its reply; a mod that asks it more than once does so here."""
         answer = self.ask(message, context, call_next)
         if not answer.has_error():
-            self.rewrite(self.exchange(message, answer), context)
+            with on_cpu():
+                self.rewrite(self.exchange(message, answer), context)
         return answer
 
     def ask(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:

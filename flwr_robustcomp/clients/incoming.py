@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from flwr.app import Array, ArrayRecord, ConfigRecord, Context, Message, RecordDict
 
 from flwr_robustcomp import wire
+from flwr_robustcomp._internal.device import on_cpu
 from flwr_robustcomp._internal.one_slot import OneSlot
 from flwr_robustcomp.downlink.config import Form
 from flwr_robustcomp.downlink.records import (
@@ -84,7 +85,8 @@ def with_model(message: Message, context: Context, handle: Callable[[Message], M
         The answer. Where the model cannot be read, a small one that asks for it again; ``handle`` is not called then.
     """
     try:
-        received = receive(message.content, context.state)
+        with on_cpu():
+            received = receive(message.content, context.state)
     except Unreadable as error:
         LOG.warning("The model cannot be read, and is asked for again: %s", error)
         resend = Resend(version=error.held.version, digest=error.held.digest, why=str(error)[:200])
