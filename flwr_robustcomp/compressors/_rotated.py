@@ -256,7 +256,8 @@ class ScaledBlocks(Rotated):
         blocks, width = len(self._sizes(payload.size)), payload.dtype.itemsize
         if payload.dtype == torch.bfloat16:  # which numpy lacks
             return values_from_bytes(payload.body[: blocks * width], payload.dtype).double().numpy()
-        return np.frombuffer(payload.body, f"<f{width}", blocks).astype(np.float64)
+        with np.errstate(invalid="ignore"):  # a signalling NaN
+            return np.frombuffer(payload.body, f"<f{width}", blocks).astype(np.float64)
 
     def _codes_of(self, payload: Payload) -> bytes:
         """Return what follows the scales."""

@@ -85,7 +85,10 @@ static inline void NAME(clip_tile)(REAL *restrict out, REAL *restrict sums, cons
   REAL above[TILE], below[TILE];
   for (size_t j = 0; j < TILE; j++) unclipped[j] = exempt[j];
   for (size_t i = 0; i < m; i++)
-    for (size_t j = 0; j < TILE; j++) sorted[i * TILE + j] = NAME(key_of)(tile[i * TILE + j]), moved[j] += tile[i * TILE + j] != 0;
+    for (size_t j = 0; j < TILE; j++) {
+      sorted[i * TILE + j] = NAME(key_of)(tile[i * TILE + j]);
+      moved[j] += tile[i * TILE + j] != 0;
+    }
   for (size_t k = 0; k < comparators; k++) NAME(order)(sorted + network[2 * k] * TILE, sorted + network[2 * k + 1] * TILE);
   for (size_t j = 0; j < TILE; j++) {
     const REAL high = NAME(real_of)(sorted[(m - 1 - trim) * TILE + j]), low = NAME(real_of)(sorted[trim * TILE + j]);
@@ -103,8 +106,8 @@ static inline void NAME(clip_tile)(REAL *restrict out, REAL *restrict sums, cons
   }
 }
 
-/* Writes the clipped sum of values, shape (m, count), to out. tile and sorted are room, shape (m, TILE). The network lists pairs of rows
- * which, put in order one after the other, bring the ranks trim and m - 1 - trim into place. */
+/* Writes the clipped sum of values, shape (m, count), to out. tile and sorted are room, shape (m, TILE).
+ * The network lists pairs of rows which, put in order one after the other, bring the ranks trim and m - 1 - trim into place. */
 RC_EXPORT void RC(NAME(clipped_sum))(REAL *out, const REAL *values, const uint8_t *exempt, size_t count, REAL *sums, REAL *tile,
                                      WORD *sorted, const REAL *weights, const uint8_t *spared, const REAL *widening,
                                      const uint32_t *network, size_t comparators, size_t m, size_t trim) {
