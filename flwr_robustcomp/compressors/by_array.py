@@ -29,6 +29,10 @@ __all__ = ["DOUBLINGS", "Clipping", "PackedArrays", "array_norms"]
 
 DOUBLINGS = 3
 
+_SAMPLED_FROM = 2.0
+"""From this first margin on, a sample of an array says which margins are too narrow, and saves their passes. Attackers know the
+sample, and could widen the range through it. That matters where the range is narrow, as among IID nodes."""
+
 Shapes = tuple[tuple[int, ...], ...]
 """Of the arrays that lie end to end in a payload."""
 
@@ -104,7 +108,7 @@ def _write_array(total: Floats, windows: Windows, weights: Floats, spared: Mask,
     *narrow, widest = (clipping.margin * 2.0**doubling for doubling in range(DOUBLINGS + 1))
     probes = {margin: ClippedSum(weights, spared, clipping.trim, margin) for margin in narrow}
     with np.errstate(all="ignore"):  # a strategy refuses a step that is not finite
-        for window in windows.sample(array):  # saves whole passes at margins that are too narrow
+        for window in windows.sample(array) if clipping.margin >= _SAMPLED_FROM else ():
             for margin in narrow:
                 probes[margin].write(total[window.coordinates], window.values, window.rare)
         for margin in [*dropwhile(lambda margin: not clipping.allows(probes[margin].take_shares(), margin), narrow), widest]:

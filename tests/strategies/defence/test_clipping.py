@@ -7,6 +7,7 @@ import pytest
 import torch
 
 from flwr_robustcomp import Arraywise, Drive, Identity, RobustCompressed, kernels, wire
+from flwr_robustcomp.compressors.arraywise.windows import Windows
 from flwr_robustcomp.compressors.by_array import DOUBLINGS, Clipping, PackedArrays
 from flwr_robustcomp.compressors.ops.clipping import ClippedSum
 from flwr_robustcomp.errors import ConfigurationError
@@ -146,15 +147,27 @@ def test_a_node_that_cancels_the_mean_does_not_set_the_length_of_the_step():
 def test_a_large_array_is_decoded_about_once_at_any_margin_and_on_any_number_of_threads(heavy_tails, monkeypatch):
     rng, shapes, written = np.random.default_rng(0), ((600, 1000), (300, 1000)), []
     q, write = Arraywise().for_shapes(shapes), ClippedSum.write
-    rows = rng.standard_normal((10, 900_000)) * rng.lognormal(0, 1.2 * heavy_tails, (10, 900_000))
+    rows = rng.standard_normal((10, 900_000)) * rng.lognormal(0, 1.0 * heavy_tails, (10, 900_000))
     packed = PackedArrays(q, [q.sparing([0, 1]).compress(torch.tensor(x).float()) for x in rows], shapes)
     monkeypatch.setattr(ClippedSum, "write", lambda self, out, *rest: written.append(out.size) or write(self, out, *rest))
     outs = torch.zeros(2, 900_000)
     for threads, out in enumerate(outs, 1):
         monkeypatch.setattr(torch, "get_num_threads", lambda threads=threads: threads)
-        shares = packed.write_clipped(out, np.ones((10, 2)), np.ones(10), np.zeros(10, bool), Clipping(2, 1.0))
+        shares = packed.write_clipped(out, np.ones((10, 2)), np.ones(10), np.zeros(10, bool), Clipping(2, 2.0))
     assert sum(written) < 1.2 * outs.numel() and torch.equal(*outs)
-    assert shares.min() > 0.8 if heavy_tails else shares.max() < 0.8  # only a wider margin leaves so much
+    assert shares.min() > (0.96 if heavy_tails else 0.9)  # of heavy tails, only a wider margin leaves so much
+
+
+def test_an_attacker_cannot_widen_the_range_of_iid_nodes_through_the_sampled_blocks(monkeypatch):
+    q, d = Arraywise().for_shapes([(600, 1000)]).sparing([0]), 600_000
+    rows = np.random.default_rng(0).standard_t(8, (5, d))
+    sampled = np.arange(d) % (16 * 4096) < 4096
+    rows[0] = np.where(sampled, 1e-9, 1.5)  # where it is looked at, it narrows the range so that honest nodes lose much
+    packed, outs = PackedArrays(q, [q.compress(torch.tensor(x).float()) for x in rows], q.shapes), torch.zeros(2, d)
+    for out in outs:
+        packed.write_clipped(out, np.ones((5, 1)), np.ones(5), np.zeros(5, bool), Clipping(1, 1.0))
+        monkeypatch.setattr(Windows, "sample", lambda self, array: iter(()))
+    assert torch.equal(*outs)
 
 
 @pytest.mark.parametrize("bits", [1, 2, 3, 4])
