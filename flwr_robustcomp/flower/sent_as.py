@@ -11,7 +11,7 @@ __all__ = ["SentAs"]
 
 
 class SentAs(ArrayRecord):
-    """Holds its arrays for everybody in this process, and is serialised as `sent`. A simulation never asks for that."""
+    """Holds its arrays for everybody in this process, and is serialised as `sent`."""
 
     @abstractmethod
     def sent(self) -> ArrayRecord:

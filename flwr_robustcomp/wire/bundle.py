@@ -2,8 +2,8 @@
 
     4 bytes: the length of the index | the index, as JSON | the bytes of each Array, end to end
 
-The index lists ``[name, dtype, shape, stype, length]`` in the record's order. Safetensors would keep neither that order nor the
-stypes.
+The index lists ``[name, dtype, shape, stype, length]`` in the record's order. Safetensors has no fields for that order or for
+the stypes, so it would need the same index.
 """
 
 from __future__ import annotations

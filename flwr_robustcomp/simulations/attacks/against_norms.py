@@ -39,7 +39,7 @@ class UnderThreshold(Collusion):
     Notes
     -----
     The paper's filter keeps the m - k smallest norms. All b crafted vectors, of one norm v, survive if at least k honest norms
-    are larger (no node knows how ties are broken, so none is risked): v must be below the k-th largest honest norm, and any
+    are larger (a tie can go either way, so none is risked): v must be below the k-th largest honest norm, and any
     v above it loses at least one crafted vector. Under the threshold the mean moves by c b / (m - k) against the honest
     direction, k of the longest honest vectors being gone. For k = 0 nothing bounds v; the adversary then stays below the
     largest honest norm all the same. Section 5 of the paper allows this adversary and bounds what it can do; the construction

@@ -182,7 +182,7 @@ def _shortening(survivors: Survivors, length: float, trim: int) -> float:
 
     Adam moves most weights by about its full rate, so clipping a minority's sign to zero lengthens their mean by a tenth.
     BatchNorm's statistics then lag behind the weights. The ``trim`` updates that agree least count as agreeing like the next,
-    so that attackers cannot shorten the step by cancelling the mean.
+    so attackers who cancel the mean shorten the step less, and never below `_SHORTEST`.
     """
     kept = np.flatnonzero(survivors.weights)
     weights, gram = (survivors.weights * survivors.updates.scales)[kept], cast("Vectors", survivors.vectors).gram

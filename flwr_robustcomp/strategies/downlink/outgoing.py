@@ -101,7 +101,7 @@ _REPORTED_LOSSES = 2
 """In a row; a restart costs one."""
 
 _LOSES_STATE = (
-    "\t> node %d keeps losing its state, so it mostly gets the dense model. If it does not restart, give it a "
+    "\t> node %d keeps losing its state, so it mostly gets the dense model. Unless restarts are the cause, give it a "
     "robustcomp.state_folder that lasts"
 )
 

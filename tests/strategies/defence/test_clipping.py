@@ -135,7 +135,7 @@ def test_clipping_a_minoritys_signs_does_not_lengthen_the_step():
     assert np.linalg.norm(play(rows, "identity")[1]) == pytest.approx(np.linalg.norm(rows.mean(axis=0)), rel=0.01)
 
 
-def test_a_node_that_cancels_the_mean_does_not_set_the_length_of_the_step():
+def test_a_node_that_cancels_the_mean_shortens_the_step_little():
     rows = adam_like(np.random.default_rng(0))
     rows[0] = -rows[1]
     step = play(rows, "identity", filters="coordinate-clipping")[1]
@@ -143,8 +143,19 @@ def test_a_node_that_cancels_the_mean_does_not_set_the_length_of_the_step():
     np.testing.assert_allclose(step, np.clip(rows, np.minimum(low, 0), np.maximum(high, 0)).mean(axis=0), rtol=0.06)
 
 
+@pytest.mark.parametrize("seed", range(effort(12, 400)))
+def test_no_attacker_shortens_the_clipped_sum_by_more_than_15_percent(seed, monkeypatch):
+    rng = np.random.default_rng(seed)
+    rows = adam_like(rng) - rng.uniform(0, 1) * adam_like(np.random.default_rng(seed)).mean(axis=0)
+    rows[0] = -rng.uniform(0, 1) * rng.uniform(0, 1, 4) @ rows[1:]
+    step = play(rows, "identity", filters="coordinate-clipping")[1]
+    monkeypatch.setattr("flwr_robustcomp.strategies.defence.clipping._shortening", lambda *_: 1.0)
+    clipped = play(rows, "identity", filters="coordinate-clipping")[1]
+    assert 0.8499 <= np.linalg.norm(step) / np.linalg.norm(clipped) <= 1
+
+
 @pytest.mark.parametrize("heavy_tails", [False, True])
-def test_a_large_array_is_decoded_about_once_at_any_margin_and_on_any_number_of_threads(heavy_tails, monkeypatch):
+def test_a_large_array_is_decoded_about_once_from_a_wide_margin_on_any_number_of_threads(heavy_tails, monkeypatch):
     rng, shapes, written = np.random.default_rng(0), ((600, 1000), (300, 1000)), []
     q, write = Arraywise().for_shapes(shapes), ClippedSum.write
     rows = rng.standard_normal((10, 900_000)) * rng.lognormal(0, 1.0 * heavy_tails, (10, 900_000))
