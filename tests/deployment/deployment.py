@@ -17,7 +17,7 @@ import uuid
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from types import TracebackType
-from typing import Self
+from typing import Any, Self
 
 from benchmarks.harness.machine import free_ports
 from benchmarks.harness.processes import Family, Process
@@ -80,16 +80,8 @@ class Node(_Logged):
         self.process.wait(timeout=60)
 
     def sleep(self) -> None:
-        """Let it stand still between two messages, as a machine that sleeps.
-
-        In the middle of one Flower can wait forever afterwards for its own ClientApp, whose token has run out.
-        """
-        while True:
-            os.kill(self.process.pid, signal.SIGSTOP)
-            if [line for line in self.log.splitlines() if line.partition(":")[2].strip()][-1].endswith("Sent successfully"):
-                return
-            self.wake()
-            time.sleep(0.05)
+        """Let it stand still, as a machine that sleeps. Within a message, Flower can wait forever afterwards."""
+        os.kill(self.process.pid, signal.SIGSTOP)
 
     def wake(self) -> None:
         """Let it go on."""
@@ -111,6 +103,12 @@ class Run(_Logged):
         if over and not found:
             raise RuntimeError(f"the run is over without {pattern!r}:\n{self.log[-3000:]}")
         return found
+
+    def has_made(self, path: Path) -> bool:
+        """Whether a file exists; raises if the run is over without it."""
+        if self.process.poll() is not None and not path.exists():
+            raise RuntimeError(f"the run is over without {path.name}:\n{self.log[-3000:]}")
+        return path.exists()
 
     def finish(self, patience: float = 600.0) -> None:
         """Wait until it is over; raise with the end of its log if that takes too long."""
@@ -220,9 +218,16 @@ class Deployment:
 
     def status(self) -> str:
         """Return the status of the latest run, as ``flwr ls`` says it."""
-        listed = _Logged(*self._start("ls", ["flwr", "ls", "deployment", "--format", "json"]))
-        listed.process.wait(timeout=480)
-        return str(json.loads(listed.log[listed.log.index("{") :])["runs"][0]["status"])
+        return str(self._ask("ls")["runs"][0]["status"])
+
+    def is_online(self, node: int) -> bool:
+        """Whether the SuperLink offers a node to the ServerApp."""
+        return any(int(one["node-id"]) == node and one["status"] == "online" for one in self._ask("supernode", "list")["nodes"])
+
+    def _ask(self, *command: str) -> dict[str, Any]:
+        asked = _Logged(*self._start(command[-1], ["flwr", *command, "deployment", "--format", "json"]))
+        asked.process.wait(timeout=480)
+        return json.loads(asked.log[asked.log.index("{") :])
 
     def processes(self) -> frozenset[Process]:
         """Return everything that lives of it: what was started here, and what that has started."""

@@ -5,13 +5,15 @@ from __future__ import annotations
 import ast
 import re
 import shutil
-from collections.abc import Mapping
-from contextlib import ExitStack
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from tests.deployment.deployment import Deployment, Node, Run, wait_for
+from tests.deployment.deployment import Deployment, Node, wait_for
+from tests.deployment.pauses import Pauses
 from tests.deployment.relay import Relay, Traffic
 from tests.support.quickstart import ROBUST
 
@@ -27,8 +29,8 @@ WIDTH = 2048
 COORDINATES = 64 * WIDTH + WIDTH + WIDTH * 10 + 10
 """d of the app's model, the quickstart's with a wider hidden layer: packed Arrays are larger than what stands around them."""
 
-RESTART, KILL = 3, 5
-"""Rounds in which one SuperNode is stopped and started anew, and in whose evaluation one dies and one falls asleep."""
+RESTART, KILL = 2, 5
+"""Rounds after which one SuperNode is stopped and started anew, and after which one falls asleep and one dies."""
 
 ASLEEP = 6
 """Rounds that the sleeper misses, at least."""
@@ -119,6 +121,7 @@ class Stories:
 def play(folder: Path) -> Stories:
     """Play it on free ports of the loopback interface, in an empty folder."""
     app = app_folder(folder / "app")
+    pauses = Pauses(app, (RESTART, KILL, KILL + ASLEEP))
     with ExitStack() as stack:
         deployment = stack.enter_context(Deployment(folder / "deployment", warm=True))
         relays = {name: stack.enter_context(deployment.relay()) for name in NAMES}
@@ -128,7 +131,7 @@ def play(folder: Path) -> Stories:
         run = deployment.run(
             app, {"num-server-rounds": ROUNDS, "min-nodes": 3, "local-epochs": 2, "robustcomp.downlink.name": "replica"}
         )
-        again = _tell(deployment, run, nodes, relays)
+        again = _tell(deployment, partial(pauses.after, run), ids, nodes, relays)
         run.finish()
         played = Played(deployment.status(), run.log)
         logs = {name: node.log for name, node in {**nodes, "again": again}.items()}
@@ -136,23 +139,27 @@ def play(folder: Path) -> Stories:
     return Stories(played, ids, {name: relay.traffic for name, relay in relays.items()}, logs, ids_after)
 
 
-def _tell(deployment: Deployment, run: Run, nodes: Mapping[str, Node], relays: Mapping[str, Relay]) -> Node:
+def _tell(
+    deployment: Deployment,
+    pause: Callable[[int], AbstractContextManager[None]],
+    ids: Mapping[str, int],
+    nodes: Mapping[str, Node],
+    relays: Mapping[str, Relay],
+) -> Node:
     """Let each story happen in its round; return the SuperNode that was started again."""
-    _reach(run, RESTART)
-    nodes["restarted"].stop()
-    again = _start(deployment, "restarted", relays["restarted"], home="restarted-again")
-    _reach(run, KILL)
-    relays["doomed"].stop_within("pull-object", LEAST)
+    with pause(RESTART):
+        nodes["restarted"].stop()
+        again = _start(deployment, "restarted", relays["restarted"], home="restarted-again")
+        wait_for(lambda: again.connected, "the restarted SuperNode")
+    with pause(KILL):
+        relays["doomed"].stop_within("pull-object", LEAST)
+        nodes["sleeper"].sleep()
     wait_for(relays["doomed"].stopped.is_set, "a download to be cut")
     nodes["doomed"].kill()
-    nodes["sleeper"].sleep()  # the SuperLink takes both for dead at the same time
-    _reach(run, KILL + ASLEEP + 1)
-    nodes["sleeper"].wake()
+    with pause(KILL + ASLEEP):
+        nodes["sleeper"].wake()
+        wait_for(lambda: deployment.is_online(ids["sleeper"]), "the sleeper")
     return again
-
-
-def _reach(run: Run, round_: int) -> None:
-    wait_for(lambda: run.reached(rf"\[ROUND {round_}/{ROUNDS}\]"), f"round {round_}")
 
 
 def app_folder(folder: Path) -> Path:

@@ -1,4 +1,4 @@
-"""The robust quickstart deployed to six nodes: two are Byzantine, one is killed in the second round, one starts then."""
+"""The robust quickstart deployed to six nodes: two are Byzantine, one is killed after the first round, one starts then."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.deployment.deployment import Deployment, Node, wait_for
+from tests.deployment.pauses import Pauses
 from tests.deployment.relay import Traffic
 from tests.support.quickstart import ROBUST
 
@@ -72,6 +73,7 @@ PAPERS = {
 def play(folder: Path) -> Outcome:
     """Play it on free ports of the loopback interface, in an empty folder; two minutes, of which Flower waits one."""
     app = _app(folder / "app")
+    pauses = Pauses(app, (1, ROUNDS - 1))
     with Deployment(folder / "deployment") as deployment, deployment.relay() as relay:
         ids = deployment.register(*ROLES)
         deployment.make_key("stranger")
@@ -80,9 +82,11 @@ def play(folder: Path) -> Outcome:
         stranger = deployment.supernode("stranger", _node_config("first"))
         wait_for(lambda: all(node.connected for node in nodes.values()), "the SuperNodes")
         run = deployment.run(app, {"num-server-rounds": ROUNDS, "fraction-evaluate": 0.0, "min-nodes": 4})
-        wait_for(lambda: run.reached(rf"\[ROUND 2/{ROUNDS}\]"), "the second round")
-        nodes["doomed"].kill()
+        with pauses.after(run, 1):
+            nodes["doomed"].kill()
         late = _start(deployment, "late")
+        with pauses.after(run, ROUNDS - 1):
+            wait_for(lambda: late.connected, "the late SuperNode")
         run.finish()
         stranger.process.wait(timeout=60)
         status = deployment.status()
