@@ -16,18 +16,20 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Sequence
-from typing import Annotated, Self
+from typing import TYPE_CHECKING, Annotated, Self
 
-import torch
 from flwr.app import Message
 from pydantic import Field
-from torch import Tensor
 
+from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors import Compressor, Payload
 from flwr_robustcomp.compressors.coding.values import values_in_bytes
 from flwr_robustcomp.downlink.typed_record import TypedRecord
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.packing.spans import Span, decompress_spans
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = ["ESTIMATE", "Estimate", "halved", "mended", "moved"]
 

@@ -7,13 +7,15 @@ travels as npy bytes, and whatever an `Array` says beside its bytes is lost on t
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-import torch
 from flwr.app import Array, ArrayRecord, MetricRecord
-from torch import Tensor
 
 from flwr_robustcomp import wire
+from flwr_robustcomp._internal.lazy import torch
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = [
     "EVALUATE_CONFIG",

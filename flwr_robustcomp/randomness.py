@@ -15,8 +15,8 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
-import torch
 
+from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.errors import ConfigurationError
 
 __all__ = [

@@ -29,13 +29,13 @@ _FOLDER = "simulations/problems/folder.py"
 
 READS_BYTES = {
     "struct.unpack": set(),
-    "struct.unpack_from": {"wire/packed.py", "wire/dense.py", "compressors/coding/nested.py"},
+    "struct.unpack_from": {"wire/packed.py", "wire/npy.py", "compressors/coding/nested.py"},
     "struct.iter_unpack": set(),
     "int.from_bytes": set(),
-    "ast.literal_eval": {"wire/dense.py"},
+    "ast.literal_eval": {"wire/npy.py"},
     # Foreign bodies are checked by `wire` before a compressor looks at them; the parcels of Ray and random bytes are our own.
     "np.frombuffer": {
-        *("wire/dense.py", "simulations/engines/parcel.py", _FOLDER, "randomness.py", "compressors/arraywise/form.py"),
+        *("wire/npy.py", "simulations/engines/parcel.py", _FOLDER, "randomness.py", "compressors/arraywise/form.py"),
         *("compressors/coding/bits.py", "compressors/coding/entropy.py", "compressors/coding/ternary.py"),
         *("compressors/coding/levels.py", "compressors/_rotated.py", "compressors/coding/positions.py"),
         "compressors/coding/values.py",
@@ -56,6 +56,7 @@ TOUCHES_ARRAY_DATA = {
         "wire/bundle.py",
         "wire/packed.py",
         "wire/dense.py",
+        "wire/npy.py",
         "wire/shared.py",
         "downlink/records.py",
         "strategies/replies/common.py",

@@ -11,7 +11,7 @@ from statistics import fmean, stdev
 from benchmarks.pretrained.apps import append_run, parse_options, read_runs
 from benchmarks.pretrained.training import FIRST_SEED, measure, prepare_process
 
-SEEDS = {"resnet18": 16, "minilm": 4, "lora": 4, "transformer": 5, "cnn": 20, "odd-site": 20}
+SEEDS = {"resnet18": 40, "minilm": 4, "lora": 4, "transformer": 5, "cnn": 20, "odd-site": 20}
 
 
 def show(file: Path, app: str) -> None:

@@ -1,4 +1,4 @@
-"""Lazy exports (PEP 562): Flower starts a process for each message, so a client should import only what it uses."""
+"""Lazy exports (PEP 562), and a lazy torch: Flower starts a process for each message, so a client imports only what it uses."""
 
 from __future__ import annotations
 
@@ -6,9 +6,30 @@ import importlib
 import importlib.util
 import sys
 from collections.abc import Callable
-from typing import Any
+from types import ModuleType
+from typing import TYPE_CHECKING, Any
 
-__all__ = ["lazy_exports"]
+__all__ = ["lazy_exports", "torch", "torch_is_loaded"]
+
+
+class _LazyModule(ModuleType):
+    """Stands for a module, and imports it when an attribute is first read."""
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__"):  # inspect and doctest probe every global
+            raise AttributeError(name)
+        return getattr(importlib.import_module(self.__name__), name)
+
+
+if TYPE_CHECKING:
+    import torch
+else:
+    torch = _LazyModule("torch")  # for the modules that a client loads: the import takes longer than all of Flower's
+
+
+def torch_is_loaded() -> bool:
+    """Whether anybody in this process has imported torch."""
+    return sys.modules.get("torch") is not None
 
 
 def lazy_exports(package: str, *sources: str) -> tuple[Callable[[str], Any], Callable[[], list[str]]]:

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import copy
+import functools
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import ClassVar, cast
+from typing import TYPE_CHECKING, ClassVar, cast
 
 from flwr.app import Array, ArrayRecord, Context, Message
 from flwr.clientapp.typing import ClientAppCallable
-from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp._internal.device import on_cpu
@@ -26,6 +26,9 @@ from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower import allow_time_to_end
 from flwr_robustcomp.old_api import FIT_MODEL
 from flwr_robustcomp.packing.layout import Layout, checked_patterns, shared_layout
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = ["Exchange", "TrainingMod", "allow_time_to_save"]
 
@@ -55,8 +58,8 @@ class Exchange:
         The node's; no error. A mod rewrites its content.
     received, key : str
         Where the model stands in the server's message, and in the answer.
-    model : dict of str to Tensor
-        w_t; shared with other nodes of the process, and not to be written to.
+    sent : ArrayRecord
+        w_t.
     layout : Layout
         Of the model.
     """
@@ -65,8 +68,18 @@ class Exchange:
     answer: Message
     received: str
     key: str
-    model: dict[str, Tensor]
+    sent: ArrayRecord
     layout: Layout
+
+    @functools.cached_property
+    def values(self) -> wire.npy.DenseModel:
+        """w_t for NumPy; shared with other nodes of the process, and not to be written to."""
+        return wire.npy.shared_model(self.sent)
+
+    @functools.cached_property
+    def model(self) -> dict[str, Tensor]:
+        """The same as tensors."""
+        return wire.shared_tensors(self.sent)
 
     @property
     def arrays(self) -> ArrayRecord:
@@ -166,15 +179,18 @@ class TrainingMod(ABC):
 
     def exact_arrays(self, exchange: Exchange) -> dict[str, Tensor]:
         """Return the replied arrays that must arrive exactly (`read_exact`); none if ``uncompressed`` is empty."""
+        return {name: wire.read_dense(array) for name, array in self._exact(exchange).items()}
+
+    def _exact(self, exchange: Exchange) -> dict[str, Array]:
         wanted = self.reply == "weights" and self.uncompressed
-        return read_exact(exchange.layout, exchange.model, exchange.arrays) if wanted else {}
+        return read_exact(exchange.layout, exchange.values, exchange.arrays) if wanted else {}
 
     def exchange(self, message: Message, answer: Message) -> Exchange:
         """Find the model in both; `ConfigurationError` if that cannot be done."""
         received = array_records(message.content)
         theirs, ours = model_keys(received, array_records(answer.content), self.key)
-        tensors = wire.shared_tensors(received[theirs])
-        return Exchange(message, answer, theirs, ours, tensors, shared_layout(tensors, self.uncompressed))
+        layout = shared_layout(wire.npy.shared_model(received[theirs]).stored, self.uncompressed)
+        return Exchange(message, answer, theirs, ours, received[theirs], layout)
 
     def concerns(self, message: Message, context: Context) -> bool:
         """Whether the reply to this message is to be rewritten: by default, whether it asks for training."""

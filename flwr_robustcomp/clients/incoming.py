@@ -22,14 +22,18 @@ from flwr_robustcomp.downlink.records import (
     Resend,
     arrays_digest,
     has_downlink,
+    model_record,
     narrow_dtypes,
     part_of,
     read_changes,
+    read_model,
     read_snapshot,
+    snapshot_record,
 )
 from flwr_robustcomp.downlink.replica import Replica
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.flower import LOG, private_copy
+from flwr_robustcomp.wire.shared import shared_record
 
 __all__ = ["ARRAYS", "Received", "Unreadable", "receive", "with_model"]
 
@@ -129,7 +133,7 @@ def _read_kept(content: RecordDict) -> Received | None:
     try:
         header = Header.model_validate_json(str(wire.offer.offered(content, wire.offer.KEEP)))
         arrays = content.array_records[header.key]
-        received = _received(header, lambda: _checked(Replica.of(header.version, wire.shared_tensors(arrays)), header.target))
+        received = _received(header, lambda: _checked(read_model(arrays, header.version), header.target))
     except (KeyError, ValueError) as error:
         LOG.debug("The model is not kept as a replica: %s", error)
         return None
@@ -137,7 +141,7 @@ def _read_kept(content: RecordDict) -> Received | None:
 
 
 def _read_quantised(header: Header, arrays: ArrayRecord, held: Held, state: RecordDict) -> Received:
-    model = _QUANTISED.get([], arrays_digest(arrays), lambda: wire.to_arrays(_after(Replica.empty(), arrays).model()))
+    model = _QUANTISED.get([], arrays_digest(arrays), lambda: model_record(_after(Replica.empty(), arrays)))
     return Received(header.key, model, held, {})  # a replica that it holds may be built upon later
 
 
@@ -194,9 +198,9 @@ def _checked(replica: Replica, target: Held) -> _Version:
     held = Held(version=replica.version, digest=replica.digest)
     if held != target:
         raise WireError(f"the message makes {target}, this node got {held}")
-    arrays = wire.shared_arrays(replica.arrays)
+    arrays = shared_record(snapshot_record(replica).items())
     dtypes = narrow_dtypes(replica)
-    return _Version(arrays, dtypes, wire.to_arrays(replica.model()) if dtypes else arrays)
+    return _Version(arrays, dtypes, model_record(replica) if dtypes else arrays)
 
 
 def _held(state: RecordDict) -> Held:

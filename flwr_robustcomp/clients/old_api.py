@@ -11,13 +11,13 @@ import copy
 from collections.abc import Callable, Mapping
 from typing import Any
 
-import torch
-from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
+import numpy as np
+from flwr.app import Array, ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp.typing import ClientAppCallable
-from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.clients.node import only_arrays
+from flwr_robustcomp.compressors.coding.values import rounded
 from flwr_robustcomp.errors import ConfigurationError, WireError
 from flwr_robustcomp.old_api import (
     EVALUATE_CONFIG,
@@ -34,6 +34,7 @@ from flwr_robustcomp.old_api import (
     numbers_of,
     stypes_to_text,
 )
+from flwr_robustcomp.wire import npy
 
 __all__ = ["explain", "is_old", "old_client", "through_old_api"]
 
@@ -174,23 +175,23 @@ def _like(arrays: ArrayRecord, model: ArrayRecord) -> ArrayRecord:
             f"fit must return the {len(model)} arrays that it was given, got {len(arrays)}: "
             "the initial parameters must hold the shared layers only"
         )
-    dtypes = {name: tensor.dtype for name, tensor in wire.shared_tensors(model).items()}
     like = ArrayRecord()
-    for name, array in zip(model, arrays.values(), strict=True):
+    for (name, before), array in zip(npy.shared_model(model).stored.items(), arrays.values(), strict=True):
         try:
-            tensor = wire.read_dense(array)
+            after = npy.read(array)
         except WireError as error:
             raise ConfigurationError(f"array {name} of the reply cannot be read: {error}") from error
-        like[name] = array if tensor.dtype == dtypes[name] else wire.to_array(_cast(tensor, dtypes[name], name))
+        like[name] = array if after.dtype == before.dtype else _cast(after, before, name)
     return like
 
 
-def _cast(tensor: Tensor, dtype: torch.dtype, name: str) -> Tensor:
+def _cast(after: npy.Stored, before: npy.Stored, name: str) -> Array:
     """Return a client's array in the dtype of the model's: a mean on the server may have widened that."""
-    lossless = not tensor.is_complex() and torch.equal(tensor.to(dtype).to(tensor.dtype), tensor)
-    if not lossless and not torch.can_cast(tensor.dtype, dtype):
-        raise ConfigurationError(f"array {name} of the reply must be of the model's dtype {dtype}, got {tensor.dtype}")
-    return tensor.to(dtype)
+    values = after.values
+    lossless = not np.iscomplexobj(values) and np.array_equal(rounded(rounded(values, before.dtype), after.dtype), values)
+    if not lossless and not np.can_cast(values.dtype, before.values.dtype, "same_kind"):
+        raise ConfigurationError(f"array {name} of the reply must be of the model's dtype {before.dtype}, got {after.dtype}")
+    return npy.write(npy.Stored.of(rounded(values, before.dtype), before.dtype))
 
 
 def _with_content(message: Message, content: RecordDict) -> Message:

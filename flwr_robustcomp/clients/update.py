@@ -2,22 +2,24 @@
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Collection, Container, Iterator, Mapping, Sequence
-from typing import Any, Literal, get_args
+from collections.abc import Collection, Container, Mapping, Sequence
+from typing import TYPE_CHECKING, Literal, get_args
 
 import numpy as np
-import numpy.typing as npt
-import torch
 from flwr.app import Array, ArrayRecord
-from torch import Tensor
 
 from flwr_robustcomp import wire
+from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors import Compressor, NonZeros, Payload, keeping_zeros, working_dtype
-from flwr_robustcomp.compressors.coding.values import is_finite
+from flwr_robustcomp.compressors.coding.values import Values, as_numpy, rounded
+from flwr_robustcomp.compressors.payload import DTYPE_NAMES
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
 from flwr_robustcomp.packing.buffers import same_values, statistics_of
 from flwr_robustcomp.packing.layout import Layout, Slot
+from flwr_robustcomp.wire import npy
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = [
     "Reply",
@@ -28,12 +30,12 @@ __all__ = [
     "missing_entries",
     "packed_names",
     "packed_update",
-    "read_aside",
     "read_exact",
-    "read_update",
+    "replied_array",
     "replied_values",
     "tied_arrays",
     "with_update",
+    "write_update",
 ]
 
 Reply = Literal["weights", "update"]
@@ -74,7 +76,12 @@ def dense_update(
         If names or shapes differ from the model's.
     """
     check_names(layout, arrays)
-    return read_update(layout, layout.compressed, model, arrays, reply), read_aside(layout, model, arrays)
+    x = torch.empty(layout.dim, dtype=layout.working_dtype)
+    for slot in layout.compressed:
+        write_update(
+            x.numpy()[slot.start : slot.stop], as_numpy(model[slot.name]), replied_values(arrays[slot.name], slot), reply
+        )
+    return x, {slot.name: wire.read_dense(replied_array(arrays[slot.name], slot)) for slot in layout.uncompressed}
 
 
 def check_names(layout: Layout, names: Collection[str], *, partial: bool = False) -> None:
@@ -93,126 +100,83 @@ def check_names(layout: Layout, names: Collection[str], *, partial: bool = False
         )
 
 
-def read_update(
-    layout: Layout,
-    slots: Sequence[Slot],
-    model: Mapping[str, Tensor],
-    arrays: Mapping[str, Array],
-    reply: Reply,
-    *,
-    out: Tensor | None = None,
-) -> Tensor:
-    """Read x of neighbouring arrays, in working precision, as a new vector or into ``out``; zero where an array is missing."""
-    first = slots[0].start
-    x = torch.empty(slots[-1].stop - first, dtype=layout.working_dtype) if out is None else out
-    entries = x.numpy()
-    for slot in slots:
-        part = entries[slot.start - first : slot.stop - first].reshape(slot.shape)
-        if slot.name not in arrays:
-            part[...] = 0
-            continue
-        replied = replied_values(arrays[slot.name], slot)
-        if reply == "update":
-            part[...] = replied
-        else:
-            _subtract(model[slot.name].to(x.dtype).numpy(), replied, part)
-    return x
-
-
-def _subtract(before: npt.NDArray[Any], after: npt.NDArray[Any], out: npt.NDArray[Any]) -> None:
-    """Write before - after in one pass over memory; an unchanged NaN or infinity gives zero."""
-    if same_values(before, after):
+def write_update(out: Values, before: Values, after: Values, reply: Reply) -> None:
+    """Write x of one array to its place in the flat vector, in one pass; an unchanged NaN or infinity gives zero."""
+    out = out.reshape(before.shape)
+    if reply == "update":
+        out[...] = after
+    elif same_values(before, after):
         out[...] = 0
-        return
-    try:
-        with np.errstate(invalid="raise", over="ignore"):
-            np.subtract(before, after, out=out)
-    except FloatingPointError:  # inf - inf; numpy raises after it has written all entries
-        out[before == after] = 0
+    else:
+        try:
+            with np.errstate(invalid="raise", over="ignore"):
+                np.subtract(before, after, out=out, dtype=out.dtype)
+        except FloatingPointError:  # inf - inf; numpy raises after it has written all entries
+            out[before == after] = 0
 
 
-def replied_values(array: Array, slot: Slot) -> npt.NDArray[Any]:
-    """Read a floating array of the reply, without a copy where it has the model's dtype."""
-    try:
-        return wire.dense_values(array, tuple(slot.shape), slot.dtype)
-    except WireError:
-        return _converted(array, slot).to(working_dtype(slot.dtype)).numpy()
-
-
-def _converted(array: Array, slot: Slot) -> Tensor:
+def replied_values(array: Array, slot: Slot) -> Values:
     """Read an array of the reply in the model's dtype. Floating precision may be lost, but no integer may change."""
-    with _naming(slot):
-        tensor = wire.read_dense(array, tuple(slot.shape))
-        if tensor.dtype == slot.dtype:
-            return tensor
-        if not tensor.is_complex():
-            converted = tensor.to(slot.dtype)
-            if slot.dtype.is_floating_point or torch.equal(converted.to(tensor.dtype), tensor):
+    try:
+        stored = npy.read(array, slot.sides)
+        values = stored.values
+        if stored.dtype == slot.dtype_name:
+            return values
+        if not np.iscomplexobj(values):
+            converted = rounded(values, slot.dtype_name)
+            if slot.dtype_name in DTYPE_NAMES or np.array_equal(rounded(converted, stored.dtype), values):
                 return converted
-        raise WireError(f"dtype must be {slot.dtype}, got {tensor.dtype}: give it the same dtype in initial_arrays")
+        raise WireError(f"dtype must be {slot.dtype_name}, got {stored.dtype}: give it the same dtype in initial_arrays")
+    except WireError as error:
+        raise ConfigurationError(f"the reply does not fit the model: array {slot.name!r}: {error}") from error
 
 
-def read_aside(layout: Layout, model: Mapping[str, Tensor], arrays: Mapping[str, Array]) -> dict[str, Tensor]:
-    """Read the arrays that travel uncompressed; one that is missing is unchanged."""
-    return {s.name: _converted(arrays[s.name], s) if s.name in arrays else model[s.name] for s in layout.uncompressed}
+def replied_array(array: Array, slot: Slot) -> Array:
+    """Return the same as a dense Array."""
+    return npy.write(npy.Stored.of(replied_values(array, slot), slot.dtype_name))
 
 
-def read_exact(layout: Layout, model: Mapping[str, Tensor], arrays: Mapping[str, Array]) -> dict[str, Tensor]:
+def read_exact(layout: Layout, model: Mapping[str, Values], arrays: Mapping[str, Array]) -> dict[str, Array]:
     """Read the new values of the compressed arrays that must arrive exactly.
 
     These are running statistics, and arrays that start at infinity and then change, as the range of a quantisation observer
     does: no difference can express that.
     """
-    statistics, exact = statistics_of(model), {}
-    for slot in layout.compressed:
-        before = model[slot.name]
-        if slot.name not in arrays:
-            continue
-        if slot.name in statistics or (before.ndim <= 1 and not is_finite(before.reshape(-1))):
-            after = _converted(arrays[slot.name], slot)
-            if slot.name in statistics or not torch.equal(after.isfinite(), before.isfinite()):
-                exact[slot.name] = after
-    return exact
+
+    def leaves_infinity(slot: Slot) -> bool:
+        if len(slot.sides) > 1 or (finite := np.isfinite(model[slot.name])).all():
+            return False
+        return not np.array_equal(finite, np.isfinite(replied_values(arrays[slot.name], slot)))
+
+    statistics, replied = statistics_of(model), (slot for slot in layout.compressed if slot.name in arrays)
+    return {s.name: replied_array(arrays[s.name], s) for s in replied if s.name in statistics or leaves_infinity(s)}
 
 
-def tied_arrays(layout: Layout, model: Mapping[str, Tensor], arrays: Mapping[str, Array]) -> dict[str, str]:
+def tied_arrays(layout: Layout, model: Mapping[str, Values], arrays: Mapping[str, Array]) -> dict[str, str]:
     """Map each array to an earlier one that it equalled before training and still equals, where training changed them.
 
     Equality in the model alone proves nothing: cloned layers and target networks start equal, too.
     """
-
-    def before(slot: Slot) -> npt.NDArray[Any]:
-        return model[slot.name].to(working_dtype(slot.dtype)).numpy()
-
-    sources: dict[tuple[torch.Size, torch.dtype, bytes], list[Slot]] = {}
+    sources: dict[tuple[tuple[int, ...], str, bytes], list[str]] = {}
     tied = {}
     for slot in layout.compressed:
         if slot.name not in arrays:
             continue
         array = arrays[slot.name]
-        candidates = sources.setdefault((slot.shape, slot.dtype, wire.last_bytes(array)), [])
-        source = next((other for other in candidates if wire.same_bytes(arrays[other.name], array)), None)
+        candidates = sources.setdefault((slot.sides, slot.dtype_name, wire.last_bytes(array)), [])
+        source = next((other for other in candidates if wire.same_bytes(arrays[other], array)), None)
         if source is None:
-            candidates.append(slot)
-        elif not same_values(before(slot), replied_values(array, slot)) and same_values(before(slot), before(source)):
-            tied[slot.name] = source.name
+            candidates.append(slot.name)
+        elif not same_values(before := model[slot.name], replied_values(array, slot)) and same_values(before, model[source]):
+            tied[slot.name] = source
     return tied
 
 
-@contextlib.contextmanager
-def _naming(slot: Slot) -> Iterator[None]:
-    """Say which array of the reply is at fault."""
-    try:
-        yield
-    except WireError as error:
-        raise ConfigurationError(f"the reply does not fit the model: array {slot.name!r}: {error}") from error
-
-
-def check_finite_update(slots: Sequence[Slot], x: Tensor) -> None:
+def check_finite_update(slots: Sequence[Slot], x: Values) -> None:
     """Raise `ConfigurationError` with the first of neighbouring arrays that has a NaN or an infinity in x, if one has."""
     first = slots[0].start
     for slot in slots:
-        if not bool(torch.isfinite(x[slot.start - first : slot.stop - first]).all()):
+        if not np.isfinite(x[slot.start - first : slot.stop - first]).all():
             why = "perhaps the training diverged, or the learning rate is too high"
             raise ConfigurationError(f"array {slot.name!r} of the reply must be finite, got NaN or inf: {why}")
 

@@ -20,7 +20,7 @@ from flwr_robustcomp.compressors.keeping_zeros import keeping_zeros
 from flwr_robustcomp.compressors.low_rank import LowRank
 from flwr_robustcomp.compressors.non_zeros import NonZeros
 from flwr_robustcomp.compressors.ops.norms import NORM_ORDERS, vector_norm
-from flwr_robustcomp.compressors.payload import DTYPES, Payload, dtype_name, working_dtype
+from flwr_robustcomp.compressors.payload import Payload, dtype_name, working_dtype
 from flwr_robustcomp.compressors.qsgd import QSGD
 from flwr_robustcomp.compressors.random_k import RandomK
 from flwr_robustcomp.compressors.rotated_quantizer import RotatedQuantizer
@@ -30,8 +30,10 @@ from flwr_robustcomp.compressors.spherical_net import SphericalNet
 from flwr_robustcomp.compressors.tern_grad import TernGrad
 from flwr_robustcomp.compressors.top_k import TopK
 
-if not TYPE_CHECKING:
-    __getattr__, __dir__ = lazy_exports(__name__)
+if TYPE_CHECKING:
+    from flwr_robustcomp.compressors.payload import DTYPES
+else:
+    __getattr__, __dir__ = lazy_exports(__name__, "payload")
 
 __all__ = [
     "CHOICES",

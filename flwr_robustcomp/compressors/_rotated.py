@@ -6,13 +6,12 @@ import copy
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import ClassVar, Self
+from typing import TYPE_CHECKING, ClassVar, Self
 
 import numpy as np
 import numpy.typing as npt
-import torch
-from torch import Tensor
 
+from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.base import Compressor, Scalars
 from flwr_robustcomp.compressors.coding.values import as_numpy, is_finite, values_from_bytes
 from flwr_robustcomp.compressors.ops.columns import Columns
@@ -21,6 +20,9 @@ from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.compressors.ops.products import dense_dots, dense_products, widened
 from flwr_robustcomp.compressors.payload import Payload, working_dtype
 from flwr_robustcomp.errors import WireError, require
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = ["COMFORTABLE", "PART", "Rotated", "ScaledBlocks", "scale_blocks"]
 

@@ -5,19 +5,21 @@ from __future__ import annotations
 import math
 from abc import abstractmethod
 from collections.abc import Sequence
-from typing import ClassVar
+from typing import TYPE_CHECKING, ClassVar
 
 import numpy as np
 import numpy.typing as npt
-import torch
-from torch import Tensor
 
 from flwr_robustcomp import kernels
+from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.base import Compressor
 from flwr_robustcomp.compressors.ops.products import entry_dots, widened
 from flwr_robustcomp.compressors.ops.sparse import Entries, accumulate_entries, sparse_products
 from flwr_robustcomp.compressors.payload import Payload, working_dtype
 from flwr_robustcomp.errors import MissingParameterError, require
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = ["Sparsified", "check_sparsity", "check_values", "kept_of", "largest_entries", "require_fits"]
 

@@ -6,21 +6,23 @@ import math
 import struct
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import ClassVar, Self
+from typing import TYPE_CHECKING, ClassVar, Self
 
 import numpy as np
 import numpy.typing as npt
-import torch
-from torch import Tensor
 
 from flwr_robustcomp._compat.compressors import adapt_underscored, compressor_aliases
+from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.coding.values import as_numpy, is_finite
 from flwr_robustcomp.compressors.ops.columns import Columns
 from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.ops.products import dense_dots, dense_products, widened
 from flwr_robustcomp.compressors.ops.signs import SignCounts, dense_counts
-from flwr_robustcomp.compressors.payload import DTYPES, Payload, working_dtype
+from flwr_robustcomp.compressors.payload import DTYPE_NAMES, Payload, dtype_name, working_dtype
 from flwr_robustcomp.errors import WireError, require
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = ["Compressor", "Scalars"]
 
@@ -28,11 +30,10 @@ Scalars = tuple[int | float, ...]
 """The header fields of a payload."""
 
 
-_FLOATING = frozenset(DTYPES.values())
 _LARGE = (2**12, 2**12)
 """Shape of a large array, for which a guarantee is asked without a model."""
 
-_FLOATING_NAMES = f"one of {', '.join(DTYPES)}"
+_FLOATING_NAMES = f"one of {', '.join(DTYPE_NAMES)}"
 
 
 @compressor_aliases
@@ -186,7 +187,7 @@ class Compressor(ABC):
         ValueError
             If x is empty, not one of float16, bfloat16, float32 and float64, not finite, or too short for the parameters.
         """
-        require(x.dtype in _FLOATING, "dtype of x", x.dtype, _FLOATING_NAMES)
+        require(dtype_name(x.dtype) in DTYPE_NAMES, "dtype of x", x.dtype, _FLOATING_NAMES)
         require(x.numel() > 0, "number of entries of x", x.numel(), "at least 1")
         require(rng is not None or not self.randomized, "rng", rng, "a numpy Generator for a randomized compressor")
         self.check_shape(x.shape)

@@ -5,18 +5,20 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import ClassVar, cast
+from typing import TYPE_CHECKING, ClassVar, cast
 
 import numpy as np
 import numpy.typing as npt
-import torch
-from torch import Tensor
 
+from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.base import Compressor, Scalars
 from flwr_robustcomp.compressors.coding.bits import pack_uints, packed_size, padding_is_zero, unpack_uints
 from flwr_robustcomp.compressors.coding.values import as_numpy
 from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.errors import WireError, require
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = ["CrossPolytope"]
 

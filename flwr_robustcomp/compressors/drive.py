@@ -6,13 +6,12 @@ import functools
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import ClassVar, cast
+from typing import TYPE_CHECKING, ClassVar, cast
 
 import numpy as np
 import numpy.typing as npt
-import torch
-from torch import Tensor
 
+from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors._rotated import COMFORTABLE, ScaledBlocks
 from flwr_robustcomp.compressors.base import Scalars
 from flwr_robustcomp.compressors.coding.bits import packed_size, padding_is_zero, unpack_bits, view_bytes
@@ -31,6 +30,9 @@ from flwr_robustcomp.compressors.ops.norms import array_norm, magnitudes, square
 from flwr_robustcomp.compressors.ops.signs import accumulate_block_signs, sign_dots, sign_products
 from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.errors import WireError
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = ["Drive"]
 

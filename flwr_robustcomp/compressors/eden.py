@@ -6,14 +6,13 @@ import functools
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import TYPE_CHECKING, ClassVar
 
 import numpy as np
 import numpy.typing as npt
-import torch
-from torch import Tensor
 
 from flwr_robustcomp import kernels
+from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors._rotated import PART, ScaledBlocks, scale_blocks
 from flwr_robustcomp.compressors.base import Scalars
 from flwr_robustcomp.compressors.coding.bits import look_up, pack_codes, packed_size, padding_is_zero, view_bytes
@@ -23,6 +22,9 @@ from flwr_robustcomp.compressors.ops.hadamard import block_sizes, runs_of_blocks
 from flwr_robustcomp.compressors.ops.norms import array_norm, wide_magnitudes, wide_squares
 from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.errors import WireError, require
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = ["POSITIVE_LEVELS", "UNIT", "Cells", "Eden", "cells_of"]
 

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import TYPE_CHECKING, ClassVar
 
 import numpy as np
-import torch
-from torch import Tensor
 
+from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.base import Compressor, Scalars
 from flwr_robustcomp.compressors.coding.values import check_finite, values_from_bytes, values_to_bytes
 from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.payload import Payload
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = ["Identity"]
 

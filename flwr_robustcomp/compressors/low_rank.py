@@ -5,21 +5,23 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import ClassVar, Literal, cast, get_args
+from typing import TYPE_CHECKING, ClassVar, Literal, cast, get_args
 
 import numpy as np
 import numpy.typing as npt
-import torch
-from torch import Tensor
 
 from flwr_robustcomp._compat.compressors import delegates_vectors
 from flwr_robustcomp._compat.deprecation import warn
+from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.base import Compressor, Scalars
 from flwr_robustcomp.compressors.choice import is_matrix
 from flwr_robustcomp.compressors.coding.values import values_from_bytes, values_to_bytes
 from flwr_robustcomp.compressors.ops.norms import in_units
 from flwr_robustcomp.compressors.payload import Payload, working_dtype
 from flwr_robustcomp.errors import WireError, require
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = ["LowRank", "atomic_probabilities", "atomic_sample", "live_factors", "subspace_iteration", "truncated_svd"]
 

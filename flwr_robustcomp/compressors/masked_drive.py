@@ -6,13 +6,12 @@ import functools
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from typing import ClassVar, Self, cast
+from typing import TYPE_CHECKING, ClassVar, Self, cast
 
 import numpy as np
 import numpy.typing as npt
-import torch
-from torch import Tensor
 
+from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors._rotated import COMFORTABLE
 from flwr_robustcomp.compressors.base import Compressor, Scalars
 from flwr_robustcomp.compressors.coding.bits import packed_size, view_bytes
@@ -27,6 +26,9 @@ from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, block_sizes, pac
 from flwr_robustcomp.compressors.ops.norms import array_norm, squares
 from flwr_robustcomp.compressors.payload import Payload, working_dtype
 from flwr_robustcomp.errors import WireError
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = ["HEADER", "Mask", "MaskedDrive", "MaskedForm", "Runs", "Segments", "segments_of"]
 

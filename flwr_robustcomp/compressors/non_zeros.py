@@ -8,13 +8,12 @@ import itertools
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from typing import ClassVar, Self, cast
+from typing import TYPE_CHECKING, ClassVar, Self, cast
 
 import numpy as np
 import numpy.typing as npt
-import torch
-from torch import Tensor
 
+from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors._sparse import Sparsified
 from flwr_robustcomp.compressors.base import Compressor, Scalars
 from flwr_robustcomp.compressors.coding.bits import pack_bits, packed_size, unpack_bits, view_bytes
@@ -28,6 +27,9 @@ from flwr_robustcomp.compressors.ops.sparse import Entries, sparse_products
 from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.compressors.sign import L1Sign
 from flwr_robustcomp.errors import WireError, require
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = ["AsValues", "NonZeros", "OneSupport", "after_signs", "joined", "mixed_products", "signs_among_zeros"]
 

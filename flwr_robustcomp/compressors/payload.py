@@ -2,33 +2,50 @@
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import MutableMapping
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, cast
 
-import torch
+from flwr_robustcomp._internal.lazy import torch
 
-__all__ = ["DTYPES", "Payload", "dtype_name", "working_dtype"]
+__all__ = ["DTYPES", "DTYPE_NAMES", "Payload", "dtype_name", "torch_dtype", "working_dtype", "working_name"]
 
-DTYPES: dict[str, torch.dtype] = {
-    "float16": torch.float16,
-    "bfloat16": torch.bfloat16,
-    "float32": torch.float32,
-    "float64": torch.float64,
-}
-"""The dtypes that travel compressed, by the name that stands on the wire."""
+DTYPE_NAMES = ("float16", "bfloat16", "float32", "float64")
+"""The dtypes that travel compressed, by the names that stand on the wire."""
 
-_NAMES = {dtype: name for name, dtype in DTYPES.items()}
+if TYPE_CHECKING:
+    DTYPES: dict[str, torch.dtype]
+    """Torch's dtypes by these names; made on first use."""
+else:
+
+    def __getattr__(name: str) -> object:
+        if name != "DTYPES":
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return globals().setdefault(name, {dtype: torch_dtype(dtype) for dtype in DTYPE_NAMES})
 
 
-def dtype_name(dtype: torch.dtype) -> str:
-    """Return the wire's name of a dtype, for example ``"bfloat16"``."""
-    return _NAMES[dtype]
+@functools.cache
+def dtype_name(dtype: object) -> str:
+    """Return the name of a dtype of torch or of NumPy, for example ``"bfloat16"``; a name stays as it is."""
+    return str(dtype).removeprefix("torch.")
+
+
+@functools.cache
+def torch_dtype(name: str) -> torch.dtype:
+    """Return the dtype of a name that `dtype_name` gave."""
+    return cast("torch.dtype", getattr(torch, dtype_name(name)))
 
 
 def working_dtype(dtype: torch.dtype) -> torch.dtype:
     """Return the dtype to compute in: float64 for float64, float32 for all narrower ones."""
     return torch.float64 if dtype == torch.float64 else torch.float32
+
+
+def working_name(dtype: str) -> str:
+    """Return `working_dtype` by name; a dtype that does not travel compressed stays as it is."""
+    return "float32" if dtype in ("float16", "bfloat16") else dtype
 
 
 @dataclass(frozen=True, slots=True)

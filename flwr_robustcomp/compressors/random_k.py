@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import copy
 from dataclasses import dataclass, field, replace
-from typing import ClassVar, Self, cast
+from typing import TYPE_CHECKING, ClassVar, Self, cast
 
 import numpy as np
 import numpy.typing as npt
-import torch
-from torch import Tensor
 
+from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors._sparse import Sparsified, check_sparsity
 from flwr_robustcomp.compressors.base import Scalars
 from flwr_robustcomp.compressors.coding.values import as_numpy, check_finite, values_from_bytes, values_to_bytes
@@ -20,6 +19,9 @@ from flwr_robustcomp.compressors.ops.sparse import Entries
 from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.errors import WireError, require
 from flwr_robustcomp.randomness import distinct_positions, hashed_places, signs_seed
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = ["RandomK", "drawn_positions"]
 

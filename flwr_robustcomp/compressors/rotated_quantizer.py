@@ -5,13 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import ClassVar, cast
+from typing import TYPE_CHECKING, ClassVar, cast
 
 import numpy as np
 import numpy.typing as npt
-import torch
-from torch import Tensor
 
+from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors._rotated import Rotated
 from flwr_robustcomp.compressors.base import Scalars
 from flwr_robustcomp.compressors.coding.bits import pack_uints, packed_size, padding_is_zero, unpack_uints
@@ -20,6 +19,9 @@ from flwr_robustcomp.compressors.ops.hadamard import largest_block
 from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.compressors.payload import Payload, working_dtype
 from flwr_robustcomp.errors import WireError, require
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = ["RotatedQuantizer"]
 

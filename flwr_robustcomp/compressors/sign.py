@@ -5,13 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import ClassVar
+from typing import TYPE_CHECKING, ClassVar
 
 import numpy as np
 import numpy.typing as npt
-import torch
-from torch import Tensor
 
+from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.base import Compressor, Scalars
 from flwr_robustcomp.compressors.coding.bits import choose_by_bits, pack_bits, packed_size, padding_is_zero
 from flwr_robustcomp.compressors.coding.values import as_numpy, check_scale, is_finite, round_to
@@ -19,8 +18,11 @@ from flwr_robustcomp.compressors.ops.columns import Columns, Signs
 from flwr_robustcomp.compressors.ops.norms import magnitudes
 from flwr_robustcomp.compressors.ops.products import widened
 from flwr_robustcomp.compressors.ops.signs import SignCounts, accumulate_signs, bitmap_counts, sign_dots, sign_products
-from flwr_robustcomp.compressors.payload import DTYPES, Payload
+from flwr_robustcomp.compressors.payload import DTYPE_NAMES, Payload, dtype_name, torch_dtype
 from flwr_robustcomp.errors import WireError
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = [
     "L1Sign",
@@ -33,8 +35,6 @@ __all__ = [
     "packed_signs",
     "sign_rows",
 ]
-
-_AS_INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 def pack_signs(flat: Tensor) -> bytes:
@@ -68,7 +68,7 @@ def check_padding(payload: Payload) -> None:
 
 def finite_rows(x: Tensor) -> Tensor | None:
     """Return k tensors as rows, shape (k, d), or None unless all can be compressed."""
-    if not x.numel() or x.dtype not in DTYPES.values():
+    if not x.numel() or dtype_name(x.dtype) not in DTYPE_NAMES:
         return None
     rows = x.detach().reshape(len(x), -1).cpu()
     return rows if is_finite(rows.reshape(-1)) else None
@@ -77,7 +77,7 @@ def finite_rows(x: Tensor) -> Tensor | None:
 def sign_rows(payloads: Sequence[Payload], scales: Sequence[float]) -> Tensor:
     """Return k vectors of packed signs, shape (k, d), as -c and +c in their dtype, given a scale c that is exact in it."""
     rows = torch.empty(len(payloads), payloads[0].size, dtype=payloads[0].dtype)
-    same_size = _AS_INTEGERS[rows.element_size()]  # which numpy knows for every dtype
+    same_size = torch_dtype(f"int{8 * rows.element_size()}")  # which numpy knows for every dtype
     pairs = torch.tensor([[-c, c] for c in scales], dtype=torch.float64).to(rows.dtype).view(same_size).numpy()
     for row, payload, pair in zip(rows.view(same_size).numpy(), payloads, pairs, strict=True):
         choose_by_bits(row, payload.body, pair)
@@ -280,7 +280,7 @@ class L1Sign(Compressor):
 
     def compress_rows(self, x: Tensor, rngs: Sequence[np.random.Generator | None]) -> list[Payload]:
         """Compress k tensors with one pass over the matrix."""
-        if not x.numel() or x.dtype not in DTYPES.values():
+        if not x.numel() or dtype_name(x.dtype) not in DTYPE_NAMES:
             return super().compress_rows(x, rngs)  # which names the fault
         dense = as_numpy(x.detach().reshape(len(x), -1).cpu())
         means = magnitudes(dense) / dense.shape[1]

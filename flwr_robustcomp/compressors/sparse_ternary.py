@@ -6,13 +6,12 @@ import math
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import ClassVar
+from typing import TYPE_CHECKING, ClassVar
 
 import numpy as np
 import numpy.typing as npt
-import torch
-from torch import Tensor
 
+from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors._sparse import Sparsified, check_sparsity, largest_entries
 from flwr_robustcomp.compressors.base import Scalars
 from flwr_robustcomp.compressors.coding.bits import pack_bits, packed_size, padding_is_zero, unpack_bits
@@ -23,6 +22,9 @@ from flwr_robustcomp.compressors.ops.signs import SignCounts
 from flwr_robustcomp.compressors.ops.sparse import Entries, sparse_products
 from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.errors import WireError
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = ["SparseTernary"]
 

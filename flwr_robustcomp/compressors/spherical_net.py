@@ -6,19 +6,21 @@ import functools
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import TYPE_CHECKING, ClassVar
 
 import numpy as np
 import numpy.typing as npt
-import torch
-from torch import Tensor
 
+from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.base import Compressor, Scalars
 from flwr_robustcomp.compressors.coding.bits import pack_uints, packed_size, padding_is_zero, unpack_uints
 from flwr_robustcomp.compressors.coding.values import as_numpy, check_scale, round_to
 from flwr_robustcomp.compressors.payload import Payload, working_dtype
 from flwr_robustcomp.errors import WireError, require
 from flwr_robustcomp.randomness import integer_gaussians
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = ["SphericalNet", "net_directions"]
 

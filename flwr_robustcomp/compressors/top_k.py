@@ -6,13 +6,12 @@ import math
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from typing import ClassVar
+from typing import TYPE_CHECKING, ClassVar
 
 import numpy as np
 import numpy.typing as npt
-import torch
-from torch import Tensor
 
+from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors._sparse import Sparsified, check_sparsity, check_values, largest_entries
 from flwr_robustcomp.compressors.base import Compressor, Scalars
 from flwr_robustcomp.compressors.coding.legacy import read_older_positions
@@ -24,6 +23,9 @@ from flwr_robustcomp.compressors.ops.signs import SignCounts, among_zeros
 from flwr_robustcomp.compressors.ops.sparse import Entries
 from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.errors import WireError
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = ["TopK"]
 

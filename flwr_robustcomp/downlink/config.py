@@ -7,8 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
-import torch
-
+from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors import Arraywise, Compressor, Drive, Eden
 from flwr_robustcomp.errors import require
 

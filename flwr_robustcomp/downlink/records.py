@@ -17,11 +17,15 @@ from flwr.app import Array, ArrayRecord, RecordDict
 from pydantic import Field
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.compressors import DTYPES, dtype_name
+from flwr_robustcomp.compressors import Arraywise
+from flwr_robustcomp.compressors.coding.values import rounded
+from flwr_robustcomp.compressors.payload import DTYPE_NAMES, torch_dtype, working_name
 from flwr_robustcomp.downlink.config import Form
-from flwr_robustcomp.downlink.replica import Added, Change, Part, Replaced, Replica, kept_dtype
+from flwr_robustcomp.downlink.replica import Added, Change, Part, Replaced, Replica, Unpacked
 from flwr_robustcomp.downlink.typed_record import TypedRecord
 from flwr_robustcomp.errors import WireError
+from flwr_robustcomp.wire import npy
+from flwr_robustcomp.wire.packed import unpack_values
 
 __all__ = [
     "HEADER",
@@ -36,9 +40,11 @@ __all__ = [
     "arrays_digest",
     "change_record",
     "has_downlink",
+    "model_record",
     "narrow_dtypes",
     "part_of",
     "read_changes",
+    "read_model",
     "read_snapshot",
     "shares_data",
     "snapshot_record",
@@ -162,19 +168,34 @@ def change_record(change: Change, version: int | None = None) -> ArrayRecord:
 
 
 def _array_of(part: Part) -> Array:
-    return wire.pack(part.payload, part.compressor) if isinstance(part, Added) else wire.to_array(part.tensor)
+    return (
+        wire.pack(part.payload, part.compressor)
+        if isinstance(part, Added)
+        else npy.write(npy.Stored.of(part.values, part.dtype))
+    )
 
 
 def snapshot_record(replica: Replica) -> ArrayRecord:
     """Return a whole replica as dense Arrays."""
-    return wire.to_arrays(replica.arrays)
+    record = ArrayRecord()
+    for name, values in replica.values.items():
+        record[name] = npy.write(npy.Stored(values, working_name(replica.dtypes[name])))
+    return record
+
+
+def model_record(replica: Replica) -> ArrayRecord:
+    """Return a replica as dense Arrays of the model's dtypes."""
+    record = ArrayRecord()
+    for name, dtype in replica.dtypes.items():
+        record[name] = npy.write(npy.Stored.of(rounded(replica.values[name], dtype), dtype))
+    return record
 
 
 def narrow_dtypes(replica: Replica) -> tuple[str, ...]:
     """Return the model's dtype of each array, where one is kept in another; else nothing."""
-    if all(kept_dtype(dtype) == dtype for dtype in replica.dtypes.values()):
+    if all(working_name(dtype) == dtype for dtype in replica.dtypes.values()):
         return ()
-    return tuple(dtype_name(dtype) if dtype in DTYPES.values() else "" for dtype in replica.dtypes.values())
+    return tuple(dtype if dtype in DTYPE_NAMES else "" for dtype in replica.dtypes.values())
 
 
 def array_bytes(content: RecordDict | ArrayRecord) -> int:
@@ -247,26 +268,29 @@ def part_of(array: Array, name: str, replica: Replica) -> Part:
     WireError
         For anything that no honest server sends.
     """
-    old = replica.arrays.get(name)
+    old = replica.values.get(name)
     if old is None and replica.version:
         raise WireError(f"the replica has no array {name[:64]!r}")
     if not wire.is_packed(array):
-        return Replaced(wire.read_dense(array, None if old is None else tuple(old.shape), replica.dtypes.get(name)))
+        stored = npy.read(array, None if old is None else old.shape, replica.dtypes.get(name))
+        return Replaced(stored.values, stored.dtype)
     compressor = wire.compressor_of(array)
     if not compressor.exact_decode or compressor.wants_matrices:
         raise WireError(f"a model is not sent by {compressor.codec!r}")
     if old is not None:
         dtype = replica.dtypes[name]
-        if dtype not in DTYPES.values():
-            raise WireError(f"array {name[:64]!r} is of {dtype}, which is not packed")
-        return Added(compressor, wire.read_packed(array, compressor, tuple(old.shape), dtype))
+        if dtype not in DTYPE_NAMES or not old.size:
+            raise WireError(f"array {name[:64]!r} is {old.shape[:8]} of {dtype}, which is not packed")
+        if type(compressor) is Arraywise:  # the default needs no torch
+            return Unpacked(unpack_values(array, compressor, old.shape, dtype), dtype)
+        return Added(compressor, wire.read_packed(array, compressor, old.shape, torch_dtype(dtype)))
     if not compressor.exact_size or compressor.sparse:
         raise WireError(f"a whole model is not sent by {compressor.codec!r}")
-    if array.dtype not in DTYPES or not _is_shape(array.shape):
-        raise WireError(f"a packed array must have a shape and one of {', '.join(DTYPES)}, got {array.dtype[:32]!r}")
+    if array.dtype not in DTYPE_NAMES or not _is_shape(array.shape):
+        raise WireError(f"a packed array must have a shape and one of {', '.join(DTYPE_NAMES)}, got {array.dtype[:32]!r}")
     if math.prod(array.shape) > (most := 8 * len(array.data)):
         raise WireError(f"a packed array of {len(array.data)} bytes has at most {most} coordinates, got {array.shape[:8]}")
-    return Added(compressor, wire.read_packed(array, compressor, tuple(array.shape), DTYPES[array.dtype]))
+    return Added(compressor, wire.read_packed(array, compressor, tuple(array.shape), torch_dtype(array.dtype)))
 
 
 def _is_shape(shape: Sequence[object]) -> bool:
@@ -290,12 +314,19 @@ def read_snapshot(arrays: Mapping[str, Array], version: int, narrow: Sequence[st
     WireError
         If an Array is not dense, or is kept in another dtype than it is said to be.
     """
-    tensors = {name: wire.read_dense(array) for name, array in arrays.items()}
-    if narrow and len(narrow) != len(tensors):
-        raise WireError(f"dtypes must be {len(tensors)} names, got {len(narrow)}")
-    named = narrow or [""] * len(tensors)
-    dtypes = {name: DTYPES.get(one, tensor.dtype) for (name, tensor), one in zip(tensors.items(), named, strict=True)}
-    for name, tensor in tensors.items():
-        if kept_dtype(dtypes[name]) != tensor.dtype:
-            raise WireError(f"array {name[:64]!r} of {dtypes[name]} is not kept in {tensor.dtype}")
-    return Replica(version, tensors, dtypes)
+    kept = {name: npy.read(array) for name, array in arrays.items()}
+    if narrow and len(narrow) != len(kept):
+        raise WireError(f"dtypes must be {len(kept)} names, got {len(narrow)}")
+    named = dict(zip(kept, narrow, strict=False))
+    dtypes = {name: named[name] if named.get(name) in DTYPE_NAMES else stored.dtype for name, stored in kept.items()}
+    for name, stored in kept.items():
+        if working_name(dtypes[name]) != stored.dtype:
+            raise WireError(f"array {name[:64]!r} of {dtypes[name]} is not kept in {stored.dtype}")
+    return Replica(version, {name: stored.entries for name, stored in kept.items()}, dtypes)
+
+
+def read_model(arrays: ArrayRecord, version: int) -> Replica:
+    """Read the replica that is a dense model, exactly; `ConfigurationError` if an Array cannot be read."""
+    model = npy.shared_model(arrays)
+    dtypes = {name: stored.dtype for name, stored in model.stored.items()}
+    return Replica(version, {name: model[name].astype(working_name(dtypes[name]), copy=False) for name in model}, dtypes)

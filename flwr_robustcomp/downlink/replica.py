@@ -12,15 +12,20 @@ import hashlib
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
+from typing import TYPE_CHECKING
 
-import torch
-from torch import Tensor
+import numpy as np
 
-from flwr_robustcomp.compressors import DTYPES, Arraywise, Compressor, Payload, vector_norm, working_dtype
-from flwr_robustcomp.compressors.coding.values import as_numpy, is_finite, values_in_bytes
+from flwr_robustcomp._internal.lazy import torch
+from flwr_robustcomp.compressors import Arraywise, Compressor, Payload, vector_norm
+from flwr_robustcomp.compressors.coding.values import Values, as_numpy, as_tensor, is_finite, rounded
+from flwr_robustcomp.compressors.payload import DTYPE_NAMES, dtype_name, torch_dtype, working_dtype, working_name
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.packing.buffers import is_mask, same_values, statistics_of
 from flwr_robustcomp.packing.spared import is_fragile, spared_arrays
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = [
     "Added",
@@ -28,19 +33,21 @@ __all__ = [
     "Part",
     "Replaced",
     "Replica",
+    "Unpacked",
     "arraywise_change",
     "change_to",
     "exact_arrays",
-    "kept_dtype",
     "packed_size",
 ]
 
-_COMPRESSIBLE = frozenset(DTYPES.values())
+
+def _kept(tensor: Tensor) -> Values:
+    """Return an array of the model in the dtype in which the replica keeps it."""
+    return tensor.detach().cpu().to(torch_dtype(working_name(dtype_name(tensor.dtype)))).numpy()
 
 
-def kept_dtype(dtype: torch.dtype) -> torch.dtype:
-    """Return the dtype in which the replica keeps an array of the model's."""
-    return working_dtype(dtype) if dtype in _COMPRESSIBLE else dtype
+def _is_compressible(tensor: Tensor) -> bool:
+    return dtype_name(tensor.dtype) in DTYPE_NAMES
 
 
 @dataclass(frozen=True)
@@ -56,40 +63,63 @@ class Added:
         return self.payload.shape
 
     @property
-    def dtype(self) -> torch.dtype:
-        """Of the model's array; the replica's own is `kept_dtype`."""
-        return self.payload.dtype
+    def dtype(self) -> str:
+        """Of the model's array."""
+        return dtype_name(self.payload.dtype)
 
-    def onto(self, old: Tensor | None) -> Tensor:
+    def onto(self, old: Values | None) -> Values:
         """Return old + Q(x), elementwise in working precision."""
-        x = self.compressor.decompress(self.payload).to(kept_dtype(self.dtype))
-        if old is not None and isinstance(self.compressor, Arraywise):  # v stays a model, so that it can travel as one
-            return x.add_(old).to(self.dtype).to(x.dtype)
-        return x if old is None else torch.add(old, x)
+        x = as_numpy(self.compressor.decompress(self.payload))
+        if isinstance(self.compressor, Arraywise):
+            return Unpacked(x, self.dtype).onto(old)
+        with np.errstate(over="ignore", invalid="ignore"):
+            return x if old is None else np.asarray(old + x)
 
 
 @dataclass(frozen=True)
 class Replaced:
     """The array itself, to stand in the place of the old one: exact, for what is small or must not be rounded."""
 
-    tensor: Tensor
+    values: Values
+    dtype: str
+
+    @classmethod
+    def by(cls, tensor: Tensor) -> Replaced:
+        """Return a copy of an array of the model."""
+        return cls(_kept(tensor).copy(), dtype_name(tensor.dtype))
 
     @property
     def shape(self) -> tuple[int, ...]:
         """Of the array."""
-        return tuple(self.tensor.shape)
+        return self.values.shape
+
+    def onto(self, old: Values | None) -> Values:
+        """Return the array in the dtype in which it is kept."""
+        return self.values.astype(working_name(self.dtype), copy=False)
+
+
+@dataclass(frozen=True)
+class Unpacked:
+    """A decoded difference of `Arraywise`. It can be added once, because the sum takes its memory."""
+
+    values: Values
+    dtype: str
 
     @property
-    def dtype(self) -> torch.dtype:
-        """Of the model's array."""
-        return self.tensor.dtype
+    def shape(self) -> tuple[int, ...]:
+        """Of the array."""
+        return self.values.shape
 
-    def onto(self, old: Tensor | None) -> Tensor:
-        """Return the array in the dtype in which it is kept."""
-        return self.tensor.to(kept_dtype(self.dtype))
+    def onto(self, old: Values | None) -> Values:
+        """Return the sum, rounded to the model's dtype: v stays a model, so that it can travel as one."""
+        x = rounded(self.values, self.dtype).astype(self.values.dtype, copy=False)
+        if old is not None:
+            with np.errstate(over="ignore", invalid="ignore"):
+                x += old
+        return rounded(x, self.dtype).astype(x.dtype, copy=False)
 
 
-Part = Added | Replaced
+Part = Added | Replaced | Unpacked
 """What a change does to one array."""
 
 Change = Mapping[str, Part]
@@ -104,15 +134,15 @@ class Replica:
     ----------
     version : int
         How many changes made it; 0 is the replica without arrays, which a node holds at first.
-    arrays : mapping of str to Tensor
-        In the model's order, each of `kept_dtype`; not to be written to.
-    dtypes : mapping of str to torch.dtype
+    values : mapping of str to numpy.ndarray
+        In the model's order, and in working precision; not to be written to.
+    dtypes : mapping of str to str
         The model's own.
     """
 
     version: int
-    arrays: Mapping[str, Tensor]
-    dtypes: Mapping[str, torch.dtype]
+    values: Mapping[str, Values]
+    dtypes: Mapping[str, str]
 
     @classmethod
     def empty(cls) -> Replica:
@@ -122,13 +152,18 @@ class Replica:
     @classmethod
     def of(cls, version: int, model: Mapping[str, Tensor]) -> Replica:
         """Return the replica that is a model, exactly."""
-        arrays = {name: tensor.to(kept_dtype(tensor.dtype)) for name, tensor in model.items()}
-        return cls(version, arrays, {name: tensor.dtype for name, tensor in model.items()})
+        values = {name: _kept(tensor) for name, tensor in model.items()}
+        return cls(version, values, {name: dtype_name(tensor.dtype) for name, tensor in model.items()})
+
+    @functools.cached_property
+    def arrays(self) -> Mapping[str, Tensor]:
+        """`values` as tensors."""
+        return {name: as_tensor(values) for name, values in self.values.items()}
 
     @property
     def size(self) -> int:
         """Bytes of its arrays, as they are kept."""
-        return sum(tensor.numel() * tensor.element_size() for tensor in self.arrays.values())
+        return sum(values.nbytes for values in self.values.values())
 
     def after(self, change: Change) -> Replica:
         """Return the next version.
@@ -139,26 +174,26 @@ class Replica:
             For an array that the replica does not have, or of another shape or dtype. Version 0 takes any.
         """
         for name, part in change.items():
-            known = self.arrays.get(name)
+            known = self.values.get(name)
             if known is None and self.version:
                 raise WireError(f"the replica has no array {name[:64]!r}")
             if known is not None and (tuple(known.shape), self.dtypes[name]) != (part.shape, part.dtype):
                 has = f"{tuple(known.shape)[:8]} of {self.dtypes[name]}"
                 raise WireError(f"array {name[:64]!r} must be {has}, got {part.shape[:8]} of {part.dtype}")
-        arrays = {**self.arrays, **{name: part.onto(self.arrays.get(name)) for name, part in change.items()}}
-        return Replica(self.version + 1, arrays, {**self.dtypes, **{name: part.dtype for name, part in change.items()}})
+        values = {**self.values, **{name: part.onto(self.values.get(name)) for name, part in change.items()}}
+        return Replica(self.version + 1, values, {**self.dtypes, **{name: part.dtype for name, part in change.items()}})
 
     def model(self) -> dict[str, Tensor]:
         """Return v in the model's dtypes."""
-        return {name: tensor.to(self.dtypes[name]) for name, tensor in self.arrays.items()}
+        return {name: tensor.to(torch_dtype(self.dtypes[name])) for name, tensor in self.arrays.items()}
 
     @functools.cached_property
     def digest(self) -> str:
         """Hash of version and content, 16 hexadecimal digits."""
         digest = hashlib.blake2b(str(self.version).encode(), digest_size=8)
-        for name, tensor in self.arrays.items():
-            digest.update(f"\0{name}\0{self.dtypes[name]}\0{tuple(tensor.shape)}\0".encode())
-            digest.update(values_in_bytes(tensor.detach().cpu().reshape(-1)))
+        for name, values in self.values.items():
+            digest.update(f"\0{name}\0torch.{self.dtypes[name]}\0{values.shape}\0".encode())  # the prefix is in the format
+            digest.update(memoryview(values.ravel().view(np.uint8)))  # type: ignore[arg-type]  # as numpy is typed
         return digest.hexdigest()
 
 
@@ -192,7 +227,7 @@ def change_to(
             continue
         small = compressor is not None and name not in exact and packed_size(tensor, name, compressor, uncompressed) is not None
         packed = _packed(tensor, old, compressor) if compressor is not None and small else None
-        parts[name] = Replaced(tensor.detach().clone()) if packed is None else packed
+        parts[name] = Replaced.by(tensor) if packed is None else packed
     return parts
 
 
@@ -202,14 +237,14 @@ def arraywise_change(
     """Return `change_to` under `Arraywise`; it also replaces `spared_arrays`, and those ``resting`` since the last model."""
     old = replica.arrays
     moved = {name: tensor for name, tensor in model.items() if not _is_kept_as(tensor, old[name])}
-    shapes = {name: tuple(tensor.shape) for name, tensor in model.items() if tensor.dtype in _COMPRESSIBLE}
+    shapes = {name: tuple(tensor.shape) for name, tensor in model.items() if _is_compressible(tensor)}
     exact = spared_arrays(shapes, moved.keys() & shapes, lambda name: is_fragile(old[name].numpy(), as_numpy(model[name])))
     exact = exact.union(resting, exact_arrays(model, uncompressed), model.keys() - shapes)
     parts: dict[str, Part] = {}
     for name, tensor in moved.items():
         rounds = name not in exact and not any(fnmatchcase(name, pattern) for pattern in uncompressed)
         packed = _packed(tensor, old[name], compressor.for_feedback()) if rounds else None
-        parts[name] = packed or Replaced(tensor.detach().clone())
+        parts[name] = packed or Replaced.by(tensor)
     return parts
 
 
@@ -221,9 +256,7 @@ def exact_arrays(model: Mapping[str, Tensor], uncompressed: Sequence[str]) -> se
     """Return the statistics and masks, which travel as they are without being named; none if ``uncompressed`` is empty."""
     if not uncompressed:
         return set()
-    return statistics_of(model).union(
-        name for name, tensor in model.items() if tensor.dtype in _COMPRESSIBLE and is_mask(tensor)
-    )
+    return statistics_of(model).union(name for name, tensor in model.items() if _is_compressible(tensor) and is_mask(tensor))
 
 
 def packed_size(tensor: Tensor, name: str, compressor: Compressor, uncompressed: Sequence[str]) -> int | None:
@@ -232,7 +265,7 @@ def packed_size(tensor: Tensor, name: str, compressor: Compressor, uncompressed:
     That is: where it must not be rounded or is not finite, or the array itself is as small.
     """
     named = any(fnmatchcase(name, pattern) for pattern in uncompressed)
-    if named or tensor.dtype not in _COMPRESSIBLE or not tensor.numel():
+    if named or not _is_compressible(tensor) or not tensor.numel():
         return None
     if not is_finite(tensor.detach().reshape(-1)):  # such as the mask of a transformer
         return None
@@ -243,7 +276,7 @@ def packed_size(tensor: Tensor, name: str, compressor: Compressor, uncompressed:
 def _packed(tensor: Tensor, old: Tensor | None, compressor: Compressor) -> Added | None:
     """Return the packed difference; None where it cannot be sent."""
     dtype = tensor.dtype
-    wide = tensor.detach().to(kept_dtype(dtype))
+    wide = tensor.detach().to(working_dtype(dtype))
     x = (wide if old is None else wide - old).to(dtype)
     if not is_finite(x.reshape(-1)):
         return None
@@ -251,4 +284,4 @@ def _packed(tensor: Tensor, old: Tensor | None, compressor: Compressor) -> Added
     if isinstance(compressor, Arraywise) and old is not None:  # its norm is at hand, which spares a decoding
         if compressor.norm(added.payload) + vector_norm(old, torch.inf) < torch.finfo(dtype).max / 2:
             return added
-    return added if is_finite(added.onto(old).to(dtype).reshape(-1)) else None
+    return added if np.isfinite(rounded(added.onto(None if old is None else old.numpy()), added.dtype)).all() else None

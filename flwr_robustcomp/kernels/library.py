@@ -17,8 +17,8 @@ from typing import Any, TypeVar
 
 import numpy as np
 import numpy.typing as npt
-import torch
 
+from flwr_robustcomp._internal.lazy import torch, torch_is_loaded
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.kernels.build import LIBRARY, TARGETS, digest
 
@@ -192,6 +192,11 @@ def _pointer(body: bytes) -> ctypes.c_char_p:
     return ctypes.c_char_p(body if type(body) is bytes else address(np.asarray(body)))
 
 
+def _threads() -> int:
+    """Return as many as torch was told to use. A process without torch is a client's, whose few kernels need only one."""
+    return torch.get_num_threads() if torch_is_loaded() else 1
+
+
 def in_parts(work: Callable[[int, int], None], size: int, steps: int, unit: int = 64) -> None:
     """Call ``work(start, stop)`` on parts of ``size`` coordinates, in as many threads as torch was told to use.
 
@@ -206,7 +211,7 @@ def in_parts(work: Callable[[int, int], None], size: int, steps: int, unit: int 
     unit : int
         Parts begin at multiples of it.
     """
-    count = max(1, min(torch.get_num_threads(), steps // _LEAST, size // unit))
+    count = max(1, min(_threads(), steps // _LEAST, size // unit))
     step = -(-size // (count * unit)) * unit
     parts = [(start, min(start + step, size)) for start in range(0, size, step)]
     helpers = [Thread(target=work, args=part) for part in parts[1:]]
@@ -220,7 +225,7 @@ def in_parts(work: Callable[[int, int], None], size: int, steps: int, unit: int 
 
 def mapped(work: Callable[[int], T], items: range, steps: int) -> list[T]:
     """Return ``work`` of each item, from as many threads as torch was told to use; ``steps`` is as for `in_parts`."""
-    if (count := min(torch.get_num_threads(), steps // _LEAST, len(items))) < 2:
+    if (count := min(_threads(), steps // _LEAST, len(items))) < 2:
         return [*map(work, items)]
     with ThreadPoolExecutor(count) as pool:
         return [*pool.map(work, items)]

@@ -5,9 +5,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Literal, Self, cast, get_args
-
-from torch import Tensor
+from typing import TYPE_CHECKING, Any, Literal, Self, cast, get_args
 
 from flwr_robustcomp._internal.one_slot import OneSlot
 from flwr_robustcomp.component import Component, build
@@ -26,6 +24,9 @@ from flwr_robustcomp.compressors.choice import is_matrix
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.packing.layout import DEFAULT_UNCOMPRESSED, Layout, checked_patterns, shared_layout
 from flwr_robustcomp.packing.spans import Span
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = [
     "OWN_COMPRESSOR",

@@ -7,14 +7,20 @@ arrays without names. A false positive costs the bytes of a vector; a miss can m
 from __future__ import annotations
 
 import itertools
+import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import numpy.typing as npt
-import torch
-from torch import Tensor
+
+from flwr_robustcomp._internal.lazy import torch
+from flwr_robustcomp.compressors.coding.values import Values
+from flwr_robustcomp.packing.layout import is_floating
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = ["is_mask", "keeps_non_finite", "possible_statistics", "same_values", "statistics_of"]
 
@@ -24,7 +30,7 @@ _MASK_SAMPLE = 512
 _LARGE_PRIME = 2_147_483_647  # as a stride it does not line up with the rows of a matrix
 
 
-def statistics_of(model: Mapping[str, Tensor]) -> set[str]:
+def statistics_of(model: Mapping[str, Tensor | Values]) -> set[str]:
     """Return the names of a model's running means and variances, other than those with PyTorch's names.
 
     Examples
@@ -44,36 +50,36 @@ def statistics_of(model: Mapping[str, Tensor]) -> set[str]:
     return statistics
 
 
-def possible_statistics(model: Mapping[str, Tensor]) -> set[str]:
+def possible_statistics(model: Mapping[str, Tensor | Values]) -> set[str]:
     """Return every name that `statistics_of` can return for these names and shapes, whatever the values."""
     return _named_statistics(model).union(*(run for run, _ in _vector_runs(model)))
 
 
-def _named_statistics(model: Mapping[str, Tensor]) -> set[str]:
+def _named_statistics(model: Mapping[str, Tensor | Values]) -> set[str]:
     """Find pairs of vectors whose names differ only in "mean" and "var" or "variance", as in Keras and Flax."""
     statistics = set()
-    for name, mean in model.items():
+    for name in model:
         head, separator, tail = name.rpartition("mean")
-        if separator and not name.endswith(_PYTORCH) and mean.numel() == max(mean.shape, default=1):
+        if separator and not name.endswith(_PYTORCH) and math.prod(shape := model[name].shape) == max(shape, default=1):
             for sibling in (f"{head}var{tail}", f"{head}variance{tail}"):
-                if sibling in model and model[sibling].shape == mean.shape:
+                if sibling in model and model[sibling].shape == shape:
                     statistics |= {name, sibling}
     return statistics
 
 
-def _vector_runs(model: Mapping[str, Tensor]) -> Iterator[tuple[list[str], bool]]:
+def _vector_runs(model: Mapping[str, Tensor | Values]) -> Iterator[tuple[list[str], bool]]:
     """Yield the runs of equally long vectors in a model of numbered arrays, and whether a matrix precedes each."""
     if len({re.sub(r"\d+(\.running_(mean|var))?", "", name) for name in model}) != 1:
         return
     names, tensors = list(model), list(model.values())
-    largest = max(tensor.numel() for tensor in tensors)
-    lengths = [len(tensor) if tensor.ndim == 1 and tensor.is_floating_point() else 0 for tensor in tensors]
+    largest = max(math.prod(tensor.shape) for tensor in tensors)
+    lengths = [len(tensor) if tensor.ndim == 1 and is_floating(tensor) else 0 for tensor in tensors]
     stop = 0
     for length, group in itertools.groupby(lengths):
         start, stop = stop, stop + len(list(group))
         if stop - start < 2 or not 0 < length < largest or names[stop - 1].endswith(_PYTORCH):
             continue
-        if stop < len(tensors) and tensors[stop].ndim == 0 and not tensors[stop].is_floating_point():
+        if stop < len(tensors) and tensors[stop].ndim == 0 and not is_floating(tensors[stop]):
             start = stop - 2  # mean, variance, batch counter
         yield names[start:stop], start > 0 and tensors[start - 1].ndim > 1
 

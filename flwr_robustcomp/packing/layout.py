@@ -7,21 +7,36 @@ compressed (integers such as BatchNorm's counters, and those that the user names
 from __future__ import annotations
 
 import functools
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
+from typing import TYPE_CHECKING, Protocol
 
-import torch
-from torch import Tensor
-
+from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp._internal.one_slot import OneSlot
-from flwr_robustcomp.compressors import DTYPES, working_dtype
+from flwr_robustcomp.compressors.payload import DTYPE_NAMES, dtype_name, torch_dtype, working_dtype
 from flwr_robustcomp.errors import ConfigurationError, require
 
-__all__ = ["DEFAULT_UNCOMPRESSED", "Layout", "Slot", "checked_patterns", "shared_layout"]
+if TYPE_CHECKING:
+    from torch import Tensor
+
+__all__ = ["DEFAULT_UNCOMPRESSED", "Layout", "Shaped", "Slot", "checked_patterns", "is_floating", "shared_layout"]
 
 DEFAULT_UNCOMPRESSED = ("*running_mean", "*running_var")
 """Batch statistics: a sign step could make a variance negative, so by default they travel as they are."""
+
+
+class Shaped(Protocol):
+    """A tensor, a NumPy array, or whatever else has their two attributes."""
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """Its sides."""
+
+    @property
+    def dtype(self) -> object:
+        """Whatever `dtype_name` reads."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,10 +44,20 @@ class Slot:
     """One array of the model: its name, shape, dtype and, if compressed, its place in the flat vector."""
 
     name: str
-    shape: torch.Size
-    dtype: torch.dtype
+    sides: tuple[int, ...]
+    dtype_name: str
     start: int
     stop: int
+
+    @property
+    def shape(self) -> torch.Size:
+        """`sides` for torch."""
+        return torch.Size(self.sides)
+
+    @property
+    def dtype(self) -> torch.dtype:
+        """`dtype_name` for torch."""
+        return torch_dtype(self.dtype_name)
 
 
 @dataclass(frozen=True)
@@ -54,12 +79,12 @@ class Layout:
     order: tuple[str, ...]
 
     @classmethod
-    def of(cls, arrays: Mapping[str, Tensor], uncompressed: Sequence[str] = DEFAULT_UNCOMPRESSED) -> Layout:
+    def of(cls, arrays: Mapping[str, Shaped], uncompressed: Sequence[str] = DEFAULT_UNCOMPRESSED) -> Layout:
         """Lay out a model.
 
         Parameters
         ----------
-        arrays : mapping of str to Tensor
+        arrays : mapping of str to Tensor or numpy.ndarray
             The model, w_t.
         uncompressed : sequence of str
             Shell patterns (`fnmatch`) of floating arrays that travel as they are.
@@ -77,17 +102,16 @@ class Layout:
         packed: list[Slot] = []
         aside: list[Slot] = []
         stop = 0
-        for name, tensor in arrays.items():
-            require(not tensor.is_complex(), f"dtype of array {name!r}", tensor.dtype, "real")
+        for name, array in arrays.items():
+            sides, dtype = tuple(array.shape), dtype_name(array.dtype)
+            require("complex" not in dtype, f"dtype of array {name!r}", array.dtype, "real")
             named = any(fnmatchcase(name, pattern) for pattern in uncompressed)
-            if tensor.is_floating_point() and tensor.numel() and not named:
-                require(
-                    tensor.dtype in DTYPES.values(), f"dtype of array {name!r}", tensor.dtype, f"one of {', '.join(DTYPES)}"
-                )
-                packed.append(Slot(name, tensor.shape, tensor.dtype, stop, stop + tensor.numel()))
-                stop += tensor.numel()
+            if is_floating(array) and (size := math.prod(sides)) and not named:
+                require(dtype in DTYPE_NAMES, f"dtype of array {name!r}", array.dtype, f"one of {', '.join(DTYPE_NAMES)}")
+                packed.append(Slot(name, sides, dtype, stop, stop + size))
+                stop += size
             else:
-                aside.append(Slot(name, tensor.shape, tensor.dtype, stop, stop))
+                aside.append(Slot(name, sides, dtype, stop, stop))
         if not packed:
             raise ConfigurationError(f"the model has no floating array to compress among {sorted(arrays)}")
         return cls(tuple(packed), tuple(aside), tuple(arrays))
@@ -103,9 +127,15 @@ class Layout:
         return self.compressed[-1].stop
 
     @functools.cached_property
-    def dtype(self) -> torch.dtype:
+    def dtype_name(self) -> str:
         """Dtype of the whole vector: the narrowest that holds every array's entries."""
-        return functools.reduce(torch.promote_types, (slot.dtype for slot in self.compressed))
+        names = {slot.dtype_name for slot in self.compressed}
+        return names.pop() if len(names) == 1 else "float64" if "float64" in names else "float32"
+
+    @functools.cached_property
+    def dtype(self) -> torch.dtype:
+        """`dtype_name` for torch."""
+        return torch_dtype(self.dtype_name)
 
     @functools.cached_property
     def working_dtype(self) -> torch.dtype:
@@ -115,7 +145,7 @@ class Layout:
     @functools.cached_property
     def shapes(self) -> tuple[tuple[int, ...], ...]:
         """Shapes of the compressed arrays."""
-        return tuple(tuple(slot.shape) for slot in self.compressed)
+        return tuple(slot.sides for slot in self.compressed)
 
     def flatten(
         self, arrays: Mapping[str, Tensor], out: Tensor | None = None, *, slots: Sequence[Slot] | None = None
@@ -146,10 +176,15 @@ class Layout:
 _LAYOUT: OneSlot[Layout] = OneSlot()
 
 
-def shared_layout(arrays: Mapping[str, Tensor], uncompressed: tuple[str, ...]) -> Layout:
+def shared_layout(arrays: Mapping[str, Shaped], uncompressed: tuple[str, ...]) -> Layout:
     """Return `Layout.of`, made once for all callers in a row with arrays of the same names, shapes and dtypes."""
-    form = [(name, tensor.shape, tensor.dtype) for name, tensor in arrays.items()]
+    form = [(name, array.shape, dtype_name(array.dtype)) for name, array in arrays.items()]
     return _LAYOUT.get([], (form, uncompressed), lambda: Layout.of(arrays, uncompressed))
+
+
+def is_floating(array: Shaped) -> bool:
+    """Whether an array has real floating-point entries."""
+    return "float" in dtype_name(array.dtype)
 
 
 def checked_patterns(patterns: Sequence[str]) -> tuple[str, ...]:

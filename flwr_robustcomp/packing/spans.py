@@ -5,14 +5,17 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
 
 import numpy as np
-import torch
-from torch import Tensor
 
+from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors import Compressor, Payload
 from flwr_robustcomp.compressors.ops.norms import squares
 from flwr_robustcomp.packing.layout import Slot
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = [
     "DELTA_METRIC",

@@ -1,25 +1,24 @@
 """Payloads and tensors as Flower Arrays: the one package that reads foreign bytes.
 
-`packed` writes and reads what compressors make, `dense` everything else; `shared` has what many nodes of a process keep.
+`packed` has what compressors make, `npy` and `dense` everything else, and `shared` what many nodes of a process keep.
 Reading checks everything a sender could have chosen (stype, dtype, shape, the exact length) against what the receiver expects
 before it looks at, or allocates for, the content.
 """
 
 from __future__ import annotations
 
-from flwr_robustcomp.wire import bundle, exact, offer
+from flwr_robustcomp.wire import bundle, exact, npy, offer
 from flwr_robustcomp.wire.dense import (
     LazyArray,
     dense_values,
     from_arrays,
-    last_bytes,
     read_dense,
-    same_bytes,
     shared_tensors,
     to_array,
     to_arrays,
     view_dense,
 )
+from flwr_robustcomp.wire.npy import last_bytes, same_bytes
 from flwr_robustcomp.wire.offer import ROUND_RECORD
 from flwr_robustcomp.wire.packed import (
     MODEL_ARRAY,
@@ -50,6 +49,7 @@ __all__ = [
     "is_packed",
     "last_bytes",
     "norm_key",
+    "npy",
     "offer",
     "pack",
     "packed_fields",

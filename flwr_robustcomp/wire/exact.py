@@ -15,12 +15,10 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 
-from flwr.app import ArrayRecord, ConfigRecord, RecordDict
-from torch import Tensor
+from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.packing.layout import Layout
-from flwr_robustcomp.wire.dense import to_array
 
 __all__ = ["RECORD", "array_name", "read", "write"]
 
@@ -33,7 +31,7 @@ def array_name(position: int) -> str:
 
 
 def write(
-    content: RecordDict, arrays: ArrayRecord, layout: Layout, exact: Mapping[str, Tensor], tied: Mapping[str, str]
+    content: RecordDict, arrays: ArrayRecord, layout: Layout, exact: Mapping[str, Array], tied: Mapping[str, str]
 ) -> None:
     """Append the exact arrays to a reply's packed ``arrays``, and name them and the ties in its ``content``."""
     if not exact and not tied:
@@ -41,8 +39,8 @@ def write(
     indices = {slot.name: str(index) for index, slot in enumerate(layout.compressed)}
     fields: dict[str, Iterable[str]] = {"exact": exact, "tied": [name for pair in tied.items() for name in pair]}
     content[RECORD] = ConfigRecord({key: ",".join(indices[name] for name in names) for key, names in fields.items() if names})
-    for position, tensor in enumerate(exact.values()):
-        arrays[array_name(position)] = to_array(tensor)
+    for position, array in enumerate(exact.values()):
+        arrays[array_name(position)] = array
 
 
 def read(content: RecordDict, layout: Layout) -> tuple[dict[str, str], dict[str, str]]:

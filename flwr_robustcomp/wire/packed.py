@@ -12,11 +12,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import cast
 
-import torch
 from flwr.app import Array
 
+from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.component import find_subclass
-from flwr_robustcomp.compressors import COMPRESSORS, DTYPES, Compressor, Identity, Payload, dtype_name
+from flwr_robustcomp.compressors import COMPRESSORS, Arraywise, Compressor, Identity, Payload, dtype_name
+from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.non_zeros import AsValues
 from flwr_robustcomp.errors import ConfigurationError, WireError
 
@@ -29,10 +30,12 @@ __all__ = [
     "is_packed",
     "norm_key",
     "pack",
+    "pack_values",
     "packed_fields",
     "read_packed",
     "stype_of",
     "unpack_trusted",
+    "unpack_values",
 ]
 
 MODEL_ARRAY = "robustcomp.model"
@@ -67,6 +70,20 @@ def packed_fields(payload: Payload, compressor: Compressor) -> tuple[str, tuple[
     compressor, payload = compressor.sent_as(payload)
     data = struct.pack(compressor.header, *payload.scalars) + payload.body
     return dtype_name(payload.dtype), payload.shape, stype_of(compressor), data
+
+
+def pack_values(x: Floats, dtype: str, compressor: Arraywise) -> Array:
+    """Write what `pack` writes of a compressed tensor with these entries and the dtype of this name, without torch."""
+    scalars, body = compressor.encode_values(x, dtype)
+    return Array(dtype, x.shape, stype_of(compressor), struct.pack(compressor.header, *scalars) + body)
+
+
+def unpack_values(array: Array, compressor: Arraywise, shape: tuple[int, ...], dtype: str) -> Floats:
+    """Decode a foreign Array of `pack_values` without torch; ``compressor`` is `compressor_of` it. `WireError` as for any."""
+    if (array.dtype, tuple(array.shape)) != (dtype, shape):
+        raise WireError(f"the array must be {shape} of {dtype}, got {tuple(array.shape)[:8]} of {array.dtype[:32]!r}")
+    header = struct.Struct(compressor.header)
+    return compressor.decode_values(header.unpack_from(array.data), array.data[header.size :], shape, dtype)
 
 
 @dataclass(frozen=True)
@@ -147,7 +164,7 @@ class PackedReader:
             wraps = isinstance(compressor, AsValues) or compressor.plain is not None  # users know the one inside
             wanted = stype_of(next(iter(compressor.other_forms), compressor) if wraps else compressor)
             raise WireError(f"stype must be {wanted!r}, got {array.stype[:64]!r}")
-        if DTYPES.get(array.dtype) is not self.dtype:
+        if array.dtype != dtype_name(self.dtype):
             raise WireError(f"dtype must be {dtype_name(self.dtype)}, got {array.dtype[:32]!r}")
         if tuple(array.shape) != self.shape:
             raise WireError(f"shape must be {self.shape}, got {tuple(array.shape)[:8]}")

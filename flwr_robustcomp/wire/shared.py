@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
 from flwr.app import Array, ArrayRecord
-from torch import Tensor
 
-from flwr_robustcomp.wire.dense import to_arrays
+from flwr_robustcomp.wire.dense import to_array
 
-__all__ = ["SharedArray", "shared_arrays"]
+if TYPE_CHECKING:
+    from torch import Tensor
+
+__all__ = ["SharedArray", "shared_arrays", "shared_record"]
 
 
 class SharedArray(Array):
@@ -55,7 +57,12 @@ def _the_one(dtype: str, shape: tuple[int, ...], stype: str, data: bytes) -> Sha
 
 def shared_arrays(tensors: Mapping[str, Tensor]) -> ArrayRecord:
     """Return tensors as such Arrays."""
+    return shared_record((name, to_array(tensor)) for name, tensor in tensors.items())
+
+
+def shared_record(arrays: Iterable[tuple[str, Array]]) -> ArrayRecord:
+    """Return named Arrays as such Arrays."""
     shared = ArrayRecord()  # filled by item: its constructor copies Arrays
-    for name, array in to_arrays(dict(tensors)).items():
+    for name, array in arrays:
         shared[name] = _the_one(array.dtype, tuple(array.shape), array.stype, array.data)
     return shared

@@ -93,7 +93,7 @@ def test_what_cannot_be_packed_replaces() -> None:
     change = change_to(broken, replica, Drive(), ASIDE)
     assert isinstance(change["conv.weight"], Replaced)
     huge = {**model, "double": torch.full((300,), 1.7e308, dtype=torch.float64)}
-    opposite = replica.after({"double": Replaced(-huge["double"])})
+    opposite = replica.after({"double": Replaced.by(-huge["double"])})
     assert isinstance(change_to(huge, opposite, Drive(), ASIDE)["double"], Replaced), "the difference overflows"
 
 
@@ -102,7 +102,7 @@ def test_a_change_of_another_model_is_refused(what: str) -> None:
     replica = Replica.of(1, {"w": torch.zeros(64)})
     tensor = torch.zeros(65) if what == "shape" else torch.zeros(64, dtype=torch.float64 if what == "dtype" else torch.float32)
     with pytest.raises(WireError, match="array 'v'" if what == "name" else "array 'w' must be"):
-        replica.after({"v" if what == "name" else "w": Replaced(tensor)})
+        replica.after({"v" if what == "name" else "w": Replaced.by(tensor)})
 
 
 def test_the_digest_is_of_content_and_version() -> None:

@@ -41,7 +41,7 @@ def _model(sizes: list[int], dtype: torch.dtype, seed: int = 0) -> Model:
 def test_parts_tile_the_vector(sizes: list[int], at_once: int, whole: bool) -> None:
     ends = [0, *itertools.accumulate(sizes)]
     all_spans = [Span(None, (b - a,), torch.float32, a, b, L1Sign()) for a, b in itertools.pairwise(ends)]
-    slots = [Slot(str(a), torch.Size([b - a]), torch.float32, a, b) for a, b in itertools.pairwise(ends)]
+    slots = [Slot(str(a), (b - a,), "float32", a, b) for a, b in itertools.pairwise(ends)]
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(spans, "_AT_ONCE", at_once)
         parts = parts_of(all_spans, slots, whole=whole)

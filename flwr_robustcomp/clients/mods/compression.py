@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 import numpy as np
-from flwr.app import Array, ArrayRecord, ConfigRecord, Context, Message
+from flwr.app import Array, ArrayRecord, ConfigRecord, Context, Message, RecordDict
 from flwr.clientapp.typing import ClientAppCallable
-from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp._compat.compressors import mod_aliases
+from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.clients.exchange import Exchange, TrainingMod
 from flwr_robustcomp.clients.mods.flower_privacy import check_mod_order, within_clip
 from flwr_robustcomp.clients.node import clipping_norm, is_training, partition_of, report_delta, round_of, seed_of
@@ -24,6 +25,8 @@ from flwr_robustcomp.clients.update import (
     check_names,
 )
 from flwr_robustcomp.compressors import NORM_ORDERS, Arraywise, Choice, Compressor, Payload, vector_norm
+from flwr_robustcomp.compressors.coding.values import rounded
+from flwr_robustcomp.compressors.payload import working_name
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.estimates import ESTIMATE
 from flwr_robustcomp.old_api import SECAGG_CONFIG, SECAGG_REFUSED
@@ -31,7 +34,11 @@ from flwr_robustcomp.packing import RARELY_SAMPLED, Granularity, Packing
 from flwr_robustcomp.packing.spans import Part, Span, compress_rows, measured_deltas, parts_of
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.wire import offer
-from flwr_robustcomp.wire.dense import VectorBuffer
+from flwr_robustcomp.wire.npy import VectorBuffer
+from flwr_robustcomp.wire.packed import pack_values
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = ["RESIDUAL", "CompressionMod", "Packed", "compress_with_feedback", "feedback_helps"]
 
@@ -174,16 +181,30 @@ class CompressionMod(TrainingMod):
         """
         check_names(exchange.layout, exchange.arrays, partial=self.partial)
         bound = clipping_norm(exchange.message)
-        trained = Trained.taken(exchange, self.reply, self.exact_arrays(exchange), clipped=bound is not None)
+        subclassed = type(self) is not CompressionMod  # its methods take and return tensors
+        exact = dict(wire.to_arrays(self.exact_arrays(exchange))) if subclassed else self._exact(exchange)
+        trained = Trained.taken(exchange, self.reply, exact, clipped=bound is not None)
+        if not subclassed and bound is None and (compressor := self._sole_step(exchange.message)) is not None:
+            self._write(trained, {wire.MODEL_ARRAY: _encode_without_torch(trained, compressor)})
+            return
         plan = self._plan(trained, bound, context)
         encoded = [self._encode(trained, plan, index) for index in range(len(plan.parts))]
         sent = {name: array for part in encoded for name, array in part.arrays.items()}
-        self._write(trained, sent, encoded[-1])
+        self._write(trained, sent)
+        self._report(exchange.answer.content, encoded[-1])
         # Last: had anything above raised, nothing would have been sent, and what a node keeps must stay.
         if plan.estimate is not None:
             plan.estimate.keep(sent, round_of(exchange.message), exchange.answer.content, context.state)
         if residuals := [part.residual for part in encoded if part.residual is not None]:
             context.state[RESIDUAL.record] = RESIDUAL.record_of(residuals)
+
+    def _sole_step(self, message: Message) -> Arraywise | None:
+        """Return the default compressor if it is all that the update goes through: nothing is kept, and nothing measured."""
+        packing, feedback = self.for_message(message)
+        more = feedback or ESTIMATE in message.content or self.report_norm is not None or self.report_delta
+        if more or type(packing.compressor) is not Arraywise or packing.granularity != "model":
+            return None
+        return packing.compressor.for_round(round_of(message))
 
     def _plan(self, trained: Trained, bound: float | None, context: Context) -> _Plan:
         message, layout = trained.exchange.message, trained.exchange.layout
@@ -207,34 +228,36 @@ class CompressionMod(TrainingMod):
     def _encode(self, trained: Trained, plan: _Plan, index: int) -> _Encoded:
         """Take one part through the steps: update, privacy, estimate or residual, compression, new residual."""
         part, exchange = plan.parts[index], trained.exchange
-        buffer = VectorBuffer(part.stop - part.start, exchange.layout.working_dtype)  # x, then x + e, then the new residual
-        x = trained.take_update(part, buffer.view())
+        buffer = VectorBuffer(part.stop - part.start, working_name(exchange.layout.dtype_name))
+        trained.take_update(part.slots, buffer.view(), keep_range=any(isinstance(s.compressor, Arraywise) for s in part.spans))
+        x = torch.from_numpy(buffer.view())  # then x + e, then the new residual
         residual, held = hold_back(x, plan.residuals[index] if plan.residuals else None, part.slots)
         if plan.bound is not None:
-            buffers = trained.buffers | trained.exact
+            buffers = {name: wire.view_dense(array) for name, array in (trained.buffers | trained.exact).items()}
             x, residual = within_clip(plan.bound, exchange.model, x, buffers, residual, spans=part.spans, rng=plan.rng), None
         if plan.estimate is not None:
             x = plan.estimate.difference(x, index)
         try:
             packed = self.pack(x[None], [residual] if plan.residuals else None, part.spans, [plan.rng], consume=True)
         except ConfigurationError:
-            check_finite_update(part.slots, x)  # names the array, which a compressor cannot
+            check_finite_update(part.slots, x.numpy())  # names the array, which a compressor cannot
             raise
         pairs = zip(part.spans, packed.payloads[0], strict=True)
         arrays = {span.name or wire.MODEL_ARRAY: wire.pack(payload, span.compressor) for span, payload in pairs}
         encoded = _Encoded(arrays, packed.norms, packed.deltas)
         if packed.residuals is not None:
-            _store(buffer.view(), packed.residuals[0], held)
+            _store(torch.from_numpy(buffer.view()), packed.residuals[0], held)
             del x, packed  # a buffer that is still viewed would be copied
             encoded.residual = buffer.finish()
         return encoded
 
-    def _write(self, trained: Trained, sent: dict[str, Array], measured: _Encoded) -> None:
+    def _write(self, trained: Trained, sent: dict[str, Array]) -> None:
         exchange, arrays = trained.exchange, ArrayRecord()
-        arrays.update({**sent, **wire.to_arrays(trained.buffers)})
+        arrays.update({**sent, **trained.buffers})
         exchange.write(arrays)
-        content = exchange.answer.content
-        wire.exact.write(content, arrays, exchange.layout, trained.exact, trained.tied)
+        wire.exact.write(exchange.answer.content, arrays, exchange.layout, trained.exact, trained.tied)
+
+    def _report(self, content: RecordDict, measured: _Encoded) -> None:
         if self.report_norm is not None:
             content[wire.NORM_RECORD] = ConfigRecord({wire.norm_key(self.report_norm): measured.norms[0]})
         if self.report_delta:
@@ -282,6 +305,19 @@ class CompressionMod(TrainingMod):
             norms=[] if order is None else [vector_norm(row, order) for row in rows],
             deltas=measured_deltas(rows, payloads, spans, dropped) if self.report_delta else [],
         )
+
+
+def _encode_without_torch(trained: Trained, compressor: Arraywise) -> Array:
+    """Return the bytes that `CompressionMod.pack` would give. Importing torch would take longer than most apps' messages."""
+    layout = trained.exchange.layout
+    compressor = compressor.for_shapes(layout.shapes).sparing(trained.spared())
+    x = np.zeros(layout.dim, working_name(layout.dtype_name))
+    trained.take_update(layout.compressed, x, keep_range=True)
+    try:
+        return pack_values(rounded(x, layout.dtype_name).astype(x.dtype, copy=False), layout.dtype_name, compressor)
+    except ConfigurationError:
+        check_finite_update(layout.compressed, x)
+        raise
 
 
 @dataclass

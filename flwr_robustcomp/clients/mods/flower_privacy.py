@@ -5,17 +5,20 @@ from __future__ import annotations
 import copy
 import math
 from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
 
 import numpy as np
-import torch
-from torch import Tensor
 
+from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.clients.node import CLIPPING_NORM
 from flwr_robustcomp.compressors import vector_norm
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.flower.callers import callers
 from flwr_robustcomp.packing.spans import Span, compress_spans
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = ["check_mod_order", "within_clip"]
 

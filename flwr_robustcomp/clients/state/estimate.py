@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Literal, Self
+from typing import TYPE_CHECKING, Literal, Self
 
 from flwr.app import Array, ArrayRecord, Message, RecordDict
-from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.clients.state.node_vector import NodeVector
@@ -17,6 +16,9 @@ from flwr_robustcomp.estimates import ESTIMATE, Estimate, halved, mended, moved
 from flwr_robustcomp.packing import Packing
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.packing.spans import Part
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = ["FORMED", "KEPT", "SENT", "KeptEstimate"]
 

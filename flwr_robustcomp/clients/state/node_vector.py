@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
-import torch
 from flwr.app import Array, ArrayRecord, RecordDict
-from torch import Tensor
 
 from flwr_robustcomp import wire
+from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.flower import LOG
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = ["NodeVector"]
 

@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING
 
 import numpy as np
-import torch
-from torch import Tensor
 
+from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.clients.state.node_vector import NodeVector
 from flwr_robustcomp.compressors import Arraywise, Compressor, Identity, Payload
 from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.packing.layout import Slot
 from flwr_robustcomp.packing.spans import Span, compress_rows
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = ["RESIDUAL", "compress_with_feedback", "feedback_helps", "hold_back"]
 

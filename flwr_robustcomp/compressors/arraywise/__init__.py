@@ -7,13 +7,12 @@ import functools
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
-from typing import ClassVar, Self, cast
+from typing import TYPE_CHECKING, ClassVar, Self, cast
 
 import numpy as np
 import numpy.typing as npt
-import torch
-from torch import Tensor
 
+from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.arraywise import queries
 from flwr_robustcomp.compressors.arraywise.blocks import blocks_of
 from flwr_robustcomp.compressors.arraywise.form import QUIET, Coded, Form, exact_numbers
@@ -27,6 +26,9 @@ from flwr_robustcomp.compressors.masked_drive import MaskedDrive
 from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.compressors.payload import Payload, dtype_name
 from flwr_robustcomp.errors import WireError, require
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = ["Arraywise"]
 
@@ -147,9 +149,19 @@ class Arraywise(Compressor):
 
     def encode_array(self, array: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
         """Pack a model's flat vector, or one array."""
-        form = self.form(array)
-        *lengths, body = form.write(form.encode(as_numpy(array.reshape(-1)), self.exact, least_error=self.least_error))
-        return (*self._parameters(array.shape), *lengths), body
+        return self.encode_values(as_numpy(array), dtype_name(array.dtype))
+
+    def encode_values(self, x: Floats, dtype: str) -> tuple[Scalars, bytes]:
+        """Pack the entries of a tensor with the dtype of this name, given in working precision."""
+        form = self._form(x.shape, dtype)
+        *lengths, body = form.write(form.encode(x.reshape(-1), self.exact, least_error=self.least_error))
+        return (*self._parameters(x.shape), *lengths), body
+
+    def decode_values(self, scalars: Scalars, body: bytes, shape: tuple[int, ...], dtype: str) -> Floats:
+        """Check and unpack what `encode_values` returned; the entries are not yet rounded to a half type."""
+        form = self._form(shape, dtype)
+        self._check_header(scalars, shape)
+        return queries.decode(form, _finite(form.read(int(scalars[4]), int(scalars[5]), body))).reshape(shape)
 
     def encode(self, flat: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
         """Pack a vector."""
@@ -160,12 +172,12 @@ class Arraywise(Compressor):
         if _is_drive(payload):
             self._drive.check(payload)
             return
-        if (got := payload.scalars[:4]) != (wanted := self._parameters(payload.shape)):
+        self._check_header(payload.scalars, payload.shape)
+        _finite(self.coded(payload))
+
+    def _check_header(self, scalars: Scalars, shape: Sequence[int]) -> None:
+        if (got := scalars[:4]) != (wanted := self._parameters(shape)):
             raise WireError(f"(seed, round, bits, arrays) must be {wanted}, as configured, got {got}")
-        with np.errstate(invalid="ignore"):
-            norm = self.coded(payload).norm
-        if not math.isfinite(norm * norm):
-            raise WireError("an entry is NaN or infinite, or the norm overflows")
 
     def decode(self, payload: Payload) -> Tensor:
         """Unpack, with the same bits on every machine."""
@@ -252,7 +264,10 @@ class Arraywise(Compressor):
 
     def form(self, like: Payload | Tensor) -> Form:
         """Return the coder of such vectors in this round."""
-        return Form(blocks_of(self._shapes(like.shape)), dtype_name(like.dtype), self.bits, self.seed, self.round_)
+        return self._form(like.shape, dtype_name(like.dtype))
+
+    def _form(self, shape: Sequence[int], dtype: str) -> Form:
+        return Form(blocks_of(self._shapes(shape)), dtype, self.bits, self.seed, self.round_)
 
     def _shapes(self, shape: Sequence[int]) -> tuple[tuple[int, ...], ...]:
         return self.shapes if tuple(shape) == (sum(map(math.prod, self.shapes)),) else (tuple(shape),)
@@ -271,6 +286,13 @@ class Arraywise(Compressor):
 @functools.lru_cache(maxsize=4)
 def _drive_reader(round_: int, shapes: tuple[tuple[int, ...], ...]) -> MaskedDrive:
     return MaskedDrive(Drive().for_round(round_), shapes, either_scale=True)
+
+
+def _finite(coded: Coded) -> Coded:
+    with np.errstate(invalid="ignore"):
+        if not math.isfinite(coded.norm * coded.norm):
+            raise WireError("an entry is NaN or infinite, or the norm overflows")
+    return coded
 
 
 def _is_drive(payload: Payload) -> bool:

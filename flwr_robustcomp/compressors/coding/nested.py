@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
-from typing import ClassVar
+from typing import TYPE_CHECKING, ClassVar
 
 import numpy as np
-import torch
-from torch import Tensor
 
+from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.base import Compressor, Scalars
 from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.errors import WireError
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = ["Unspoken", "check_length", "nest", "nested_compressor", "no_scalars", "unnest", "upgraded_with"]
 

@@ -4,26 +4,53 @@ from __future__ import annotations
 
 import ctypes
 import math
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import numpy.typing as npt
-import torch
-from torch import Tensor
 
+from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.errors import WireError
 
+if TYPE_CHECKING:
+    from torch import Tensor
+
 __all__ = [
+    "Values",
     "as_numpy",
+    "as_tensor",
     "check_finite",
     "check_scale",
     "is_finite",
     "round_to",
+    "rounded",
     "values_from_bytes",
     "values_in_bytes",
     "values_to_bytes",
     "values_view",
 ]
+
+Values = npt.NDArray[Any]
+"""The entries of an array of any dtype. Those of bfloat16 are widened to float32."""
+
+
+def as_tensor(values: Values) -> Tensor:
+    """Return a tensor in the same memory. If that is read-only, the tensor is never to be written to."""
+    if not values.flags.writeable:  # torch does not know read-only memory, and warns of it
+        interface = values.__array_interface__
+        writeable = {**interface, "data": (interface["data"][0], False)}
+        values = np.asarray(SimpleNamespace(__array_interface__=writeable, owner=values))  # numpy keeps the owner alive
+    return torch.from_numpy(values)
+
+
+def rounded(values: Values, dtype: str) -> Values:
+    """Return real numbers in the dtype of this name, without a copy if they have it."""
+    with np.errstate(over="ignore", invalid="ignore"):
+        if dtype == "bfloat16":
+            return as_numpy(as_tensor(values.astype(np.float32, copy=False)).bfloat16())
+        return values.astype(dtype, copy=False)
 
 
 def as_numpy(flat: Tensor) -> npt.NDArray[np.floating]:

@@ -12,9 +12,9 @@ from dataclasses import dataclass
 
 import numpy as np
 import numpy.typing as npt
-import torch
 
 from flwr_robustcomp import kernels
+from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.coding.values import values_from_bytes
 from flwr_robustcomp.compressors.ops.norms import array_norm, wide_squares
 from flwr_robustcomp.compressors.payload import Payload

@@ -9,15 +9,17 @@ import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from io import BufferedRandom
-from typing import cast
+from typing import TYPE_CHECKING, cast
 
 import numpy as np
 import numpy.typing as npt
-import torch
-from torch import Tensor
 
+from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.coding.values import values_in_bytes, values_view
 from flwr_robustcomp.compressors.payload import Payload, working_dtype
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = ["Columns", "Signs", "column_blocks", "decoded_rows"]
 

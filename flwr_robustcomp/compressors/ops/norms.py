@@ -9,13 +9,16 @@ the logarithm of the count.
 from __future__ import annotations
 
 import math
+from typing import TYPE_CHECKING
 
 import numpy as np
 import numpy.typing as npt
-from torch import Tensor
 
 from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.payload import working_dtype
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = [
     "NORM_ORDERS",

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from typing import TYPE_CHECKING
 
 import numpy as np
 import numpy.typing as npt
-import torch
-from torch import Tensor
 
+from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.coding.values import as_numpy
 from flwr_robustcomp.compressors.ops.columns import column_blocks
 from flwr_robustcomp.compressors.ops.norms import total
 from flwr_robustcomp.compressors.payload import Payload
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = [
     "RUN",

@@ -13,17 +13,20 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 import numpy as np
 import numpy.typing as npt
-import torch
-from torch import Tensor
 
 from flwr_robustcomp import kernels
+from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.coding.bits import bitmap_rows, count_bits, packed_size, words_at
 from flwr_robustcomp.compressors.ops.columns import Signs
 from flwr_robustcomp.compressors.ops.norms import total
 from flwr_robustcomp.compressors.ops.products import RUN, scale_of
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = [
     "GROUP",

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 import numpy as np
 import numpy.typing as npt
-import torch
-from torch import Tensor
 
 from flwr_robustcomp import kernels
+from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.ops.products import RUN, runs_of, scale_of
 from flwr_robustcomp.compressors.payload import Payload
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = ["DENSE", "Entries", "accumulate_entries", "sparse_products"]
 

@@ -17,6 +17,7 @@ from flwr_robustcomp.downlink.records import (
     array_bytes,
     arrays_digest,
     change_record,
+    model_record,
     narrow_dtypes,
     part_of,
     shares_data,
@@ -138,7 +139,7 @@ class Shot:
         if self._unpacked is None:
             empty = Replica.empty()
             change = {name: part_of(array, name, empty) for name, array in self.record.items()}
-            self._unpacked = wire.to_arrays(empty.after(change).model())
+            self._unpacked = model_record(empty.after(change))
         return self._unpacked
 
 

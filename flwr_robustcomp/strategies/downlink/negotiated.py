@@ -97,7 +97,7 @@ class NegotiatedContents(Contents):
         if self._snapshot is None:  # one for all nodes of a round
             self._snapshot = content.array_records[self.key].copy()
             model = wire.shared_tensors(self._snapshot)
-            lagging = {name: v for name, v in self.ring.replica.model().items() if v is not model[name]}
+            lagging = {name: v for name, v in self.ring.replica.model().items() if v.data_ptr() != model[name].data_ptr()}
             self._snapshot.update(wire.to_arrays(lagging))
         header = Header(form=Form.DENSE, key=self.key, **self.ring.held.model_dump())
         offer = {wire.offer.KEEP: header.model_dump_json(exclude_defaults=True)}

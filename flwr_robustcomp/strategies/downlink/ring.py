@@ -10,9 +10,8 @@ from flwr.app import ArrayRecord, RecordDict
 from pydantic import Field, model_validator
 from torch import Tensor
 
-from flwr_robustcomp import wire
 from flwr_robustcomp._internal.one_slot import OneSlot
-from flwr_robustcomp.compressors import vector_norm
+from flwr_robustcomp.compressors import dtype_name, vector_norm
 from flwr_robustcomp.downlink import Downlink
 from flwr_robustcomp.downlink.records import (
     NOTHING,
@@ -22,6 +21,7 @@ from flwr_robustcomp.downlink.records import (
     Version,
     array_bytes,
     change_record,
+    model_record,
     narrow_dtypes,
     read_snapshot,
     snapshot_record,
@@ -65,7 +65,7 @@ class Ring:
     @property
     def model(self) -> ArrayRecord:
         """The current version in the model's dtypes: what the nodes train from."""
-        return self._model.get([self.replica], None, lambda: wire.to_arrays(self.replica.model()))
+        return self._model.get([self.replica], None, lambda: model_record(self.replica))
 
     @property
     def held(self) -> Held:
@@ -119,8 +119,9 @@ class Ring:
     def fits(self, model: Mapping[str, Tensor]) -> bool:
         """Whether a model has the arrays of the replica; version 0 fits any."""
         known = self.replica
-        same = [*model] == [*known.arrays] and all(
-            (tensor.shape, tensor.dtype) == (known.arrays[name].shape, known.dtypes[name]) for name, tensor in model.items()
+        same = [*model] == [*known.values] and all(
+            (tensor.shape, dtype_name(tensor.dtype)) == (known.values[name].shape, known.dtypes[name])
+            for name, tensor in model.items()
         )
         return same or not known.version
 

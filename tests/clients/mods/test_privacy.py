@@ -59,7 +59,7 @@ def asked(clip: Any = None) -> Message:
 
 def spans_of(compressor: Compressor, granularity: Any = "model") -> list[Span]:
     """Return the spans of the model, each with this very compressor."""
-    slots = LAYOUT.compressed if granularity == "array" else [Slot("", torch.Size([LAYOUT.dim]), LAYOUT.dtype, 0, LAYOUT.dim)]
+    slots = LAYOUT.compressed if granularity == "array" else [Slot("", (LAYOUT.dim,), LAYOUT.dtype_name, 0, LAYOUT.dim)]
     return [Span(slot.name or None, tuple(slot.shape), slot.dtype, slot.start, slot.stop, compressor) for slot in slots]
 
 

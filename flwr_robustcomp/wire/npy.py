@@ -1,0 +1,211 @@
+"""Dense Arrays as NumPy arrays: Flower's own ``numpy.ndarray``, or, for bfloat16, which NumPy lacks, the identity codec."""
+
+from __future__ import annotations
+
+import ast
+import math
+import re
+import struct
+from collections.abc import Iterator, Mapping
+from functools import lru_cache
+from io import BytesIO
+from typing import Literal, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+from flwr.app import Array, ArrayRecord
+
+from flwr_robustcomp._internal.one_slot import OneSlot
+from flwr_robustcomp.compressors import dtype_name
+from flwr_robustcomp.compressors.coding.values import Values
+from flwr_robustcomp.errors import ConfigurationError, WireError
+from flwr_robustcomp.wire.packed import IDENTITY, stype_of
+
+__all__ = ["NUMPY", "DenseModel", "Stored", "VectorBuffer", "last_bytes", "read", "same_bytes", "shared_model", "write"]
+
+NUMPY = "numpy.ndarray"
+_BFLOAT16 = stype_of(IDENTITY)
+_MAX_SIDES = 32  # as many as every numpy allows
+_MAX_HEADER = 4096  # an honest npy header of plain numbers has about a hundred bytes, and parsed ones are cached
+_WARNED_OF = re.compile(rb"\\|[0-9][a-zA-Z]")  # in no honest header; Python 3.12 warns of some on stderr, thread-unsafely muted
+
+
+@lru_cache(maxsize=1024)
+def _npy_header(descr: str, shape: tuple[int, ...]) -> bytes:
+    """Return the header that numpy writes before an array's bytes; making it costs more than copying a small array."""
+    buffer = BytesIO()
+    np.lib.format.write_array_header_1_0(buffer, {"descr": descr, "fortran_order": False, "shape": shape})
+    return buffer.getvalue()
+
+
+@lru_cache(maxsize=1024)
+def _parse_npy_header(header: bytes) -> tuple[np.dtype[np.generic], Literal["C", "F"], tuple[int, ...], int]:
+    """Read dtype, order, shape and length of an npy header, without the allocation that `numpy.load` does on its word."""
+    try:
+        fields = ast.literal_eval("" if _WARNED_OF.search(header) else header.decode("latin1"))
+        dtype, fortran, shape = np.dtype(fields["descr"]), fields["fortran_order"], fields["shape"]
+    except (ValueError, SyntaxError, TypeError, LookupError, OverflowError, MemoryError, RecursionError) as error:
+        raise WireError("unreadable npy header") from error
+    # Not text, records, or arrays inside arrays: their items can be empty, or stand for more than one number.
+    if dtype.kind not in "biufc" or not isinstance(fortran, bool) or not isinstance(shape, tuple):
+        raise WireError("npy header must announce plain numbers")
+    if not all(type(n) is int and 0 <= n < 2**63 for n in shape):
+        raise WireError("npy header must announce a shape")
+    return dtype, "F" if fortran else "C", shape, math.prod(shape) * dtype.itemsize
+
+
+class Stored(NamedTuple):
+    """The entries of a dense Array as they are stored, where bfloat16 looks like int16, and the name of their dtype."""
+
+    entries: Values
+    dtype: str
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """Of the array."""
+        return self.entries.shape
+
+    @property
+    def values(self) -> Values:
+        """The numbers; a copy only of bfloat16."""
+        if self.dtype != "bfloat16":
+            return self.entries
+        wide = self.entries.astype(np.int32)
+        wide <<= 16
+        return wide.view(np.float32)
+
+    @classmethod
+    def of(cls, values: Values, dtype: str) -> Stored:
+        """Store numbers that a dtype holds exactly."""
+        if dtype == "bfloat16":  # the upper half of a float32
+            return cls(np.array(values.view(np.int32) >> 16, np.int16), dtype)
+        return cls(values.astype(dtype, copy=False), dtype)
+
+
+def read(array: Array, shape: tuple[int, ...] | None = None, dtype: str | None = None) -> Stored:
+    """Read a foreign Array, where possible as a read-only view of its bytes.
+
+    Raises
+    ------
+    WireError
+        If the Array is not dense, not of a given shape or dtype, or does not have exactly the bytes that its header announces.
+    """
+    if array.stype == _BFLOAT16 and array.dtype == "bfloat16" and dtype in (None, "bfloat16"):
+        entries, found = _bfloat16_view(array, shape), "bfloat16"
+    else:
+        entries = _npy_view(array, shape)
+        found = dtype_name(entries.dtype.newbyteorder("="))
+    if entries.dtype.char in "gG":  # long doubles, whose bits differ between processors
+        raise WireError(f"unsupported dtype {entries.dtype}")
+    if dtype not in (None, found):
+        raise WireError(f"dtype must be {dtype}, got {found}")
+    if not (entries.dtype.isnative and entries.flags.c_contiguous and entries.flags.aligned):
+        entries = entries.astype(entries.dtype.newbyteorder("="), order="C")
+    return Stored(entries, found)
+
+
+def write(stored: Stored) -> Array:
+    """Write an Array that `Array.numpy` reads, unless it is of bfloat16."""
+    entries, dtype = stored
+    if dtype == "bfloat16":  # the identity codec's bytes, but a dense array may hold NaN and infinity, which no payload may
+        return Array(dtype, entries.shape, _BFLOAT16, entries.tobytes())
+    data = b"".join((_npy_header(entries.dtype.str, entries.shape), entries.ravel().view(np.uint8).data))  # one copy
+    return Array(dtype, entries.shape, NUMPY, data)
+
+
+class DenseModel(Mapping[str, Values]):
+    """The numbers in a model's Arrays, never to be written to; `ConfigurationError` if they cannot be read."""
+
+    def __init__(self, record: Mapping[str, Array]) -> None:
+        try:
+            self.stored = {name: read(array) for name, array in record.items()}
+        except WireError as error:
+            raise ConfigurationError(f"the model cannot be read: {error}") from error
+
+    def __getitem__(self, name: str) -> Values:
+        return self.stored[name].values
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.stored)
+
+    def __len__(self) -> int:
+        return len(self.stored)
+
+
+_MODEL: OneSlot[DenseModel] = OneSlot()
+
+
+def shared_model(record: ArrayRecord) -> DenseModel:
+    """Read the model that many nodes of one process received, once for all of them; the identity of its bytes tells it."""
+    form = [(name, array.dtype, array.shape, array.stype) for name, array in record.items()]
+    return _MODEL.get([array.data for array in record.values()], form, lambda: DenseModel(record))
+
+
+class VectorBuffer:
+    """A vector of float32 or float64 that is computed in the very bytes that its Array will have.
+
+    An Array needs immutable bytes. `BytesIO` hands its own over without a copy once nothing views them, and copies otherwise.
+    """
+
+    def __init__(self, size: int, dtype: str) -> None:
+        self._size, self._dtype = size, np.dtype(dtype)
+        header = _npy_header(self._dtype.str, (size,))
+        self._file = BytesIO(bytes(len(header) + size * self._dtype.itemsize))
+        self._start = self._file.write(header)
+
+    def view(self) -> Values:
+        """Return the vector, to be written to; zeros at first."""
+        return np.frombuffer(self._file.getbuffer(), self._dtype, offset=self._start)
+
+    def finish(self) -> Array:
+        """Return the vector as `write` would; let go of all views first."""
+        return Array(dtype_name(self._dtype), (self._size,), NUMPY, self._file.getvalue())
+
+
+def same_bytes(first: Array, second: Array) -> bool:
+    """Whether two Arrays hold equal bytes; shared bytes are not read, and others only up to the first difference."""
+    return first.data == second.data
+
+
+def last_bytes(array: Array) -> bytes:
+    """Return the end of an Array's bytes: a cheap key that equal Arrays share."""
+    return array.data[-64:]
+
+
+def _bfloat16_view(array: Array, shape: tuple[int, ...] | None) -> npt.NDArray[np.generic]:
+    """Check an Array of the identity codec against the wanted shape; return a read-only view of its bytes, as integers."""
+    shape = tuple(array.shape) if shape is None else shape
+    if 0 not in shape:
+        if tuple(array.shape) != shape or min(shape, default=1) < 0 or len(shape) > _MAX_SIDES:
+            raise WireError(f"shape must be {shape[:8]} and one that an array can have, got {tuple(array.shape)[:8]}")
+        if len(array.data) != 2 * math.prod(shape):
+            raise WireError(f"data must be {2 * math.prod(shape)} bytes, got {len(array.data)}")
+        return np.frombuffer(array.data, np.int16).reshape(shape)
+    if tuple(array.shape) != shape or array.data:
+        raise WireError(f"an empty array must be of shape {shape} and have no bytes, got {tuple(array.shape)[:8]}")
+    try:
+        return np.empty(shape, np.int16)
+    except ValueError as error:  # of sides that are negative, or that numpy cannot multiply
+        raise WireError("a shape must be one that an array can have") from error
+
+
+def _npy_view(array: Array, shape: tuple[int, ...] | None) -> npt.NDArray[np.generic]:
+    """Check an npy Array against its own header and the wanted shape; return a read-only view of its bytes."""
+    if array.stype != NUMPY:
+        raise WireError(f"stype must be {NUMPY!r}, got {array.stype[:64]!r}")
+    data = array.data
+    if data[:6] != b"\x93NUMPY" or data[6:8] not in (b"\x01\x00", b"\x02\x00"):
+        raise WireError("not an npy array of version 1 or 2")
+    start, length = (10, "<H") if data[6] == 1 else (12, "<I")
+    if len(data) < start or (header_size := struct.unpack_from(length, data, 8)[0]) > min(_MAX_HEADER, len(data) - start):
+        raise WireError("truncated or over-long npy header")
+    np_dtype, order, np_shape, size = _parse_npy_header(bytes(data[start : start + header_size]))
+    if shape is not None and np_shape != shape:
+        raise WireError(f"shape must be {shape}, got {np_shape[:8]}")
+    if len(data) - start - header_size != size:
+        raise WireError("length does not match the npy header")
+    ndarray = np.frombuffer(data, np_dtype, offset=start + header_size) if size else np.empty(0, np_dtype)
+    try:
+        return ndarray.reshape(np_shape, order=order)
+    except ValueError as error:  # of no entries, and of sides that numpy cannot multiply
+        raise WireError("npy header must announce a shape that an array can have") from error
