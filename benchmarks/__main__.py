@@ -18,7 +18,8 @@ _RECIPE = {
 }
 _SUBJECTS = {
     **_RECIPE,
-    "superlink": superlink.measure,
+    "deployed-gpt2": superlink.gpt2,
+    "deployed-sklearn": superlink.sklearn,
     "arriving": arriving.measure,
     "round": rounds.measure,
     "signs": signs.measure,

@@ -8,15 +8,20 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 import shutil
 import subprocess
 import sys
 import tempfile
+import uuid
 import venv
 from collections.abc import Sequence
 from pathlib import Path
 
-__all__ = ["install_and_try", "main", "make"]
+from benchmarks.harness.machine import free_ports
+from benchmarks.harness.processes import Family
+
+__all__ = ["deploy", "install_and_try", "main", "make"]
 
 ROOT = Path(__file__).parents[1]
 
@@ -63,6 +68,29 @@ def install_and_try(file: Path) -> None:
         _run(str(scripts / "robustcomp"), "demo", "--set", "rounds=2", cwd=folder)
 
 
+def deploy(wheel: Path) -> None:
+    """Run the federation of docs/deployment.md as it is written there, but on free ports; `RuntimeError` unless it trains."""
+    page = (ROOT / "docs" / "deployment.md").read_text(encoding="utf-8")
+    section = page.partition("## A federation on one machine")[2].partition("\n## ")[0]
+    link, *nodes = free_ports(6)
+    script = "".join(re.findall(r"```sh\n(.*?)```", section, re.DOTALL)).replace("8000", str(link))
+    script = f"PORTS=({' '.join(map(str, nodes))})\n" + script.replace("910$i", "${PORTS[$i]}")
+    token = uuid.uuid4().hex
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(("FLWR_", "PYTHON"))}
+    environment |= {"WHEEL": str(wheel.resolve()), "PIP_CONSTRAINT": str(ROOT / "constraints.txt"), "COLUMNS": "200"}
+    environment |= {"FLWR_DISABLE_UPDATE_CHECK": "1", "DEPLOYMENT_TOKEN": token}
+    with tempfile.TemporaryDirectory() as folder, Path(folder, "log").open("w+", encoding="utf-8") as log:
+        try:
+            subprocess.run(["bash", "-c", script], cwd=folder, env=environment, stdout=log, stderr=log, timeout=1800)
+        finally:
+            Family(f"DEPLOYMENT_TOKEN={token}").end(grace=5.0)
+        log.seek(0)
+        printed = log.read()
+    if len(re.findall(r"kept \d, trimmed \d, rejected 0 ", printed)) != 2 or "finished:completed" not in printed:
+        raise RuntimeError(f"the documented deployment did not train:\n{printed[-5000:]}")
+    print("the documented deployment trains on stock SuperNodes")
+
+
 def main(arguments: Sequence[str] | None = None) -> None:
     """Make the files and try them."""
     parser = argparse.ArgumentParser(prog="python -m scripts.wheels", description=str(__doc__).partition("\n")[0])
@@ -70,6 +98,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     for file in make(parser.parse_args(arguments).out):
         print(f"== {file}", flush=True)
         install_and_try(file)
+        if file.suffix == ".whl" and sys.platform == "linux":
+            deploy(file)
 
 
 def _run(*command: str, cwd: str | None = None) -> None:

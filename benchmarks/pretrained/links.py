@@ -21,6 +21,7 @@ from huggingface_hub import hf_hub_download
 from benchmarks.harness.machine import describe
 from benchmarks.harness.run_config import run_config_toml
 from benchmarks.harness.tcp_counter import TcpCounter
+from benchmarks.harness.two_lines import PLUGIN, edit
 from benchmarks.harness.usage import Usage
 from benchmarks.pretrained.apps import APPS, RESULTS, append_run, read_runs
 from benchmarks.pretrained.training import FIRST_SEED
@@ -40,15 +41,6 @@ RECIPES = ("fedavg", "default")
 _COMMANDS = ("flower-superlink", "flwr-serverapp", "flower-supernode", "flower-superexec", "flwr-clientapp")
 _COMPLETE = re.compile(rf"aggregate_train: (?:Received {NODES} results and 0 failures|kept \d+, trimmed \d+, rejected 0 )")
 
-_PLUGIN = (
-    (
-        "client_app.py",
-        "app = ClientApp()",
-        "from flwr_robustcomp import configured_mod\napp = ClientApp(mods=[configured_mod])",
-    ),
-    ("server_app.py", "from flwr.serverapp.strategy import FedAvg", "from flwr_robustcomp import Settings"),
-    ("server_app.py", "FedAvg(", "Settings.from_run_config(config).make_strategy("),
-)
 _STOPWATCH = (
     ("server_app.py", "import torch\n", "import torch\nfrom benchmarks.pretrained.stopwatch import timed_start\n"),
     ("server_app.py", "strategy.start(", 'timed_start(strategy, config["times"], '),
@@ -58,10 +50,7 @@ _STOPWATCH = (
 def _copy_app(folder: Path, config: dict[str, Any], *, plugin: bool) -> Path:
     """Copy the app with a run config and a stopwatch, and add the plugin as a user does."""
     shutil.copytree(APP.folder, folder)
-    for name, old, new in _STOPWATCH + (_PLUGIN if plugin else ()):
-        file = folder / APP.package / name
-        before, after = file.read_text(encoding="utf-8").split(old)
-        file.write_text(before + new + after, encoding="utf-8")
+    edit(folder, _STOPWATCH + (PLUGIN if plugin else ()))
     manifest = folder / "pyproject.toml"
     head, table, _ = manifest.read_text(encoding="utf-8").partition("[tool.flwr.app.config]\n")
     manifest.write_text(head + table + run_config_toml(config), encoding="utf-8")

@@ -1,9 +1,9 @@
-"""A large model in a real deployment: a SuperLink and SuperNodes with TLS on the loopback interface, dense and packed."""
+"""A large and a small app on a SuperLink and SuperNodes with TLS on the loopback interface, plain and with the plugin."""
 
 from __future__ import annotations
 
-import json
 import re
+import shutil
 import statistics
 import tempfile
 import time
@@ -12,19 +12,29 @@ from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 
-from benchmarks.harness.report import Section, Table, Target, megabytes, times
+from benchmarks.harness.report import Section, Table, megabytes
 from benchmarks.harness.run_config import ConfigValue
 from benchmarks.harness.tcp_counter import TcpCounter
+from benchmarks.harness.two_lines import PLUGIN, edit
 from benchmarks.harness.usage import Usage
-from flwr_robustcomp.clients.state.folder import SETTING
 from tests.deployment.deployment import Deployment, wait_for
 
-__all__ = ["measure"]
+__all__ = ["gpt2", "sklearn"]
 
-_APP = Path(__file__).with_name("superlink_app")
-_NODES, _ROUNDS = 3, 3
-_ROW = 25_000
-"""Coordinates that a row of each of the app's ten matrices has together."""
+_GPT2 = Path(__file__).with_name("gpt2_app")
+_SKLEARN = Path(__file__).parents[2] / "examples" / "apps" / "sklearn" / "plain"
+_NODES = 3
+
+_STAMP = """def global_evaluate(server_round, arrays):
+    import time
+
+    with open({file!r}, "a") as stamps:
+        print(time.monotonic(), file=stamps)
+    return _evaluate(server_round, arrays)
+
+
+def _evaluate("""
+"""Has an app's server take down when each round ends."""
 
 _PROCESSES = {
     "flower-superlink": "SuperLink",
@@ -33,7 +43,7 @@ _PROCESSES = {
     "flwr-clientapp": "ClientApp",
 }
 _PER_NODE = ("flower-supernode", "flwr-clientapp")
-_COMPLETE = re.compile(rf"aggregate_train: (?:Received {_NODES} results and 0 failures|kept {_NODES}, trimmed 0, rejected 0 )")
+_COMPLETE = re.compile(rf"aggregate_train: (?:Received {_NODES} results and 0 failures|kept \d+, trimmed \d+, rejected 0 )")
 """What Flower's strategy and ours log of a round in which every node replied."""
 
 _SPARE = 3 << 19
@@ -63,10 +73,13 @@ class _Case:
         The moment before the first round, and the end of each.
     peaks : dict of str to int
         The largest resident set of a process of each command, in bytes.
+    score : str
+        What the app printed of its last model.
     """
 
     ends: list[_Sample]
     peaks: dict[str, int]
+    score: str
 
     @property
     def rounds(self) -> list[float]:
@@ -80,7 +93,7 @@ class _Case:
     def processor(self, command: str) -> float:
         """Processor time of a command's processes per round, and per node where each has its own."""
         used = self.ends[-1].seconds[command] - self.ends[0].seconds[command]
-        return used / _ROUNDS / (_NODES if command in _PER_NODE else 1)
+        return used / len(self.rounds) / (_NODES if command in _PER_NODE else 1)
 
 
 def _check_memory() -> None:
@@ -90,21 +103,21 @@ def _check_memory() -> None:
         raise MemoryError(f"the deployment was ended: less than {_SPARE / 2**20:g} GiB of the machine's memory were left")
 
 
-def _deploy(folder: Path, rows: int, *, packed: bool) -> _Case:
-    """Run the app in a deployment of its own; `RuntimeError` if a reply is missing."""
-    stamps, samples = folder / "stamps.json", list[_Sample]()
+def _deploy(folder: Path, source: Path, config: dict[str, ConfigValue], *, plugin: bool) -> _Case:
+    """Run a plain app in a deployment of its own; `RuntimeError` if a reply is missing, or a node loses its state."""
+    app, stamps, samples = shutil.copytree(source, folder / "app"), folder / "stamps.txt", list[_Sample]()
+    edit(app, [("server_app.py", "def global_evaluate(", _STAMP.format(file=str(stamps))), *(PLUGIN if plugin else ())])
     with Deployment(folder / "deployment") as deployment, ExitStack() as stack:
         names = [f"node-{i}" for i in range(_NODES)]
         deployment.register(*names)
         counters = [stack.enter_context(TcpCounter(deployment.port)) for _ in names]
-        files: dict[str, ConfigValue] = {SETTING: str(folder / "state")} if packed else {}
         nodes = [
-            deployment.supernode(name, {"partition-id": i, **files}, port=counter.port, home=name)
+            deployment.supernode(name, {"partition-id": i, "num-partitions": _NODES}, port=counter.port, home=name)
             for i, (name, counter) in enumerate(zip(names, counters, strict=True))
         ]
         wait_for(lambda: all(node.connected for node in nodes), "the SuperNodes")
         usage = Usage(deployment.processes, _PROCESSES)
-        run = deployment.run(_APP, {"packed": packed, "rows": rows, "nodes": _NODES, "rounds": _ROUNDS, "stamps": str(stamps)})
+        run = deployment.run(app, config | {"min-nodes": _NODES})
 
         def over() -> bool:
             _check_memory()
@@ -115,20 +128,22 @@ def _deploy(folder: Path, rows: int, *, packed: bool) -> _Case:
 
         wait_for(over, "the run", _PATIENCE)
         status = deployment.status()
-    if status != "finished:completed" or len(_COMPLETE.findall(run.log)) != _ROUNDS:
-        raise RuntimeError(f"the run is {status}, or lacks replies:\n{run.log[-3000:]}")
-    moments = json.loads(stamps.read_text(encoding="utf-8"))
-    return _Case([next(sample for sample in samples if sample.moment >= moment) for moment in moments], usage.peaks)
+    complete = len(_COMPLETE.findall(run.log)) == config["num-server-rounds"] and "gets the model again" not in run.log
+    if status != "finished:completed" or not complete:
+        raise RuntimeError(f"the run is {status}, or a reply or a replica is missing:\n{run.log[-3000:]}")
+    moments = map(float, stamps.read_text(encoding="utf-8").split())
+    ends = [next(sample for sample in samples if sample.moment >= moment) for moment in moments]
+    return _Case(ends, usage.peaks, " ".join(*re.findall(r"(\w+) after the last round: (.*)", run.log)))
 
 
 def _table(cases: dict[str, _Case]) -> Table:
-    columns = ("", "first round", "later rounds", "down to a node, first round", "later", "up from a node")
+    columns = ("", "first round", "later rounds", "down to a node, first round", "later", "up from a node", "result")
     rows = []
     for name, case in cases.items():
         (first, *later), (first_down, *later_down) = case.rounds, case.traffic("down")
         down = [megabytes(first_down), megabytes(statistics.median(later_down))]
-        seconds = [f"{first:,.0f} s", f"{statistics.median(later):,.0f} s"]
-        rows.append((name, *seconds, *down, megabytes(statistics.median(case.traffic("up")))))
+        seconds = [f"{first:,.1f} s", f"{statistics.mean(later):,.1f} s"]
+        rows.append((name, *seconds, *down, megabytes(statistics.median(case.traffic("up"))), case.score))
     return Table("A round", columns, rows)
 
 
@@ -137,37 +152,30 @@ def _process_table(cases: dict[str, _Case]) -> Table:
     rows = []
     for command, name in _PROCESSES.items():
         peaks = [f"{case.peaks[command] / 2**30:.2f} GiB" for case in cases.values()]
-        rows.append((name, *peaks, *(f"{case.processor(command):,.1f} s" for case in cases.values())))
+        rows.append((name, *peaks, *(f"{case.processor(command):,.2f} s" for case in cases.values())))
     return Table("A process, and its processor time in a round", columns, rows)
 
 
-def measure(quick: bool) -> Section:
-    """Measure Flower's FedAvg and the packed form, one after the other."""
-    rows = 4 if quick else 4000
+def _compared(title: str, source: Path, config: dict[str, ConfigValue]) -> Section:
     cases = {}
-    for name in ("dense", "packed"):
+    for name in ("FedAvg", "default"):
         with tempfile.TemporaryDirectory(prefix="superlink-") as folder:
-            cases[name] = _deploy(Path(folder), rows, packed=name == "packed")
-    dense, packed = cases.values()
-    later = [statistics.median(case.rounds[1:]) for case in cases.values()]
-    more = {name: packed.peaks[command] / dense.peaks[command] for command, name in _PROCESSES.items()}
-    worst = max(more, key=more.__getitem__)
-    return Section(
-        "A deployment with a large model",
-        f"A SuperLink and {_NODES} SuperNodes with TLS and authentication on the loopback interface of one machine, "
-        f"{_ROUNDS} rounds, d = {rows * _ROW:,} (float32) in ten arrays. Clients move the weights by random numbers in "
-        "place of training. *Dense* is Flower's FedAvg. *Packed* is `configured_mod` and the strategy of `Settings` with "
-        '`robustcomp.downlink = "replica"`, and `trim = 0`, because three nodes are too few to filter. Its nodes keep their '
-        "vectors in files (`robustcomp.state_folder`). Bytes are those on the "
-        "SuperNode's sockets, TLS included. A peak is that of the largest resident set of any process of its kind.",
-        [_table(cases), _process_table(cases)],
-        [
-            Target("a later round, packed / dense", "at most 1x", times(later[1] / later[0]), later[1] <= later[0]),
-            Target("peak of each process, packed / dense", "at most 1x", f"{times(more[worst])} ({worst})", more[worst] <= 1),
-        ],
-        [
-            "Some seconds of a round do not depend on the model: Flower starts a process for each message, which imports "
-            "PyTorch, and all its processes look for messages every three seconds.",
-            "Flower sends arrays in pieces of 5 MB, so that a large model needs no option.",
-        ],
+            cases[name] = _deploy(Path(folder), source, config, plugin=name == "default")
+    method = (
+        f"A SuperLink and {_NODES} SuperNodes on one machine, {config['num-server-rounds']} rounds, nothing configured. Bytes "
+        "are those on a SuperNode's sockets, TLS included. A peak is the largest resident set of any process of its kind."
     )
+    return Section(title, method, [_table(cases), _process_table(cases)])
+
+
+def gpt2(quick: bool) -> Section:
+    """Measure GPT-2, which has 124 million weights."""
+    from huggingface_hub import snapshot_download
+
+    folder = snapshot_download("openai-community/gpt2", allow_patterns=["config.json", "tokenizer.json", "model.safetensors"])
+    return _compared("GPT-2 in a deployment", _GPT2, {"model": folder, "num-server-rounds": 2 if quick else 3})
+
+
+def sklearn(quick: bool) -> Section:
+    """Measure a small app without torch, in whose rounds only the plugin's own cost can show."""
+    return _compared("scikit-learn in a deployment", _SKLEARN, {"num-server-rounds": 2 if quick else 12})

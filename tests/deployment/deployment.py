@@ -29,6 +29,7 @@ from tests.deployment.warm import READY, Forked, fork, write_commands
 __all__ = ["Deployment", "Node", "Run", "wait_for"]
 
 _TOKEN = "FLWR_DEPLOYMENT_TOKEN"
+_IMPORTED_FROM = (Path(__file__).parents[2], *os.environ.get("PYTHONPATH", "").split(os.pathsep))
 _ANSI = re.compile(r"\x1b\[[0-9;]*[A-Za-z]")
 
 
@@ -141,7 +142,7 @@ class Deployment:
         self._environ = kept | {
             _TOKEN: token,
             "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)]),
-            "PYTHONPATH": str(Path(__file__).parents[2]),
+            "PYTHONPATH": os.pathsep.join(str(Path(folder).resolve()) for folder in _IMPORTED_FROM if folder),
             "FLWR_HOME": str(self.home),
             "FLWR_TELEMETRY_ENABLED": "0",
             "FLWR_DISABLE_UPDATE_CHECK": "1",

@@ -57,9 +57,9 @@ def _losses(state: RecordDict) -> int:
 
 
 def clean_up(folder: Path, node_id: int) -> None:
-    """Remove the files of this SuperNode's former node ids, and those that other SuperNodes have abandoned."""
+    """Remove the files of this SuperNode's former ids and addresses, and those that other SuperNodes have abandoned."""
     for path in folder.parent.glob("*/*robustcomp-*"):  # half written ones, too
         with contextlib.suppress(OSError):
-            former = path.parent == folder and not path.name.startswith(f"robustcomp-{node_id}-")
+            former = (path.parent == folder) != path.name.startswith(f"robustcomp-{node_id}-")
             if former or time.time() - path.stat().st_mtime > _ABANDONED:
                 path.unlink()

@@ -61,6 +61,12 @@ def test_restarts_and_new_runs_leave_nothing_behind_and_spare_other_supernodes(a
     assert {tuple(path.name.split("-")[1:3]) for path in states(tmp_path)} == {("2", "1"), ("4", "2")}
 
 
+def test_a_node_that_restarts_at_another_address_leaves_nothing_behind(ask, tmp_path):
+    for port in (1, 2):
+        ask(Node(node=3), told(0), port=port)
+    assert len({path.parent for path in states(tmp_path)}) == 1
+
+
 def test_where_files_do_not_last_flower_keeps_the_vectors(ask, tmp_path, caplog):
     node, simulated = Node(), Node()
     for seed in range(2):
