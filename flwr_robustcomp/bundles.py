@@ -52,11 +52,11 @@ def bundled(content: RecordDict, made: dict[int, Bundled] | None = None) -> Reco
 
 def unbundled(content: RecordDict, largest_index: float = math.inf) -> RecordDict:
     """Return a content with plain records; `WireError` for a malformed bundle, or if all indices together are too large."""
-    other = content.copy()
+    other = dict(content)  # a RecordDict warns where a record changes its type
     for key, record in content.array_records.items():
         if isinstance(record, Bundled):
             other[key] = ArrayRecord(dict(record))
         elif bundle.is_bundle(record):
             other[key] = bundle.read(record, largest_index)
             largest_index -= bundle.index_size(record)
-    return other
+    return RecordDict(other)

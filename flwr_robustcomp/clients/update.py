@@ -178,7 +178,7 @@ def check_finite_update(slots: Sequence[Slot], x: Values) -> None:
     for slot in slots:
         if not np.isfinite(x[slot.start - first : slot.stop - first]).all():
             why = "perhaps the training diverged, or the learning rate is too high"
-            raise ConfigurationError(f"array {slot.name!r} of the reply must be finite, got NaN or inf: {why}")
+            raise ConfigurationError(f"array {slot.name!r} of the reply must be finite, got NaN or inf: {why}") from None
 
 
 def missing_entries(slots: Sequence[Slot], names: Container[str]) -> Tensor:

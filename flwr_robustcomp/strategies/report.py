@@ -385,7 +385,9 @@ class RoundReport:
             LOG.warning("\t> %s", drops_in_words(self.dropped_metrics))
         if self.weakened is not None:
             level = INFO if before is not None and before.weakened == self.weakened else WARNING
-            LOG.log(level, "\t> round %d: too few replies, the filters trim less: %s", self.round_, self.weakened)
+            LOG.log(
+                level, "\t> round %d: so few replies outvote fewer attackers than trim expects: %s", self.round_, self.weakened
+            )
         for warning in filter(None, (self.minority_warning, self.roster_warning)):
             LOG.warning("\t> round %d: %s", self.round_, warning)
         if self.alarm is not None:

@@ -130,7 +130,7 @@ def _unmet(needs: Sequence[Need], nodes: int) -> tuple[Need, str] | None:
 def _somebody_joins(grid: Grid, connected: int, why: str, looks: int) -> bool:
     if getattr(grid, "partition_of", None) is not None:
         return False
-    LOG.info("Waiting for more nodes, %d are connected: %s", connected, why)
+    LOG.info("Waiting up to %g s for more nodes, %d are connected: %s", looks * _PAUSE, connected, why)
     for _ in range(looks):
         time.sleep(_PAUSE)
         if len(list(grid.get_node_ids())) > connected:

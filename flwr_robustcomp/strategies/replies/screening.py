@@ -254,7 +254,7 @@ def _read(node_id: int, message: Message, size: Size, expected: RoundRequest) ->
             raise Rejected(Reason.ARRAYS, f"arrays must be {sorted(names)[:8]}, got {got} ({len(arrays)})")
         payloads = tuple([reader.read(arrays[name]) for name, reader in expected.readers.items()])
         buffers = {
-            s.name: _read_buffer(arrays[s.name], s.shape, s.dtype, expected.model.get(s.name))
+            s.name: _read_buffer(s.name, arrays[s.name], s.shape, s.dtype, expected.model.get(s.name))
             for s in expected.layout.uncompressed
         }
         exact = {name: _exact(arrays[sent_as], name, expected) for name, sent_as in exact_names.items()}
@@ -314,16 +314,16 @@ def _exact(array: Array, name: str, expected: RoundRequest) -> Tensor:
     before = expected.model[name]
     if name not in expected.statistics and (before.ndim > 1 or bool(before.isfinite().all())):
         raise WireError(f"array {name!r} must be compressed, got its exact values: it holds no running statistics")
-    return _read_buffer(array, before.shape, before.dtype, before)
+    return _read_buffer(name, array, before.shape, before.dtype, before)
 
 
-def _read_buffer(array: Array, shape: torch.Size, dtype: torch.dtype, before: Tensor | None) -> Tensor:
+def _read_buffer(name: str, array: Array, shape: torch.Size, dtype: torch.dtype, before: Tensor | None) -> Tensor:
     if wire.is_packed(array):
         raise WireError(f"it must travel as it is, got {array.stype[:64]!r}: uncompressed must be equal on both sides")
     tensor = wire.read_dense(array, tuple(shape), dtype)
     finite = not tensor.is_floating_point() or is_finite(tensor.reshape(-1))
     if not finite and (before is None or not keeps_non_finite(tensor, before)):
-        raise WireError("an uncompressed array has NaN or inf")
+        raise WireError(f"array {name!r} must be finite, got NaN or inf: perhaps the training diverged")
     return tensor
 
 

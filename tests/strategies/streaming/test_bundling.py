@@ -9,6 +9,10 @@ from flwr.supercore.inflatable.inflatable_utils import inflate_object_from_conte
 from flwr_robustcomp import Settings, configured_mod, to_arrays
 from flwr_robustcomp.clients import bundling
 from flwr_robustcomp.simulations import InProcessGrid
+from flwr_robustcomp.simulations.attacks import HiddenAscent
+from flwr_robustcomp.simulations.attacks.accomplice import Accomplice
+from flwr_robustcomp.simulations.attacks.colluding_grid import ColludingGrid
+from flwr_robustcomp.simulations.scenario.setup import knowledge_of
 from flwr_robustcomp.strategies import Reason
 from flwr_robustcomp.wire import bundle
 from tests.support.apps import app
@@ -107,3 +111,14 @@ def test_a_node_that_fails_once_gets_bundles_again():
 
     play([link := Link(), on_first_node(failing), configured_mod], {"robustcomp.downlink": "dense"}, rounds=5)
     assert [count <= 12 for count in link.objects[0, "train"]] == [False, True, False, True]
+
+
+def test_flower_sees_no_record_change_its_type(caplog):
+    play([configured_mod])
+    strategy, client = (
+        Settings().make_strategy(),
+        app(lambda w: {k: v * 0.9 for k, v in w.items()}, [Accomplice(partitions=[0]), configured_mod]),
+    )
+    with InProcessGrid(client, 5) as grid:
+        strategy.start(ColludingGrid(grid, HiddenAscent(), **knowledge_of(strategy, 5)), to_arrays(MODEL), 2)
+    assert "was overwritten" not in caplog.text
