@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import functools
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, cast
 
@@ -26,6 +26,7 @@ from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower import allow_time_to_end
 from flwr_robustcomp.old_api import FIT_MODEL
 from flwr_robustcomp.packing.layout import Layout, checked_patterns, shared_layout
+from flwr_robustcomp.wire.dense import for_numpy
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -58,8 +59,8 @@ class Exchange:
         The node's; no error. A mod rewrites its content.
     received, key : str
         Where the model stands in the server's message, and in the answer.
-    sent : ArrayRecord
-        w_t.
+    model : mapping of str to Tensor
+        w_t; shared with other nodes of the process, and not to be written to.
     layout : Layout
         Of the model.
     """
@@ -68,18 +69,13 @@ class Exchange:
     answer: Message
     received: str
     key: str
-    sent: ArrayRecord
+    model: Mapping[str, Tensor]
     layout: Layout
 
     @functools.cached_property
     def values(self) -> wire.npy.DenseModel:
-        """w_t for NumPy; shared with other nodes of the process, and not to be written to."""
-        return wire.npy.shared_model(self.sent)
-
-    @functools.cached_property
-    def model(self) -> dict[str, Tensor]:
-        """The same as tensors."""
-        return wire.shared_tensors(self.sent)
+        """The same model for NumPy."""
+        return for_numpy(self.model)
 
     @property
     def arrays(self) -> ArrayRecord:
@@ -190,7 +186,10 @@ class TrainingMod(ABC):
         received = array_records(message.content)
         theirs, ours = model_keys(received, array_records(answer.content), self.key)
         layout = shared_layout(wire.npy.shared_model(received[theirs]).stored, self.uncompressed)
-        return Exchange(message, answer, theirs, ours, received[theirs], layout)
+        return Exchange(message, answer, theirs, ours, self._tensors(received[theirs]), layout)
+
+    def _tensors(self, model: ArrayRecord) -> Mapping[str, Tensor]:
+        return wire.shared_tensors(model)
 
     def concerns(self, message: Message, context: Context) -> bool:
         """Whether the reply to this message is to be rewritten: by default, whether it asks for training."""

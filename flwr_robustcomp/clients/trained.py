@@ -18,6 +18,7 @@ from flwr_robustcomp.packing.buffers import same_values
 from flwr_robustcomp.packing.layout import Slot
 from flwr_robustcomp.packing.spans import Span
 from flwr_robustcomp.packing.spared import is_fragile, is_non_negative, spared_arrays
+from flwr_robustcomp.wire import npy
 
 __all__ = ["Trained"]
 
@@ -54,29 +55,31 @@ class Trained:
         for name in exact:
             del arrays[name]  # so its update is zero
         tied = tied_arrays(layout, model, arrays) if reply == "weights" and not clipped else {}
-        buffers = {s.name: replied_array(arrays.get(s.name, exchange.sent[s.name]), s) for s in layout.uncompressed}
+        buffers = {
+            slot.name: replied_array(arrays[slot.name], slot) if slot.name in arrays else npy.write(model.stored[slot.name])
+            for slot in layout.uncompressed
+        }
         return cls(exchange, reply, arrays, buffers, exact, tied)
 
-    def spared(self) -> list[int]:
-        """Return the numbers of the compressed arrays that `Arraywise` is to send exactly."""
+    def spared(self) -> set[str]:
+        """Return the compressed arrays that `Arraywise` is to send exactly."""
         slots = {slot.name: slot for slot in self.exchange.layout.compressed}
         shapes = {name: slot.sides for name, slot in slots.items()}
         moved = [name for name, slot in slots.items() if self._moved(slot)]
-        names = spared_arrays(shapes, moved, lambda name: self._is_fragile(slots[name]))
-        return [number for number, name in enumerate(slots) if name in names]
+        return spared_arrays(shapes, moved, lambda name: self._is_fragile(slots[name]))
 
     def prepare(self, spans: Sequence[Span], *, feedback: bool) -> Sequence[Span]:
         """Return the spans with `Arraywise` told which arrays to send exactly, and whether its errors are fed back."""
         if not any(isinstance(span.compressor, Arraywise) for span in spans):
             return spans
-        numbers = self.spared()
-        names = {self.exchange.layout.compressed[number].name for number in numbers}
+        spared = self.spared()
 
         def prepared(span: Span) -> Span:
             if not isinstance(span.compressor, Arraywise):
                 return span
+            names = [slot.name for slot in self.exchange.layout.compressed] if span.name is None else [span.name]
             compressor = span.compressor.for_feedback() if feedback else span.compressor
-            return replace(span, compressor=compressor.sparing(numbers if span.name is None else [0] * (span.name in names)))
+            return replace(span, compressor=compressor.sparing(i for i, name in enumerate(names) if name in spared))
 
         return [prepared(span) for span in spans]
 

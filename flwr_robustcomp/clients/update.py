@@ -78,9 +78,8 @@ def dense_update(
     check_names(layout, arrays)
     x = torch.empty(layout.dim, dtype=layout.working_dtype)
     for slot in layout.compressed:
-        write_update(
-            x.numpy()[slot.start : slot.stop], as_numpy(model[slot.name]), replied_values(arrays[slot.name], slot), reply
-        )
+        before, after = as_numpy(model[slot.name]), replied_values(arrays[slot.name], slot)
+        write_update(x.numpy()[slot.start : slot.stop], before, after, reply)
     return x, {slot.name: wire.read_dense(replied_array(arrays[slot.name], slot)) for slot in layout.uncompressed}
 
 
@@ -190,7 +189,7 @@ def missing_entries(slots: Sequence[Slot], names: Container[str]) -> Tensor:
     return missing
 
 
-def with_update(layout: Layout, model: dict[str, Tensor], x: Tensor, aside: dict[str, Tensor], reply: Reply) -> ArrayRecord:
+def with_update(layout: Layout, model: Mapping[str, Tensor], x: Tensor, aside: dict[str, Tensor], reply: Reply) -> ArrayRecord:
     """Write a dense reply that holds x, the inverse of `dense_update`."""
     flat = x if reply == "update" else layout.flatten(model).sub_(x)
     return wire.to_arrays(layout.join(flat, aside))

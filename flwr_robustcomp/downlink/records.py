@@ -168,11 +168,9 @@ def change_record(change: Change, version: int | None = None) -> ArrayRecord:
 
 
 def _array_of(part: Part) -> Array:
-    return (
-        wire.pack(part.payload, part.compressor)
-        if isinstance(part, Added)
-        else npy.write(npy.Stored.of(part.values, part.dtype))
-    )
+    if isinstance(part, Added):
+        return wire.pack(part.payload, part.compressor)
+    return npy.write(npy.Stored.of(part.values, part.dtype))
 
 
 def snapshot_record(replica: Replica) -> ArrayRecord:

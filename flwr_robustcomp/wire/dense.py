@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING
 
 from flwr.app import Array, ArrayRecord
@@ -16,13 +16,51 @@ from flwr_robustcomp.wire import npy
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["LazyArray", "dense_values", "from_arrays", "read_dense", "shared_tensors", "to_array", "to_arrays", "view_dense"]
+__all__ = [
+    "LazyArray",
+    "LazyTensors",
+    "dense_values",
+    "for_numpy",
+    "from_arrays",
+    "read_dense",
+    "shared_tensors",
+    "to_array",
+    "to_arrays",
+    "view_dense",
+]
 
 
 def to_array(tensor: Tensor) -> Array:
     """Write a dense tensor as an Array that `Array.numpy` reads; bfloat16, which numpy lacks, goes by the identity codec."""
+    return npy.write(_stored(tensor))
+
+
+def _stored(tensor: Tensor) -> npy.Stored:
     tensor, dtype = tensor.detach().cpu(), dtype_name(tensor.dtype)
-    return npy.write(npy.Stored((tensor.view(torch.int16) if dtype == "bfloat16" else tensor).numpy(), dtype))
+    return npy.Stored((tensor.view(torch.int16) if dtype == "bfloat16" else tensor).numpy(), dtype)
+
+
+class LazyTensors(Mapping[str, "Tensor"]):
+    """A model that needs torch only when one of its tensors is read."""
+
+    def __init__(self, model: npy.DenseModel) -> None:
+        self.model = model
+
+    def __getitem__(self, name: str) -> Tensor:
+        return _tensor(self.model.stored[name])
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.model)
+
+    def __len__(self) -> int:
+        return len(self.model)
+
+
+def for_numpy(tensors: Mapping[str, Tensor]) -> npy.DenseModel:
+    """Return a model in the same memory."""
+    if isinstance(tensors, LazyTensors):
+        return tensors.model
+    return npy.DenseModel({name: _stored(tensor) for name, tensor in tensors.items()})
 
 
 class LazyArray(Array):
@@ -100,4 +138,4 @@ def shared_tensors(record: ArrayRecord) -> dict[str, Tensor]:
     be written to. What tells a model is the identity of the immutable ``data`` bytes.
     """
     model = npy.shared_model(record)
-    return _MODEL.get([model], None, lambda: {name: _tensor(stored) for name, stored in model.stored.items()})
+    return _MODEL.get([model], None, lambda: dict(LazyTensors(model)))

@@ -114,13 +114,10 @@ def write(stored: Stored) -> Array:
 
 
 class DenseModel(Mapping[str, Values]):
-    """The numbers in a model's Arrays, never to be written to; `ConfigurationError` if they cannot be read."""
+    """The numbers in a model's arrays, never to be written to."""
 
-    def __init__(self, record: Mapping[str, Array]) -> None:
-        try:
-            self.stored = {name: read(array) for name, array in record.items()}
-        except WireError as error:
-            raise ConfigurationError(f"the model cannot be read: {error}") from error
+    def __init__(self, stored: Mapping[str, Stored]) -> None:
+        self.stored = stored
 
     def __getitem__(self, name: str) -> Values:
         return self.stored[name].values
@@ -138,7 +135,14 @@ _MODEL: OneSlot[DenseModel] = OneSlot()
 def shared_model(record: ArrayRecord) -> DenseModel:
     """Read the model that many nodes of one process received, once for all of them; the identity of its bytes tells it."""
     form = [(name, array.dtype, array.shape, array.stype) for name, array in record.items()]
-    return _MODEL.get([array.data for array in record.values()], form, lambda: DenseModel(record))
+    return _MODEL.get([array.data for array in record.values()], form, lambda: _readable(record))
+
+
+def _readable(record: ArrayRecord) -> DenseModel:
+    try:
+        return DenseModel({name: read(array) for name, array in record.items()})
+    except WireError as error:
+        raise ConfigurationError(f"the model cannot be read: {error}") from error
 
 
 class VectorBuffer:

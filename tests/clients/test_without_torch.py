@@ -3,6 +3,7 @@
 import pickle
 import subprocess
 import sys
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -76,6 +77,10 @@ def test_an_app_without_torch_trains_and_evaluates_without_it(dtype, width, tmp_
 
 class _OnTensors(CompressionMod):
     calls = 0
+
+    def exchange(self, message, answer):
+        exchange = super().exchange(message, answer)
+        return replace(exchange, model=exchange.model | {})
 
     def pack(self, *arguments, **options):
         self.calls += 1

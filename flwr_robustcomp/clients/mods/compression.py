@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -34,6 +34,7 @@ from flwr_robustcomp.packing import RARELY_SAMPLED, Granularity, Packing
 from flwr_robustcomp.packing.spans import Part, Span, compress_rows, measured_deltas, parts_of
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.wire import offer
+from flwr_robustcomp.wire.dense import LazyTensors
 from flwr_robustcomp.wire.npy import VectorBuffer
 from flwr_robustcomp.wire.packed import pack_values
 
@@ -181,10 +182,9 @@ class CompressionMod(TrainingMod):
         """
         check_names(exchange.layout, exchange.arrays, partial=self.partial)
         bound = clipping_norm(exchange.message)
-        subclassed = type(self) is not CompressionMod  # its methods take and return tensors
-        exact = dict(wire.to_arrays(self.exact_arrays(exchange))) if subclassed else self._exact(exchange)
+        exact = dict(wire.to_arrays(self.exact_arrays(exchange))) if self._subclassed else self._exact(exchange)
         trained = Trained.taken(exchange, self.reply, exact, clipped=bound is not None)
-        if not subclassed and bound is None and (compressor := self._sole_step(exchange.message)) is not None:
+        if not self._subclassed and bound is None and (compressor := self._sole_step(exchange.message)) is not None:
             self._write(trained, {wire.MODEL_ARRAY: _encode_without_torch(trained, compressor)})
             return
         plan = self._plan(trained, bound, context)
@@ -197,6 +197,14 @@ class CompressionMod(TrainingMod):
             plan.estimate.keep(sent, round_of(exchange.message), exchange.answer.content, context.state)
         if residuals := [part.residual for part in encoded if part.residual is not None]:
             context.state[RESIDUAL.record] = RESIDUAL.record_of(residuals)
+
+    @property
+    def _subclassed(self) -> bool:
+        """Whether somebody may have overridden the methods that take and return tensors, which must then be called."""
+        return type(self) is not CompressionMod
+
+    def _tensors(self, model: ArrayRecord) -> Mapping[str, Tensor]:
+        return super()._tensors(model) if self._subclassed else LazyTensors(wire.npy.shared_model(model))
 
     def _sole_step(self, message: Message) -> Arraywise | None:
         """Return the default compressor if it is all that the update goes through: nothing is kept, and nothing measured."""
@@ -309,8 +317,8 @@ class CompressionMod(TrainingMod):
 
 def _encode_without_torch(trained: Trained, compressor: Arraywise) -> Array:
     """Return the bytes that `CompressionMod.pack` would give. Importing torch would take longer than most apps' messages."""
-    layout = trained.exchange.layout
-    compressor = compressor.for_shapes(layout.shapes).sparing(trained.spared())
+    layout, spared = trained.exchange.layout, trained.spared()
+    compressor = compressor.for_shapes(layout.shapes).sparing(i for i, s in enumerate(layout.compressed) if s.name in spared)
     x = np.zeros(layout.dim, working_name(layout.dtype_name))
     trained.take_update(layout.compressed, x, keep_range=True)
     try:
