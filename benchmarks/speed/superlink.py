@@ -178,4 +178,4 @@ def gpt2(quick: bool) -> Section:
 
 def sklearn(quick: bool) -> Section:
     """Measure a small app without torch, in whose rounds only the plugin's own cost can show."""
-    return _compared("scikit-learn in a deployment", _SKLEARN, {"num-server-rounds": 2 if quick else 12})
+    return _compared("scikit-learn in a deployment", _SKLEARN, {"num-server-rounds": 2 if quick else 8})

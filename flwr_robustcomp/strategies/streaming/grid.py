@@ -239,6 +239,9 @@ _SHORTEST, _LONGEST, _SHARE = 0.05, 3.0, 0.05
 """Seconds between two looks for replies: a share of the time waited so far, so that polling lengthens a round by that share, or
 by the shortest pause. The longest is what Flower itself waits."""
 
+_IDLE = 0.5
+"""Seconds up to which a pause grows, so that vain looks take only that share of the SuperLink's time."""
+
 _REST = 0.005
 """Seconds between two looks for each request that one takes, so that the SuperLink has time for its nodes."""
 
@@ -416,12 +419,14 @@ class GridStream(Stream):
         """Yield what comes until nothing is missing or the time is over."""
         try:
             while self._awaits_replies():
-                over = time.monotonic() >= self._end  # asked before the look, which finds all that came in time
+                looked, waiting = time.monotonic(), len(self._waiting)
+                over = looked >= self._end  # asked before the look, which finds all that came in time
                 yield from self._look()
+                in_vain = time.monotonic() - looked if len(self._waiting) == waiting else 0.0
                 if over or self._end == -math.inf or not self._awaits_replies():
                     break
                 self._send_to_free_nodes()
-                if not self._more_may_come():
+                if not self._more_may_come(in_vain):
                     break
         finally:
             self._leave_behind()
@@ -472,14 +477,14 @@ class GridStream(Stream):
     def _is_lost(self, request: Metadata) -> bool:
         return self._gives_up and self._overdue.lost(request.dst_node_id, kind_of(request))
 
-    def _more_may_come(self) -> bool:
-        """Wait a while; return whether to look again."""
+    def _more_may_come(self, in_vain: float) -> bool:
+        """Wait a while after a look that took so many seconds and found nothing; return whether to look again."""
         now = time.monotonic()
         left = max(0.0, self._end - now)
         if (wait := getattr(self._grid, "wait_for_any", None)) is not None:
             return bool(wait(list(self._waiting), None if left == math.inf else left))
         pause = max(_SHORTEST, _SHARE * (now - self._begun), _REST * self._downloads.requests)
-        time.sleep(min(left, _LONGEST, pause))
+        time.sleep(min(left, _LONGEST, max(pause, min(in_vain / _SHARE, _IDLE))))
         return True
 
 

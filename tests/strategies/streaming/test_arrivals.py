@@ -64,6 +64,14 @@ def _mean(arrivals: Arrivals | None, **more: Any) -> NormThreshold:
 # -- when a round goes on -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize(("cost", "most_looks", "latest"), [(0.0, 80, 10.6), (0.02, 25, 10.6), (0.3, 15, 11.2)])
+def test_looks_that_take_the_superlink_long_are_rarer(clock: Clock, monkeypatch, cost, most_looks, latest) -> None:
+    looks, pull = [], SlowGrid._pull
+    monkeypatch.setattr(SlowGrid, "_pull", lambda *given: looks.append(clock.sleep(cost)) or pull(*given))
+    _run(_mean(Arrivals()), clock, lambda *_: 10.0, 4, polled=True)
+    assert len(looks) <= most_looks and 10.0 <= clock.now < latest
+
+
 @pytest.mark.parametrize("polled", [False, True])
 def test_a_node_that_never_answers_costs_the_deadline(clock: Clock, polled: bool) -> None:
     strategy = _mean(Arrivals(deadline=60.0))
