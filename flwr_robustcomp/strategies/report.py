@@ -386,7 +386,10 @@ class RoundReport:
         if self.weakened is not None:
             level = INFO if before is not None and before.weakened == self.weakened else WARNING
             LOG.log(
-                level, "\t> round %d: so few replies outvote fewer attackers than trim expects: %s", self.round_, self.weakened
+                level,
+                "\t> round %d: too few replies to outvote as many attackers as trim expects: %s",
+                self.round_,
+                self.weakened,
             )
         for warning in filter(None, (self.minority_warning, self.roster_warning)):
             LOG.warning("\t> round %d: %s", self.round_, warning)
