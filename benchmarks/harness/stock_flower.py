@@ -237,6 +237,7 @@ class LocalFlower:
             "FLWR_LOCAL_SUPERLINK_HTTP_API_PORT": str(http_port),
             "FLWR_LOCAL_CONTROL_API_PORT": str(control_port),
             "FLWR_SUPEREXEC_TASK_POLL_INTERVAL": "0.05",
+            "GRPC_ENABLE_FORK_SUPPORT": "0",  # gRPC's threads can crash a process that Ray has forked, before its exec
             "RAY_TMPDIR": str(self._ray_dir),
             "RAY_ADDRESS": "local",  # never join a Ray cluster that happens to run on this machine
             "RAY_USAGE_STATS_ENABLED": "0",
