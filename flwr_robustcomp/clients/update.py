@@ -31,6 +31,7 @@ __all__ = [
     "packed_names",
     "packed_update",
     "read_exact",
+    "read_update",
     "replied_array",
     "replied_values",
     "tied_arrays",
@@ -76,10 +77,7 @@ def dense_update(
         If names or shapes differ from the model's.
     """
     check_names(layout, arrays)
-    x = torch.empty(layout.dim, dtype=layout.working_dtype)
-    for slot in layout.compressed:
-        before, after = as_numpy(model[slot.name]), replied_values(arrays[slot.name], slot)
-        write_update(x.numpy()[slot.start : slot.stop], before, after, reply)
+    x = read_update(layout, layout.compressed, model, arrays, reply)
     return x, {slot.name: wire.read_dense(replied_array(arrays[slot.name], slot)) for slot in layout.uncompressed}
 
 
@@ -97,6 +95,27 @@ def check_names(layout: Layout, names: Collection[str], *, partial: bool = False
         raise ConfigurationError(
             f"the reply must hold {some}the model's arrays {sorted(layout.order)}, got {sorted(names)}{hint}"
         )
+
+
+def read_update(
+    layout: Layout,
+    slots: Sequence[Slot],
+    model: Mapping[str, Tensor],
+    arrays: Mapping[str, Array],
+    reply: Reply,
+    *,
+    out: Tensor | None = None,
+) -> Tensor:
+    """Read x of neighbouring arrays, in working precision, as a new vector or into ``out``; zero where an array is missing."""
+    first = slots[0].start
+    x = torch.empty(slots[-1].stop - first, dtype=layout.working_dtype) if out is None else out
+    for slot in slots:
+        part = x.numpy()[slot.start - first : slot.stop - first]
+        if slot.name in arrays:
+            write_update(part, as_numpy(model[slot.name]), replied_values(arrays[slot.name], slot), reply)
+        else:
+            part[...] = 0
+    return x
 
 
 def write_update(out: Values, before: Values, after: Values, reply: Reply) -> None:

@@ -240,7 +240,7 @@ _SHORTEST, _LONGEST, _SHARE = 0.05, 3.0, 0.05
 by the shortest pause. The longest is what Flower itself waits."""
 
 _IDLE = 0.5
-"""Seconds up to which a pause grows, so that vain looks take only that share of the SuperLink's time."""
+"""The longest pause that a slow, empty poll causes. Below it, such polls take `_SHARE` of the SuperLink's time."""
 
 _REST = 0.005
 """Seconds between two looks for each request that one takes, so that the SuperLink has time for its nodes."""
