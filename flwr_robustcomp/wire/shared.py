@@ -61,8 +61,8 @@ def shared_arrays(tensors: Mapping[str, Tensor]) -> ArrayRecord:
 
 
 def shared_record(arrays: Iterable[tuple[str, Array]]) -> ArrayRecord:
-    """Return named Arrays as such Arrays."""
+    """Return named Arrays as such Arrays. They are not hashed: a deployed node, which never pickles them, would pay for it."""
     shared = ArrayRecord()  # filled by item: its constructor copies Arrays
     for name, array in arrays:
-        shared[name] = _the_one(array.dtype, tuple(array.shape), array.stype, array.data)
+        shared[name] = SharedArray(array.dtype, tuple(array.shape), array.stype, array.data)
     return shared
