@@ -16,8 +16,8 @@ PLUGIN: tuple[Edit, ...] = (
         "app = ClientApp()",
         "from flwr_robustcomp import configured_mod\napp = ClientApp(mods=[configured_mod])",
     ),
-    ("server_app.py", "from flwr.serverapp.strategy import FedAvg", "from flwr_robustcomp import Settings"),
-    ("server_app.py", "FedAvg(", "Settings.from_run_config(config).make_strategy("),
+    ("server_app.py", "import FedAvg\n", "import FedAvg\nfrom flwr_robustcomp import configured_strategy\n"),
+    ("server_app.py", "strategy.start(", "configured_strategy(strategy, context.run_config).start("),
 )
 
 

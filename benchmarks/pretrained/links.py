@@ -43,14 +43,15 @@ _COMPLETE = re.compile(rf"aggregate_train: (?:Received {NODES} results and 0 fai
 
 _STOPWATCH = (
     ("server_app.py", "import torch\n", "import torch\nfrom benchmarks.pretrained.stopwatch import timed_start\n"),
-    ("server_app.py", "strategy.start(", 'timed_start(strategy, config["times"], '),
+    ("server_app.py", "result = ", "result = timed_start("),
+    ("server_app.py", ".start(", ', config["times"], '),
 )
 
 
 def _copy_app(folder: Path, config: dict[str, Any], *, plugin: bool) -> Path:
     """Copy the app with a run config and a stopwatch, and add the plugin as a user does."""
     shutil.copytree(APP.folder, folder)
-    edit(folder, _STOPWATCH + (PLUGIN if plugin else ()))
+    edit(folder, (PLUGIN if plugin else ()) + _STOPWATCH)
     manifest = folder / "pyproject.toml"
     head, table, _ = manifest.read_text(encoding="utf-8").partition("[tool.flwr.app.config]\n")
     manifest.write_text(head + table + run_config_toml(config), encoding="utf-8")

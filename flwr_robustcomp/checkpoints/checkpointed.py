@@ -26,6 +26,7 @@ from flwr_robustcomp.strategies.flower.builtin import layers_of
 from flwr_robustcomp.strategies.flower.stateful import stateful
 from flwr_robustcomp.strategies.observer import MetricNames
 from flwr_robustcomp.strategies.packed_strategy import PackedStrategy, is_user_code
+from flwr_robustcomp.strategies.protected import server_of
 
 __all__ = ["Checkpointed", "KeepsNodeStates"]
 
@@ -143,12 +144,10 @@ class Checkpointed(Strategy):
                 self._go_on(found)
             streaming = grid
             for layer in layers_of(self.strategy):
-                if isinstance(layer, PackedStrategy):
-                    streaming, evaluate_fn = (
-                        layer.begin(grid, timeout, whole=layer is not self.strategy),
-                        layer.observed(evaluate_fn),
-                    )
-                    self._restore_metric_names(layer.history.metric_names)
+                if isinstance(server := server_of(layer), PackedStrategy):
+                    streaming = server.begin(grid, timeout, whole=layer is not self.strategy)
+                    evaluate_fn = server.observed(evaluate_fn)
+                    self._restore_metric_names(server.history.metric_names)
                 if is_user_code(layer.start):
                     LOG.warning("Checkpointed runs the rounds itself: %s.start is not called", type(layer).__name__)
             if not (left := num_rounds - self._done):

@@ -22,6 +22,7 @@ from flwr_robustcomp.strategies import Decompressed
 from flwr_robustcomp.strategies.flower.private import CLIP_RECORD, PRIVATE, SPENT_RECORD
 from flwr_robustcomp.strategies.flower.stateful import check_state, stateful
 from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD
+from flwr_robustcomp.strategies.protected import Protected
 
 __all__ = ["KeepsNodeStates", "Resumption", "find_resumption", "name_of", "restore_strategy"]
 
@@ -46,6 +47,8 @@ None until the first aggregation."""
 
 def name_of(strategy: Strategy) -> str:
     """Return the types of a strategy and of the one inside it."""
+    if isinstance(strategy, Protected):
+        return name_of(strategy.defence)
     name = type(strategy).__name__
     return f"{name}({name_of(strategy.strategy)})" if isinstance(strategy, (Decompressed, *PRIVATE)) else name
 

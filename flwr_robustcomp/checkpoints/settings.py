@@ -14,6 +14,7 @@ from flwr_robustcomp.errors import printable
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.strategies.flower.builtin import layers_of
 from flwr_robustcomp.strategies.packed_strategy import PackedStrategy, is_user_code
+from flwr_robustcomp.strategies.protected import server_of
 from flwr_robustcomp.strategies.registry import OURS
 
 __all__ = ["differences", "settings_of", "warn_of_changes"]
@@ -27,7 +28,7 @@ def settings_of(strategy: Strategy) -> dict[str, Any]:
     Options of the user's own strategies are left out: they may hold secrets.
     """
     settings: dict[str, Any] = {"strategy": {}}
-    for layer in layers_of(strategy):
+    for layer in map(server_of, layers_of(strategy)):
         classes = [cls for cls in type(layer).__mro__ if "__init__" in vars(cls) and not is_user_code(cls)]
         names = {name for cls in classes for name in inspect.signature(vars(cls)["__init__"]).parameters}
         options = {name: _as_json(value) for name, value in vars(layer).items() if name in names.difference(_NOT_COMPARED)}

@@ -8,7 +8,7 @@ import shlex
 import sys
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from rich.table import Column, Table
@@ -22,6 +22,7 @@ from flwr_robustcomp.errors import require
 
 if TYPE_CHECKING:
     from flwr_robustcomp.simulations.report.trial import Verdict
+    from flwr_robustcomp.simulations.trial.plan import Trial
 
 __all__ = ["trial_command"]
 
@@ -30,14 +31,17 @@ _WORTH_RAY = 60.0
 
 
 def trial_command(
-    path: Annotated[Path, typer.Argument(help="Folder of a Flower app with a stock strategy. It is left untouched.")],
+    path: Annotated[Path, typer.Argument(help="Folder of a Flower app. It is left untouched.")],
     nodes: Annotated[int, typer.Option(help="Simulated nodes; a fifth of them attack.")] = 10,
     out: Annotated[Path | None, typer.Option(help="Folder for report, diffs and record; by default out/NAME-trial.")] = None,
     metric: Annotated[str, typer.Option(help="Evaluation metric to compare: NAME, NAME:max or NAME:min.")] = "",
     run_config: Annotated[list[str] | None, typer.Option("--run-config", "-c", help="Overrides, as in flwr run.")] = None,
-    seeds: Annotated[int, typer.Option(help="Runs of each combination.")] = 3,
+    seeds: Annotated[int, typer.Option(help="Runs of your strategy, and of the recipes that may be recommended.")] = 3,
     jobs: Annotated[int | None, typer.Option(help="Runs at a time; one for each core, unless the trial is short.")] = None,
     ray_address: Annotated[str | None, typer.Option(help="HOST:PORT of an existing Ray cluster, or auto.")] = None,
+    node_config: Annotated[
+        list[str] | None, typer.Option(help="As for a SuperNode: once for each node, or once with {partition-id} in a value.")
+    ] = None,
 ) -> None:
     """Measure what your own Flower app gains and loses with the plugin, and print the diff that adds it."""
     from flwr_robustcomp.flower.apps import parse_run_config
@@ -54,7 +58,8 @@ def trial_command(
     folder = path.resolve()
     out = out or (folder.parent if Path("out").resolve().is_relative_to(folder) else Path("out")) / f"{folder.name}-trial"
     require(out.resolve() != folder, "out", str(out), "another folder than the app's")
-    app = {"path": str(folder), "metric": metric, "run_config": parse_run_config(run_config or [])}
+    app: dict[str, Any] = {"path": str(folder), "metric": metric, "run_config": parse_run_config(run_config or [])}
+    app["node_config"] = [parse_run_config([text], "node-config") for text in node_config or ()]
     say(f"Running the first round of {folder.name} as it is ...")
     trial = plan(app, nodes, seeds)
     failure = None
@@ -63,42 +68,76 @@ def trial_command(
         facts, recorded = trial.facts, read_curves(out)
         left = [cell.scenario for cell in trial.suite.cells() if len(recorded.get(cell.scenario.key, ())) <= facts.rounds]
         say(f"{facts.strategy}, {facts.dimension:,} parameters, judged by {trial.app.metric} after round {facts.rounds}.")
+        if facts.differences and "robustcomp.reply" not in trial.app.run_config:
+            say("""The replies look like updates. If they are no weights, add --run-config "robustcomp.reply='update'".""")
         parallel = _announce(len(left), facts.rounds * facts.round_seconds, jobs, "round")
         notes = trial.notes(requirement())
         replace_file(out / NOTES_FILE, notes.model_dump_json(indent=1).encode())
         for recipe, diff in notes.diffs.items():
             replace_file(out / f"{recipe}.diff", diff.encode())
+        run_seconds = facts.rounds * facts.round_seconds
         if left and left[0] == trial.suite.cells()[0].scenario:
             # The app as it is, alone: if it fails late, it fails once. And a whole run shows the cost of its set-up.
             began = time.monotonic()
             with Bar("first run", facts.rounds) as bar:
                 run_cells(left[:1], out, advance=bar.advance)
-            parallel = _announce(len(left) - 1, time.monotonic() - began, jobs, "run")
-        with Bar("trial", trial.suite.size * facts.rounds) as bar:
-            try:
+            run_seconds = time.monotonic() - began
+            parallel = _announce(len(left) - 1, run_seconds, jobs, "run")
+        try:
+            with Bar("all recipes", trial.suite.size * facts.rounds) as bar:
                 compare({SUITE: trial.suite}, out, jobs=parallel, ray_address=ray_address, advance=bar.advance)
-            except SweepError as error:
-                failure = error
+        except SweepError as error:
+            failure = error
+        _repeat(trial, out, run_seconds, jobs, ray_address)
     if verdict := verdict_of(read_study(out)):
         _print_verdict(verdict)
         if verdict.diff:
             overrides = [word for text in run_config or () for word in ("--run-config", text)]
             apply = ["patch", "-p1", "-d", str(path), "-i", str(out.resolve() / f"{verdict.recipe}.diff")]
             run = ["flwr", "run", str(path), "--stream", "--federation-config", f"num-supernodes={nodes}", *overrides]
-            say("", f"Apply:  {shlex.join(apply)}", f"Run:    {shlex.join(run)}")
+            say("", f"Apply:  {shlex.join(apply)}", *([] if node_config else [f"Run:    {shlex.join(run)}"]))
     say(f"Report: {report(out)[0]}")
     if failure:
         raise failure
+
+
+def _repeat(trial: Trial, out: Path, run_seconds: float, jobs: int | None, ray_address: str | None) -> None:
+    """Run the other seeds of the default, and of every recipe that then looks better."""
+    from flwr_robustcomp.simulations.records.provenance import note_start
+    from flwr_robustcomp.simulations.report.study import read_study
+    from flwr_robustcomp.simulations.report.trial_results import REPEATS, results_of
+    from flwr_robustcomp.simulations.runs.sweep import run_cells
+
+    repeated: set[str] = set()
+    attack = None
+    while trial.seeds > 1 and (results := results_of(read_study(out))) is not None and results.learns:
+        wanted = {results.recipes[0].name, results.best(results.recipes).name} - repeated
+        if not wanted:
+            return
+        attack, runs = (
+            attack or results.worst_attack(results.recipes[0]),
+            2 * (trial.seeds - 1) * (len(wanted) + (not repeated)),
+        )
+        repeated |= wanted
+        suite = trial.repeats(repeated, attack)
+        note_start(out, sys.argv[1:], {REPEATS: suite})
+        with Bar("further seeds", suite.size * trial.facts.rounds) as bar:
+            scenarios, parallel = [cell.scenario for cell in suite.cells()], _parallel(runs * run_seconds, jobs)
+            run_cells(scenarios, out, jobs=parallel, ray_address=ray_address, advance=bar.advance)
+
+
+def _parallel(seconds: float, jobs: int | None) -> int:
+    return jobs or (cores() if seconds > _WORTH_RAY and importlib.util.find_spec("ray") else 1)
 
 
 def _announce(runs: int, run_seconds: float, jobs: int | None, basis: str) -> int:
     """Estimate the duration of the remaining runs; return how many go at a time."""
     from flwr_robustcomp.simulations.report.trial import duration
 
-    jobs = jobs or (cores() if runs * run_seconds > _WORTH_RAY and importlib.util.find_spec("ray") else 1)
+    jobs = _parallel(runs * run_seconds, jobs)
     if runs:
         estimate = duration(math.ceil(math.ceil(runs / jobs) * run_seconds))
-        say(f"Runs to go: {runs}, {jobs} at a time. About {estimate}, judging by the first {basis}.")
+        say(f"Runs to go on the first seed: {runs}, {jobs} at a time. About {estimate}, judging by the first {basis}.")
     return jobs
 
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from itertools import accumulate, dropwhile
 
 import numpy as np
@@ -80,8 +80,12 @@ class PackedArrays:
             for total, values, weight in zip(_arrays(out.numpy(), self.shapes), decoded, row, strict=True):
                 total += weight * values
 
-    def write_clipped(self, out: Tensor, factors: Doubles, weights: Doubles, spared: Mask, clipping: Clipping) -> Doubles:
+    def write_clipped(
+        self, out: Tensor, factors: Doubles, weights: Doubles, spared: Mask, clipping: Clipping, terms: Tensor | None = None
+    ) -> Doubles:
         """Write the `ClippedSum` of the vectors, times factors of shape (m, arrays), over the zeros in ``out``.
+
+        The sum's m terms go over the zeros in ``terms``, if that is given.
 
         Returns
         -------
@@ -89,11 +93,21 @@ class PackedArrays:
             The share of each array that clipping left, by the l1 norm.
         """
         total = out.numpy()
-        write = partial(
-            _write_array, total, Windows(*self._coded(), factors, total.dtype), weights.astype(total.dtype), spared, clipping
-        )
+        windows, rows = Windows(*self._coded, factors, total.dtype), None if terms is None else terms.numpy()
+        write = partial(_write_array, total, rows, windows, weights.astype(total.dtype), spared, clipping)
         return np.array(kernels.mapped(write, range(len(self.shapes)), steps=len(self.payloads) * total.size)).T
 
+    def products_with_sum(self, factors: Doubles, weights: Doubles, arrays: Sequence[int]) -> Iterator[tuple[Doubles, Doubles]]:
+        """For each of these arrays, yield every vector's inner product with the weighted sum and with itself, shapes (m,)."""
+        windows = Windows(*self._coded, factors, np.dtype(np.float64))
+        for array in arrays:
+            with_sum, squares = np.zeros((2, len(self.payloads)))
+            for _, values, _ in windows.of(array):
+                with_sum += (values * (weights[:, None] * values).sum(axis=0)).sum(axis=1)
+                squares += np.square(values).sum(axis=1)
+            yield with_sum, squares
+
+    @cached_property
     def _coded(self) -> tuple[Form, list[Coded]]:
         """Return all vectors as `Arraywise` parses them; those in another form are decoded, and count as exact arrays."""
         q, payloads = self.compressor, self.payloads
@@ -103,7 +117,9 @@ class PackedArrays:
         return form, [parsed.get(i) or form.encode(next(rows), range(len(self.shapes))) for i in range(len(payloads))]
 
 
-def _write_array(total: Floats, windows: Windows, weights: Floats, spared: Mask, clipping: Clipping, array: int) -> Doubles:
+def _write_array(
+    total: Floats, terms: Floats | None, windows: Windows, weights: Floats, spared: Mask, clipping: Clipping, array: int
+) -> Doubles:
     """Write one array at the first margin that leaves enough of it, and return the shares that are left, shape (m,)."""
     *narrow, widest = (clipping.margin * 2.0**doubling for doubling in range(DOUBLINGS + 1))
     probes = {margin: ClippedSum(weights, spared, clipping.trim, margin) for margin in narrow}
@@ -115,6 +131,8 @@ def _write_array(total: Floats, windows: Windows, weights: Floats, spared: Mask,
             summed = ClippedSum(weights, spared, clipping.trim, margin)
             for window in windows.of(array):
                 summed.write(total[window.coordinates], window.values, window.rare)
+                if terms is not None:
+                    terms[:, window.coordinates] = weights[:, None] * summed.clipped(window.values, window.rare)
             if clipping.allows(shares := summed.take_shares(), margin):
                 break
     return shares

@@ -42,6 +42,7 @@ __all__ = [
     "has_downlink",
     "model_record",
     "narrow_dtypes",
+    "objects_of",
     "part_of",
     "read_changes",
     "read_model",
@@ -200,6 +201,11 @@ def array_bytes(content: RecordDict | ArrayRecord) -> int:
     """Return the bytes of Array data in a message's content, or in one record."""
     records = [content] if isinstance(content, ArrayRecord) else list(content.array_records.values())
     return sum(len(array.data) for record in records for array in record.values())
+
+
+def objects_of(content: RecordDict) -> int:
+    """Return how many requests Flower needs for the arrays of a message: one for each, and one for each chunk of 5 MiB."""
+    return sum(1 - len(array.data) // -(5 << 20) for record in content.array_records.values() for array in record.values())
 
 
 def shares_data(one: ArrayRecord, other: ArrayRecord) -> bool:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Mapping
 from importlib.metadata import PackageNotFoundError, version
 from typing import Any
 
-from flwr.app import Array, Context, Message, RecordDict
+from flwr.app import Array, Context, Error, Message, RecordDict
 from flwr.app.metadata import Metadata
 from flwr.common import (
     Code,
@@ -59,6 +59,7 @@ __all__ = [
     "check_internals",
     "empty_run",
     "envelope",
+    "error_reply",
     "flower_version",
     "ndarrays_to_parameters",
     "parameters_to_ndarrays",
@@ -158,6 +159,11 @@ def envelope(message: Message, message_id: str) -> Metadata:
 def addressed(content: RecordDict, metadata: Metadata) -> Message:
     """Join content and metadata to the message that a node receives."""
     return Message(content=content, metadata=metadata)  # type: ignore[call-overload, no-any-return]  # internal signature
+
+
+def error_reply(request: Metadata, error: Error) -> Message:
+    """Return an error as the reply of the node to which a request went."""
+    return Message(error, reply_to=addressed(RecordDict(), request))
 
 
 def sent_again(message: Message, content: RecordDict) -> Message:

@@ -35,11 +35,12 @@ from flwr_robustcomp.strategies.core.next_model import (
 )
 from flwr_robustcomp.strategies.core.ranges import keep_in_range
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound, check_outcome
+from flwr_robustcomp.strategies.flower.defended import Defended, Host, sizes_of
 from flwr_robustcomp.strategies.flower.dense_replies import contents_as_sent
 from flwr_robustcomp.strategies.flower.handing_over import aggregate_metrics
 from flwr_robustcomp.strategies.flower.private import check_wrapped
 from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD
-from flwr_robustcomp.strategies.nodes.sampling import Need
+from flwr_robustcomp.strategies.nodes.sampling import Need, gather_nodes
 from flwr_robustcomp.strategies.packed_strategy import PackedStrategy
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
@@ -141,12 +142,7 @@ def _tracking(configure: Callable[..., Iterable[Message]], *, training: bool) ->
         else:
             check_wrapped(self)
             messages = self._ask_to_train(server_round, arrays, grid, self, lambda _: self.told(messages), self._need())
-        expected, name = self.receiver.expected, type(self).__name__
-        if any(request.layout != expected.layout for request in expected.personal.values()):
-            raise ConfigurationError(
-                f"{name} sends models of different shapes, whose updates cannot be compared: "
-                f"derive it from FedAvg and use Decompressed({name}(), compressor=...)"
-            )
+        self._check_shapes(type(self).__name__)
         return messages
 
     return configure_and_track
@@ -221,6 +217,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
     carried: Mapping[str, Tensor] = {}
     seed: int | None = None
     trim: int | float = 0
+    _host: Host | None = None  # the user's strategy, where this one is its defence
     _sampled = False  # whether a subclass's configure_train has called this class's
 
     def __init_subclass__(cls, **options: Any) -> None:
@@ -298,6 +295,8 @@ class CompressedStrategy(PackedStrategy, FedAvg):
             The new model, None where the round leaves it as it is; the metrics of all accepted replies and of the report.
         """
         receiver, screened = self.receiver, self._received(replies)
+        if self._host is not None:
+            self._host.screen(screened)
         report, accepted = self.outgoing.traffic.account(RoundReport(server_round)), screened.accepted
         if (why := self.policy.shortfall(len(accepted), screened.voters)) is not None:
             return self._skip(report, screened, why, quorum=False)
@@ -354,9 +353,24 @@ class CompressedStrategy(PackedStrategy, FedAvg):
             return self._skip(report, screened, "the step overflows the model's dtype")
         if not receiver.expected.personal and not self.outgoing.private:  # a median has another sensitivity than the mean
             keep_in_range(moved.arrays, round_, round_.to_trim(self.trim))
-        self.carried = outcome.state  # a step that was not made leaves nothing behind
         report = replace(report, step=moved.step)
+        if self._host is not None:
+            believed = accepted if getattr(self, "weighting", None) == "examples" else ()
+            sizes = sizes_of(accepted, believed, self.history.roster)
+            defended = Defended(screened, receiver.expected, outcome, sizes, buffers, moved.arrays, self.radius)
+            return self._hand_over(self._host, defended, report)
+        self.carried = outcome.state  # a step that was not made leaves nothing behind
         return moved.arrays, self._publish(report, screened)
+
+    def _hand_over(self, host: Host, defended: Defended, report: RoundReport) -> tuple[ArrayRecord | None, MetricRecord]:
+        """Let the user's strategy make the next model of what the defence left, and publish the report."""
+        screened, result = defended.screened, host.combine(report.round_, defended)
+        if result.model is None:
+            return self._skip(replace(report, step=None), screened, result.skipped or "", quorum=result.quorum)
+        self.carried = defended.outcome.state
+        accepted = {update.node_id for update in screened.accepted}
+        report = replace(report, kept=tuple(node for node in report.kept if node in accepted), step=result.step)
+        return wire.to_arrays(result.model), MetricRecord({**result.metrics, **self.history.publish(report, screened)})
 
     def _starting_model(self, weight_of: Mapping[int, float]) -> Mapping[str, Tensor]:
         """Return w_t; where nodes were sent different models, the mean of these under the weights of their updates."""
@@ -402,12 +416,28 @@ class CompressedStrategy(PackedStrategy, FedAvg):
             If the policy's patience is at its end.
         """
         check_wrapped(self)
-        configure, self._sampled = super().configure_train, True
+        config.update(self._train_config)
+        host, need, self._sampled = self._host, self._need(), True
+        configure = super().configure_train if host is None else host.train_messages
+        if host is not None and server_round == 1:
+            gather_nodes(need, grid, self)
+            need = replace(need, wanted=0)
 
         def sample(view: Grid) -> Iterable[Message]:
             return self.told(configure(server_round, arrays, config, view))
 
-        return self._ask_to_train(server_round, arrays, grid, self, sample, self._need())
+        messages = self._ask_to_train(server_round, arrays, grid, self, sample, need)
+        if host is not None:
+            self._check_shapes(host.name)
+        return messages
+
+    def _check_shapes(self, sender: str) -> None:
+        expected = self.receiver.expected
+        if any(request.layout != expected.layout for request in expected.personal.values()):
+            raise ConfigurationError(
+                f"{sender} sends models of different shapes, whose updates cannot be compared: "
+                f"derive it from FedAvg and use Decompressed({sender}(), compressor=...)"
+            )
 
     def told(self, messages: Iterable[Message]) -> Iterable[Message]:
         """Return the messages of a training round with what else the strategy has to tell its nodes; by default nothing."""
@@ -447,9 +477,12 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         ConfigurationError
             If all nodes that were to train failed for one and the same reason, and no reply was ever accepted.
         """
-        return self._ask_to_evaluate(super().configure_evaluate, server_round, arrays, config, grid)
+        configure = super().configure_evaluate if self._host is None else self._host.evaluate_messages
+        return self._ask_to_evaluate(configure, server_round, arrays, config, grid)
 
     def _summed_up(self, server_round: int, accepted: Sequence[Evaluation]) -> MetricRecord:
+        if self._host is not None:
+            return self._host.sum_up(server_round, accepted)
         if self.evaluate_metrics_aggr_fn is median_metrics:
             return medians([reply.metrics for reply in accepted], self.weighted_by_key)
         contents = [reply.message.content for reply in accepted]

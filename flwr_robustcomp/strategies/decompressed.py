@@ -6,7 +6,6 @@ import functools
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Literal
 
-import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result, Strategy
@@ -15,50 +14,35 @@ from flwr_robustcomp import wire
 from flwr_robustcomp._compat.strategies import decompressed_aliases
 from flwr_robustcomp.compressors import Choice, Compressor
 from flwr_robustcomp.downlink import Downlink
-from flwr_robustcomp.errors import in_words, require, where
-from flwr_robustcomp.flower import LOG, private_copy
+from flwr_robustcomp.errors import require
+from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.packing import Granularity, Packing
 from flwr_robustcomp.strategies.base import CompressedStrategy
-from flwr_robustcomp.strategies.core.next_model import is_finite_model, median_delta, step_length
-from flwr_robustcomp.strategies.downlink.contents import timeout_of
+from flwr_robustcomp.strategies.core.next_model import median_delta
 from flwr_robustcomp.strategies.flower.builtin import (
-    attributes,
-    carried_by,
     check_inner,
     core_of,
-    is_finite_state,
-    layers_of,
     starts_itself,
 )
 from flwr_robustcomp.strategies.flower.dense_replies import (
     ask_readably,
-    contents_as_sent,
     dense_replies,
-    has_form_of,
-    in_model_dtypes,
     warn_of_updates,
-    with_content,
 )
-from flwr_robustcomp.strategies.flower.handing_over import lenient, odd_ones, sums_up_itself, without_odd_ones
-from flwr_robustcomp.strategies.flower.private import PRIVATE, check_model, check_wrapped, is_clipped, leave_out
+from flwr_robustcomp.strategies.flower.handing_over import sums_up_itself
+from flwr_robustcomp.strategies.flower.private import check_model, check_wrapped, is_clipped, leave_out
+from flwr_robustcomp.strategies.flower.running import combine_by, standing_in, sum_up_by
 from flwr_robustcomp.strategies.flower.stateful import check_state, stateful
 from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD
 from flwr_robustcomp.strategies.nodes.sampling import Need
-from flwr_robustcomp.strategies.packed_strategy import PackedStrategy
+from flwr_robustcomp.strategies.packed_strategy import PackedStrategy, begun_arguments
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
-from flwr_robustcomp.strategies.replies.metrics import medians
-from flwr_robustcomp.strategies.replies.screening import Screened
 from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.strategies.server_step import check_step_size
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 
 __all__ = ["Decompressed"]
-
-_EVALUATE_FN = 4
-"""Its place among the arguments of Flower's ``start`` that follow the model."""
-
-_OF_A_ROUND = ("configure_train", "aggregate_train", "configure_evaluate", "aggregate_evaluate", "summary")
 
 
 @decompressed_aliases
@@ -194,22 +178,10 @@ class Decompressed(PackedStrategy):
         """
         if not starts_itself(self.strategy):
             return super().start(grid, initial_arrays, *args, **kwargs)
-        grid = self.begin(grid, timeout_of(args, kwargs), whole=True)
-        args, kwargs = self._observed_options(args, kwargs)
-        # Its `self.configure_train` must be ours, and a `super()` in it must find its own class: so ours are set on the object.
-        self._theirs = {name: getattr(self.strategy, name) for name in _OF_A_ROUND}
-        try:
-            with attributes(self.strategy, {name: getattr(self, name) for name in _OF_A_ROUND}):
-                result = self.strategy.start(grid, initial_arrays, *args, **kwargs)
-        finally:
-            self._theirs = {}
+        args, kwargs = begun_arguments(self, self.strategy.start, (grid, initial_arrays, *args), kwargs, whole=True)
+        with standing_in(self, self.strategy, self._theirs):
+            result = self.strategy.start(*args, **kwargs)
         return self._with_final_model(result, initial_arrays) if isinstance(result, Result) else result
-
-    def _observed_options(self, args: tuple[Any, ...], options: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Return the arguments of ``start`` that follow the model, with ``evaluate_fn``, if given, as `observed`."""
-        if len(args) > _EVALUATE_FN:
-            return (*args[:_EVALUATE_FN], self.observed(args[_EVALUATE_FN]), *args[_EVALUATE_FN + 1 :]), options
-        return args, {name: self.observed(value) if name == "evaluate_fn" else value for name, value in options.items()}
 
     def state(self) -> RecordDict:
         """Return what a checkpoint keeps: the records of the strategy inside, and the ledger."""
@@ -234,6 +206,7 @@ class Decompressed(PackedStrategy):
     def configure_train(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> Iterable[Message]:
         """Ask as the inner strategy does, of the nodes that are not left out; remember w_t and who was asked."""
         check_wrapped(self)
+        config.update(self._train_config)
         check_model(self.strategy, wire.shared_tensors(arrays))
         sample = functools.partial(ask_readably, self._inner("configure_train"), server_round, arrays, config)
         need = Need(type(self._core).__name__, self.check_nodes)
@@ -242,36 +215,38 @@ class Decompressed(PackedStrategy):
     def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """Screen, decompress, and let the inner strategy aggregate."""
         screened = self._received(replies)
-        leave_out(screened, self.strategy, self._core)
-        before = {name: getattr(self._core, name) for name in carried_by(self._core) or ()}
+        leave_out(screened, self.strategy, self._core.weighted_by_key)
         if self._reply == "weights" and self.step_size == 1 and not self.reports:
             warn_of_updates(screened.accepted, self.receiver.expected, "Decompressed")
         changed: set[str] = set()
-        arrays, metrics, skipped = self._aggregated(server_round, screened, before, changed)
-        called = skipped is None
-        model = None if arrays is None else in_model_dtypes(arrays, self.receiver.model, changed)
-        if called:
-            if model is None:
-                skipped = "the inner strategy gave no result"
-            elif not is_finite_model(model, self.receiver.model):
-                skipped = "the inner strategy's result is not finite"
-            elif not is_finite_state(self._core, self.receiver.model):
-                skipped = "what the inner strategy carries to the next round is not finite"
-        if skipped is not None:  # a step that was not made leaves nothing behind
-            self._take_back(before)
-        kept = tuple(u.node_id for u in screened.accepted) if called else ()
-        # A strategy with a model for each group of nodes need not return a global one.
-        quorum = model is not None or (called and bool(self.receiver.expected.personal))
-        step = None
-        if model and not skipped and has_form_of(model, self.receiver.model):
-            step = step_length(self.receiver.model, model, self.receiver.expected.layout)
-        report = self.outgoing.traffic.account(
-            RoundReport(server_round, kept=kept, skipped=skipped, quorum=quorum),
-            delta=median_delta(screened.accepted),
-            step=step,
+        replies_of = functools.partial(
+            dense_replies,
+            receiver=self.receiver,
+            step_size=self.step_size,
+            key=self._core.arrayrecord_key,
+            clipped=is_clipped(self.strategy),
+            changed=changed,
+            reply=self._reply,
         )
-        merged = MetricRecord({**(metrics or {}), **self.history.publish(report, screened)})
-        return (wire.to_arrays(model) if model and not skipped else None), merged
+        aggregate = functools.partial(self._inner("aggregate_train"), server_round)
+        result = combine_by(
+            self.strategy,
+            aggregate,
+            replies_of,
+            screened,
+            self.receiver.expected,
+            self.reports,
+            changed,
+            policy=self.history.policy,
+        )
+        kept = tuple(update.node_id for update in screened.accepted) if result.called else ()
+        report = self.outgoing.traffic.account(
+            RoundReport(server_round, kept=kept, skipped=result.skipped, quorum=result.quorum),
+            delta=median_delta(screened.accepted),
+            step=result.step,
+        )
+        merged = MetricRecord({**result.metrics, **self.history.publish(report, screened)})
+        return (wire.to_arrays(result.model) if result.model else None), merged
 
     def configure_evaluate(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> Iterable[Message]:
         """Ask as the inner strategy does; remember who was asked."""
@@ -279,67 +254,12 @@ class Decompressed(PackedStrategy):
 
     def _summed_up(self, server_round: int, accepted: Sequence[Evaluation]) -> MetricRecord:
         """Let the inner strategy sum up; its default are the medians."""
-        if not accepted:
-            return MetricRecord()
-        replies = [with_content(reply.message, private_copy(reply.message.content)) for reply in accepted]
-        odd, metrics = odd_ones([reply.content for reply in replies]), [reply.metrics for reply in accepted]
-        try:
-            with lenient(self._core, training=False):
-                summary = self._inner("aggregate_evaluate")(server_round, replies)
-        except Exception as error:
-            if not odd and not self._evaluated:
-                raise  # as in training
-            LOG.warning("aggregate_evaluate raised %s: the medians stand in for it in this round", in_words(error))
-            return self._medians(metrics)
-        self._evaluated = True
-        return MetricRecord(dict(summary or {}))
+        aggregate = functools.partial(self._inner("aggregate_evaluate"), server_round)
+        metrics, worked = sum_up_by(self._core, aggregate, accepted, self._core.weighted_by_key, proven=self._evaluated)
+        self._evaluated |= worked
+        return metrics
 
     def _inner(self, name: str) -> Callable[..., Any]:
         """Return a method of the inner strategy, its own also while ours stands in its place."""
         method: Callable[..., Any] = self._theirs.get(name) or getattr(self.strategy, name)
         return method
-
-    def _medians(self, metrics: Sequence[Any]) -> MetricRecord:
-        return medians(metrics, self._core.weighted_by_key)
-
-    def _aggregated(
-        self, server_round: int, screened: Screened, before: dict[str, Any], changed: set[str]
-    ) -> tuple[ArrayRecord | None, MetricRecord | None, str | None]:
-        """Return what the inner strategy makes of the accepted replies, and why the round is skipped where it is."""
-        repeatable = not any(isinstance(layer, PRIVATE) for layer in layers_of(self.strategy))
-        while True:
-            updates = screened.accepted
-            skipped = self.history.policy.shortfall(len(updates), screened.voters)
-            if skipped is not None:
-                return None, None, skipped
-            dense = dense_replies(
-                updates,
-                self.receiver,
-                self.step_size,
-                self._core.arrayrecord_key,
-                clipped=is_clipped(self.strategy),
-                changed=changed,
-                reply=self._reply,
-            )
-            contents = [message.content for message in dense]
-            abstentions = contents_as_sent(screened.abstentions, self.receiver.expected)
-            try:
-                with (
-                    lenient(self._core, training=True, abstentions=abstentions),
-                    np.errstate(over="ignore", invalid="ignore"),  # what overflows is found afterwards
-                ):
-                    arrays, inner_metrics = self._inner("aggregate_train")(server_round, dense)
-                return arrays, inner_metrics, None
-            except Exception as error:
-                self._take_back(before)
-                if repeatable and without_odd_ones(screened, contents, error):
-                    repeatable = False  # once
-                    continue
-                if all(report.skipped is not None for report in self.reports):
-                    raise  # no round has succeeded: nothing says that it is a client's fault
-                LOG.warning("Where the inner strategy raised:\n%s", where(error))
-                return None, None, f"the inner strategy raised {in_words(error)}"
-
-    def _take_back(self, before: dict[str, Any]) -> None:
-        for name, value in before.items():
-            setattr(self._core, name, value)

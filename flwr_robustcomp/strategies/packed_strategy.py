@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import inspect
 import time
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -24,7 +23,8 @@ from flwr_robustcomp.flower.grids import grids_in, is_simulated
 from flwr_robustcomp.packing import Packing
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
-from flwr_robustcomp.strategies.flower.builtin import check_nodes, core_of
+from flwr_robustcomp.strategies.flower.builtin import check_nodes, core_of, start_arguments
+from flwr_robustcomp.strategies.flower.dense_replies import mark_packed
 from flwr_robustcomp.strategies.nodes.history import RunHistory
 from flwr_robustcomp.strategies.nodes.sampling import Need, mark_rare_sampling
 from flwr_robustcomp.strategies.nodes.trainings import training_on
@@ -39,7 +39,7 @@ from flwr_robustcomp.strategies.streaming.grid import GridStream, Overdue, Strea
 from flwr_robustcomp.strategies.streaming.stream import bursts_of
 from flwr_robustcomp.theory import Adversary
 
-__all__ = ["EvaluateFn", "PackedStrategy", "is_user_code"]
+__all__ = ["EvaluateFn", "PackedStrategy", "begun_arguments", "is_user_code"]
 
 EvaluateFn = Callable[[int, ArrayRecord], MetricRecord | None]
 """Flower's ``evaluate_fn``: (round, model) to metrics."""
@@ -56,18 +56,32 @@ def is_user_code(method: object) -> bool:
     return str(getattr(method, "__module__", "")).partition(".")[0] not in ("flwr", "flwr_robustcomp")
 
 
+def begun_arguments(
+    server: PackedStrategy,
+    start: Callable[..., Any],
+    args: Sequence[Any],
+    options: Mapping[str, Any],
+    *,
+    whole: bool | None = None,
+) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Return the arguments of a user's ``start`` with the Grid from `PackedStrategy.begin`, and ``evaluate_fn`` observed."""
+    named = start_arguments(start, args, options)
+    for name, value in named.items():
+        if name == "evaluate_fn" and callable(value):
+            named[name] = server.observed(value)
+        elif name == "grid" or isinstance(value, Grid):
+            timeout = named.get("timeout", 3600)
+            named[name] = server.begin(value, timeout if isinstance(timeout, int | float) else None, whole=whole)
+    return tuple(named.values())[: len(args)], {name: named[name] for name in options}
+
+
 def _begun(start: Callable[..., Result]) -> Callable[..., Result]:
     """Wrap a user's ``start``, whatever its signature, so that it keeps deadlines, download limits and observers."""
 
     @functools.wraps(start)
     def begin_and_start(self: PackedStrategy, /, *args: Any, **options: Any) -> Result:
-        call = inspect.signature(start).bind(self, *args, **options)
-        if callable(evaluate_fn := call.arguments.get("evaluate_fn")):
-            call.arguments["evaluate_fn"] = self.observed(evaluate_fn)
-        for name, value in call.arguments.items():
-            if isinstance(value, Grid):
-                call.arguments[name] = self.begin(value, call.arguments.get("timeout", 3600))
-        return start(*call.args, **call.kwargs)
+        args, options = begun_arguments(self, functools.partial(start, self), args, options)
+        return start(self, *args, **options)
 
     return begin_and_start
 
@@ -79,6 +93,7 @@ class PackedStrategy(Strategy):
     """
 
     _configured: tuple[Packing, Outgoing] | None = None  # while the forms of a checkpoint stand in their place
+    _train_config: Mapping[str, float] = {}  # joins the config of every training round
 
     def __init_subclass__(cls, **options: Any) -> None:
         """Let a user's own ``start`` run on the Grid from `begin`, whether or not it calls ours."""
@@ -178,6 +193,8 @@ class PackedStrategy(Strategy):
                 )
                 if missing <= 0:
                     stream.stop()
+        if kind == "train" and self._is_overridden("aggregate_train"):
+            mark_packed(replies)
         return replies
 
     def _collect(self, replies: Iterable[Message]) -> Iterable[Message]:
@@ -221,17 +238,9 @@ class PackedStrategy(Strategy):
     ) -> Result:
         """Run as Flower's `start` does, with later versions' options; the initial model stays where no round moves it."""
         streaming, evaluate_fn = self.begin(grid, timeout, whole=False), self.observed(evaluate_fn)
-        try:
-            result = super().start(
-                streaming, initial_arrays, num_rounds, timeout, train_config, evaluate_config, evaluate_fn, **later_options
-            )
-        except TypeError as error:
-            if "'robustcomp/" not in str(error) or not self._is_overridden("aggregate_train"):  # from `Array.numpy`
-                raise
-            name = type(self).__name__
-            raise ConfigurationError(
-                f"{name} reads arrays that are compressed: derive it from FedAvg and use Decompressed({name}(), compressor=...)"
-            ) from error
+        result = super().start(
+            streaming, initial_arrays, num_rounds, timeout, train_config, evaluate_config, evaluate_fn, **later_options
+        )
         return self._with_final_model(result, initial_arrays)
 
     def observed(self, evaluate_fn: EvaluateFn | None) -> EvaluateFn | None:

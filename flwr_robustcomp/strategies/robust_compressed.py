@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
@@ -58,6 +59,7 @@ from flwr_robustcomp.strategies.defence.clipping import (
     ArrayClipping,
     CoordinateClipping,
     clipped_sum,
+    clipped_terms,
     silenced_arrays,
     without_clipping,
 )
@@ -432,6 +434,7 @@ class RobustCompressed(CompressedStrategy):
         """Combine the survivors, step, and account for every node."""
         left, root, rows = survivors.round_, survivors.root, survivors.combinations
         total: Tensor | None = None
+        terms = None
         uncut, unclipped, causes = np.ones(len(rows)), np.ones(len(left)), survivors.causes
         if survivors.array_factors is not None or survivors.coordinate_clipping is not None:
             clipped = clipped_sum(survivors)
@@ -444,6 +447,7 @@ class RobustCompressed(CompressedStrategy):
             step = left.packed_sum(survivors.weights.tolist(), self.step.step_size)
         elif type(self.step) is Plain and root is None:
             step = total.mul_(self.step.step_size)
+            terms = functools.partial(self._terms, survivors) if type(self.rule) is Mean else None
         else:
             step, state = self.step.apply(total if root is None else root.joined(total), state, left.number)
         weights, vectors = survivors.updates.weights, cast("Vectors", survivors.vectors)
@@ -463,7 +467,11 @@ class RobustCompressed(CompressedStrategy):
             spread=spread_seen(self.filters, vectors, max(0, trim - survivors.budget.spent)),
             buffers=None if root is None else root.aside,
             filtered={node: replace(verdict, array=causes[node].array) for node, verdict in judged.items()},
+            terms=terms,
         )
+
+    def _terms(self, survivors: Survivors) -> dict[int, Tensor]:
+        return {node: term.mul_(self.step.step_size) for node, term in clipped_terms(survivors).items()}
 
     def _warn_of_silenced(self, silenced: Mapping[str, list[int]]) -> None:
         if names := [name for name in silenced if f"array {name}" not in self._warned]:

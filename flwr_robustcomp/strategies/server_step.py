@@ -16,12 +16,14 @@ from flwr_robustcomp.errors import require
 
 __all__ = [
     "LARGEST_STEP",
+    "Adagrad",
     "Adam",
     "DampedNewton",
     "Momentum",
     "Plain",
     "ServerStep",
     "StepState",
+    "Yogi",
     "check_step_size",
     "check_vectors",
 ]
@@ -240,6 +242,27 @@ class Adam(ServerStep):
         """Ask also for a second moment that has a root."""
         super().check_state(state, d, dtype)
         require(not state or bool((state["second"] >= 0).all()), "the step's 'second'", "a negative entry", "at least 0")
+
+
+@dataclass(frozen=True)
+class Adagrad(Adam):
+    """Flower's FedAdagrad (Reddi et al. 2021, Algorithm 2): v sums the squares, and there is no bias correction."""
+
+    def apply(self, update: Tensor, state: StepState, round_: int) -> tuple[Tensor, StepState]:
+        """Update both moments, then divide."""
+        first = self.beta_1 * state.get("first", 0.0) + (1 - self.beta_1) * update
+        second = self._second_moment(state.get("second", 0.0), update.square())
+        return self.step_size * first / (second.sqrt() + self.tau), {"first": first, "second": second}
+
+    def _second_moment(self, previous: Tensor | float, square: Tensor) -> Tensor:
+        return square + previous
+
+
+class Yogi(Adagrad):
+    """Flower's FedYogi: v moves towards x^2 by (1 - b2) x^2."""
+
+    def _second_moment(self, previous: Tensor | float, square: Tensor) -> Tensor:
+        return (1 - self.beta_2) * square * (square - previous).sign() + previous
 
 
 @dataclass(frozen=True)

@@ -73,9 +73,25 @@ class LazyArray(Array):
         vars(self).update(dtype=dtype, shape=tuple(like.shape), stype=npy.NUMPY, _read=read)
 
     @property
-    def data(self) -> bytes:  # type: ignore[override]
+    def data(self) -> bytes:
         """The npy bytes, made anew each time."""
         return to_array(self._read()).data
+
+    @data.setter
+    def data(self, data: bytes) -> None:
+        del self._read
+        self.__class__ = Array  # type: ignore[assignment]
+        self.data = data
+
+    def __copy__(self) -> LazyArray:
+        """Return a copy that is still lazy."""
+        other = LazyArray.__new__(LazyArray)
+        vars(other).update(vars(self))
+        return other
+
+    def __reduce__(self) -> tuple[type[Array], tuple[str, tuple[int, ...], str, bytes]]:
+        """Become a plain Array in a pickle or a deep copy."""
+        return Array, (self.dtype, self.shape, self.stype, self.data)
 
 
 def read_dense(array: Array, shape: tuple[int, ...] | None = None, dtype: torch.dtype | None = None) -> Tensor:

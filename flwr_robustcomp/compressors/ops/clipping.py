@@ -66,11 +66,7 @@ class ClippedSum:
             self._kernel(*map(kernels.address, (out, values, exempt)), n, *self._arguments)
             return
         out.fill(0)
-        low, high = np.sort(values, axis=0)[[self._trim, m - 1 - self._trim]]
-        room = self._widening * np.maximum(high, -low)
-        least = np.where(exempt | (2 * np.count_nonzero(values, axis=0) <= m), np.inf, 0).astype(values.dtype)
-        limited = np.clip(values, -np.fmax(room - low, least), np.fmax(high + room, least))
-        clipped = np.where(self._spared[:, None], values, limited)
+        clipped = self.clipped(values, exempt)
         for weight, row in zip(self._weights, clipped, strict=True):
             out += weight * row
         sizes = np.zeros((m, 2, 1 - n // -_TILE, _TILE), values.dtype)
@@ -78,6 +74,15 @@ class ClippedSum:
         flat = sizes.reshape(m, 2, -1)[:, :, _TILE : _TILE + n]
         flat[:, 0], flat[:, 1] = np.abs(values), np.abs(clipped)
         self._sums[:] = np.cumsum(sizes, axis=2)[:, :, -1]  # tile by tile, in the kernel's order
+
+    def clipped(self, values: Floats, exempt: Mask) -> Floats:
+        """Return a window, shape (m, n), as `write` adds it up."""
+        m = len(values)
+        low, high = np.sort(values, axis=0)[[self._trim, m - 1 - self._trim]]
+        room = self._widening * np.maximum(high, -low)
+        least = np.where(exempt | (2 * np.count_nonzero(values, axis=0) <= m), np.inf, 0).astype(values.dtype)
+        limited = np.clip(values, -np.fmax(room - low, least), np.fmax(high + room, least))
+        return np.where(self._spared[:, None], values, limited)
 
 
 def _aligned(shape: tuple[int, ...], dtype: np.dtype[np.floating]) -> Floats:

@@ -25,7 +25,7 @@ from pathlib import Path
 from flwr_robustcomp.component import flatten
 from flwr_robustcomp.errors import ConfigurationError, did_you_mean, require
 from flwr_robustcomp.simulations.scenario import RunConfig, load_toml
-from flwr_robustcomp.simulations.scenario.flower_app import FlowerApp
+from flwr_robustcomp.simulations.scenario.flower_app import DESCRIBING, FlowerApp
 
 __all__ = ["Manifest", "Workspace", "archive", "digest", "read_manifest", "remove_workspaces", "workspace"]
 
@@ -58,7 +58,7 @@ def read_manifest(folder: Path, overrides: RunConfig) -> Manifest:
         raise ConfigurationError(f"{path} must name a serverapp and a clientapp under [tool.flwr.app.components]")
     config = {key.removeprefix(prefix): value for key, value in entries.items() if key.startswith(prefix)}
     for key in overrides:
-        if key not in config:
+        if key not in config and key not in DESCRIBING:
             hint = did_you_mean(key, config) or f", allowed: {', '.join(config) or 'none'}"
             raise ConfigurationError(f"run-config must set keys of the app's pyproject.toml, got {key!r}{hint}")
     return Manifest(str(entries.get("project.name", folder.name)), server, client, config | overrides)

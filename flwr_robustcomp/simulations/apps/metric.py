@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 from flwr_robustcomp.errors import ConfigurationError
 
-__all__ = ["choose_metric"]
+__all__ = ["better_of", "choose_metric", "mean_metrics"]
 
 _ACCURACY = r"\bacc\b|accuracy"
 _KINDS = (
@@ -25,7 +26,8 @@ def choose_metric(reported: Mapping[str, float | None], wanted: str = "") -> dic
     Parameters
     ----------
     reported : mapping
-        A value of each metric, under ``server.NAME`` or ``nodes.NAME``. The server's are preferred.
+        A value of each metric, under ``server.NAME`` or ``nodes.NAME``, or ``train.NAME`` for one of training. They are
+        preferred in this order.
     wanted : str
         A name, with or without its source, optionally followed by ``:min`` or ``:max``.
 
@@ -36,7 +38,8 @@ def choose_metric(reported: Mapping[str, float | None], wanted: str = "") -> dic
     """
     direction = {":min": "lower", ":max": "higher"}.get(wanted[-4:])
     name = wanted[:-4] if direction else wanted
-    ranks = {key: (_kind(key), not key.startswith("server.")) for key in reported if name in ("", key, key.partition(".")[2])}
+    named = [key for key in reported if name in ("", key, key.partition(".")[2])]
+    ranks = {key: (key.startswith("train."), _kind(key), not key.startswith("server.")) for key in named}
     best = [key for key, rank in ranks.items() if rank == min(ranks.values())]
     if len(best) != 1:
         got = repr(name) if name else "none, and the choice is ambiguous: give --metric"
@@ -48,6 +51,23 @@ def choose_metric(reported: Mapping[str, float | None], wanted: str = "") -> dic
     # Reports show a metric that is labelled "accuracy" in percent.
     is_share = kind == 0 and better == "higher" and 0 <= (reported[key] or 0) <= 1
     return {"metric": key, "label": "accuracy" if is_share else key, "better": better}
+
+
+def better_of(key: str) -> str | None:
+    """Return whether a "higher" or a "lower" value of a metric is better; None if its name does not say."""
+    return _KINDS[kind][1] if (kind := _kind(key)) < len(_KINDS) else None
+
+
+def mean_metrics(replies: Sequence[Mapping[str, Any]], weight_key: str) -> dict[str, float]:
+    """Return the mean of each of the replies' metrics whose direction is known, weighted by their examples."""
+    means = {}
+    for name in filter(better_of, sorted({name for metrics in replies for name in metrics})):
+        pairs = [
+            (metrics.get(weight_key, 1), metrics[name]) for metrics in replies if isinstance(metrics.get(name), int | float)
+        ]
+        if total := sum(weight for weight, _ in pairs):
+            means[name] = sum(weight * value for weight, value in pairs) / total
+    return means
 
 
 def _kind(key: str) -> int:

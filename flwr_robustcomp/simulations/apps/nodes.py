@@ -4,27 +4,33 @@ from __future__ import annotations
 
 import functools
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import Any, NoReturn
 
 from flwr.app import Context, Message
 from flwr.clientapp import ClientApp
 from flwr.clientapp.typing import ClientAppCallable, Mod
 
-from flwr_robustcomp.downlink.records import array_bytes
+from flwr_robustcomp.downlink.records import array_bytes, objects_of
 from flwr_robustcomp.randomness import seed_globals
 from flwr_robustcomp.records.record import RoundRecord
+from flwr_robustcomp.strategies.streaming.grid import kind_of
 
-__all__ = ["Call", "MeteredApp", "by_kind", "usage"]
+__all__ = ["Call", "MeteredApp", "MissingNodeConfig", "by_kind", "usage"]
 
 
 @dataclass
 class Call:
-    """One message to one node. Sizes are bytes of array data; ``cpu`` includes ``app_cpu`` and ``mod_cpu``."""
+    """One message to one node. Sizes are bytes of array data; ``objects`` are Flower's, both ways.
+
+    ``cpu`` includes ``app_cpu`` and ``mod_cpu``.
+    """
 
     kind: str
     partition: int
     down: int
+    objects: int
     up: int = 0
     state: int = 0
     app_cpu: float = 0.0
@@ -34,14 +40,25 @@ class Call:
     error: BaseException | None = None
 
 
+class MissingNodeConfig(KeyError):
+    """The app read a key that its node config lacks."""
+
+
+class _NodeConfig(dict[str, Any]):
+    def __missing__(self, key: str) -> NoReturn:
+        raise MissingNodeConfig(key)
+
+
 class MeteredApp(ClientApp):
     """Runs ``app`` inside ``mods``, the first outermost, and notes each `Call`."""
 
-    def __init__(self, app: ClientAppCallable, mods: Sequence[Mod], seed: int) -> None:
+    def __init__(
+        self, app: ClientAppCallable, mods: Sequence[Mod], seed: int, config_of: Callable[[int], dict[str, Any]]
+    ) -> None:
         super().__init__()
         self.calls: list[Call] = []
         self.round = 0
-        self._app, self._seed = app, seed
+        self._app, self._seed, self._config_of = app, seed, config_of
         self._chain: ClientAppCallable = self._innermost
         for mod in reversed(mods):
             self._chain = functools.partial(_through, mod, self._chain)
@@ -49,7 +66,8 @@ class MeteredApp(ClientApp):
     def __call__(self, message: Message, context: Context) -> Message:
         """Answer a message. The node draws the same minibatches under every strategy."""
         began, clock = time.process_time(), time.monotonic()
-        call = Call(message.metadata.message_type, int(context.node_config["partition-id"]), array_bytes(message.content))
+        partition = int(context.node_config["partition-id"])
+        call = Call(kind_of(message.metadata), partition, array_bytes(message.content), objects_of(message.content))
         self.calls.append(call)
         seed_globals(self._seed, call.kind, round_=self.round, partition=call.partition)
         entered = time.process_time()
@@ -60,6 +78,7 @@ class MeteredApp(ClientApp):
                 call.error = RuntimeError(reply.error.reason)
             else:
                 call.up, call.state = array_bytes(reply.content), array_bytes(context.state)
+                call.objects += objects_of(reply.content)
             return reply
         except (Exception, SystemExit) as error:
             call.error = error
@@ -68,8 +87,12 @@ class MeteredApp(ClientApp):
             call.cpu, call.wall = time.process_time() - began, time.monotonic() - clock
 
     def _innermost(self, message: Message, context: Context) -> Message:
-        began = time.process_time()
-        reply = self._app(message, context)
+        began, simulated = time.process_time(), context.node_config
+        context.node_config = _NodeConfig({**simulated, **self._config_of(self.calls[-1].partition)})
+        try:
+            reply = self._app(message, context)
+        finally:
+            context.node_config = simulated
         self.calls[-1].app_cpu += time.process_time() - began
         return reply
 
@@ -92,6 +115,7 @@ def usage(calls: Sequence[Call], server_cpu: float) -> RoundRecord:
         "bytes_sent": sum(call.down for call in calls),
         "exchanges": len(phases),
         "link_bytes": sum(max(call.down + call.up for call in phase) for phase in phases),
+        "link_objects": sum(max(call.objects for call in phase) for phase in phases),
         "state_bytes": sum(max(call.state for call in phase) for phase in phases),
         "seconds": {
             "app": sum(max(call.app_cpu for call in phase) for phase in phases),

@@ -1,24 +1,25 @@
 """One run of an unchanged app.
 
-The app's ServerApp runs as written. When it starts Flower's loop (`Strategy.start`, or `Server.fit` of the old API), the
+The app's ServerApp runs as written. When it starts its loop (a strategy's ``start``, or `Server.fit` of the old API), the
 session swaps the strategy exactly as the trial's diff does, puts the adversary on the wire, and listens to the evaluation.
 """
 
 from __future__ import annotations
 
+import functools
 import inspect
 import math
 import numbers
 import pkgutil
 import time
 import traceback
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 from unittest.mock import patch
 
-from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, Context, Message, RecordDict
 from flwr.clientapp.typing import ClientAppCallable
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result, Strategy
@@ -26,18 +27,22 @@ from flwr.serverapp.strategy import Result, Strategy
 from flwr_robustcomp import wire
 from flwr_robustcomp.clients.node import is_training
 from flwr_robustcomp.errors import ConfigurationError, printable, require
+from flwr_robustcomp.flower import OldApiStrategy
 from flwr_robustcomp.flower.apps import OldServer
+from flwr_robustcomp.old_api import SECAGG_REFUSED
 from flwr_robustcomp.randomness import seed_globals
 from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.records.round_record import simulated_record
 from flwr_robustcomp.simulations.apps.folder import read_manifest, workspace
-from flwr_robustcomp.simulations.apps.nodes import Call, MeteredApp, usage
+from flwr_robustcomp.simulations.apps.metric import mean_metrics
+from flwr_robustcomp.simulations.apps.nodes import Call, MeteredApp, MissingNodeConfig, usage
+from flwr_robustcomp.simulations.apps.peer import with_trimmed_mean
 from flwr_robustcomp.simulations.attacks.accomplice import Accomplice, mark
 from flwr_robustcomp.simulations.attacks.colluding_grid import ColludingGrid
 from flwr_robustcomp.simulations.engines.grid import run_server_app
 from flwr_robustcomp.simulations.engines.in_process_grid import InProcessGrid
 from flwr_robustcomp.simulations.scenario import Scenario
-from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED, FlowerApp
+from flwr_robustcomp.simulations.scenario.flower_app import PEER, UNCHANGED, FlowerApp
 from flwr_robustcomp.simulations.scenario.setup import (
     app_settings,
     client_mods,
@@ -45,12 +50,23 @@ from flwr_robustcomp.simulations.scenario.setup import (
     make_collusion,
 )
 from flwr_robustcomp.stock import check_stock, configured_strategy
-from flwr_robustcomp.strategies.old_api.replies import model_of, parameters_of, request_to
+from flwr_robustcomp.strategies import OldStrategy
+from flwr_robustcomp.strategies.flower.builtin import layers_of, start_arguments
+from flwr_robustcomp.strategies.hosting import Facade
+from flwr_robustcomp.strategies.old_api.replies import OTHER_METRICS, model_of, parameters_of, request_to
 
 __all__ = ["AppError", "Session", "Stop"]
 
-_START, _FIT = Strategy.start, OldServer.fit
-_OWN_LOOP = "the app's server loop cannot be entered: it must call start() of a stock strategy once, or use server_fn"
+_FIT = OldServer.fit
+_OWN_LOOP = "the app's server loop cannot be entered: it must call start() of its strategy once, or use server_fn"
+_MINIMA = (
+    "min_available_nodes",
+    "min_train_nodes",
+    "min_evaluate_nodes",
+    "min_available_clients",
+    "min_fit_clients",
+    "min_evaluate_clients",
+)
 
 
 class AppError(ConfigurationError):
@@ -68,6 +84,8 @@ class Session:
     ----------
     stock, plugin : Strategy or None
         The app's strategy and its replacement, once the loop has started.
+    server : PackedStrategy or None
+        The part of the plugin that sends and receives.
     rounds, dimension : int
         The rounds that the app asks for, and the size of its model.
     """
@@ -76,26 +94,43 @@ class Session:
         self.app, self.scenario, self.workspace = app, scenario, workspace(app)
         self.stock: Any = None
         self.plugin: Any = None
+        self.server: Any = None
         self.rounds = self.dimension = 0
+        self._running = False
+        self._trained: list[Mapping[str, Any]] = []
         self._options, self._mods = strategy_options, client_mods(scenario)
         self._inside = ExitStack()
         self._metrics: dict[str, float | None] = {}
         self._cpu_mark = 0.0
 
     def on_round(self, record: RoundRecord, calls: Sequence[Call]) -> None:
-        """Take a round, 0 included. Its metrics are named ``server.NAME`` and ``nodes.NAME``."""
+        """Take a round, 0 included. Its metrics are named ``server.NAME``, ``nodes.NAME`` and ``train.NAME``."""
 
     def on_message(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
         """Pass a message to a node, as the outermost mod."""
         if self.stock is None and is_training(message):
-            raise Stop from ConfigurationError(_OWN_LOOP)
-        return call_next(message, context)
+            masked = any("secagg" in name for name in message.content)
+            raise Stop from ConfigurationError(SECAGG_REFUSED if masked else _OWN_LOOP)
+        reply = call_next(message, context)
+        if is_training(message) and reply.has_content():
+            records: list[Mapping[str, Any]] = [
+                *reply.content.metric_records.values(),
+                reply.content.config_records.get(OTHER_METRICS, {}),
+            ]
+            self._trained.append({name: value for record in records for name, value in record.items()})
+        return reply
+
+    @property
+    def weight_key(self) -> str:
+        """The metric in which a node counts its examples."""
+        core = layers_of(self.stock)[-1]
+        return "num_examples" if isinstance(core, OldApiStrategy) else getattr(core, "weighted_by_key", "num-examples")
 
     def run(self) -> None:
         """Run the app to its end, or until `Stop`."""
         with (
             self.workspace.fresh(),
-            patch.object(Strategy, "start", lambda *args, **options: self._start(*args, **options)),
+            patch.object(Strategy, "__getattribute__", lambda strategy, name: self._attribute(strategy, name), create=True),
             patch.object(OldServer, "fit", lambda *args, **options: self._fit(*args, **options)),
             self._inside,
         ):
@@ -119,6 +154,9 @@ class Session:
         if frames:
             where += f" at {Path(frames[-1].filename).relative_to(folder)}:{frames[-1].lineno}"
         text = printable(" ".join(str(error).replace(str(folder), self.app.path).split()), 400)
+        if isinstance(error, MissingNodeConfig):
+            example = f"--node-config '{error.args[0]}=\"...{{partition-id}}...\"'"
+            return AppError(f"the app reads {text} from its node config{where}: give {example}, or one for each node")
         if isinstance(error, ModuleNotFoundError):
             return AppError(f"the app lacks a dependency{where}: {text}; install it beside robustcomp")
         by_itself = self.scenario.strategy.name == UNCHANGED and not self.scenario.byzantine
@@ -131,7 +169,7 @@ class Session:
             config["seed"] = app_seed + scenario.seed
         seed_globals(scenario.seed, "import")
         server_app, client_app = map(pkgutil.resolve_name, (manifest.server, manifest.client))
-        self._nodes = MeteredApp(client_app, [self.on_message, *self._mods], scenario.seed)
+        self._nodes = MeteredApp(client_app, [self.on_message, *self._mods], scenario.seed, self.app.config_of)
         seed_globals(scenario.seed, "model")  # again, since libraries draw numbers on their first import only
         with InProcessGrid(self._nodes, scenario.nodes, run_config=config) as self.grid:
             run_server_app(server_app, self.grid)
@@ -140,18 +178,18 @@ class Session:
         """Return the strategy to run in place of the app's."""
         if self.stock is not None:
             raise ConfigurationError(_OWN_LOOP)
-        if type(stock).__module__.startswith("flwr_robustcomp."):
-            raise ConfigurationError("the app uses flwr_robustcomp already: give the version with a stock strategy")
         check_stock(stock)
-        needed = max(value for name, value in vars(stock).items() if name.startswith("min_"))
+        needed = max(getattr(layers_of(stock)[-1], name, 0) for name in _MINIMA)
         require(self.scenario.nodes >= needed, "nodes", self.scenario.nodes, f"at least the {needed} that the app waits for")
         require(rounds >= 1, "the app's number of rounds", rounds, "at least 1")
         self.stock, self.rounds = stock, rounds
         if self.scenario.strategy.name == UNCHANGED:
             return stock
         self.plugin = configured_strategy(stock, self.grid.run_config, **self._options)
+        inner = self.plugin.strategy if isinstance(self.plugin, OldStrategy) else self.plugin
+        self.server = inner.defence if isinstance(inner, Facade) else inner
         if "seed" not in self.scenario.strategy.params:
-            self.plugin.draw_from(self.scenario.seed)
+            self.server.draw_from(self.scenario.seed)
         return self.plugin
 
     def _adversary(self, grid: Grid) -> ColludingGrid | None:
@@ -160,32 +198,36 @@ class Session:
             return None
         knowledge = {}
         if self.plugin is not None:
-            fraction, least = self.plugin.fraction_train, self.plugin.min_train_nodes
-            knowledge = knowledge_of(self.plugin, max(int(fraction * scenario.nodes), least))
-        return ColludingGrid(grid, collusion, adversary=scenario.adversary, seed=scenario.seed, **knowledge)
+            fraction, least = self.server.fraction_train, self.server.min_train_nodes
+            knowledge = knowledge_of(self.server, max(int(fraction * scenario.nodes), least))
+        return ColludingGrid(
+            grid, collusion, adversary=scenario.adversary, seed=scenario.seed, reply=self.app.reply, **knowledge
+        )
 
-    def _note(self, source: str, metrics: Mapping[str, Any] | None) -> None:
-        for name, value in (metrics or {}).items():
+    def _note(self, source: str, metrics: object) -> None:
+        for name, value in metrics.items() if isinstance(metrics, Mapping) else ():
             number = value.item() if getattr(value, "shape", None) == () else value
             if isinstance(number, numbers.Real) and not name.startswith("robustcomp"):
                 self._metrics[f"{source}.{name}"] = float(number) if math.isfinite(number) else None
 
-    def _off_the_clock(self, function: Callable[..., Any], *args: Any) -> Any:
+    def _off_the_clock(self, function: Callable[..., Any], *args: Any, **options: Any) -> Any:
         """Call the app's central evaluation, which is no cost of the strategy."""
         began = time.process_time()
-        result = function(*args)
+        result = function(*args, **options)
         self._cpu_mark += time.process_time() - began
         return result
 
     def _end_round(self, server_round: int) -> None:
         calls, self._nodes.calls = self._nodes.calls, []
+        self._note("train", mean_metrics(self._trained, self.weight_key))
+        self._trained.clear()
         record: RoundRecord = {"round": server_round, **self._metrics}
         self._metrics.clear()
         if server_round:
             server_cpu = time.process_time() - self._cpu_mark - sum(call.cpu for call in calls)
             record["kept"] = sum(call.kind == "train" and call.error is None for call in calls)
-            if self.plugin is not None and self.plugin.reports:
-                record |= simulated_record(self.plugin.reports[-1], self.grid.partition_of, self.scenario.byzantine_partitions)
+            if self.server is not None and self.server.reports:
+                record |= simulated_record(self.server.reports[-1], self.grid.partition_of, self.scenario.byzantine_partitions)
             record |= usage(calls, server_cpu)
         self._inside.close()  # the listener gets its own working directory and terminal back
         try:
@@ -197,35 +239,62 @@ class Session:
         seed_globals(self.scenario.seed, "sample", round_=server_round)
         self._nodes.round, self._cpu_mark = server_round + 1, time.process_time()
 
-    def _start(self, stock: Strategy, /, *args: Any, **options: Any) -> Result:
-        """Stand in for `Strategy.start`."""
-        bound = inspect.signature(_START).bind(stock, *args, **options)
-        bound.apply_defaults()
-        arguments = dict(bound.arguments)
-        strategy = self._replace(arguments.pop("self"), arguments["num_rounds"])
-        evaluate_fn, aggregate = arguments["evaluate_fn"], strategy.aggregate_evaluate
+    @property
+    def _is_peer(self) -> bool:
+        return self.scenario.strategy.name == UNCHANGED and self.scenario.strategy.params == PEER
 
-        def aggregate_evaluate(*args: Any) -> Any:
-            self._note("nodes", metrics := aggregate(*args))
-            return metrics
+    def _attribute(self, strategy: Strategy, name: str) -> Any:
+        """Look up an attribute of any strategy. The app's call of ``start`` comes here, whichever class defines that."""
+        value = object.__getattribute__(strategy, name)
+        return functools.partial(self._start, strategy, value) if name == "start" and not self._running else value
 
-        def evaluate(server_round: int, arrays: ArrayRecord) -> MetricRecord | None:
+    def _start(self, stock: Strategy, start: Callable[..., Result], /, *args: Any, **options: Any) -> Result:
+        """Stand in for the strategy's ``start``. A round ends when the next one is configured."""
+        self._running, named = True, start_arguments(start, args, options)
+        strategy = self._replace(stock, _rounds_of(start, named))
+        configure, aggregate, sum_up = strategy.configure_train, strategy.aggregate_train, strategy.aggregate_evaluate
+        evaluate_fn, begun = named.get("evaluate_fn"), 0
+
+        def configure_train(server_round: int, arrays: ArrayRecord, *args: Any, **options: Any) -> Any:
+            nonlocal begun
+            if begun == self.rounds:
+                raise Stop from ConfigurationError(f"the app must train once in each of its {self.rounds} rounds, got more")
             self.dimension = sum(math.prod(array.shape) for array in arrays.values())
-            metrics = self._off_the_clock(evaluate_fn, server_round, arrays) if evaluate_fn else None
-            self._note("server", metrics)
-            self._end_round(server_round)
+            self._end_round(begun)
+            begun += 1
+            return configure(server_round, arrays, *args, **options)
+
+        def aggregate_train(server_round: int, replies: Iterable[Message], *args: Any, **options: Any) -> Any:
+            return aggregate(server_round, with_trimmed_mean(list(replies)), *args, **options)
+
+        def aggregate_evaluate(*args: Any, **options: Any) -> Any:
+            self._note("nodes", metrics := sum_up(*args, **options))
             return metrics
 
-        strategy.aggregate_evaluate = aggregate_evaluate
-        arguments |= {"grid": self._adversary(arguments["grid"]) or arguments["grid"], "evaluate_fn": evaluate}
-        with patch.object(Strategy, "start", _START):
-            result: Result = strategy.start(**arguments)
+        def evaluate(*args: Any, **options: Any) -> Any:
+            self._note("server", metrics := self._off_the_clock(cast("Any", evaluate_fn), *args, **options))
+            return metrics
+
+        strategy.configure_train, strategy.aggregate_evaluate = configure_train, aggregate_evaluate
+        if self._is_peer:
+            strategy.aggregate_train = aggregate_train
+        for name, value in named.items():
+            if isinstance(value, Grid):
+                named[name] = self._adversary(value) or value
+            elif name == "evaluate_fn" and value is not None:
+                named[name] = evaluate
+        result: Result = strategy.start(*[*named.values()][: len(args)], **{name: named[name] for name in options})
+        if not begun:
+            raise ConfigurationError(f"{type(stock).__name__}.start must build its requests with configure_train")
+        self._end_round(begun)
+        self._running = False
         return result
 
     def _fit(self, server: Any, num_rounds: int, timeout: float | None) -> Any:
         """Stand in for `Server.fit` of the old API."""
         strategy = server.strategy = self._replace(server.strategy, num_rounds)
         server.set_max_workers(1)
+        server.client_manager().partition_of = self.grid.partition_of  # so that the plugin waits for no further nodes
         central, federated, aggregate = strategy.evaluate, server.evaluate_round, strategy.aggregate_fit
 
         def evaluate(server_round: int, parameters: Any) -> Any:
@@ -244,9 +313,10 @@ class Session:
 
         def aggregate_fit(server_round: int, results: list[Any], failures: list[Any]) -> Any:
             results.sort(key=lambda result: result[0].node_id)  # Flower collects them in a set
-            if adversary and self.plugin is None:
+            if self.plugin is None and (adversary or self._is_peer):
                 replies = [_as_message(proxy.node_id, result.parameters) for proxy, result in results]
-                for (_, result), reply in zip(results, collude(server_round, replies), strict=True):
+                replies = collude(server_round, replies) if adversary else replies
+                for (_, result), reply in zip(results, with_trimmed_mean(replies) if self._is_peer else replies, strict=True):
                     result.parameters = parameters_of(wire.from_arrays(reply.content.array_records["arrays"]).values())
             return aggregate(server_round, results, failures)
 
@@ -264,10 +334,19 @@ class Session:
 
         adversary: Any = self._adversary(self.grid)
         if adversary and self.plugin is not None:
-            aggregate_train = strategy.strategy.aggregate_train
-            strategy.strategy.aggregate_train = lambda number, replies: aggregate_train(number, collude(number, replies))
+            aggregate_train = self.server.aggregate_train
+            self.server.aggregate_train = lambda number, replies: aggregate_train(number, collude(number, replies))
         strategy.evaluate, server.evaluate_round, strategy.aggregate_fit = evaluate, evaluate_round, aggregate_fit
         return _FIT(server, num_rounds, timeout)
+
+
+def _rounds_of(start: Callable[..., Any], named: Mapping[str, Any]) -> int:
+    """Return the number of rounds among the arguments of a ``start``, or their defaults."""
+    defaults = {name: parameter.default for name, parameter in inspect.signature(start).parameters.items()}
+    counts = {name: value for name, value in (defaults | dict(named)).items() if "rounds" in name and type(value) is int}
+    if "num_rounds" not in counts and len(counts) != 1:
+        raise ConfigurationError("the app must pass num_rounds to start(), so that the trial knows its length")
+    return counts.get("num_rounds", next(iter(counts.values())))
 
 
 def _as_message(node: int, parameters: Any) -> Message:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import statistics
 import time
@@ -10,7 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from flwr.app import Context, Message
+import numpy as np
+from flwr.app import ArrayRecord, Context, Message, RecordDict
 from flwr.clientapp.typing import ClientAppCallable
 
 from flwr_robustcomp._internal.user_files import user_path
@@ -20,7 +22,7 @@ from flwr_robustcomp.flower import OldApiStrategy, private_copy
 from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.simulations.apps.folder import digest, read_manifest
 from flwr_robustcomp.simulations.apps.metric import choose_metric
-from flwr_robustcomp.simulations.apps.nodes import Call, by_kind
+from flwr_robustcomp.simulations.apps.nodes import Call, MissingNodeConfig, by_kind
 from flwr_robustcomp.simulations.apps.session import AppError, Session, Stop
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED, FlowerApp
@@ -46,6 +48,8 @@ class Survey:
         The size that each node reports, by node id.
     sources : sequence of Path
         The files that it imports, relative to its folder.
+    differences : bool
+        Whether its replies look like updates, and not like weights.
     """
 
     strategy: str
@@ -58,6 +62,7 @@ class Survey:
     examples: Mapping[int, int]
     sources: Sequence[Path]
     round_seconds: float
+    differences: bool = False
 
 
 def resolve(base: Mapping[str, Any], suite_file: Path | None = None) -> dict[str, Any]:
@@ -71,7 +76,9 @@ def resolve(base: Mapping[str, Any], suite_file: Path | None = None) -> dict[str
     folder = ((suite_file.parent if suite_file else Path()) / user_path(app.path)).resolve()
     read_manifest(folder, app.run_config)  # before anything reads a folder that is no app
     app = app.model_copy(update={"path": str(folder), "digest": digest(folder, suite_file and suite_file.resolve())})
-    facts = survey(app, fields["nodes"])
+    count, nodes = len(app.node_config), fields["nodes"]
+    require(count in (0, 1, nodes), "the number of node configs", count, f"1, or one for each of the {nodes} nodes (--nodes)")
+    facts = survey(app, nodes)
     rounds = fields.setdefault("rounds", facts.rounds)
     require(rounds == facts.rounds, "rounds", rounds, f"the app's {facts.rounds}: change them in app.run_config")
     return fields | {"app": app.model_dump() | choose_metric(facts.metrics, app.metric) | {"dimension": facts.dimension}}
@@ -79,7 +86,7 @@ def resolve(base: Mapping[str, Any], suite_file: Path | None = None) -> dict[str
 
 def survey(app: FlowerApp, nodes: int, seed: int = 0) -> Survey:
     """Survey an app, once in a process; `ConfigurationError` if it cannot be compared."""
-    return _survey(app.model_dump_json(include={"path", "digest", "run_config"}), nodes, seed)
+    return _survey(app.model_dump_json(include={"path", "digest", "run_config", "node_config"}), nodes, seed)
 
 
 @functools.lru_cache(maxsize=64)
@@ -88,12 +95,14 @@ def _survey(app_json: str, nodes: int, seed: int) -> Survey:
     probe = _Probe(app, Scenario.parse({"app": app, "nodes": nodes, "seed": seed, "strategy": UNCHANGED}))
     probe.run()
     if probe.result is None:
-        raise ConfigurationError("the app reports no metric: it needs an evaluate_fn on the server, or evaluation on the nodes")
+        raise ConfigurationError(
+            "the app reports no metric: it needs an evaluate_fn, evaluation on the nodes, or a training loss"
+        )
     return probe.result
 
 
 class _Probe(Session):
-    """Stops after the first round by which the app has reported a metric."""
+    """Stops after the first round by which the app has evaluated, or at the end if it only has metrics of training."""
 
     def __init__(self, app: FlowerApp, scenario: Scenario) -> None:
         super().__init__(app, scenario)
@@ -101,29 +110,33 @@ class _Probe(Session):
         self._reported: dict[str, float | None] = {}
         self._examples: dict[int, int] = {}
         self._round_began = time.monotonic()
+        self._differences: bool | None = None
 
     def on_message(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
         if is_training(message):
             self._request = private_copy(message.content)
         reply = super().on_message(message, context, call_next)
         if is_training(message) and reply.has_content():
+            if self._differences is None:
+                self._differences = _looks_like_update(self._request, reply.content)
             for metrics in reply.content.metric_records.values():
-                if isinstance(size := metrics.get(getattr(self.stock, "weighted_by_key", "num_examples")), int | float):
+                if isinstance(size := metrics.get(self.weight_key), int | float):
                     self._examples[context.node_id] = round(size)
         return reply
 
     def on_round(self, record: RoundRecord, calls: Sequence[Call]) -> None:
         server_seconds = time.monotonic() - self._round_began - sum(call.wall for call in calls)
         self._round_began = time.monotonic()
-        self._reported |= {key: value for key, value in record.items() if key.startswith(("server.", "nodes."))}
+        self._reported |= {key: value for key, value in record.items() if key.startswith(("server.", "nodes.", "train."))}
+        evaluated = any(not key.startswith("train.") for key in self._reported)
         for call in sorted(calls, key=lambda call: call.partition):  # Flower tolerates an app without @app.evaluate
-            if call.error is not None and (call.kind == "train" or not self._reported):
+            if call.error is not None and (call.kind == "train" or not self._reported or _lacks_config(call)):
                 failure = self.failure(call.error, f" to {call.kind} on node {call.partition} of {self.scenario.nodes}")
                 working = [other.partition for other in calls if other.kind == call.kind and other.error is None]
-                if working and max(working) < call.partition:
+                if working and not _lacks_config(call) and max(working) < call.partition:
                     raise AppError(f"{failure}; lower nodes work, so try --nodes {max(working) + 1}")
                 raise failure
-        if not record["round"] or not self._reported:
+        if not record["round"] or not self._reported or not (evaluated or record["round"] == self.rounds):
             return
         require(record["kept"] > 0, "the number of nodes that the app trains", 0, "at least 1")
         with self.workspace.entered():
@@ -142,5 +155,20 @@ class _Probe(Session):
             examples=self._examples,
             sources=sorted(path for path in set(self.workspace.modules().values()) if path.suffix == ".py"),
             round_seconds=node_seconds + server_seconds,
+            differences=bool(self._differences),
         )
         raise Stop
+
+
+def _looks_like_update(request: RecordDict, reply: RecordDict) -> bool:
+    """Whether a reply keeps next to nothing of the model that it was trained from."""
+    with contextlib.suppress(TypeError, ValueError):  # other arrays than the model's, or none that NumPy reads
+        model, sent = (next(iter(content.array_records.values()), ArrayRecord()) for content in (request, reply))
+        pairs = zip(model.to_numpy_ndarrays(), sent.to_numpy_ndarrays(), strict=True)
+        kept, whole = np.sum([(np.vdot(w, x), np.vdot(w, w)) for w, x in pairs], axis=0)
+        return bool(abs(kept) < whole / 4)
+    return False
+
+
+def _lacks_config(call: Call) -> bool:
+    return isinstance(call.error, MissingNodeConfig)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterable, Mapping
 
 from flwr.app import Message, RecordDict
@@ -37,14 +38,16 @@ class InProcessGrid(LocalGrid):
         super().__init__(num_nodes, run_config)
         self._shard = NodeShard(client_app, range(num_nodes), num_nodes, self.run.run_id, self.run_config)
         self._replies: dict[str, Message] = {}
+        self._turn = threading.RLock()  # the old API's server sends from a thread for each node
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
         """Run the nodes on their messages; return the messages' ids."""
         delivered = list(messages)
-        for message in delivered:
-            envelope(message, self._next_message_id())
-        if delivered:
-            self._replies.update({r.metadata.reply_to_message_id: r for r in self._shard.handle_all(delivered)})
+        with self._turn:
+            for message in delivered:
+                envelope(message, self._next_message_id())
+            if delivered:
+                self._replies.update({r.metadata.reply_to_message_id: r for r in self._shard.handle_all(delivered)})
         return [message.metadata.message_id for message in delivered]
 
     def _pull(self, wanted: list[str] | None) -> list[Message]:

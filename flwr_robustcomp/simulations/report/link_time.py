@@ -1,7 +1,7 @@
 """The time that compression saves on a link of a given speed.
 
 Every node has its own link, equally fast both ways, and nodes work in parallel. Training, and Flower's fixed cost per
-message, are the same with and without the plugin, and cancel.
+message, are the same with and without the plugin, and cancel. Flower moves a message as objects, each with its own request.
 """
 
 from __future__ import annotations
@@ -13,12 +13,18 @@ from dataclasses import dataclass
 
 from flwr_robustcomp.records.record import RoundRecord
 
-__all__ = ["Saving", "cpu_seconds", "saving", "total"]
+__all__ = ["LATENCY", "Saving", "cpu_seconds", "saving", "total"]
+
+LATENCY = 0.05
+"""Seconds each way."""
+
+_REQUEST = (2 * LATENCY + 0.01) / 2
+"""Seconds for each object: a round trip and the SuperLink's work, with two requests at a time."""
 
 
 @dataclass(frozen=True)
 class Saving:
-    """Over a whole run: fewer bits on a node's link, for more seconds of processing.
+    """Over a whole run: fewer bits on a node's link, for more seconds of processing, less those of the saved requests.
 
     Examples
     --------
@@ -47,7 +53,8 @@ def saving(stock: Sequence[RoundRecord], plugin: Sequence[RoundRecord], import_s
     fewer_bytes = total(stock, "link_bytes") - total(plugin, "link_bytes")
     rounds = sum("seconds" in record for record in plugin)
     added = rounds * (cpu_seconds(plugin) - cpu_seconds(stock)) + import_seconds * total(plugin, "exchanges")
-    return Saving(8 * fewer_bytes / 1e6, added)
+    fewer_objects = total(stock, "link_objects") - total(plugin, "link_objects")
+    return Saving(8 * fewer_bytes / 1e6, added - _REQUEST * fewer_objects)
 
 
 def cpu_seconds(records: Sequence[RoundRecord], parts: Sequence[str] = ("node", "server")) -> float:

@@ -55,7 +55,8 @@ class Run:
     def is_dense_average(self) -> bool:
         """Whether it is FedAvg without compression, or an unchanged app, which everything else is held against."""
         scenario = self.cell.scenario
-        return scenario.strategy.name in ("fed-avg", UNCHANGED) and scenario.compressor.name == "identity"
+        plain = scenario.strategy.name == "fed-avg" or (scenario.strategy.name == UNCHANGED and not scenario.strategy.params)
+        return plain and scenario.compressor.name == "identity"
 
 
 @dataclass(frozen=True)

@@ -4,14 +4,20 @@ from __future__ import annotations
 
 from typing import Any, Literal
 
-from pydantic import BaseModel, ConfigDict, Field, model_validator
+from pydantic import BaseModel, ConfigDict, Field, SerializerFunctionWrapHandler, model_serializer, model_validator
 
 from flwr_robustcomp.component import flatten
 
-__all__ = ["UNCHANGED", "FlowerApp"]
+__all__ = ["DESCRIBING", "PEER", "UNCHANGED", "FlowerApp"]
 
 UNCHANGED = "app"
 """The strategy name that stands for the app as it is: its own strategy, without the plugin."""
+
+PEER = {"rule": "fed-trimmed-avg"}
+"""The only parameters that it takes: Flower's FedTrimmedAvg then combines the replies."""
+
+DESCRIBING = ("robustcomp.reply", "robustcomp.uncompressed", "robustcomp.key", "robustcomp.partial")
+"""The settings that describe an app's replies, and so hold for every recipe."""
 
 
 class FlowerApp(BaseModel):
@@ -22,7 +28,10 @@ class FlowerApp(BaseModel):
     path : str
         The folder with the app's ``pyproject.toml``.
     run_config : dict
-        Overrides, as for ``flwr run --run-config``.
+        Overrides, as for ``flwr run --run-config``, and any of `DESCRIBING`.
+    node_config : list of dict
+        As for a SuperNode's ``--node-config``: one for each node, or one for all. ``{partition-id}`` in a value stands for
+        the node's number.
     metric : str
         The evaluation metric to compare; chosen by its name if empty.
     digest, label, better, dimension
@@ -34,6 +43,7 @@ class FlowerApp(BaseModel):
 
     path: str
     run_config: dict[str, str | int | float | bool] = Field(default_factory=dict)
+    node_config: list[dict[str, str | int | float | bool]] = Field(default_factory=list)
     metric: str = ""
     digest: str = ""
     label: str = ""
@@ -46,3 +56,21 @@ class FlowerApp(BaseModel):
         if isinstance(value, dict) and isinstance(value.get("run_config"), dict):
             return {**value, "run_config": flatten(value["run_config"])}
         return {"path": value} if isinstance(value, str) else value
+
+    @model_serializer(mode="wrap")
+    def _without_empty_node_config(self, serialise: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        """Leave it out, so that the runs in earlier records keep their keys."""
+        return {name: value for name, value in serialise(self).items() if name != "node_config" or value}
+
+    @property
+    def reply(self) -> Literal["weights", "update"]:
+        """What its nodes reply with."""
+        return "update" if self.run_config.get("robustcomp.reply") == "update" else "weights"
+
+    def config_of(self, partition: int) -> dict[str, str | int | float | bool]:
+        """Return the node config of one node."""
+        config = self.node_config[partition % len(self.node_config)] if self.node_config else {}
+        return {
+            key: value.replace("{partition-id}", str(partition)) if isinstance(value, str) else value
+            for key, value in config.items()
+        }

@@ -43,7 +43,7 @@ from flwr_robustcomp.simulations.attacks import ATTACKS, Collusion
 from flwr_robustcomp.simulations.attacks.accomplice import Accomplice
 from flwr_robustcomp.simulations.attacks.size_claim import SizeClaim
 from flwr_robustcomp.simulations.problems import PROBLEMS, Problem, RootedProblem, StampedProblem
-from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED, FlowerApp
+from flwr_robustcomp.simulations.scenario.flower_app import PEER, UNCHANGED, FlowerApp
 from flwr_robustcomp.simulations.scenario.scenario import RunConfig, Scenario
 from flwr_robustcomp.strategies import CompressedStrategy, Decompressed, RobustCompressed, TrustedRoot
 from flwr_robustcomp.strategies.flower.builtin import NEED_CLIENTS
@@ -309,7 +309,7 @@ def byzantine_partitions(scenario: Scenario) -> frozenset[int]:
 def client_mods(scenario: Scenario) -> list[Mod]:
     """Return the mods of every node, outermost first; the order is the threat model."""
     if scenario.app:
-        return _around([] if scenario.strategy.name == UNCHANGED else [configured_mod], scenario, "weights")
+        return _around([] if scenario.strategy.name == UNCHANGED else [configured_mod], scenario, scenario.app.reply)
     reply = make_problem(scenario).reply
     compression = CompressionMod(
         make_packing(scenario),
@@ -406,7 +406,8 @@ def _check_app(scenario: Scenario, app: FlowerApp) -> None:
     on_labels = scenario.byzantine and issubclass(_attack_type(scenario.attack), LabelAttack)
     require(not on_labels, "attack", scenario.attack.name, "one on updates for an app, whose labels are out of reach")
     if scenario.strategy.name == UNCHANGED:
-        require(not scenario.strategy.params, "strategy", scenario.strategy.params, f"{UNCHANGED!r} without parameters")
+        params = scenario.strategy.params
+        require(params in ({}, PEER), "strategy", params, f"{UNCHANGED!r} without parameters, or with {PEER}")
         compressor = scenario.compressor.name
         plain = compressor == "identity" or "compressor" not in scenario.model_fields_set
         require(plain, "compressor", compressor, f"left out with the strategy {UNCHANGED!r}, which runs without the plugin")

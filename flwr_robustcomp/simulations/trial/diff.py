@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import ast
 import difflib
-import json
 import re
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+
+import tomlkit
+from tomlkit.items import InlineTable, Table
 
 from flwr_robustcomp.component import flatten
 from flwr_robustcomp.errors import ConfigurationError
@@ -48,8 +50,7 @@ def app_diff(folder: Path, sources: Sequence[Path], settings: Mapping[str, Any],
     for name, place in ((_MOD, "makes its ClientApp"), (_STRATEGY, "starts its strategy")):
         if not any(name in text for text in after.values()):
             raise ConfigurationError(f"the place where the app {place} was not found")
-    configured = _add_keys(before[manifest], "tool.flwr.app.config", settings)
-    after[manifest] = _add_dependency(configured, requirement) if requirement else configured
+    after[manifest] = _edit_manifest(before[manifest], settings, requirement)
     return "".join(_unified(path.as_posix(), before[path], after[path]) for path in before)
 
 
@@ -74,10 +75,11 @@ def _edit_source(text: str, settings: Mapping[str, Any]) -> str:
         keywords = {keyword.arg: keyword.value for keyword in call.keywords}
         if callee == "ClientApp":
             insertions += _add_mod(call, keywords.get("mods", call.args[1] if len(call.args) > 1 else None))
-        elif callee in ("ServerAppComponents", "ServerApp", "Server") and "strategy" in keywords:
+        elif callee.endswith(("ServerAppComponents", "ServerApp", "Server")) and _is_given(keywords.get("strategy")):
             insertions += _around(keywords["strategy"], f"{_STRATEGY}(", f", {run_config})")
         elif callee == "start" and isinstance(call.func, ast.Attribute):
-            if keywords.keys() & {"grid", "initial_arrays", None} or len(call.args) > 1:
+            inherited = re.fullmatch(r"super\(.*\)|self(\.\w+)*|Fed\w+|Strategy", ast.unparse(call.func.value))
+            if not inherited and (keywords.keys() & {"grid", "initial_arrays", None} or len(call.args) > 1):
                 insertions += _around(call.func.value, f"{_STRATEGY}(", f", {run_config})")
     if not insertions:
         return text
@@ -90,6 +92,10 @@ def _edit_source(text: str, settings: Mapping[str, Any]) -> str:
     for line, offset, added in sorted(insertions, reverse=True):
         lines[line - 1] = lines[line - 1][:offset] + added.encode() + lines[line - 1][offset:]
     return text.removesuffix(source) + b"".join(lines).decode()
+
+
+def _is_given(argument: ast.expr | None) -> bool:
+    return argument is not None and not isinstance(argument, ast.Constant)
 
 
 def _calls(node: ast.AST, run_config: str) -> Iterator[tuple[ast.Call, str]]:
@@ -119,36 +125,41 @@ def _add_mod(call: ast.Call, mods: ast.expr | None) -> list[_Insertion]:
     return [(call.end_lineno or 0, (call.end_col_offset or 0) - 1, f"mods=[{_MOD}]")]
 
 
-def _add_dependency(text: str, requirement: str) -> str:
-    entry, dependencies = json.dumps(requirement), _keys(text).get("project.dependencies")
-    if dependencies is None:
-        text = _add_keys(text, "project", {"dependencies": [requirement]})
-    elif not any(re.match(r"flwr[-_]robustcomp", dependency) for dependency in dependencies):
-        lists = re.finditer(r"dependencies\s*=\s*\[(?:[ \t]*#[^\r\n]*)?(\s*)", text)
-        edits = [f"{text[: match.end()]}{entry},{match[1] or ' '}{text[match.end() :]}" for match in lists]
-        text = _verified(text, edits, {"project.dependencies": [requirement, *dependencies]})
-    if "@" in requirement and "hatchling" in text and "allow-direct-references" not in text:
-        text = _add_keys(text, "tool.hatch.metadata", {"allow-direct-references": True})
-    return text
+def _edit_manifest(text: str, settings: Mapping[str, Any], requirement: str | None) -> str:
+    """Add the settings and the dependency. tomlkit keeps comments and layout."""
+    source = text.removeprefix("\ufeff")
+    document: Any = tomlkit.parse(source.replace("\r\n", "\n"))
+    changes: dict[tuple[str, ...], Any] = {("tool", "flwr", "app", "config", key): value for key, value in settings.items()}
+    dependencies = document.get("project", {}).get("dependencies")
+    if requirement and not any(re.match(r"flwr[-_]robustcomp", dependency) for dependency in dependencies or ()):
+        changes["project", "dependencies"] = [*(dependencies or ()), requirement]
+    builders = document.get("build-system", {}).get("requires", ())
+    if "@" in (requirement or "") and any(builder.startswith("hatchling") for builder in builders):
+        changes["tool", "hatch", "metadata", "allow-direct-references"] = True
+    for path, value in changes.items():
+        if path == ("project", "dependencies") and dependencies is not None:
+            dependencies.append(requirement)
+        else:
+            _set_key(document, path, value)
+    edited, expected = tomlkit.dumps(document), {".".join(path): value for path, value in changes.items()}
+    with suppress(tomllib.TOMLDecodeError):
+        if flatten(tomllib.loads(edited)) == flatten(tomllib.loads(source)) | expected:
+            return text.removesuffix(source) + edited.replace("\n", _newline(source))
+    raise ConfigurationError(f"{', '.join(expected)} cannot be added to pyproject.toml")
 
 
-def _keys(text: str) -> dict[str, Any]:
-    return flatten(tomllib.loads(text.removeprefix("\ufeff")))
-
-
-def _add_keys(text: str, table: str, values: Mapping[str, Any]) -> str:
-    newline = _newline(text)
-    lines = "".join(f"{newline}{key} = {json.dumps(value)}" for key, value in values.items())
-    headers = re.finditer(rf"\[\s*{re.escape(table)}\s*\][^\r\n]*", text)
-    edits = [text[: match.end()] + lines + text[match.end() :] for match in headers]
-    edits.append(f"{text}{newline}[{table}]{lines}{newline}")
-    return _verified(text, edits, {f"{table}.{key}": value for key, value in values.items()})
-
-
-def _verified(text: str, edits: Sequence[str], changes: Mapping[str, Any]) -> str:
-    """Return the first edit of a TOML text that makes exactly these changes."""
-    for edit in edits:
-        with suppress(tomllib.TOMLDecodeError):
-            if _keys(edit) == {**_keys(text), **changes}:
-                return edit
-    raise ConfigurationError(f"{', '.join(changes)} cannot be added to pyproject.toml")
+def _set_key(table: Any, path: Sequence[str], value: Any) -> None:
+    """Set a key, and make the tables that it lacks. The last name may have dots."""
+    name, *rest = path
+    if rest and name in table:
+        _set_key(table[name], rest, value)
+    elif rest:
+        child = tomlkit.inline_table() if isinstance(table, InlineTable) else tomlkit.table(is_super_table=len(rest) > 1)
+        _set_key(child, rest, value)
+        table[name] = child.add(tomlkit.nl()) if isinstance(child, Table) and len(rest) == 1 else child
+    elif "." not in name:
+        table[name] = value
+    elif isinstance(table, Table):
+        table.append(tomlkit.key(name.split(".")), value)  # as the manual writes it
+    else:
+        _set_key(table, name.split("."), value)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -13,15 +14,21 @@ from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.simulations.apps.folder import read_manifest, workspace
 from flwr_robustcomp.simulations.apps.survey import Survey, resolve, survey
 from flwr_robustcomp.simulations.report.trial import Notes
-from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED, FlowerApp
+from flwr_robustcomp.simulations.scenario.flower_app import DESCRIBING, PEER, UNCHANGED, FlowerApp
 from flwr_robustcomp.simulations.scenario.setup import app_settings
 from flwr_robustcomp.simulations.scenario.suite import Suite
 from flwr_robustcomp.simulations.trial.diff import app_diff
 
 __all__ = ["Trial", "plan"]
 
-_ATTACKS = [{"name": "scaling", "factor": -4.0}, {"name": "sign-flip"}, {"name": "little-is-enough", "z": 1.5}]
-"""A long update that passes the length screen, one of honest length, and a collusion (few nodes have a default z of 0)."""
+_ATTACKS = [{"name": "scaling", "factor": -4.0}, {"name": "gradient-ascent", "per": "array"}, {"name": "hidden-ascent"}]
+"""A long update that passes the length screen, one of honest length, and one that also copies the honest inner products."""
+
+_EVEN = 1.25
+"""The largest ratio between two sizes for which a roster is not worth trying."""
+
+_DEFAULTS = {"robustcomp.compressor": "arraywise", "robustcomp.strategy.name": "robust-compressed"}
+"""A diff leaves these out."""
 
 _UNEQUAL = (
     'Your nodes differ in size. `flwr run` has no fixed node ids for a roster, so the diff sets weighting = "examples", '
@@ -39,20 +46,35 @@ print("\\nimport_seconds", time.process_time() - began)
 
 @dataclass(frozen=True)
 class Trial:
-    """An app, what its first round showed, and the suite to run."""
+    """An app, what its first round showed, and the suite of all recipes on the first seed."""
 
     app: FlowerApp
     facts: Survey
     suite: Suite
+    seeds: int
+
+    def repeats(self, recipes: Collection[str], attack: str) -> Suite:
+        """Return the suite of the app itself and of some recipes on the other seeds, without attack and under one."""
+        own, *others = self.suite.strategies
+        return self.suite.model_copy(
+            update={
+                "title": "Further seeds",
+                "strategies": [own, *(recipe for recipe in others if recipe.label in recipes)],
+                "attacks": [component for component in self.suite.attacks if component.name == attack],
+                "seeds": list(range(1, self.seeds)),
+            }
+        )
 
     def notes(self, requirement: str | None) -> Notes:
         """Make the diff of every recipe, and time the plugin's import."""
-        notes, sizes = Notes(import_seconds=_import_seconds(self.app)), self.facts.examples.values()
+        notes = Notes(import_seconds=_import_seconds(self.app))
         for recipe, scenario in {cell.group.strategy: cell.scenario for cell in self.suite.cells()}.items():
             if not (settings := app_settings(scenario)):
                 continue
-            if scenario.strategy.params.get("roster") and max(sizes, default=0) - min(sizes, default=0) > 1:
+            if scenario.strategy.params.get("roster"):
                 settings["robustcomp.strategy.weighting"], notes.caveats[recipe] = "examples", _UNEQUAL
+            settings = {key: value for key, value in settings.items() if _DEFAULTS.get(key) != value}
+            settings |= {key: value for key, value in self.app.run_config.items() if key in DESCRIBING}
             try:
                 notes.diffs[recipe] = app_diff(Path(self.app.path), self.facts.sources, settings, requirement)
             except ConfigurationError as error:
@@ -77,24 +99,26 @@ def plan(app: dict[str, Any], nodes: int, seeds: int) -> Trial:
         "compressors": ["arraywise"],
         "attacks": _ATTACKS,
         "byzantine": [0, max(1, nodes // 5)],
-        "seeds": list(range(seeds)),
     }
-    return Trial(resolved, facts, Suite.parse(suite))
+    return Trial(resolved, facts, Suite.parse(suite), seeds)
 
 
 def _recipes(facts: Survey) -> list[dict[str, Any]]:
-    default = {"name": "robust-compressed", "downlink": "auto"}
-    sparse = {**default, "roster": True, "compressor": {"name": "top-k", "ratio": 0.025, "values": "eden"}}
+    default, sizes = {"name": "robust-compressed", "downlink": "auto"}, facts.examples.values()
+    sparse = {**default, "compressor": {"name": "top-k", "ratio": 0.025, "values": "eden"}}
     if facts.sampled >= 5:  # as Krum needs; it also works where honest updates are nearly orthogonal
         sparse["filters"] = "multi-krum"
     # NormThreshold has no server optimiser; the filter "norm" is the same rule.
     threshold = {"name": "robust-compressed", "filters": "norm"} if facts.has_optimiser else {"name": "norm-threshold"}
+    unequal = max(sizes, default=0) > _EVEN * min(sizes, default=0)
     return [
         {"label": f"your {facts.strategy}", "name": UNCHANGED},
         {"label": "default", **default},
-        {"label": "roster", **default, "roster": True},
+        *([{"label": "roster", **default, "roster": True}] if unequal else []),
+        {"label": "uncompressed", "name": "robust-compressed", "compressor": "identity"},
         {"label": "sparse", **sparse},
         {"label": "norm-threshold", **threshold, "trim": 0.2, "compressor": "l1-sign"},
+        {"label": "FedTrimmedAvg", "name": UNCHANGED, **PEER},
     ]
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import math
 import operator
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 import numpy as np
@@ -268,6 +268,8 @@ class Outcome:
         The new values of the arrays that travel uncompressed; by default medians of what the nodes sent.
     filtered : mapping of int to Verdict
         Why updates were dropped or clipped, by node id.
+    terms : callable, optional
+        Where ``step`` is a sum of clipped updates, returns these by node id, each of shape (d,) and times its weight.
 
     Examples
     --------
@@ -289,6 +291,7 @@ class Outcome:
     spread: VectorSpread | None = None
     buffers: Mapping[str, Tensor] | None = None
     filtered: Mapping[int, Verdict] = field(default_factory=dict)
+    terms: Callable[[], Mapping[int, Tensor]] | None = None
 
 
 class SkippedRound(Exception):

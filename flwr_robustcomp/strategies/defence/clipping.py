@@ -23,13 +23,25 @@ from flwr_robustcomp.strategies.core.filtering import split_filters
 from flwr_robustcomp.strategies.defence.stages import LengthScreen
 from flwr_robustcomp.strategies.defence.survivors import Cause, Survivors
 
-__all__ = ["CLIPPING", "ArrayClipping", "Clipped", "CoordinateClipping", "clipped_sum", "silenced_arrays", "without_clipping"]
+__all__ = [
+    "CLIPPING",
+    "ArrayClipping",
+    "Clipped",
+    "CoordinateClipping",
+    "clipped_sum",
+    "clipped_terms",
+    "silenced_arrays",
+    "without_clipping",
+]
 
 _REPORTED = 0.5
 """Clipping touches most honest updates a little. It gets a verdict where it leaves less than this of an array."""
 
 _SHORTEST = 0.85
 """Where honest updates cancel, their mean is no measure for the length of a step."""
+
+_SMALL = 1 << 14
+"""The most entries of an array that is shortened by itself."""
 
 
 @dataclass(frozen=True)
@@ -147,27 +159,42 @@ class Clipped:
     causes: dict[int, Cause]
 
 
-def clipped_sum(survivors: Survivors) -> Clipped:
-    """Return the mean of the survivors under the clipping that the stages chose."""
+def clipped_terms(survivors: Survivors) -> dict[int, Tensor]:
+    """Return the terms of `clipped_sum` as dense vectors, shape (d,), by node id."""
+    round_, kept = survivors.round_, np.flatnonzero(survivors.weights).tolist()
+    terms = torch.zeros(len(kept), round_.layout.dim, dtype=round_.layout.working_dtype)
+    clipped_sum(survivors, terms)
+    return {round_.nodes[i]: term for i, term in zip(kept, terms, strict=True)}
+
+
+def clipped_sum(survivors: Survivors, terms: Tensor | None = None) -> Clipped:
+    """Return the mean of the survivors under the clipping that the stages chose; write its terms over the zeros given."""
     round_, kept = survivors.round_, np.flatnonzero(survivors.weights)
     norms, weights, judged = round_.array_norms(), survivors.weights[kept], _as_judged(survivors)[kept]
     by_array = np.ones_like(norms) if survivors.array_factors is None else survivors.array_factors
-    by_coordinate = np.ones_like(norms)
+    by_coordinate, small = np.ones_like(norms), dict[int, float]()
     total = torch.from_numpy(np.zeros(round_.layout.dim, f"f{round_.layout.working_dtype.itemsize}"))
     for index, (span, arrays) in enumerate(zip(round_.spans, round_.arrays_by_span, strict=True)):
         packed = PackedArrays(
             span.compressor, [round_.updates[i].payloads[index] for i in kept.tolist()], round_.layout.shapes[arrays]
         )
         out, factors = total[span.start : span.stop], by_array[kept, arrays]
+        rows = None if terms is None else terms[:, span.start : span.stop]
         if (clipping := survivors.coordinate_clipping) is None:
             packed.add(out, weights[:, None] * factors)
+            for i, row in enumerate(() if rows is None else rows):
+                replace(packed, payloads=packed.payloads[i : i + 1]).add(row, weights[i] * factors[i : i + 1])
         else:
             spared = _spared(survivors)[kept]
             by_coordinate[kept, arrays] = packed.write_clipped(
-                out, judged[:, None] * factors, weights / judged, spared, clipping
+                out, judged[:, None] * factors, weights / judged, spared, clipping, rows
             )
+            places = [place for place, shape in enumerate(packed.shapes) if math.prod(shape) <= _SMALL]
+            products = packed.products_with_sum(judged[:, None] * factors, weights / judged, places)
+            for place, (with_sum, squares) in zip(places, products, strict=True):
+                small[(arrays.start or 0) + place] = _plain_length(with_sum, squares, weights / judged, clipping.trim)
     if survivors.coordinate_clipping is not None:
-        total *= _shortening(survivors, vector_norm(total, 2), survivors.coordinate_clipping.trim)
+        _shorten(total, terms, survivors, survivors.coordinate_clipping.trim, small)
     left, causes = by_array * by_coordinate, {}
     for i in kept[left[kept].min(axis=1) < _REPORTED].tolist():
         worst = int(left[i].argmin())
@@ -177,19 +204,37 @@ def clipped_sum(survivors: Survivors) -> Clipped:
     return Clipped(total, np.divide(after, before, out=np.ones_like(before), where=before > 0), causes)
 
 
-def _shortening(survivors: Survivors, length: float, trim: int) -> float:
-    """Return the factor that takes a sum with clipped coordinates back to the length of the plain mean.
+def _shorten(total: Tensor, terms: Tensor | None, survivors: Survivors, trim: int, small: dict[int, float]) -> None:
+    """Take a sum with clipped coordinates, and its terms, back to the length of the plain mean.
 
     Adam moves most weights by about its full rate, so clipping a minority's sign to zero lengthens their mean by a tenth.
-    BatchNorm's statistics then lag behind the weights. The ``trim`` updates that agree least count as agreeing like the next,
-    so attackers who cancel the mean shorten the step less, and never below `_SHORTEST`.
+    BatchNorm's statistics then lag behind the weights. Small arrays have no rounding noise to hide the signs, and grow more.
+    So each of these goes back to its own length, which ``small`` has by the array's place.
     """
     kept = np.flatnonzero(survivors.weights)
     weights, gram = (survivors.weights * survivors.updates.scales)[kept], cast("Vectors", survivors.vectors).gram
-    products = gram[np.ix_(kept, kept)] * weights
-    agreements = products.sum(axis=1) - products.diagonal()
+    gram = gram[np.ix_(kept, kept)]
+    plain = _plain_length((gram * weights).sum(axis=1), gram.diagonal(), weights, trim)
+    common = _shortening(plain, vector_norm(total, 2))
+    for array, slot in enumerate(survivors.round_.layout.compressed):
+        part = total[slot.start : slot.stop]
+        factor = _shortening(small[array], vector_norm(part, 2)) if array in small else common
+        part *= factor
+        if terms is not None:
+            terms[:, slot.start : slot.stop] *= factor
+
+
+def _plain_length(with_sum: Matrix, squares: Matrix, weights: Matrix, trim: int) -> float:
+    """Return the length of a weighted sum, given each vector's inner product with it and with itself.
+
+    The ``trim`` vectors that agree least count as agreeing like the next, so attackers who cancel the mean shorten it less.
+    """
+    agreements = with_sum - weights * squares
     lifts = np.maximum(np.sort(agreements)[trim] - agreements, 0)
-    plain = math.sqrt(max(0.0, float(weights @ (products.sum(axis=1) + 2 * lifts))))
+    return math.sqrt(max(0.0, float((weights * (with_sum + 2 * lifts)).sum())))
+
+
+def _shortening(plain: float, length: float) -> float:
     return max(plain / length, _SHORTEST) if plain < length else 1.0
 
 

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 from flwr.app import ArrayRecord, Message, RecordDict
 
@@ -27,7 +25,7 @@ from flwr_robustcomp.downlink.replica import Replica, change_to, exact_arrays, p
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.strategies.downlink.ring import Ring
 
-__all__ = ["Contents", "Sent", "Shot", "carries", "timeout_of", "with_model"]
+__all__ = ["Contents", "Sent", "Shot", "carries", "with_model"]
 
 
 @dataclass
@@ -78,12 +76,6 @@ def with_model(content: RecordDict, header: Header, arrays: ArrayRecord) -> Reco
     other = RecordDict({name: arrays if name == header.key else record for name, record in content.items()})
     other[HEADER] = header.record()
     return other
-
-
-def timeout_of(args: Sequence[Any], options: Mapping[str, Any]) -> float | None:
-    """Return the timeout among the arguments of Flower's ``start`` that follow the model: the second, after the rounds."""
-    seconds = options.get("timeout", args[1] if len(args) > 1 else 3600.0)
-    return float(seconds) if isinstance(seconds, int | float) else None
 
 
 class Shot:

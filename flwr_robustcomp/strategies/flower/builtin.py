@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
 import itertools
 import math
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, TypeVar, cast
 
 import numpy as np
 import torch
@@ -32,6 +33,7 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
+from flwr_robustcomp.flower import OldApiStrategy
 
 __all__ = [
     "FLOWER_STRATEGIES",
@@ -49,8 +51,11 @@ __all__ = [
     "core_of",
     "is_finite_state",
     "layers_of",
+    "start_arguments",
     "starts_itself",
 ]
+
+Layer = TypeVar("Layer", Strategy, OldApiStrategy)
 
 FLOWER_STRATEGIES: dict[str, type[FedAvg]] = {
     "bulyan": Bulyan,
@@ -210,13 +215,14 @@ def check_parameters(strategy: FedAvg) -> None:
 
 
 _DEEPEST = 16
+_START = tuple(inspect.signature(Strategy.start).parameters)[1:]
 
 
-def layers_of(strategy: Strategy) -> list[Strategy]:
+def layers_of(strategy: Layer) -> list[Layer]:
     """Return a strategy and those that it wraps, the outermost first; a wrapper is what has another under ``strategy``."""
     layers = [strategy]
-    while isinstance(inner := vars(layers[-1]).get("strategy"), Strategy) and len(layers) < _DEEPEST:
-        layers.append(inner)
+    while isinstance(inner := vars(layers[-1]).get("strategy"), Strategy | OldApiStrategy) and len(layers) < _DEEPEST:
+        layers.append(cast("Layer", inner))
     return layers
 
 
@@ -261,6 +267,15 @@ def check_inner(strategy: Strategy, *, packed: tuple[type, ...]) -> None:
     if isinstance(core, FedXgbBagging | FedXgbCyclic):
         raise ConfigurationError(f"strategy must average arrays, got {type(core).__name__}: {TREES_REFUSED}")
     check_parameters(core)
+
+
+def start_arguments(start: Callable[..., Any], args: Sequence[Any], options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the arguments of a call to a bound ``start`` by name, in order. Those in a ``*args`` get Flower's names."""
+    parameters = inspect.signature(start).parameters.values()
+    names = [parameter.name for parameter in parameters if parameter.kind < parameter.VAR_POSITIONAL]
+    names += [name for name in _START[len(names) :] if name not in (*names, *options)]
+    names += map(str, range(len(names), len(args)))
+    return {**dict(zip(names, args, strict=False)), **options}
 
 
 def starts_itself(strategy: Strategy) -> bool:

@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import functools
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import NoReturn
 
 import numpy as np
 import torch
-from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
+from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp import Grid
 from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp._internal.one_slot import OneSlot
+from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.estimates import ESTIMATE
 from flwr_robustcomp.flower import LOG, private_copy
 from flwr_robustcomp.packing.buffers import same_values
@@ -26,11 +29,16 @@ from flwr_robustcomp.strategies.replies.screening import RoundRequest
 
 __all__ = [
     "ask_readably",
+    "changed_arrays",
     "contents_as_sent",
     "dense_replies",
+    "for_numpy",
     "has_form_of",
     "in_model_dtypes",
     "local_models",
+    "mark_packed",
+    "model_key",
+    "reply_content",
     "warn_of_updates",
     "with_content",
 ]
@@ -52,7 +60,7 @@ def ask_readably(
     """
     if not any(array.dtype == "bfloat16" for array in arrays.values()):
         return list(configure(server_round, arrays, config, grid))
-    readable = wire.to_arrays(_for_numpy(wire.shared_tensors(arrays)))
+    readable = wire.to_arrays(for_numpy(wire.shared_tensors(arrays)))
     messages = list(configure(server_round, readable, config, grid))
     for message in messages:
         for name, record in message.content.items():
@@ -90,13 +98,20 @@ def dense_replies(
     reply : {"weights", "update"}
         With "update" the replies hold gamma Q(x) itself.
     """
-    keys = Counter(update.key for update in updates)
-    key = next((name for name, count in keys.items() if 2 * count > len(updates)), key)  # Flower needs one key for all
+    key = model_key(updates, key)
     models = local_models(updates, receiver.expected, step_size, clipped=clipped, changed=changed, reply=reply)
     return [
-        with_content(update.message, _content(update.message.content, key, wire.to_arrays(_for_numpy(model)), alone=clipped))
+        with_content(
+            update.message, reply_content(update.message.content, key, wire.to_arrays(for_numpy(model)), alone=clipped)
+        )
         for update, model in zip(updates, models, strict=True)
     ]
+
+
+def model_key(updates: Sequence[Update], default: str) -> str:
+    """Return the key under which most nodes sent the model. Flower needs one key for all."""
+    keys = Counter(update.key for update in updates)
+    return next((name for name, count in keys.items() if 2 * count > len(updates)), default)
 
 
 def contents_as_sent(updates: Sequence[Update], expected: RoundRequest) -> list[RecordDict]:
@@ -104,7 +119,7 @@ def contents_as_sent(updates: Sequence[Update], expected: RoundRequest) -> list[
     decompressed: OneSlot[dict[str, Tensor]] = OneSlot()
 
     def read(update: Update, name: str) -> Tensor:
-        return decompressed.get([update], None, lambda: _for_numpy(next(local_models([update], expected, 1.0))))[name]
+        return decompressed.get([update], None, lambda: for_numpy(next(local_models([update], expected, 1.0))))[name]
 
     contents = []
     for update in updates:
@@ -112,7 +127,7 @@ def contents_as_sent(updates: Sequence[Update], expected: RoundRequest) -> list[
         if ESTIMATE not in update.message.content:  # else the payload is a difference of updates, and gives no model
             for name, tensor in expected.of(update.node_id).model.items():
                 arrays[name] = wire.LazyArray(tensor, functools.partial(read, update, name))
-        content = _content(update.message.content, update.key, arrays, alone=False)
+        content = reply_content(update.message.content, update.key, arrays, alone=False)
         contents.append(RecordDict({name: record for name, record in content.items() if not name.startswith(RESERVED)}))
     return contents
 
@@ -137,11 +152,16 @@ def local_models(
         if clipped and all(torch.equal(model[slot.name], request.model[slot.name]) for slot in request.layout.compressed):
             model = request.layout.join(never_zero(w, step.zero_()), update.buffers)
         if changed is not None:
-            changed.update(name for name in model.keys() - changed if not _equal(model[name], request.model[name]))
+            changed.update(changed_arrays(model, request.model, changed))
         yield model
 
 
-def warn_of_updates(updates: Sequence[Update], expected: RoundRequest, wrapper: str) -> None:
+def changed_arrays(model: Mapping[str, Tensor], before: Mapping[str, Tensor], known: set[str]) -> set[str]:
+    """Return the arrays in which a node's model differs from the one that it was sent, apart from those ``known`` to."""
+    return {name for name in model.keys() - known if not _equal(model[name], before[name])}
+
+
+def warn_of_updates(updates: Sequence[Update], expected: RoundRequest, wrapper: str | None = None) -> None:
     """Warn if most clients seem to reply with updates where weights are expected.
 
     The mod then compresses x = w_t - update, which is about w_t, and the error is as large as the model. For trained weights
@@ -159,9 +179,26 @@ def warn_of_updates(updates: Sequence[Update], expected: RoundRequest, wrapper: 
     if 2 * np.count_nonzero(np.greater(products, threshold)) > len(updates):
         LOG.warning(
             "The replies look like updates, not weights. If your strategy reads them as updates, "
-            'set robustcomp.reply = "update" and pass reply="update" to %s',
-            wrapper,
+            'set robustcomp.reply = "update"%s',
+            f' and pass reply="update" to {wrapper}' if wrapper else "",
         )
+
+
+class _PackedArray(Array):
+    def numpy(self) -> NoReturn:
+        raise ConfigurationError(
+            "your aggregate_train reads arrays that are compressed: derive its class from FedAvg, and pass the strategy to "
+            "configured_strategy(...) or Decompressed(...)"
+        )
+
+
+def mark_packed(replies: Iterable[Message]) -> None:
+    """Have the packed arrays of unscreened replies say what to do, if a subclass tries to read them."""
+    for reply in replies:
+        with contextlib.suppress(Exception):  # foreign
+            for record in reply.content.array_records.values():
+                for array in filter(wire.is_packed, record.values()):
+                    array.__class__ = _PackedArray
 
 
 def _equal(first: Tensor, second: Tensor) -> bool:
@@ -208,7 +245,7 @@ def with_content(message: Message, content: RecordDict) -> Message:
     return other
 
 
-def _content(content: RecordDict, key: str, dense: ArrayRecord, *, alone: bool) -> RecordDict:
+def reply_content(content: RecordDict, key: str, dense: ArrayRecord, *, alone: bool) -> RecordDict:
     """Return a reply's content with dense arrays in the place of the packed ones.
 
     Parameters
@@ -237,6 +274,6 @@ def _content(content: RecordDict, key: str, dense: ArrayRecord, *, alone: bool) 
     return RecordDict({key: dense, **copied})
 
 
-def _for_numpy(tensors: dict[str, Tensor]) -> dict[str, Tensor]:
+def for_numpy(tensors: dict[str, Tensor]) -> dict[str, Tensor]:
     """Return tensors that Flower's strategies, which compute in numpy, can read: bfloat16 becomes float32."""
     return {name: t.float() if t.dtype == torch.bfloat16 else t for name, t in tensors.items()}

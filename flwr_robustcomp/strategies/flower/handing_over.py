@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any
 
 from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
@@ -85,20 +85,27 @@ def aggregate_metrics(
 
 
 def lenient(
-    core: FedAvg, medians: Callable[[], MetricRecord] | None = None, *, training: bool, abstentions: Sequence[RecordDict] = ()
+    core: Strategy,
+    medians: Callable[[], MetricRecord] | None = None,
+    *,
+    training: bool,
+    abstentions: Sequence[RecordDict] = (),
+    means: bool = False,
 ) -> AbstractContextManager[None]:
     """Let a FedAvg take replies that are not alike, for the time of a ``with`` block.
 
     Parameters
     ----------
-    core : FedAvg
-        Flower's, or a descendant.
+    core : Strategy
+        Flower's FedAvg, or a descendant. Any other is left alone.
     medians : callable, optional
         Returns what replaces Flower's mean of metrics; by default the medians over the replies that it was given.
     abstentions : sequence of RecordDict
         Replies that count zero examples: only the metric function sees them.
     training : bool
         Whether the replies are to training or to evaluation.
+    means : bool
+        Whether Flower's mean of metrics stays.
 
     Notes
     -----
@@ -107,6 +114,8 @@ def lenient(
     its place a reply loses what the mean of arrays would take for a model: all ArrayRecords but one.
     A metric function goes through `aggregate_metrics`. The medians replace Flower's mean of metrics.
     """
+    if not isinstance(core, FedAvg):
+        return nullcontext()
     name = "train_metrics_aggr_fn" if training else "evaluate_metrics_aggr_fn"
     theirs, check = getattr(core, name), core._check_and_log_replies
     as_sent: list[tuple[RecordDict, RecordDict]] = []  # (without further ArrayRecords, with them)
@@ -122,7 +131,7 @@ def lenient(
     def summed_up(contents: list[RecordDict], weight_key: str) -> MetricRecord:
         if theirs is FLOWERS_MEAN and medians is not None:
             return medians()
-        if theirs is FLOWERS_MEAN:
+        if theirs is FLOWERS_MEAN and not means:
             return median_metrics([content for _, content in as_sent] or contents, weight_key)  # of all, not Krum's choice
         whole = {id(reduced): content for reduced, content in as_sent}
         return aggregate_metrics(

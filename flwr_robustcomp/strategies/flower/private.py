@@ -6,6 +6,7 @@ import json
 import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 import torch
 from flwr.app import ConfigRecord, RecordDict
@@ -14,7 +15,6 @@ from flwr.serverapp.strategy import (
     DifferentialPrivacyClientSideFixedClipping,
     DifferentialPrivacyServerSideAdaptiveClipping,
     DifferentialPrivacyServerSideFixedClipping,
-    FedAvg,
     QFedAvg,
     Strategy,
 )
@@ -22,6 +22,7 @@ from torch import Tensor
 
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower.callers import callers
+from flwr_robustcomp.flower.old_strategies import OLD_PRIVATE
 from flwr_robustcomp.strategies.flower.builtin import layers_of
 from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.replies.screening import Screened
@@ -34,6 +35,7 @@ __all__ = [
     "check_model",
     "check_wrapped",
     "is_clipped",
+    "is_private",
     "leave_out",
     "never_zero",
     "private_state",
@@ -75,6 +77,11 @@ def check_wrapped(strategy: Strategy) -> None:
             )
 
 
+def is_private(strategy: Any) -> bool:
+    """Whether one of the layers is a wrapper for differential privacy, of either API."""
+    return any(isinstance(layer, (*PRIVATE, *OLD_PRIVATE)) for layer in layers_of(strategy))
+
+
 def is_clipped(strategy: Strategy) -> bool:
     """Whether one of the layers clips replies on the server."""
     return any(isinstance(layer, _CLIPS) for layer in layers_of(strategy))
@@ -112,7 +119,7 @@ def never_zero(w: Tensor, step: Tensor) -> Tensor:
     return moved
 
 
-def leave_out(screened: Screened, strategy: Strategy, core: FedAvg) -> None:
+def leave_out(screened: Screened, strategy: Strategy, weight_key: str) -> None:
     """Reject, in place, the accepted replies on whose metrics a strategy of Flower's would raise, or compute NaN.
 
     Notes
@@ -125,7 +132,7 @@ def leave_out(screened: Screened, strategy: Strategy, core: FedAvg) -> None:
     for update in accepted:
         why = _fault(update, layers)
         if why is None and weight is not None and update.weight != weight:
-            why = f"metric {core.weighted_by_key!r} must be {weight:g}, as of most clients: the accountant weights them equally"
+            why = f"metric {weight_key!r} must be {weight:g}, as of most clients: the accountant weights them equally"
         if why is not None:
             screened.accepted.remove(update)
             screened.rejected.append(Rejection(update.node_id, Reason.METRICS, why))

@@ -15,7 +15,7 @@ from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.flower.grids import PassingGrid
 from flwr_robustcomp.packing import RARELY_SAMPLED
 
-__all__ = ["Need", "SamplingView", "ask_enough", "mark_rare_sampling"]
+__all__ = ["Need", "SamplingView", "ask_enough", "gather_nodes", "mark_rare_sampling"]
 
 _RARE = 0.25
 """The largest share of sampled nodes at which a residual waits too long to be of use."""
@@ -76,6 +76,8 @@ _PAUSE = 0.5  # seconds
 _LOOKS, _BRIEF_LOOKS = 20, 4
 """How often to look for nodes that join before those that are there count as all: stock simulation registers them gradually."""
 
+_FEW = "the filters work better with more"
+
 _SEARCHED = 64
 """How many numbers of nodes are tried to find the least that is enough."""
 
@@ -109,12 +111,28 @@ def ask_enough(sample: Callable[[], Iterable[Message]], needs: Sequence[Need], g
         unmet = _unmet(needs, len(messages))
         if unmet is None:
             few = len(messages) < max(need.wanted for need in needs)
-            if few and _somebody_joins(grid, connected, "the filters work better with more", _BRIEF_LOOKS):
+            if few and _somebody_joins(grid, connected, _FEW, _BRIEF_LOOKS):
                 continue
             return messages
         need, why = unmet
         if not _somebody_joins(grid, connected, why, _LOOKS):
             raise ConfigurationError(_refusal(need, why, needs, len(messages), max(connected, len(messages)), sampling))
+
+
+def gather_nodes(need: Need, grid: Grid, sampling: FedAvg) -> None:
+    """Wait for nodes as `ask_enough` does, but sample none: a user's ``configure_train`` may count its calls."""
+    least = max(sampling.min_available_nodes, sampling.min_train_nodes)
+    if len(list(grid.get_node_ids())) < least:
+        LOG.info("Waiting for %d nodes to connect", least)
+    while sampling.fraction_train:
+        connected = len(list(grid.get_node_ids()))
+        sampled = max(int(connected * sampling.fraction_train), sampling.min_train_nodes)
+        unmet = _unmet([need], sampled)
+        why, looks = (unmet[1], _LOOKS) if unmet else (_FEW, _BRIEF_LOOKS)
+        if connected < least:
+            time.sleep(_PAUSE)
+        elif not ((unmet or sampled < need.wanted) and _somebody_joins(grid, connected, why, looks)):
+            return
 
 
 def _unmet(needs: Sequence[Need], nodes: int) -> tuple[Need, str] | None:

@@ -50,7 +50,7 @@ from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.strategies.server_step import check_step_size
 
-__all__ = ["DecompressedFit", "aggregated", "alike", "attributes_of", "restore"]
+__all__ = ["DecompressedFit", "aggregated", "alike", "as_sent", "attributes_of", "restore"]
 
 # Calling a strategy of the old API so that no client's metrics end the run.
 #
@@ -338,7 +338,7 @@ class DecompressedFit(OldApiStrategy):
         accepted = self._evaluation.screen(evaluations(self._asked["evaluate"], results, failures))
         metrics = {reply.node_id: reply.metrics for reply in accepted if isinstance(reply.metrics.get("loss"), int | float)}
         screened_results = [
-            (proxy, replace(result, metrics=_as_sent(result.metrics))) for proxy, result in results if node_of(proxy) in metrics
+            (proxy, replace(result, metrics=as_sent(result.metrics))) for proxy, result in results if node_of(proxy) in metrics
         ]
         screened_results = (
             screened_results if any(result.num_examples for _, result in screened_results) else []
@@ -358,7 +358,7 @@ class DecompressedFit(OldApiStrategy):
         for update, model in zip(updates, models, strict=True):
             proxy, result = by_node[update.node_id]
             parameters = parameters_of(model.values())
-            dense.append((proxy, replace(result, parameters=parameters, metrics=_as_sent(result.metrics))))
+            dense.append((proxy, replace(result, parameters=parameters, metrics=as_sent(result.metrics))))
         return dense
 
     def _in_model_dtypes(self, parameters: Parameters, changed: set[str]) -> dict[str, Tensor] | None:
@@ -371,6 +371,6 @@ class DecompressedFit(OldApiStrategy):
         return tensors if has_form_of(tensors, model) else None
 
 
-def _as_sent(metrics: dict[str, Scalar]) -> dict[str, Scalar]:
+def as_sent(metrics: dict[str, Scalar]) -> dict[str, Scalar]:
     """Return a client's metrics without those that the mod added."""
     return {name: value for name, value in metrics.items() if not name.startswith(RESERVED)}

@@ -27,6 +27,10 @@ both_apis = pytest.mark.parametrize("old", [False, True])
         "FedAdam(eta=0.3, beta_1=0.5,",
         "FedYogi(eta=0.3, beta_2=0.2,",
         "FedAdagrad(tau=0.1,",
+        "FedMedian(",
+        "FedTrimmedAvg(beta=0.4,",
+        "type('Mine', (FedAvg,), {})(",
+        "type('Mine', (FedYogi,), {})(eta=0.3,",
     ],
 )
 def test_without_compression_and_filters_the_plugin_is_the_stock_strategy(tmp_path, call, old):
@@ -34,6 +38,51 @@ def test_without_compression_and_filters_the_plugin_is_the_stock_strategy(tmp_pa
     stock, plugin = run(folder), run(folder, **LOSSLESS)
     assert losses(plugin) == pytest.approx(losses(stock), rel=1e-6)
     assert plugin[-1].get("nodes.total") == stock[-1].get("nodes.total")
+
+
+OWN_LOOP = """class Mine(FedAvg):
+    def start(self, grid, arrays, num_rounds, evaluate_fn):
+        for number in range(1, num_rounds + 1):
+            replies = grid.send_and_receive(self.configure_train(number, arrays, ConfigRecord(), grid))
+            arrays, _ = self.aggregate_train(number, replies)
+            replies = grid.send_and_receive(self.configure_evaluate(number, arrays, ConfigRecord(), grid))
+            self.aggregate_evaluate(number, replies)
+        return Result(arrays)
+
+app = ServerApp()"""
+
+
+def test_an_app_may_have_a_loop_of_its_own(tmp_path):
+    plain, folder = (
+        run(write_app(tmp_path / "plain")),
+        write_app(tmp_path, {"FedAvg()": "Mine()", "app = ServerApp()": OWN_LOOP}),
+    )
+    assert losses(run(folder)) == losses(plain)
+    assert losses(run(folder, **LOSSLESS)) == pytest.approx(losses(plain), rel=1e-6)
+
+
+@both_apis
+def test_the_peer_is_flowers_trimmed_mean(tmp_path, old):
+    peer = run(write_app(tmp_path, old=old), strategy={"name": "app", "rule": "fed-trimmed-avg"})
+    stock = run(write_app(tmp_path / "stock", {"FedAvg(": "FedTrimmedAvg("}, old=old))
+    assert losses(peer) == pytest.approx(losses(stock), rel=1e-9)
+
+
+@both_apis
+def test_a_training_loss_is_enough(tmp_path, old):
+    changes = {"FedAvg(": "FedAvg(fraction_evaluate=0.0,", "node, {}": 'node, {"loss": task.loss(weights)}'}
+    changes['{"num-examples": 10 + node})'] = '{"num-examples": 1, "loss": task.loss(arrays.to_numpy_ndarrays())})'
+    first, *_, last = (record["train.loss"] for record in run(write_app(tmp_path, changes, old=old), **DEFAULT)[1:])
+    assert last < first / 2
+
+
+def test_each_node_gets_its_config(tmp_path):
+    folder = write_app(tmp_path, {'context.node_config["partition-id"]': 'int(context.node_config["site"])'})
+    expected = losses(run(write_app(tmp_path / "plain")))
+    for configs in ([{"site": "{partition-id}"}], [{"site": site} for site in range(5)]):
+        assert losses(run(folder, app={"path": str(folder), "node_config": configs})) == expected
+    with pytest.raises(ConfigurationError, match="each of the 5 nodes"):
+        run(folder, app={"path": str(folder), "node_config": configs[:2]})
 
 
 def test_the_roster_knows_nodes_that_the_first_round_did_not_sample(tmp_path):
@@ -58,6 +107,7 @@ def test_a_run_follows_from_its_seed(tmp_path):
 def test_traffic_counts_evaluation(tmp_path):
     record, model = run(write_app(tmp_path))[1], 512 * 8 + 128
     assert (record["bytes"], record["bytes_sent"], record["link_bytes"]) == (5 * model, 10 * model, 3 * model)
+    assert record["link_objects"] == 3 * 2
 
 
 def test_data_may_lie_beside_the_app(tmp_path):
@@ -98,7 +148,13 @@ def test_an_app_may_evaluate_every_few_rounds(tmp_path):
         ({"task.np.save": "raise SystemExit"}, {}, "by itself.*server.py:12"),
         ({"FedAvg(": "FedAvg(fraction_evaluate=0.0"}, {}, "no metric"),
         ({"FedAvg(": "FedAvg(min_available_nodes=7"}, {}, "nodes.*7"),
-        ({"FedAvg()": "type('Mine', (FedAvg,), {})()"}, {}, "Mine"),
+        ({"FedAvg()": "type('Mine', (FedXgbBagging,), {})()"}, {}, "Mine.*trees"),
+        (
+            {"FedAvg()": "type('Mine', (FedAvg,), {'start': lambda *_, **__: 0})()", "context.run_config": "'3' or "},
+            {},
+            "num_rounds",
+        ),
+        ({'["partition-id"]': '["data-path"]'}, {}, "'data-path'.*client.py.*--node-config"),
         ({"FedAvg()": "grid.send_and_receive([Message(RecordDict(), 1000, 'train')])"}, {}, "loop"),
         ({"strategy = FedAvg()": "return"}, {}, "loop"),
         ({"serverapp =": "server ="}, {}, "serverapp"),
@@ -116,6 +172,7 @@ def test_faults_get_one_line(tmp_path, changes, fields, words):
 def test_choice_of_the_metric():
     reported = {"nodes.acc": 0.5, "server.acc": 50.0, "server.dice_loss": 1.0, "nodes.reward": 3.0}
     assert choose_metric(reported) == {"metric": "server.acc", "label": "server.acc", "better": "higher"}
+    assert choose_metric({"train.acc": 0.5, "nodes.loss": 1.0})["metric"] == "nodes.loss"
     assert choose_metric(reported, "nodes.acc")["label"] == "accuracy"
     assert choose_metric(reported, "dice_loss")["better"] == choose_metric(reported, "reward:min")["better"] == "lower"
     for wanted in ("", "reward", "absent"):

@@ -14,11 +14,12 @@ def test_a_trial_from_inside_the_app_leaves_it_untouched(tmp_path, monkeypatch, 
     monkeypatch.setattr("flwr_robustcomp.simulations.report.page.STILLS", 0)  # drawing them is the report's to test
     before = contents(folder)
     result = caller(folder, monkeypatch, capsys)(
-        "trial", ".", "--nodes", "5", "--seeds", "1", "--jobs", "1", "--run-config", "rounds=2"
+        "trial", ".", "--nodes", "5", "--seeds", "2", "--jobs", "1", "--run-config", "rounds=2"
     )
     assert result.returncode == 0, result.stderr
     assert contents(folder) == before
-    assert [len(curve) for curve in read_curves(out).values()] == [3] * 20
+    assert [len(curve) for curve in read_curves(out).values()] == [3] * (7 * 4 + 2 * 2)  # only the finalists repeat
+    assert "±" in result.stdout
     assert any(diff.read_text() in result.stdout for diff in out.glob("*.diff"))
     assert "training\n" not in result.stdout
     assert "configured_strategy" in (out / "report.html").read_text("utf-8")

@@ -24,7 +24,14 @@ REQUIREMENT = "flwr-robustcomp @ file:///plugin"
         ("sparse", False, {"ClientApp()": "é = ClientApp(mods=[lambda m, c, f: f(m, c)])", '["flwr"]': '[ # a\n "flwr"]'}),
         ("norm-threshold", False, {"FedAvg": "FedAdam", "context": "c", 'dependencies = ["flwr"]': ""}),
         ("norm-threshold", True, {}),
-        ("roster", True, {}),
+        ("roster", True, {"FedAvg(": "type('Mine', (FedAvg,), {})("}),
+        (
+            "uncompressed",
+            False,
+            {"[tool.flwr.app.config]\n": "[tool.flwr.app]\nconfig.", "FedAvg()": "type('M', (FedAvg,), {})()"},
+        ),
+        ("sparse", False, {"[tool.flwr.app.config]\nrounds = 3": "[tool.flwr.app]\nconfig = { rounds = 3 }"}),
+        ("sparse", False, {"rounds = 3\n": "rounds = 3\n\n[tool.flwr.app.config.model]\nsize = 1\n\n[tool.other]\na = 1\n"}),
     ],
 )
 def test_the_patched_app_gives_the_trials_result(tmp_path, monkeypatch, recipe, old, changes):

@@ -7,43 +7,68 @@ from flwr_robustcomp.simulations.report.section import Run, Section, Study
 from flwr_robustcomp.simulations.report.trial import verdict_of
 from flwr_robustcomp.simulations.scenario.suite import Suite
 
-STOCK = ([0.9, 0.9, 0.9], 0.1, 10**8)
+LEVEL = [0.9, 0.9, 0.9]
+STOCK = (LEVEL, 0.1, 10**8)
 
 
-def judge(folder, **recipes):
-    """A recipe is its accuracy by seed, its accuracy under attack, and its bytes."""
-    (folder / "app.json").write_text('{"import_seconds": 1}')
+def judge(folder, start=0.1, **recipes):
+    """A recipe is its accuracy by seed, its accuracy under attack, its bytes, and perhaps further metrics."""
+    (folder / "app.json").write_text('{"import_seconds": 1, "diffs": {"default": "+", "other": "+"}}')
     strategies = [{"name": name} for name in recipes]
-    suite = Suite(title="T", base={"app": "x", "rounds": 1}, strategies=strategies, byzantine=[0, 1], seeds=[0, 1, 2])
+    suite = Suite(title="T", base={"app": "x", "rounds": 2}, strategies=strategies, byzantine=[0, 1], seeds=[0, 1, 2])
     runs = []
     for cell in suite.cells():
-        clean, attacked, size = recipes[cell.group.strategy]
+        clean, attacked, size, *others = recipes[cell.group.strategy]
         accuracy = attacked if cell.group.byzantine else clean[cell.scenario.seed]
-        record = {"round": 1, "accuracy": accuracy, "bytes": size, "link_bytes": size, "exchanges": 1}
-        runs.append(Run(cell, [{"round": 0}, record], {}))
+        record = {"round": 2, "accuracy": accuracy, "bytes": size, "link_bytes": size, "exchanges": 1, **dict(*others)}
+        runs.append(Run(cell, [{"round": 0}, {"round": 1, "accuracy": start}, record], {}))
     return verdict_of(Study(folder, [Section("trial", "T", suite.cells(), runs, {}, "accuracy", "higher", 1, {})], []))
 
 
-def test_bytes_decide_only_among_accurate_and_robust_recipes(tmp_path):
-    level = [0.895] * 3
-    recipes = {"large": (level, 0.89, 900), "good": (level, 0.88, 90), "frail": (level, None, 9), "rough": ([0.8] * 3, 0.9, 1)}
-    assert judge(tmp_path, app=STOCK, **recipes).recipe == "good"
+@pytest.mark.parametrize(
+    ("default", "other", "chosen"),
+    [
+        ((LEVEL, 0.86, 900), ([0.905] * 3, 0.89, 9), "default"),
+        ((LEVEL, 0.5, 900), (LEVEL, 0.89, 9000), "other"),
+        ((LEVEL, None, 900), (LEVEL, 0.89, 9000), "other"),
+        ((LEVEL, 0.5, 900), ([0.8] * 3, 0.8, 9), "default"),
+        (([0.8] * 3, 0.8, 900), (LEVEL, 0.5, 9000), "other"),
+        ((LEVEL, 0.9, 900, {"server.f1": 0.0}), (LEVEL, 0.9, 9000, {"server.f1": 0.7}), "other"),
+    ],
+)
+def test_the_default_is_chosen_unless_another_is_clearly_better(tmp_path, default, other, chosen):
+    stock = (*STOCK, *other[3:])
+    assert judge(tmp_path, app=stock, default=default, other=other).recipe == chosen
 
 
 @pytest.mark.parametrize(
-    ("recipe", "words"),
+    ("stock", "recipe", "words", "advised"),
     [
-        (([0.9, 0.9, 0.9], 0.9, 10), "below 800 Mbit/s"),
-        (([0.9, 0.9, 0.9], 0.9, 10**8), "slower"),
-        (([0.9, 0.9, 0.9], 0.6, 10), "in part"),
-        (([0.8, 0.81, 0.8], 0.8, 10), "not pay"),
-        (([None, 0.9, 0.9], 0.8, 10), "not pay"),
-        (([0.8, 0.92, 0.89], 0.8, 10), "--seeds"),
-        (STOCK, "not pay"),
+        (STOCK, (LEVEL, 0.9, 10), "below 800 Mbit/s", True),
+        (STOCK, (LEVEL, 0.9, 10**8), "for its defence", True),
+        (STOCK, (LEVEL, 0.6, 10), "no attack that it withstands", True),
+        (STOCK, (LEVEL, 0.6, 10**8), "No clear gain", False),
+        (STOCK, STOCK, "No clear gain", False),
+        ((LEVEL, 0.9, 10**8), (LEVEL, 0.9, 10**8), "No clear gain", False),
+        ((LEVEL, 0.9, 10**8), (LEVEL, 0.3, 10), "does worse", False),
+        (STOCK, ([0.8, 0.81, 0.8], 0.8, 10), "loses in accuracy", False),
+        (STOCK, ([None, 0.9, 0.9], 0.8, 10), "loses in accuracy", False),
+        ((*STOCK, {"nodes.f1": 0.7}), ([0.896] * 3, 0.9, 10, {"nodes.f1": 0.0}), "loses in nodes.f1", False),
+        (STOCK, ([0.8, 0.92, 0.89], 0.8, 10), "--seeds", False),
+        (STOCK, ([0.8, 0.99, 0.92], 0.8, 10), "--seeds", False),
+        (([0.9, 0.1, 0.9], 0.1, 10**8), (LEVEL, 0.9, 10), "does not improve", False),
+        (([None, 0.9, 0.9], 0.1, 10**8), (LEVEL, 0.9, 10), "does not improve", False),
     ],
 )
-def test_conclusions(tmp_path, recipe, words):
-    assert words in judge(tmp_path, app=STOCK, plugin=recipe).headline
+def test_conclusions(tmp_path, stock, recipe, words, advised):
+    verdict = judge(tmp_path, app=stock, default=recipe)
+    assert words in verdict.headline
+    assert bool(verdict.diff) == advised
+
+
+def test_an_attack_that_does_no_harm_is_named(tmp_path):
+    assert "did not harm" in judge(tmp_path, app=(LEVEL, 0.89, 10**8), default=(LEVEL, 0.9, 10)).findings[1].words
+    assert "did not harm" not in judge(tmp_path, app=STOCK, default=(LEVEL, 0.9, 10)).findings[1].words
 
 
 def test_saved_time():
@@ -52,3 +77,5 @@ def test_saved_time():
     assert saving(stock, plugin, import_seconds=0.25).seconds(10) == 8 - 2
     warming_up = {**plugin[0], "seconds": {"node": 99}}
     assert saving(3 * stock, [warming_up, *plugin, *plugin], import_seconds=0.25).seconds(10) == 3 * 6
+    bundled = saving([{**stock[0], "link_objects": 210}], [{**plugin[0], "link_objects": 10}], import_seconds=0.25)
+    assert bundled.seconds(10) - 6 == pytest.approx(200 / 2 * 0.1, rel=0.15)  # a round trip for each pair of objects

@@ -2,8 +2,9 @@
 
 from flwr.app import ArrayRecord, ConfigRecord, Context, MetricRecord
 from flwr.serverapp import Grid, ServerApp
+from flwr.serverapp.strategy import FedAvg
 
-from flwr_robustcomp import Settings
+from flwr_robustcomp import configured_strategy
 from jax_app.task import arrays_of, initial_params, load_data, with_arrays
 from jax_app.task import test as test_fn
 
@@ -17,7 +18,7 @@ def main(grid: Grid, context: Context) -> None:
     nodes = config["min-nodes"]
     sampling = {"fraction_evaluate": config["fraction-evaluate"], "min_train_nodes": nodes, "min_available_nodes": nodes}
 
-    strategy = Settings.from_run_config(context.run_config).make_strategy(**sampling)
+    strategy = configured_strategy(FedAvg(**sampling), context.run_config)
     result = strategy.start(
         grid=grid,
         initial_arrays=ArrayRecord(arrays_of(initial_params(config["seed"]))),

@@ -3,8 +3,9 @@
 import torch
 from flwr.app import ArrayRecord, Context, MetricRecord
 from flwr.serverapp import Grid, ServerApp
+from flwr.serverapp.strategy import FedAvg
 
-from flwr_robustcomp import Settings
+from flwr_robustcomp import configured_strategy
 from lightning_app.task import LitNet, load_data, make_trainer
 
 app = ServerApp()
@@ -18,7 +19,7 @@ def main(grid: Grid, context: Context) -> None:
     nodes = config["min-nodes"]
     sampling = {"fraction_evaluate": config["fraction-evaluate"], "min_train_nodes": nodes, "min_available_nodes": nodes}
 
-    strategy = Settings.from_run_config(context.run_config).make_strategy(**sampling)
+    strategy = configured_strategy(FedAvg(**sampling), context.run_config)
     result = strategy.start(
         grid=grid,
         initial_arrays=ArrayRecord(LitNet().state_dict()),

@@ -2,9 +2,10 @@
 
 from flwr.app import ArrayRecord, ConfigRecord, Context, MetricRecord
 from flwr.serverapp import Grid, ServerApp
+from flwr.serverapp.strategy import FedAvg
 from peft import get_peft_model_state_dict, set_peft_model_state_dict
 
-from flwr_robustcomp import Settings
+from flwr_robustcomp import configured_strategy
 from peft_app.task import load_data, make_model
 from peft_app.task import test as test_fn
 
@@ -18,7 +19,7 @@ def main(grid: Grid, context: Context) -> None:
     nodes = config["min-nodes"]
     sampling = {"fraction_evaluate": config["fraction-evaluate"], "min_train_nodes": nodes, "min_available_nodes": nodes}
 
-    strategy = Settings.from_run_config(context.run_config).make_strategy(**sampling)
+    strategy = configured_strategy(FedAvg(**sampling), context.run_config)
     result = strategy.start(
         grid=grid,
         initial_arrays=ArrayRecord(get_peft_model_state_dict(make_model())),

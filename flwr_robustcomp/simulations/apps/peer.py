@@ -1,0 +1,30 @@
+"""Flower's FedTrimmedAvg inside any app, as the peer of the plugin's recipes."""
+
+from __future__ import annotations
+
+from flwr.app import Message, MetricRecord, RecordDict
+from flwr.serverapp.strategy import FedTrimmedAvg
+
+from flwr_robustcomp.flower import private_copy
+from flwr_robustcomp.strategies.flower.dense_replies import with_content
+
+__all__ = ["with_trimmed_mean"]
+
+
+def with_trimmed_mean(replies: list[Message]) -> list[Message]:
+    """Put the trimmed mean of the models into every reply, in place; the app's strategy then steps with it.
+
+    Flower rounds its fifth down. Here at least one value goes at each end, as the plugin rounds its trim up.
+    """
+    valid = [reply for reply in replies if reply.has_content() and reply.content.array_records]
+    keys = [next(iter(reply.content.array_records)) for reply in valid]
+    contents = [
+        RecordDict({"arrays": reply.content[key], "metrics": MetricRecord({"num-examples": 1})})
+        for reply, key in zip(valid, keys, strict=True)
+    ]
+    if len(valid) >= 3:
+        copies = [with_content(reply, private_copy(content)) for reply, content in zip(valid, contents, strict=True)]
+        mean, _ = FedTrimmedAvg(beta=max(0.2, 1.01 / len(valid))).aggregate_train(0, copies)
+        for reply, key in zip(valid, keys, strict=True):
+            reply.content.update(private_copy(RecordDict({key: mean})))  # type: ignore[dict-item]
+    return replies

@@ -1,0 +1,236 @@
+"""The runs of a trial, compared: which recipes keep the app's quality, and which attacks they withstand."""
+
+from __future__ import annotations
+
+import functools
+import math
+import statistics
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Literal
+
+from flwr_robustcomp.records.traffic import volume
+from flwr_robustcomp.simulations.apps.metric import better_of
+from flwr_robustcomp.simulations.report.estimate import Estimate
+from flwr_robustcomp.simulations.report.filtering import filtered
+from flwr_robustcomp.simulations.report.link_time import Saving, cpu_seconds, saving
+from flwr_robustcomp.simulations.report.section import Run, Section, Study
+from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED
+from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK
+
+__all__ = ["REPEATS", "SUITE", "Gap", "Metric", "Recipe", "Results", "results_of"]
+
+SUITE, REPEATS = "trial", "repeats"
+"""The names of the suite of all recipes, and of the one with further seeds."""
+
+
+@dataclass(frozen=True)
+class Metric:
+    """One of the app's metrics, with the scales that the unchanged app's runs give it.
+
+    Attributes
+    ----------
+    name, key : str
+        As the app calls it, and in the records.
+    sign : int
+        1 if higher is better, else -1.
+    share : bool
+        Whether it is a score in [0, 1], whose differences are points.
+    margin : float
+        The difference that counts as none.
+    progress : float
+        How much it improves in the app's worst run.
+    """
+
+    name: str
+    key: str
+    sign: int
+    share: bool
+    margin: float
+    progress: float
+
+    @property
+    def allowance(self) -> float:
+        """What an attack may cost: the attackers' data are lost in any case."""
+        return max(2 * self.margin, self.progress / 10, 1e-300)
+
+
+@dataclass(frozen=True)
+class Gap:
+    """A metric's final values under a recipe and in the unchanged app, on the same seeds."""
+
+    metric: Metric
+    ours: Estimate
+    theirs: Estimate
+
+    @property
+    def gains(self) -> list[float]:
+        """By seed; positive where the recipe is better."""
+        scores = [
+            [self.metric.sign * value if math.isfinite(value) else -math.inf for value in final.values]
+            for final in (self.ours, self.theirs)
+        ]
+        return [-math.inf if ours == -math.inf else ours - theirs for ours, theirs in zip(*scores, strict=True)]
+
+    @property
+    def mean(self) -> float:
+        """The mean gain; minus infinity if a run of the recipe diverged."""
+        return -math.inf if self.ours.diverged else statistics.fmean(self.gains)
+
+    @property
+    def finding(self) -> Literal["level", "worse", "unclear"]:
+        """Whether the recipe keeps the metric, is worse on every seed, or the seeds disagree."""
+        gains, margin = self.gains, self.metric.margin
+        if self.mean < -margin:
+            return "worse" if self.ours.diverged or max(gains) < 0 else "unclear"
+        return "unclear" if min(gains) < -3 * margin else "level"
+
+
+class Recipe:
+    """The runs of one row of the trial. Bytes, times and trimmed nodes are those of its runs without attack."""
+
+    def __init__(self, name: str, runs: Sequence[Run]) -> None:
+        self.name = name
+        self._runs = {(run.cell.group.attack, run.cell.scenario.seed): run for run in runs}
+        self.seeds = self.seeds_of(NO_ATTACK)
+        self.runs = [self._runs[NO_ATTACK, seed] for seed in self.seeds]
+        self.up = statistics.fmean(volume(run.records).up for run in self.runs)
+        self.down = statistics.fmean(volume(run.records).down or 0 for run in self.runs)
+        rounds = [record for run in self.runs for record in run.records]
+        self.trimmed = Counter(node for record in rounds for node in filtered(record))
+        self.updates = max(1, self.trimmed.total() + sum(record.get("kept") or 0 for record in rounds))
+
+    def seeds_of(self, attack: str) -> list[int]:
+        """Return the seeds that have finished under an attack."""
+        return sorted(seed for name, seed in self._runs if name == attack)
+
+    def final(self, metric: Metric, attack: str = NO_ATTACK, seeds: Sequence[int] | None = None) -> Estimate:
+        """Return a metric's last values."""
+        runs = [self._runs[attack, seed] for seed in self.seeds_of(attack) if seeds is None or seed in seeds]
+        return Estimate(metric.key, tuple(_curve(run, metric.key)[-1] for run in runs))
+
+    def cpu(self, *parts: str) -> float:
+        """Return the seconds of the median round."""
+        return cpu_seconds([record for run in self.runs for record in run.records], parts)
+
+    def saving(self, stock: Recipe, import_seconds: float) -> Saving:
+        """Return the median of its runs' savings."""
+        pairs = zip(stock.runs, self.runs, strict=False)
+        savings = [saving(before.records, after.records, import_seconds) for before, after in pairs]
+        return sorted(savings, key=lambda trade: trade.added_seconds)[(len(savings) - 1) // 2]
+
+
+class Results:
+    """The unchanged app (``stock``), the plugin's ``recipes`` with the default first, and the ``peers``."""
+
+    def __init__(self, section: Section, stock: Recipe, recipes: Sequence[Recipe], peers: Sequence[Recipe]) -> None:
+        self.stock, self.recipes, self.peers = stock, recipes, peers
+        self.scenario, self.byzantine = stock.runs[0].cell.scenario, section.settings[-1][0]
+        self.attacks = [attack for _, attack in section.settings[1:]]
+        chosen = self.scenario.app.metric if self.scenario.app and self.scenario.app.metric else section.metric
+        sources = ("train.",) if chosen.startswith("train.") else ("server.", "nodes.")
+        keys = {key for record in stock.runs[0].records for key in record if key.startswith(sources)} - {chosen}
+        self._unjudged = sorted(key for key in keys if better_of(key) is None)
+        others = [self._metric(key, key, better) for key in sorted(keys) if (better := better_of(key))]
+        self.metrics = [self._metric(chosen, section.metric, section.better, main=True)]
+        self.metrics += [metric for metric in others if not stock.final(metric).diverged]
+        reported = chosen if any(chosen in record for record in stock.runs[0].records) else section.metric
+        self.evaluations = sum(reported in record for record in stock.runs[0].records)
+
+    def _metric(self, name: str, key: str, better: str, *, main: bool = False) -> Metric:
+        curves, sign = [_curve(run, key) for run in self.stock.runs], 1 if better == "higher" else -1
+        share = sign > 0 and all(0 <= curve[-1] <= 1 for curve in curves)
+        firsts = [next(filter(math.isfinite, curve), math.nan) for curve in curves]
+        gains = [sign * (curve[-1] - first) for curve, first in zip(curves, firsts, strict=True)]
+        if not all(map(math.isfinite, gains)):
+            return Metric(name, key, sign, share, 0.0, 0.0)
+        size = abs(statistics.fmean(curve[-1] for curve in curves))
+        margins = (0.01, 0.02) if share else (0.02 * size, max(0.1 * size, 0.02 * min(gains)))
+        return Metric(name, key, sign, share, margins[not main], min(gains))
+
+    @functools.cached_property
+    def learns(self) -> bool:
+        """Whether every run of the unchanged app improves a score, or the chosen metric if there is no other."""
+        main, *others = self.metrics
+        telling = [main, *(metric for metric in others if metric.share)]
+        return not self.stock.final(main).diverged and any(metric.progress > metric.margin for metric in telling)
+
+    def gaps(self, recipe: Recipe, attack: str = NO_ATTACK) -> list[Gap]:
+        """Compare a recipe with the unchanged app that nobody attacks, in every metric."""
+        seeds = [seed for seed in recipe.seeds_of(attack) if seed in self.stock.seeds]
+        return [
+            Gap(metric, recipe.final(metric, attack, seeds), self.stock.final(metric, seeds=seeds)) for metric in self.metrics
+        ]
+
+    def unjudged(self, recipe: Recipe) -> list[str]:
+        """Return the metrics without a known direction that differ by more than a tenth."""
+        pairs = {key: [_curve(row.runs[0], key)[-1] for row in (recipe, self.stock)] for key in self._unjudged}
+        return [key for key, (ours, theirs) in pairs.items() if not math.isclose(ours, theirs, rel_tol=0.1)]
+
+    def damage(self, recipe: Recipe, attack: str) -> float:
+        """Return the largest loss in any metric, in allowances."""
+        return max(-gap.mean / gap.metric.allowance for gap in self.gaps(recipe, attack))
+
+    def holds(self, recipe: Recipe, attack: str) -> bool:
+        """Whether an attack leaves a recipe near the unchanged app that nobody attacks."""
+        return self.damage(recipe, attack) <= 1
+
+    def withstood(self, recipe: Recipe) -> list[str]:
+        """Return the attacks that harm the unchanged app, and under which a recipe holds."""
+        return [attack for attack in self.attacks if self.holds(recipe, attack) and not self.holds(self.stock, attack)]
+
+    def worst_attack(self, recipe: Recipe) -> str:
+        """Return the attack that costs a recipe most."""
+        return max(self.attacks, key=lambda attack: self.damage(recipe, attack))
+
+    def compared(self, recipe: Recipe, other: Recipe, attack: str) -> Literal["better", "level", "worse"]:
+        """Return how a recipe fares under an attack, beside another."""
+        ours, theirs = self.damage(recipe, attack), self.damage(other, attack)
+        return "better" if _is_clearly_less(ours, theirs) else "worse" if _is_clearly_less(theirs, ours) else "level"
+
+    def best(self, recipes: Sequence[Recipe]) -> Recipe:
+        """Return the first recipe, unless another keeps a quality that it loses, or clearly does better at its worst."""
+        default, *others = recipes
+        worst = {recipe.name: self.damage(recipe, self.worst_attack(recipe)) for recipe in recipes}
+        rivals = [recipe for recipe in others if all(gap.finding == "level" for gap in self.gaps(recipe))]
+        if all(gap.finding != "worse" for gap in self.gaps(default)):
+            rivals = [recipe for recipe in rivals if _is_clearly_less(worst[recipe.name], worst[default.name])]
+        safest = min((worst[recipe.name] for recipe in rivals), default=0.0)
+        return next((recipe for recipe in rivals if not _is_clearly_less(safest, worst[recipe.name])), default)
+
+
+def results_of(study: Study) -> Results | None:
+    """Read a folder's trial; None unless the app itself and at least one recipe have finished the first seed."""
+    sections = {section.name: section for section in study.sections}
+    section = sections.get(SUITE)
+    if section is None or len(section.settings) < 2 or section.settings[0][1] != NO_ATTACK:
+        return None
+    first = section.cells[0].scenario  # the repeats may be of an earlier version of the app
+    further = sections[REPEATS].runs if REPEATS in sections else ()
+    runs = [
+        *section.runs,
+        *(run for run in further if (run.cell.scenario.app, run.cell.scenario.nodes) == (first.app, first.nodes)),
+    ]
+    unfinished = {cell.group.strategy for cell in section.unfinished}
+    rows = [
+        Recipe(name, [run for run in runs if run.cell.group.strategy == name])
+        for name in section.strategies
+        if name not in unfinished
+    ]
+    plain = [row for row in rows if row.runs[0].cell.scenario.strategy.name == UNCHANGED]
+    recipes = [row for row in rows if row not in plain]
+    if not recipes or not plain or plain[0].runs[0].cell.scenario.strategy.params:
+        return None
+    return Results(section, plain[0], recipes, plain[1:])
+
+
+def _is_clearly_less(damage: float, other: float) -> bool:
+    """Whether the difference is an allowance, and a third of the larger damage."""
+    return max(damage, 0) < min(other - 1, other * 2 / 3)
+
+
+def _curve(run: Run, key: str) -> list[float]:
+    """Return a metric's values in the rounds that have it, NaN where it is not finite. An app may crash before its end."""
+    values = [record[key] for record in run.records if key in record]
+    return [float(value) if isinstance(value, int | float) else math.nan for value in values] or [math.nan]
