@@ -80,6 +80,7 @@ nav:  # docs/site/hooks.py makes index.md from the README, and copies the change
   - Build on it: [simulation.md, extending.md, architecture.md, wire-format.md]
   - Reference:
       - reference/command-line.md
+      - reference/strategies.md
       - API:
           - flwr_robustcomp: reference/api/flwr_robustcomp.md
           - clients: reference/api/clients.md

@@ -42,6 +42,7 @@ _COMMANDS = ("flower-superlink", "flwr-serverapp", "flower-supernode", "flower-s
 _COMPLETE = re.compile(rf"aggregate_train: (?:Received {NODES} results and 0 failures|kept \d+, trimmed \d+, rejected 0 )")
 
 _STOPWATCH = (
+    ("client_app.py", "@app.train()", "app.query()(lambda message, _: Message(RecordDict(), reply_to=message))\n@app.train()"),
     ("server_app.py", "import torch\n", "import torch\nfrom benchmarks.pretrained.stopwatch import timed_start\n"),
     ("server_app.py", "result = ", "result = timed_start("),
     ("server_app.py", ".start(", ', config["times"], '),
@@ -125,6 +126,8 @@ def show(run: dict[str, Any]) -> None:
     reported = f", {later['reported'] / 1e6:.2f} MB reported" if "reported" in later else ""
     megabytes = (later["down"] + later["up"]) / 1e6
     print(f"  a later round: {_overhead(later):.1f} s outside training and testing, {megabytes:.2f} MB on a socket{reported}")
+    if "empty" in later:
+        print(f"  an exchange of empty messages: {later['empty']:.1f} s")
     print("  processor seconds a round:", ", ".join(f"{name} {total[name] / len(rounds):.1f}" for name in _COMMANDS))
 
 

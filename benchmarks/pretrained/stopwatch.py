@@ -8,12 +8,15 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from flwr.app import ArrayRecord, MetricRecord
+from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import Result, Strategy
 
 
 def timed_start(strategy: Strategy, file: str, evaluate_fn: Callable[..., MetricRecord], **arguments: Any) -> Result:
-    """Start a strategy; write each round's end, accuracy, seconds of training and testing, and a node's reported bytes."""
+    """Start a strategy; write each round's end, accuracy, seconds of training and testing, and a node's reported bytes.
+
+    With the plugin, an exchange of empty messages is then timed for each round.
+    """
     rounds: list[dict[str, Any]] = []
 
     def evaluate(server_round: int, arrays: ArrayRecord) -> MetricRecord:
@@ -28,5 +31,13 @@ def timed_start(strategy: Strategy, file: str, evaluate_fn: Callable[..., Metric
         rounds[server_round]["training"] = round(metrics["train_seconds"], 2)
     for report in getattr(strategy, "reports", ()):
         rounds[report.round_]["reported"] = (report.bytes_sent + report.bytes_received) // len(report.norms)
+    if hasattr(strategy, "begin"):  # the floor: Flower's own cost, with the plugin's polling
+        grid = strategy.begin(arguments["grid"])
+        for record in rounds[1:]:
+            start = time.monotonic()
+            replies = grid.send_and_receive([Message(RecordDict(), node, "query") for node in grid.get_node_ids()])
+            if not all(reply.has_content() for reply in replies):
+                raise RuntimeError("a node did not answer the empty message")
+            record["empty"] = round(time.monotonic() - start, 2)
     Path(file).write_text(json.dumps(rounds), encoding="utf-8")
     return result

@@ -109,7 +109,7 @@ def _app(folder: Path) -> Path:
         [
             ("task.py", "nn.Linear(64, 256)", "nn.Linear(64, 4096)"),
             ("task.py", "nn.Linear(256, 10)", "nn.Linear(4096, 10)"),
-            ("server_app.py", "import Settings", "import Checkpointed, Settings"),
+            ("server_app.py", "import configured_strategy", "import Checkpointed, configured_strategy"),
             ("server_app.py", "    result = strategy.start(", _TAKING_DOWN.format(folder=str(folder))),
             ("server_app.py", "evaluate_fn=global_evaluate", "evaluate_fn=taking_down"),
         ],
