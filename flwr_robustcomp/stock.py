@@ -76,6 +76,7 @@ def configured_strategy(stock: Any, run_config: Mapping[str, Any], **options: An
     Examples
     --------
     >>> from flwr.serverapp.strategy import FedAvg
+    >>> from flwr_robustcomp import configured_strategy
     >>> class Saving(FedAvg):
     ...     folder = "models"
     >>> strategy = configured_strategy(Saving(fraction_train=0.5), {})

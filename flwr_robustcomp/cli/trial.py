@@ -111,7 +111,7 @@ def _repeat(trial: Trial, out: Path, run_seconds: float, jobs: int | None, ray_a
     repeated: set[str] = set()
     attack = None
     while trial.seeds > 1 and (results := results_of(read_study(out))) is not None and results.learns:
-        wanted = {results.recipes[0].name, results.best(results.recipes).name} - repeated
+        wanted = {results.recipes[0].name, results.best(hoping=True).name} - repeated
         if not wanted:
             return
         attack, runs = (

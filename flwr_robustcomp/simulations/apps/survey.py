@@ -44,6 +44,8 @@ class Survey:
         The class name of its strategy.
     sampled : int
         Nodes that train in a round.
+    first_sample : sequence of int
+        Their partition ids, in the surveyed round.
     examples : mapping of int to int
         The size that each node reports, by node id.
     sources : sequence of Path
@@ -63,6 +65,7 @@ class Survey:
     sources: Sequence[Path]
     round_seconds: float
     differences: bool = False
+    first_sample: Sequence[int] = ()
 
 
 def resolve(base: Mapping[str, Any], suite_file: Path | None = None) -> dict[str, Any]:
@@ -156,6 +159,7 @@ class _Probe(Session):
             sources=sorted(path for path in set(self.workspace.modules().values()) if path.suffix == ".py"),
             round_seconds=node_seconds + server_seconds,
             differences=bool(self._differences),
+            first_sample=sorted(call.partition for call in calls if call.kind == "train"),
         )
         raise Stop
 

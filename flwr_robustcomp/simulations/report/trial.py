@@ -57,7 +57,7 @@ def verdict_of(study: Study) -> Verdict | None:
     if (results := results_of(study)) is None:
         return None
     stock = results.stock
-    best = results.best([recipe for recipe in results.recipes if recipe.seeds == stock.seeds] or results.recipes)
+    best = results.best()
     trade, rounds = best.saving(stock, notes.import_seconds), results.scenario.rounds
     faster = trade.seconds(_SLOW_LINK) > _NOTICED * rounds
     findings = [_quality(results, best), _defence(results, best), _traffic(best, stock), _processor(best, stock, notes)]
@@ -83,7 +83,9 @@ def _refusal(results: Results, best: Recipe, faster: bool) -> str | None:
         return f"Keep {stock.name}: {name} does worse under {join(weaker)}."
     if not faster and not results.withstood(best):
         better = [attack for attack in results.attacks if results.compared(best, stock, attack) == "better"]
-        limits = f" It only limits the damage of {join(better)}." if better else ""
+        pairs = {attack: [_shown(row.final(results.metrics[0], attack)) for row in (best, stock)] for attack in better}
+        limited = [f"{attack} ({ours} against {theirs})" for attack, (ours, theirs) in pairs.items()]
+        limits = f" It does limit the damage of {join(limited)}." if better else ""
         return f"No clear gain: {name} saves no noticeable time, and withstands no attack that harms {stock.name}.{limits}"
     return None
 

@@ -189,11 +189,18 @@ class Results:
         ours, theirs = self.damage(recipe, attack), self.damage(other, attack)
         return "better" if _is_clearly_less(ours, theirs) else "worse" if _is_clearly_less(theirs, ours) else "level"
 
-    def best(self, recipes: Sequence[Recipe]) -> Recipe:
-        """Return the first recipe, unless another keeps a quality that it loses, or clearly does better at its worst."""
-        default, *others = recipes
-        worst = {recipe.name: self.damage(recipe, self.worst_attack(recipe)) for recipe in recipes}
-        rivals = [recipe for recipe in others if all(gap.finding == "level" for gap in self.gaps(recipe))]
+    def best(self, *, hoping: bool = False) -> Recipe:
+        """Return the default, unless another keeps a quality that it loses, or clearly does better at its worst.
+
+        A recipe that lacks seeds counts only if ``hoping``, and then its main metric is enough: one seed is noisy.
+        """
+        default, *others = self.recipes
+        worst = {recipe.name: self.damage(recipe, self.worst_attack(recipe)) for recipe in self.recipes}
+        rivals = []
+        for recipe in others:
+            complete, gaps = recipe.seeds == self.stock.seeds, self.gaps(recipe)
+            if (complete or hoping) and all(gap.finding == "level" for gap in (gaps if complete else gaps[:1])):
+                rivals.append(recipe)
         if all(gap.finding != "worse" for gap in self.gaps(default)):
             rivals = [recipe for recipe in rivals if _is_clearly_less(worst[recipe.name], worst[default.name])]
         safest = min((worst[recipe.name] for recipe in rivals), default=0.0)

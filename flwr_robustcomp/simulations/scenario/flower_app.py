@@ -62,6 +62,10 @@ class FlowerApp(BaseModel):
         """Leave it out, so that the runs in earlier records keep their keys."""
         return {name: value for name, value in serialise(self).items() if name != "node_config" or value}
 
+    def __hash__(self) -> int:
+        """Hash what is no dict."""
+        return hash((self.path, self.digest, self.metric))
+
     @property
     def reply(self) -> Literal["weights", "update"]:
         """What its nodes reply with."""

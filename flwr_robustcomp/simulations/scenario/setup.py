@@ -174,13 +174,21 @@ def app_settings(scenario: Scenario) -> RunConfig:
         scenario.partition_ids("strategy.trusted", strategy.pop("trusted", []))
     table: dict[str, Any] = {}
     downlink = "auto" if scenario.compressor.name == "arraywise" else "dense"
-    defaults = {"compressor": None, "downlink": downlink, "step": "plain", "error_feedback": "auto", "granularity": "model"}
+    defaults = {
+        "compressor": "arraywise",
+        "downlink": downlink,
+        "step": "plain",
+        "error_feedback": "auto",
+        "granularity": "model",
+    }
     for field, default in defaults.items():
         if isinstance(value := getattr(scenario, field), Component):
             value = value.model_dump() if value.params else value.name
         if value != default:
             table[field] = value
-    return flatten({TABLE: {**table, "strategy": strategy}})
+    if strategy["name"] == "robust-compressed":
+        del strategy["name"]
+    return {key: value for key, value in flatten({TABLE: {**table, "strategy": strategy}}).items() if value != {}}
 
 
 def knowledge_of(strategy: CompressedStrategy | Decompressed, nodes: int) -> dict[str, Any]:

@@ -21,14 +21,15 @@ from flwr_robustcomp.simulations.trial.diff import app_diff
 
 __all__ = ["Trial", "plan"]
 
-_ATTACKS = [{"name": "scaling", "factor": -4.0}, {"name": "gradient-ascent", "per": "array"}, {"name": "hidden-ascent"}]
+_ATTACKS: list[dict[str, Any]] = [
+    {"name": "scaling", "factor": -4.0},
+    {"name": "gradient-ascent", "per": "array"},
+    {"name": "hidden-ascent"},
+]
 """A long update that passes the length screen, one of honest length, and one that also copies the honest inner products."""
 
 _EVEN = 1.25
 """The largest ratio between two sizes for which a roster is not worth trying."""
-
-_DEFAULTS = {"robustcomp.compressor": "arraywise", "robustcomp.strategy.name": "robust-compressed"}
-"""A diff leaves these out."""
 
 _UNEQUAL = (
     'Your nodes differ in size. `flwr run` has no fixed node ids for a roster, so the diff sets weighting = "examples", '
@@ -69,11 +70,11 @@ class Trial:
         """Make the diff of every recipe, and time the plugin's import."""
         notes = Notes(import_seconds=_import_seconds(self.app))
         for recipe, scenario in {cell.group.strategy: cell.scenario for cell in self.suite.cells()}.items():
-            if not (settings := app_settings(scenario)):
+            if scenario.strategy.name == UNCHANGED:
                 continue
+            settings = app_settings(scenario)
             if scenario.strategy.params.get("roster"):
                 settings["robustcomp.strategy.weighting"], notes.caveats[recipe] = "examples", _UNEQUAL
-            settings = {key: value for key, value in settings.items() if _DEFAULTS.get(key) != value}
             settings |= {key: value for key, value in self.app.run_config.items() if key in DESCRIBING}
             try:
                 notes.diffs[recipe] = app_diff(Path(self.app.path), self.facts.sources, settings, requirement)
@@ -92,13 +93,18 @@ def plan(app: dict[str, Any], nodes: int, seeds: int) -> Trial:
     resolved = FlowerApp(**base["app"])
     facts = survey(resolved, nodes)
     require(facts.sampled >= 3, "nodes", nodes, f"so many that a round trains the 3 that a defence needs, not {facts.sampled}")
+    byzantine, attacks = max(1, nodes // 5), _ATTACKS
+    if facts.sampled < nodes:  # a strategy may never choose some nodes, and an attacker among them would show nothing
+        first = facts.first_sample[0]
+        partitions = [first, *(node for node in range(nodes) if node not in facts.first_sample), *facts.first_sample[1:]]
+        attacks = [{**attack, "partitions": partitions[:byzantine]} for attack in _ATTACKS]
     suite = {
         "title": f"Trial of {read_manifest(Path(resolved.path), {}).name}",
         "base": base,
         "strategies": _recipes(facts),
         "compressors": ["arraywise"],
-        "attacks": _ATTACKS,
-        "byzantine": [0, max(1, nodes // 5)],
+        "attacks": attacks,
+        "byzantine": [0, byzantine],
     }
     return Trial(resolved, facts, Suite.parse(suite), seeds)
 

@@ -1,6 +1,7 @@
 """`robustcomp trial`, and apps in `robustcomp compare`."""
 
 from flwr_robustcomp.records.curves import read_curves
+from flwr_robustcomp.simulations.trial.plan import plan
 from tests.simulations.trial.tiny_app import write_app
 from tests.support.command_line import caller
 
@@ -23,6 +24,24 @@ def test_a_trial_from_inside_the_app_leaves_it_untouched(tmp_path, monkeypatch, 
     assert any(diff.read_text() in result.stdout for diff in out.glob("*.diff"))
     assert "training\n" not in result.stdout
     assert "configured_strategy" in (out / "report.html").read_text("utf-8")
+
+
+def test_a_recipe_that_fails_costs_no_other_its_verdict(tmp_path, monkeypatch, capsys):
+    folder = write_app(
+        tmp_path, {"    node, mu =": '    assert context.run_config.get("robustcomp.compressor") != "l1-sign"\n    node, mu ='}
+    )
+    monkeypatch.setattr("flwr_robustcomp.simulations.report.page.STILLS", 0)
+    result = caller(tmp_path, monkeypatch, capsys)("trial", str(folder), "--nodes", "5", "--seeds", "1", "--jobs", "1")
+    assert result.returncode and "AssertionError" in result.stderr
+    assert "uncompressed" in result.stdout and "norm-threshold" not in result.stdout
+
+
+def test_an_attacker_is_among_the_nodes_that_the_strategy_chooses(tmp_path):
+    odd = "lambda *args: [m for m in FedAvg.configure_train(*args) if m.metadata.dst_node_id % 2]"
+    picky = f"type('Picky', (FedAvg,), {{'configure_train': {odd}}})()"
+    trial = plan({"path": str(write_app(tmp_path, {"FedAvg()": picky}))}, nodes=7, seeds=1)
+    attacked = [cell.scenario for cell in trial.suite.cells() if cell.scenario.byzantine]
+    assert all(scenario.byzantine_partitions & {1, 3, 5} for scenario in attacked)
 
 
 def test_a_suite_resumes_until_its_app_changes(tmp_path, monkeypatch, capsys):
