@@ -15,6 +15,7 @@ from flwr_robustcomp.component import Component
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.flower import LOG, OldApiStrategy
 from flwr_robustcomp.old_api import numbers_of
+from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.settings import TABLE, Settings
 from flwr_robustcomp.strategies import CompressedStrategy, Decompressed, RobustCompressed
 from flwr_robustcomp.strategies.flower.builtin import TREES_REFUSED, check_parameters, layers_of
@@ -157,6 +158,9 @@ def _protected(strategy: Any, settings: Settings, options: Mapping[str, Any]) ->
     allowed = f"one of this package's with {name}, whose own code runs"
     if not isinstance(defence, CompressedStrategy):
         raise ConfigurationError(f"{TABLE}.strategy must be {allowed}, got {settings.strategy.name!r}")
+    trusted = any(site.trusted for site in (defence.history.roster or Roster()).sites.values())
+    if is_private(strategy) and (trusted or defence.history.weighted or getattr(defence, "weighting", None) == "examples"):
+        LOG.warning("Unequal weights and trusted nodes void the privacy guarantee of %s: leave out roster and weighting", name)
     return (ProtectedFit if old_api else Protected)(strategy, defence, differences=settings.reply == "update")
 
 

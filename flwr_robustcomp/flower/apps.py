@@ -15,7 +15,9 @@ __all__ = ["OldServer", "parse_run_config"]
 
 def parse_run_config(arguments: list[str], option: str = "run-config") -> dict[str, Any]:
     """Read the values of ``--run-config`` as `flwr run` does, but refuse text that it would ignore."""
-    refusal = f"{option} must be like \"rounds=3 model='small'\", or one TOML file, got {' '.join(arguments)!r}"
+    refusal = (
+        f"{option} must be like \"rounds=3 model='small'\", with text in quotes, or one TOML file, got {' '.join(arguments)!r}"
+    )
     if any(text and "=" not in text and not text.endswith(".toml") for text in arguments):
         raise ConfigurationError(refusal)
     try:

@@ -181,7 +181,8 @@ class Decompressed(PackedStrategy):
         args, kwargs = begun_arguments(self, self.strategy.start, (grid, initial_arrays, *args), kwargs, whole=True)
         with standing_in(self, self.strategy, self._theirs):
             result = self.strategy.start(*args, **kwargs)
-        return self._with_final_model(result, initial_arrays) if isinstance(result, Result) else result
+        unmoved = isinstance(result, Result) and all(report.skipped for report in self.reports)
+        return self._with_final_model(result, initial_arrays) if unmoved else result
 
     def state(self) -> RecordDict:
         """Return what a checkpoint keeps: the records of the strategy inside, and the ledger."""

@@ -9,6 +9,7 @@ from typing import Any
 
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.strategies.base import CompressedStrategy
+from flwr_robustcomp.strategies.flower.defended import Defended
 
 __all__ = ["Facade", "WayLog", "inherited"]
 
@@ -76,8 +77,11 @@ class WayLog:
         self._name = name
         self._decoded: bool | None = None
 
-    def note(self, decoded: bool) -> None:
-        """Take the way of a round."""
+    def note(self, defended: Defended) -> None:
+        """Take a round that the strategy has aggregated."""
+        decoded = defended.decoded
+        if self._decoded is None and any(update.weight != defended.sizes[update.node_id] for update in defended.updates):
+            LOG.info("\t> %s gets the defence's weights as example counts; a roster declares the true ones", self._name)
         if decoded != self._decoded and decoded:
             LOG.info("\t> %s reads or changes the replies, so it gets them dense, after the defence", self._name)
         elif decoded != self._decoded:

@@ -66,7 +66,8 @@ class Protected(Facade, Strategy):
         with standing_in(self, self.strategy, self._host.replaced):
             result: Result = start(*args, **options)
         initial = start_arguments(start, args, options).get("initial_arrays")
-        return self.defence._with_final_model(result, initial) if isinstance(result, Result) and initial else result
+        unmoved = isinstance(result, Result) and all(report.skipped for report in self.defence.reports)
+        return self.defence._with_final_model(result, initial) if unmoved and initial else result
 
     def summary(self) -> None:
         """Log the settings of both."""
@@ -175,7 +176,7 @@ class _Host:
         )
         odd = {update.node_id for update in defended.updates} - {update.node_id for update in kept.accepted}
         screened.accepted = [update for update in screened.accepted if update.node_id not in odd]
-        self._ways.note(defended.decoded)
+        self._ways.note(defended)
         return result
 
 

@@ -85,7 +85,7 @@ class ClientSettings(BaseModel):
         if unknown := data.keys() - cls.model_fields:
             known = ", ".join(f"{TABLE}.{name}" for name in sorted(cls.model_fields))
             hint = did_you_mean(min(unknown), cls.model_fields)
-            if min(unknown) in ("roster", "weighting"):
+            if min(unknown) in ("roster", "weighting", "trim", "filters"):
                 hint = f", did you mean {TABLE}.strategy.{min(unknown)}?"
             hint += "; it belongs in a SuperNode's --node-config" if min(unknown) == "state_folder" else ""
             raise UnknownKeyError(f"{TABLE}.{min(unknown)} is no setting, allowed: {known}{hint}")

@@ -27,6 +27,7 @@ from flwr_robustcomp.simulations.apps.session import AppError, Session, Stop
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED, FlowerApp
 from flwr_robustcomp.stock import optimiser_of
+from flwr_robustcomp.strategies.flower.private import is_private
 
 __all__ = ["NODES", "Survey", "resolve", "survey"]
 
@@ -50,6 +51,8 @@ class Survey:
         The size that each node reports, by node id.
     sources : sequence of Path
         The files that it imports, relative to its folder.
+    private : bool
+        Whether its strategy is a wrapper for differential privacy.
     differences : bool
         Whether its replies look like updates, and not like weights.
     """
@@ -64,6 +67,7 @@ class Survey:
     examples: Mapping[int, int]
     sources: Sequence[Path]
     round_seconds: float
+    private: bool = False
     differences: bool = False
     first_sample: Sequence[int] = ()
 
@@ -158,6 +162,7 @@ class _Probe(Session):
             examples=self._examples,
             sources=sorted(path for path in set(self.workspace.modules().values()) if path.suffix == ".py"),
             round_seconds=node_seconds + server_seconds,
+            private=is_private(self.stock),
             differences=bool(self._differences),
             first_sample=sorted(call.partition for call in calls if call.kind == "train"),
         )

@@ -59,9 +59,10 @@ def verdict_of(study: Study) -> Verdict | None:
     stock = results.stock
     best = results.best()
     trade, rounds = best.saving(stock, notes.import_seconds), results.scenario.rounds
+    requests = total(stock.runs[0].records, "link_objects") - total(best.runs[0].records, "link_objects")
     faster = trade.seconds(_SLOW_LINK) > _NOTICED * rounds
     findings = [_quality(results, best), _defence(results, best), _traffic(best, stock), _processor(best, stock, notes)]
-    findings += [_trimmed(best), _timing(trade, faster)]
+    findings += [_trimmed(best), _timing(trade, faster, requests)]
     tables = [_results(results), _costs(results, notes)]
     if refusal := _refusal(results, best, faster):
         return Verdict("", refusal, findings, tables, "", "")
@@ -96,6 +97,8 @@ def _advice(results: Results, best: Recipe, trade: Saving, faster: bool) -> str:
         defence = "The runs show no attack that it withstands and yours does not."
     else:
         defence = f"It withstands {join(held)}" + (f", but not {join(lost)}." if lost else ".")
+    if held and best.runs[0].cell.scenario.strategy.params.get("roster"):
+        defence += " That needs a roster, which the diff lacks."
     if faster:
         return f'Take "{best.name}": it keeps the quality and saves time {_links(trade)}. {defence}'
     return f'Take "{best.name}" only for its defence: it keeps the quality and saves no noticeable time. {defence}'
@@ -108,6 +111,8 @@ def _quality(results: Results, best: Recipe) -> Card:
     words += "".join(f" {gap.metric.name} is {_difference(gap)}." for gap in gaps[1:] if gap.finding != "level")
     if level := [gap.metric.name for gap in gaps[1:] if gap.finding == "level"]:
         words += f" It also keeps {join(level)}."
+    if skipped := sum(bool(record.get("skipped")) for record in best.runs[0].records):
+        words += f" It skipped {skipped} of {results.scenario.rounds} rounds."
     if unknown := results.unjudged(best):
         words += f" These differ, and their names do not say which way is better: {join(unknown)}."
     words += " This is one seed." if len(best.seeds) == 1 else f" These are {len(best.seeds)} seeds."
@@ -136,10 +141,12 @@ def _defence(results: Results, best: Recipe) -> Card:
     if lost := [attack for attack in results.attacks if not results.holds(best, attack)]:
         words = f"It does not hold under {join(lost)}. {words}"
     if harmless := [attack for attack in results.attacks if results.holds(stock, attack)]:
-        words += f" {join(harmless)} did not harm {stock.name}, and so {'shows' if len(harmless) == 1 else 'show'} no gain."
+        words += (
+            f" {join(harmless)} did not harm {stock.name} by much, and so {'shows' if len(harmless) == 1 else 'show'} no gain."
+        )
     worst = best.final(results.metrics[0], results.worst_attack(best))
     colour = "beaten" if "worse" in by_result else "holds" if results.withstood(best) and not lost else "none"
-    return Card("Under attack", f"{_shown(worst)} at worst", words, colour)
+    return Card("Under attack", f"{_shown(worst)} under {results.worst_attack(best)}", words, colour)
 
 
 def _traffic(best: Recipe, stock: Recipe) -> Card:
@@ -169,10 +176,11 @@ def _trimmed(best: Recipe) -> Card:
     return Card("Honest nodes", f"{len(best.trimmed)} trimmed at times", words)
 
 
-def _timing(trade: Saving, faster: bool) -> Card:
+def _timing(trade: Saving, faster: bool, requests: float) -> Card:
     gains = {speed: trade.seconds(speed) for speed in (_SLOW_LINK, _FAST_LINK)}
     ends = [f"{duration(gain)} {'sooner' if gain > 0 else 'later'} at {speed} Mbit/s" for speed, gain in gains.items()]
     words = f"With a latency of {duration(LATENCY)} each way, a deployed run ends an estimated {' and '.join(ends)}."
+    words += f" That counts {requests:,.0f} fewer requests of a node." if requests > 0 else ""
     if faster:
         return Card("Run time", f"shorter {_links(trade)}", words, "holds")
     return Card("Run time", f"no clear gain at {_SLOW_LINK} Mbit/s", words)

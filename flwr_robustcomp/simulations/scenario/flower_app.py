@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, SerializerFunctionWrapHandler, model_serializer, model_validator
@@ -75,6 +76,6 @@ class FlowerApp(BaseModel):
         """Return the node config of one node."""
         config = self.node_config[partition % len(self.node_config)] if self.node_config else {}
         return {
-            key: value.replace("{partition-id}", str(partition)) if isinstance(value, str) else value
+            key: re.sub(r"\{partition[-_]id\}", str(partition), value) if isinstance(value, str) else value
             for key, value in config.items()
         }

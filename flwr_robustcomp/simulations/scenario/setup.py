@@ -188,7 +188,7 @@ def app_settings(scenario: Scenario) -> RunConfig:
             table[field] = value
     if strategy["name"] == "robust-compressed":
         del strategy["name"]
-    return {key: value for key, value in flatten({TABLE: {**table, "strategy": strategy}}).items() if value != {}}
+    return flatten({TABLE: {**table, "strategy": strategy}})
 
 
 def knowledge_of(strategy: CompressedStrategy | Decompressed, nodes: int) -> dict[str, Any]:

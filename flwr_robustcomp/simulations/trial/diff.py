@@ -141,7 +141,10 @@ def _edit_manifest(text: str, settings: Mapping[str, Any], requirement: str | No
             dependencies.append(requirement)
         else:
             _set_key(document, path, value)
-    edited, expected = tomlkit.dumps(document), {".".join(path): value for path, value in changes.items()}
+    edited, expected = (
+        re.sub(r"\n+\Z", "\n", tomlkit.dumps(document)),
+        {".".join(path): value for path, value in changes.items()},
+    )
     with suppress(tomllib.TOMLDecodeError):
         if flatten(tomllib.loads(edited)) == flatten(tomllib.loads(source)) | expected:
             return text.removesuffix(source) + edited.replace("\n", _newline(source))

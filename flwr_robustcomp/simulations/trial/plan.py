@@ -32,9 +32,11 @@ _EVEN = 1.25
 """The largest ratio between two sizes for which a roster is not worth trying."""
 
 _UNEQUAL = (
-    'Your nodes differ in size. `flwr run` has no fixed node ids for a roster, so the diff sets weighting = "examples", '
-    "which believes reported sizes. Before you deploy, replace that line with a roster (docs/aggregation.md#roster)."
+    'The diff sets weighting = "examples", because `flwr run` has no fixed node ids for a roster. That keeps the quality, but '
+    "gives no defence against a node that lies about its size. Before you deploy, replace that line with a roster "
+    "(docs/aggregation.md#roster), which is what the trial has measured."
 )
+_STEERS = " Your largest node has {:.0%} of the examples, so a roster does not protect you if that node attacks."
 
 _TIME_IMPORT = """
 import pkgutil, sys, time
@@ -68,13 +70,15 @@ class Trial:
 
     def notes(self, requirement: str | None) -> Notes:
         """Make the diff of every recipe, and time the plugin's import."""
-        notes = Notes(import_seconds=_import_seconds(self.app))
+        notes, sizes = Notes(import_seconds=_import_seconds(self.app)), self.facts.examples.values()
         for recipe, scenario in {cell.group.strategy: cell.scenario for cell in self.suite.cells()}.items():
             if scenario.strategy.name == UNCHANGED:
                 continue
             settings = app_settings(scenario)
             if scenario.strategy.params.get("roster"):
                 settings["robustcomp.strategy.weighting"], notes.caveats[recipe] = "examples", _UNEQUAL
+                if (largest := max(sizes, default=0) / max(1, sum(sizes))) > _EVEN * max(0.2, 1 / scenario.nodes):
+                    notes.caveats[recipe] += _STEERS.format(largest)
             settings |= {key: value for key, value in self.app.run_config.items() if key in DESCRIBING}
             try:
                 notes.diffs[recipe] = app_diff(Path(self.app.path), self.facts.sources, settings, requirement)
@@ -117,11 +121,15 @@ def _recipes(facts: Survey) -> list[dict[str, Any]]:
     # NormThreshold has no server optimiser; the filter "norm" is the same rule.
     threshold = {"name": "robust-compressed", "filters": "norm"} if facts.has_optimiser else {"name": "norm-threshold"}
     unequal = max(sizes, default=0) > _EVEN * min(sizes, default=0)
+    own = {"label": f"your {facts.strategy}", "name": UNCHANGED}
+    uncompressed = {"label": "uncompressed", "name": "robust-compressed", "compressor": "identity"}
+    if facts.private:  # other filters, rules and weights would void its guarantee
+        return [own, {"label": "default", **default}, uncompressed, {"label": "unfiltered", **default, "trim": 0}]
     return [
-        {"label": f"your {facts.strategy}", "name": UNCHANGED},
+        own,
         {"label": "default", **default},
         *([{"label": "roster", **default, "roster": True}] if unequal else []),
-        {"label": "uncompressed", "name": "robust-compressed", "compressor": "identity"},
+        uncompressed,
         {"label": "sparse", **sparse},
         {"label": "norm-threshold", **threshold, "trim": 0.2, "compressor": "l1-sign"},
         {"label": "FedTrimmedAvg", "name": UNCHANGED, **PEER},

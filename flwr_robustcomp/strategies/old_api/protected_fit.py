@@ -181,7 +181,7 @@ class _Host:
             LOG.warning("Where the inner strategy raised:\n%s", where(error))
             return Combined(skipped=f"the inner strategy raised {in_words(error)}")
         self.metrics = metrics or {}
-        self._ways.note(defended.decoded)
+        self._ways.note(defended)
         model = None if parameters is None else in_model_dtypes(model_of(parameters), dict(expected.model), defended.changed)
         result = judged(model, {}, expected)
         if model and not result.model:

@@ -329,7 +329,9 @@ def test_a_private_strategy_is_defended(make, caplog):
     assert distance(run(make(1e6), {}, factors={0: -10})[0]) < 0.8
     assert "void" not in caplog.text
     configured_strategy(make(1.0), {"robustcomp.strategy.filters": "spectral"})
-    assert "void the privacy guarantee" in caplog.text
+    configured_strategy(make(1.0), {"robustcomp.strategy.weighting": "examples"})
+    configured_strategy(make(1.0), {}, roster={1: {"examples": 5}})
+    assert caplog.text.count("void the privacy guarantee") == 3
 
 
 @pytest.mark.parametrize(
