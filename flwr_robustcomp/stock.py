@@ -30,6 +30,8 @@ from flwr_robustcomp.strategies.server_step import Adagrad, Adam, Momentum, Serv
 
 __all__ = ["check_stock", "configured_strategy", "optimiser_of"]
 
+_Adagrad, _Yogi = Adagrad, Yogi  # pickles of earlier releases have these names
+
 _MEANS = ("FedAvg", "FedProx", "FedAvgM", "FedAdam", "FedYogi", "FedAdagrad")
 """Flower's strategies, in both APIs, that are nothing but options of `RobustCompressed`."""
 

@@ -88,7 +88,10 @@ def trial_command(
                 compare({SUITE: trial.suite}, out, jobs=parallel, ray_address=ray_address, advance=bar.advance)
         except SweepError as error:
             failure = error
-        _repeat(trial, out, run_seconds, jobs, ray_address)
+        try:
+            _repeat(trial, out, run_seconds, jobs, ray_address)
+        except SweepError as error:
+            failure = failure or error
     if verdict := verdict_of(read_study(out)):
         _print_verdict(verdict)
         if verdict.diff:
@@ -114,10 +117,8 @@ def _repeat(trial: Trial, out: Path, run_seconds: float, jobs: int | None, ray_a
         wanted = {results.recipes[0].name, results.best(hoping=True).name} - repeated
         if not wanted:
             return
-        attack, runs = (
-            attack or results.worst_attack(results.recipes[0]),
-            2 * (trial.seeds - 1) * (len(wanted) + (not repeated)),
-        )
+        attack = attack or results.worst_attack(results.recipes[0])
+        runs = 2 * (trial.seeds - 1) * (len(wanted) + (not repeated))  # the first time, the app's own runs too
         repeated |= wanted
         suite = trial.repeats(repeated, attack)
         note_start(out, sys.argv[1:], {REPEATS: suite})

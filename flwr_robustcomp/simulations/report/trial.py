@@ -64,9 +64,10 @@ def verdict_of(study: Study) -> Verdict | None:
     findings = [_quality(results, best), _defence(results, best), _traffic(best, stock), _processor(best, stock, notes)]
     findings += [_trimmed(best), _timing(trade, faster, requests)]
     tables = [_results(results), _costs(results, notes)]
+    missing = f"Left out, because runs failed or are missing: {join(results.unfinished)}. " if results.unfinished else ""
     if refusal := _refusal(results, best, faster):
-        return Verdict("", refusal, findings, tables, "", "")
-    diff, caveat = notes.diffs.get(best.name, ""), notes.caveats.get(best.name, "")
+        return Verdict("", refusal, findings, tables, "", missing.strip())
+    diff, caveat = notes.diffs.get(best.name, ""), (missing + notes.caveats.get(best.name, "")).strip()
     return Verdict(best.name, _advice(results, best, trade, faster), findings, tables, diff, caveat)
 
 

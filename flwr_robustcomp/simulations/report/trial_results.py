@@ -127,6 +127,7 @@ class Results:
     def __init__(self, section: Section, stock: Recipe, recipes: Sequence[Recipe], peers: Sequence[Recipe]) -> None:
         self.stock, self.recipes, self.peers = stock, recipes, peers
         self.scenario, self.byzantine = stock.runs[0].cell.scenario, section.settings[-1][0]
+        self.unfinished = list(dict.fromkeys(cell.group.strategy for cell in section.unfinished))
         self.attacks = [attack for _, attack in section.settings[1:]]
         chosen = self.scenario.app.metric if self.scenario.app and self.scenario.app.metric else section.metric
         sources = ("train.",) if chosen.startswith("train.") else ("server.", "nodes.")

@@ -33,7 +33,7 @@ def test_a_recipe_that_fails_costs_no_other_its_verdict(tmp_path, monkeypatch, c
     monkeypatch.setattr("flwr_robustcomp.simulations.report.page.STILLS", 0)
     result = caller(tmp_path, monkeypatch, capsys)("trial", str(folder), "--nodes", "5", "--seeds", "1", "--jobs", "1")
     assert result.returncode and "AssertionError" in result.stderr
-    assert "uncompressed" in result.stdout and "norm-threshold" not in result.stdout
+    assert "uncompressed" in result.stdout and result.stdout.count("norm-threshold") == 1  # as left out
 
 
 def test_an_attacker_is_among_the_nodes_that_the_strategy_chooses(tmp_path):
