@@ -137,6 +137,8 @@ class _Host:
 
     def method(self, name: str) -> Callable[..., Any]:
         method: Callable[..., Any] = self.replaced.get(name) or getattr(self._strategy, name)
+        if getattr(method, "__func__", None) is FedAvg.aggregate_train:  # it was bound before `inherited` changed the class
+            return functools.partial(type(self._strategy).aggregate_train, self._strategy)
         return method
 
     def _call(self, name: str, *args: Any) -> Any:

@@ -141,6 +141,13 @@ def test_a_subclass_that_calls_the_inherited_mean_stays_packed(api, monkeypatch,
     assert caplog.text.count("stays packed") == 1
 
 
+@pytest.mark.parametrize("base", [new.FedAvg, new.FedProx, new.FedAdam, new.FedAvgM])
+def test_a_subclass_that_leaves_the_aggregation_alone_stays_packed(base, monkeypatch):
+    monkeypatch.setattr(defended.Defended, "_decode", None)
+    _, strategy = run(type("Mine", (base,), {})(), {})
+    assert [len(report.kept) for report in strategy.reports] == [5, 5]
+
+
 @pytest.mark.parametrize("api", PAIRS)
 @pytest.mark.parametrize("factors", [{}, {0: -10}, {1: 2.5, 2: 0.3}])
 @pytest.mark.parametrize(
