@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import partial
 from itertools import accumulate, dropwhile
 
 import numpy as np
@@ -93,21 +93,10 @@ class PackedArrays:
             The share of each array that clipping left, by the l1 norm.
         """
         total = out.numpy()
-        windows, rows = Windows(*self._coded, factors, total.dtype), None if terms is None else terms.numpy()
+        windows, rows = Windows(*self._coded(), factors, total.dtype), None if terms is None else terms.numpy()
         write = partial(_write_array, total, rows, windows, weights.astype(total.dtype), spared, clipping)
         return np.array(kernels.mapped(write, range(len(self.shapes)), steps=len(self.payloads) * total.size)).T
 
-    def products_with_sum(self, factors: Doubles, weights: Doubles, arrays: Sequence[int]) -> Iterator[tuple[Doubles, Doubles]]:
-        """For each of these arrays, yield every vector's inner product with the weighted sum and with itself, shapes (m,)."""
-        windows = Windows(*self._coded, factors, np.dtype(np.float64))
-        for array in arrays:
-            with_sum, squares = np.zeros((2, len(self.payloads)))
-            for _, values, _ in windows.of(array):
-                with_sum += (values * (weights[:, None] * values).sum(axis=0)).sum(axis=1)
-                squares += np.square(values).sum(axis=1)
-            yield with_sum, squares
-
-    @cached_property
     def _coded(self) -> tuple[Form, list[Coded]]:
         """Return all vectors as `Arraywise` parses them; those in another form are decoded, and count as exact arrays."""
         q, payloads = self.compressor, self.payloads

@@ -40,9 +40,6 @@ _REPORTED = 0.5
 _SHORTEST = 0.85
 """Where honest updates cancel, their mean is no measure for the length of a step."""
 
-_SMALL = 1 << 14
-"""The most entries of an array that is shortened by itself."""
-
 
 @dataclass(frozen=True)
 class ArrayClipping:
@@ -172,7 +169,7 @@ def clipped_sum(survivors: Survivors, terms: Tensor | None = None) -> Clipped:
     round_, kept = survivors.round_, np.flatnonzero(survivors.weights)
     norms, weights, judged = round_.array_norms(), survivors.weights[kept], _as_judged(survivors)[kept]
     by_array = np.ones_like(norms) if survivors.array_factors is None else survivors.array_factors
-    by_coordinate, small = np.ones_like(norms), dict[int, float]()
+    by_coordinate = np.ones_like(norms)
     total = torch.from_numpy(np.zeros(round_.layout.dim, f"f{round_.layout.working_dtype.itemsize}"))
     for index, (span, arrays) in enumerate(zip(round_.spans, round_.arrays_by_span, strict=True)):
         packed = PackedArrays(
@@ -189,12 +186,10 @@ def clipped_sum(survivors: Survivors, terms: Tensor | None = None) -> Clipped:
             by_coordinate[kept, arrays] = packed.write_clipped(
                 out, judged[:, None] * factors, weights / judged, spared, clipping, rows
             )
-            places = [place for place, shape in enumerate(packed.shapes) if math.prod(shape) <= _SMALL]
-            products = packed.products_with_sum(judged[:, None] * factors, weights / judged, places)
-            for place, (with_sum, squares) in zip(places, products, strict=True):
-                small[(arrays.start or 0) + place] = _plain_length(with_sum, squares, weights / judged, clipping.trim)
     if survivors.coordinate_clipping is not None:
-        _shorten(total, terms, survivors, survivors.coordinate_clipping.trim, small)
+        shortening = _shortening(survivors, vector_norm(total, 2), survivors.coordinate_clipping.trim)
+        for tensor in (total,) if terms is None else (total, terms):
+            tensor.mul_(shortening)
     left, causes = by_array * by_coordinate, {}
     for i in kept[left[kept].min(axis=1) < _REPORTED].tolist():
         worst = int(left[i].argmin())
@@ -204,37 +199,19 @@ def clipped_sum(survivors: Survivors, terms: Tensor | None = None) -> Clipped:
     return Clipped(total, np.divide(after, before, out=np.ones_like(before), where=before > 0), causes)
 
 
-def _shorten(total: Tensor, terms: Tensor | None, survivors: Survivors, trim: int, small: dict[int, float]) -> None:
-    """Take a sum with clipped coordinates, and its terms, back to the length of the plain mean.
+def _shortening(survivors: Survivors, length: float, trim: int) -> float:
+    """Return the factor that takes a sum with clipped coordinates back to the length of the plain mean.
 
     Adam moves most weights by about its full rate, so clipping a minority's sign to zero lengthens their mean by a tenth.
-    BatchNorm's statistics then lag behind the weights. Small arrays have no rounding noise to hide the signs, and grow more.
-    So each of these goes back to its own length, which ``small`` has by the array's place.
+    BatchNorm's statistics then lag behind the weights. The ``trim`` updates that agree least count as agreeing like the next,
+    so attackers who cancel the mean shorten the step less, and never below `_SHORTEST`.
     """
     kept = np.flatnonzero(survivors.weights)
     weights, gram = (survivors.weights * survivors.updates.scales)[kept], cast("Vectors", survivors.vectors).gram
-    gram = gram[np.ix_(kept, kept)]
-    plain = _plain_length((gram * weights).sum(axis=1), gram.diagonal(), weights, trim)
-    common = _shortening(plain, vector_norm(total, 2))
-    for array, slot in enumerate(survivors.round_.layout.compressed):
-        part = total[slot.start : slot.stop]
-        factor = _shortening(small[array], vector_norm(part, 2)) if array in small else common
-        part *= factor
-        if terms is not None:
-            terms[:, slot.start : slot.stop] *= factor
-
-
-def _plain_length(with_sum: Matrix, squares: Matrix, weights: Matrix, trim: int) -> float:
-    """Return the length of a weighted sum, given each vector's inner product with it and with itself.
-
-    The ``trim`` vectors that agree least count as agreeing like the next, so attackers who cancel the mean shorten it less.
-    """
-    agreements = with_sum - weights * squares
+    products = gram[np.ix_(kept, kept)] * weights
+    agreements = products.sum(axis=1) - products.diagonal()
     lifts = np.maximum(np.sort(agreements)[trim] - agreements, 0)
-    return math.sqrt(max(0.0, float((weights * (with_sum + 2 * lifts)).sum())))
-
-
-def _shortening(plain: float, length: float) -> float:
+    plain = math.sqrt(max(0.0, float(weights @ (products.sum(axis=1) + 2 * lifts))))
     return max(plain / length, _SHORTEST) if plain < length else 1.0
 
 

@@ -15,7 +15,6 @@ from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies.defence.clipping import ArrayClipping, CoordinateClipping
 from tests.strategies.rounds import SAMPLING, answer, ask, moved
 from tests.support.effort import effort
-from tests.support.federation import Federation
 
 SHAPES = {"conv": (72, 200), "bias": (7,), "mask": (40, 40), "head": (9, 130)}
 MODEL = {name: torch.zeros(shape) for name, shape in SHAPES.items()}
@@ -134,18 +133,6 @@ def adam_like(rng):
 def test_clipping_a_minoritys_signs_does_not_lengthen_the_step():
     rows = adam_like(np.random.default_rng(0))
     assert np.linalg.norm(play(rows, "identity")[1]) == pytest.approx(np.linalg.norm(rows.mean(axis=0)), rel=0.01)
-
-
-def test_a_small_array_goes_back_to_the_length_of_its_own_mean():
-    rng = np.random.default_rng(0)
-    steps = {"w": 1 + rng.standard_normal((5, 20_000)), "bias": np.sign(0.6 + rng.standard_normal((5, 2000)))}
-    strategy = Federation(
-        lambda model, node, _: {name: w + steps[name][node] for name, w in model.items()},
-        strategy={"filters": "coordinate-clipping"},
-        compressor="identity",
-    )
-    bias = strategy.run({name: np.zeros(rows.shape[1]) for name, rows in steps.items()}, rounds=1)["bias"]
-    assert np.linalg.norm(bias) == pytest.approx(np.linalg.norm(steps["bias"].mean(axis=0)), rel=0.01)
 
 
 def test_a_node_that_cancels_the_mean_shortens_the_step_little():
