@@ -8,9 +8,20 @@ from collections.abc import Callable
 from operator import attrgetter
 from typing import Any, TypeVar
 
-__all__ = ["renamed_field", "renamed_method"]
+__all__ = ["Class", "on_subclass", "renamed_field", "renamed_method"]
 
 Class = TypeVar("Class", bound=type)
+
+
+def on_subclass(owner: Any, action: Callable[[type], None]) -> None:
+    """Call a function with every subclass of a class, after that class's own ``__init_subclass__``."""
+    existing = vars(owner).get("__init_subclass__")
+
+    def init_subclass(cls: Any, /, **options: Any) -> None:
+        (existing.__get__(None, cls) if existing else super(owner, cls).__init_subclass__)(**options)
+        action(cls)
+
+    owner.__init_subclass__ = classmethod(init_subclass)
 
 
 def renamed_method(old: str, new: str) -> Callable[[Class], Class]:
@@ -23,14 +34,8 @@ def renamed_method(old: str, new: str) -> Callable[[Class], Class]:
                 setattr(cls, name, method)
 
     def decorate(owner: Any) -> Any:
-        existing = vars(owner).get("__init_subclass__")
-
-        def init_subclass(cls: Any, /, **options: Any) -> None:
-            (existing.__get__(None, cls) if existing else super(owner, cls).__init_subclass__)(**options)
-            mirror(cls)
-
         mirror(owner)
-        owner.__init_subclass__ = classmethod(init_subclass)
+        on_subclass(owner, mirror)
         return owner
 
     return decorate

@@ -16,7 +16,7 @@ from pathlib import Path
 from flwr_robustcomp._internal.user_files import decode_text, read_bytes, user_path
 from flwr_robustcomp.errors import ConfigurationError, did_you_mean, printable
 
-__all__ = ["Table", "column_key", "is_missing", "read_table", "read_text"]
+__all__ = ["Table", "column_key", "is_missing", "is_number", "read_table", "read_text"]
 
 _DELIMITERS = "\t;|,"
 """In order of preference: rows with decimal commas split evenly at commas too."""
@@ -173,6 +173,11 @@ def is_missing(cell: str) -> bool:
     return cell.casefold() in _MISSING
 
 
+def is_number(cell: str) -> bool:
+    """Return whether a cell is a finite number, with either decimal mark."""
+    return any(_number(cell, mark) is not None for mark in _NUMBER)
+
+
 def _delimiter(text: str) -> str:
     """Return the delimiter that splits the most lines."""
     lines = [re.sub(r'"[^"]*"', "", line) for line in re.split(r"[\r\n]+", text, maxsplit=_SAMPLED_LINES)[:_SAMPLED_LINES]]
@@ -203,7 +208,7 @@ def _first_row(rows: Sequence[Sequence[str]], expect: Collection[str]) -> int:
 
 
 def _has_number(cells: Iterable[str]) -> bool:
-    return any(_number(cell, mark) is not None for cell in cells for mark in _NUMBER)
+    return any(map(is_number, cells))
 
 
 def _number(cell: str, mark: str, *, whole: bool = False) -> float | None:

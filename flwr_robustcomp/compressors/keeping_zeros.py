@@ -30,7 +30,8 @@ def keeping_zeros(compressor: Compressor, shapes: Sequence[Sequence[int]] = (), 
     -----
     Mods compress with it, and strategies read with it. `LowRank` keeps rows and columns of zeros itself.
     """
-    if type(compressor) is Drive and compressor.rotate:
+    like_drive = type(compressor) is Drive or (reading and compressor.name == Drive.name)  # a server's subclass
+    if like_drive and isinstance(compressor, Drive) and compressor.rotate:
         compressor = MaskedDrive(compressor, either_scale=reading and not compressor.unbiased_scale)
     if isinstance(compressor, Arraywise | MaskedDrive):
         return compressor.for_shapes(shapes)

@@ -24,6 +24,7 @@ from flwr_robustcomp.downlink.config import Form
 from flwr_robustcomp.downlink.replica import Added, Change, Part, Replaced, Replica, Unpacked
 from flwr_robustcomp.downlink.typed_record import TypedRecord
 from flwr_robustcomp.errors import WireError
+from flwr_robustcomp.flower.sent_as import SentAs
 from flwr_robustcomp.wire import npy
 from flwr_robustcomp.wire.packed import unpack_values
 
@@ -204,8 +205,11 @@ def array_bytes(content: RecordDict | ArrayRecord) -> int:
 
 
 def objects_of(content: RecordDict) -> int:
-    """Return how many requests Flower needs for the arrays of a message: one for each, and one for each chunk of 5 MiB."""
-    return sum(1 - len(array.data) // -(5 << 20) for record in content.array_records.values() for array in record.values())
+    """Return Flower's requests for the arrays of a message: one for each array or bundle, and one for each chunk of 5 MiB."""
+    sizes = []
+    for record in content.array_records.values():
+        sizes += [array_bytes(record)] if isinstance(record, SentAs) else [len(array.data) for array in record.values()]
+    return sum(1 - size // -(5 << 20) for size in sizes)
 
 
 def shares_data(one: ArrayRecord, other: ArrayRecord) -> bool:

@@ -11,6 +11,7 @@ from typing import Any, ClassVar
 import numpy as np
 import numpy.typing as npt
 
+from flwr_robustcomp._compat.overrides import grown_method
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.base import Filter, kept_rows
 from flwr_robustcomp.filters.chains import walk
@@ -25,6 +26,7 @@ _STEPS = 8
 """A budget is spent in about as many steps; one vector at a time was no better on the paper's regression, and slower."""
 
 
+@grown_method("is_quiet", "d")
 @dataclass(frozen=True, init=False)
 class Spectral(Filter):
     """While the leading eigenvalue of the scatter stands out, drop the vectors with the largest share of its eigenvector.
@@ -156,7 +158,7 @@ class Spectral(Filter):
         m, d, slack = len(vectors), vectors.dimension, self.slack
         examined, most = np.arange(m), math.ceil(trim / _STEPS)
         # Most rounds are quiet, and eigenvalues alone cost a third of what they cost with their vectors.
-        if trim and self.is_quiet(vectors.gram, trim, d):
+        if trim and self.is_quiet(vectors.gram, trim, d=d):
             return kept_rows(examined, m)
         dropped: list[int] = []
         while (left := trim - len(dropped)) > 0 and examined.size >= trim + (3 if trim > 1 else 2):

@@ -6,6 +6,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from flwr_robustcomp._compat.overrides import grown_method
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.strategies.report import NO_GARBAGE, Rejection
@@ -13,6 +14,7 @@ from flwr_robustcomp.strategies.report import NO_GARBAGE, Rejection
 __all__ = ["Policy"]
 
 
+@grown_method("left_to_trim", "left_out", "short")
 @dataclass(frozen=True, kw_only=True)
 class Policy:
     """The rules for rounds in which replies were rejected.
@@ -80,9 +82,9 @@ class Policy:
 
         Senders of garbage cannot hold up a run: they are among those that were to be trimmed.
         """
-        count = trim_of(self.left_to_trim(trim, rejected, left_out), accepted)
+        count = trim_of(self.left_to_trim(trim, rejected, left_out=left_out), accepted)
         short = 2 * count >= accepted
-        return trim_of(self.left_to_trim(trim, rejected, left_out, short=True), accepted) if short else count
+        return trim_of(self.left_to_trim(trim, rejected, left_out=left_out, short=True), accepted) if short else count
 
     def left_to_trim(
         self, trim: int | float, rejected: Sequence[Rejection], left_out: int = 0, *, short: bool = False

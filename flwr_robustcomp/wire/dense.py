@@ -12,6 +12,7 @@ from flwr_robustcomp._internal.one_slot import OneSlot
 from flwr_robustcomp.compressors import dtype_name
 from flwr_robustcomp.compressors.coding.values import Values, as_tensor
 from flwr_robustcomp.wire import npy
+from flwr_robustcomp.wire.npy import last_bytes, same_bytes
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -22,7 +23,9 @@ __all__ = [
     "dense_values",
     "for_numpy",
     "from_arrays",
+    "last_bytes",
     "read_dense",
+    "same_bytes",
     "shared_tensors",
     "to_array",
     "to_arrays",

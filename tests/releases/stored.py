@@ -89,6 +89,8 @@ EXTENSIONS = [
     {"compressor": {"name": "loudest_block:LoudestBlock", "size": 4}},
     {"strategy": {"name": "my_rules:MedianLength", "step_size": 0.3}},
     {"strategy": {**_ROBUST, "filters": "my_rules:Peel", "trim": 1}},
+    {"compressor": {"name": "top_block:TopBlock", "size": 4}},
+    {"strategy": {**_ROBUST, "filters": "peel:Peel", "trim": 1}},
 ]
 """Scenarios that use the modules which a release's manual shows how to write."""
 

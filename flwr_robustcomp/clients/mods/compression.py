@@ -12,6 +12,7 @@ from flwr.clientapp.typing import ClientAppCallable
 
 from flwr_robustcomp import wire
 from flwr_robustcomp._compat.compressors import mod_aliases
+from flwr_robustcomp._compat.overrides import grown_method
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.clients.exchange import Exchange, TrainingMod
 from flwr_robustcomp.clients.mods.flower_privacy import check_mod_order, within_clip
@@ -47,6 +48,7 @@ _OUR_KEYS = {RARELY_SAMPLED, offer.READS}
 """Keys that a server may add to the app's own config."""
 
 
+@grown_method("pack", "consume")
 @mod_aliases
 class CompressionMod(TrainingMod):
     """Compress the update in a training reply; works with anybody's ``@app.train()`` unchanged.

@@ -115,6 +115,8 @@ def make_model(spec: ModelSpec, shape: tuple[int, int, int], classes: int, seed:
                 logits = tuple(module.eval()(torch.zeros(2, *shape)).shape)
         except (RuntimeError, TypeError, ValueError) as error:
             why = " ".join(str(error).split())
+            if "allocate" in why or "out of memory" in why:
+                raise ConfigurationError(f"problem.model must fit into memory, got {spec.name!r}: {why}") from error
             raise ConfigurationError(f"problem.model must take images of shape {shape}, got {spec.name!r}: {why}") from error
     require(logits == (2, classes), "problem.model", spec.name, f"a network of {classes} logits, not of shape {logits[1:]},")
     return module

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import difflib
 import functools
-import re
+import logging
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,9 +14,9 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from flwr_robustcomp._internal.tables import Table, is_missing, read_table
+from flwr_robustcomp._internal.tables import Table, is_missing, is_number, read_table
 from flwr_robustcomp._internal.user_files import plain_name, user_path
-from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations.problems.images import Images, Split
 
@@ -24,6 +26,12 @@ _SUFFIXES = (".csv", ".tsv", ".data")
 _TEST_SHARE = 0.2
 _MAX_CATEGORIES = 100
 """A text column with more values holds ids or free text, and its one-hot code would grow with the square of the rows."""
+
+_FEWEST = 5
+"""Rows from which a text among numbers is no typo."""
+
+_LEAVE_OUT = "to leave it out, name the other columns in problem.features"
+_LOG = logging.getLogger("flwr")
 
 _Integers = npt.NDArray[np.int64]
 _Floats = npt.NDArray[np.floating]
@@ -111,9 +119,16 @@ def _files(path: Path) -> list[Path]:
 def _read(file: Path, modified: int, label: str) -> Table:
     """Read a file once for all seeds; ``modified`` only keys the cache."""
     table = read_table(file, header=None) if label.isdecimal() else read_table(file, expect=(label,))
+    if label.isdecimal() and label not in table.columns and _header_is_data(whole := read_table(file, header=False)):
+        table = whole
     if table.truncated:
         raise table.error(-1, f"the file is truncated: its last row must have {len(table.columns)} cells")
     return table
+
+
+def _header_is_data(table: Table) -> bool:
+    """Whether most cells of the first row occur again in their columns, as in a table of text without a header."""
+    return 2 * sum(cell in table.texts(index)[1:] for index, cell in enumerate(table.rows[0])) >= len(table.columns)
 
 
 def _feature_columns(tables: Sequence[Table], label: str, site: str | None, features: Sequence[str]) -> Sequence[str]:
@@ -139,11 +154,21 @@ def _filled(table: Table, column: str) -> list[str]:
 
 
 def _is_numeric(cells: Sequence[str]) -> bool:
-    """Return whether most cells start like a number: a typo among them is then an error, and not a category."""
-    values, counts = np.unique(cells, return_counts=True)
-    present = np.array([not is_missing(value) for value in values])
-    numeric = np.array([bool(re.match(r"\W*\d", value)) for value in values])
-    return bool(2 * counts[numeric].sum() >= counts[present].sum())
+    """Return whether most cells are numbers. Rare text among them is then a typo; frequent text, as "5more", a category."""
+    counts = Counter(cell for cell in cells if not is_missing(cell))
+    text = [count for cell, count in counts.items() if not is_number(cell)]
+    frequent = bool(text) and min(text) >= max(_FEWEST, counts.total() / 100) and len(counts) <= _MAX_CATEGORIES
+    return 2 * sum(text) <= counts.total() and not frequent
+
+
+def _warn_of_misspellings(column: str, cells: Sequence[str]) -> None:
+    """Warn of each rare class whose name is close to that of a much larger one."""
+    counts = Counter(cells)
+    for name, count in counts.items():
+        larger = [other for other, size in counts.items() if size >= 10 * count]
+        if near := difflib.get_close_matches(name, larger, n=1, cutoff=0.75):
+            words = f"{name!r} ({count} rows) becomes a class of its own beside {near[0]!r}: correct it if it is misspelt"
+            _LOG.warning("%s", printable(f"column {column}: {words}", 400))
 
 
 def _labels(tables: Sequence[Table], column: str) -> _Integers:
@@ -156,6 +181,8 @@ def _labels(tables: Sequence[Table], column: str) -> _Integers:
                 raise table.error(numbers.index(None), f"column {column} must have a value in every row, got none")
             values += numbers
     keys = np.array(values) if values else np.array([cell.casefold() for cell in cells])
+    if not values:
+        _warn_of_misspellings(column, keys.tolist())
     classes, labels = np.unique(keys, return_inverse=True)
     require(len(classes) >= 2, "problem.label", column, "a column with at least 2 classes")
     return labels.astype(np.int64)
@@ -173,7 +200,9 @@ def _encoded(tables: Sequence[Table], column: str, training: npt.NDArray[np.bool
     categories, codes = np.unique(["" if is_missing(cell) else cell for cell in cells], return_inverse=True)
     if len(categories) > _MAX_CATEGORIES:
         raise ConfigurationError(
-            f"column {column!r} must hold numbers or at most {_MAX_CATEGORIES} categories, got {len(categories)}: "
-            "name the columns to learn from in problem.features"
+            f"column {column!r} must hold numbers or at most {_MAX_CATEGORIES} categories, got {len(categories)} texts "
+            f"such as {printable(str(categories[-1]), 40)!r}: {_LEAVE_OUT}"
         )
+    if len(categories) > max(len(cells) / 2, 20):
+        _LOG.warning("column %r has another text in most rows, as ids, notes and timestamps do: %s", column, _LEAVE_OUT)
     return np.eye(len(categories), dtype=np.float32)[codes]

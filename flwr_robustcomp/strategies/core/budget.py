@@ -57,7 +57,7 @@ class Budget:
     def left(self, trim: int | float, *, scarce: bool = False) -> int:
         """Return how many of the remaining updates may be Byzantine. If updates are scarce, rejections count against it."""
         charged = trim_of(
-            self.policy.left_to_trim(self.counted(trim), self.rejected, self.left_out, short=scarce), self.accepted
+            self.policy.left_to_trim(self.counted(trim), self.rejected, left_out=self.left_out, short=scarce), self.accepted
         )
         return max(0, charged - self.spent)
 

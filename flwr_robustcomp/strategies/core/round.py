@@ -115,7 +115,7 @@ class Round:
 
     def left_to_trim(self, trim: int | float, *, short: bool = False) -> int | float:
         """Return what rejected replies leave of a trim, as the policy counts (`Policy.left_to_trim`)."""
-        return self.policy.left_to_trim(self.counted(trim), self.rejected, self.left_out, short=short)
+        return self.policy.left_to_trim(self.counted(trim), self.rejected, left_out=self.left_out, short=short)
 
     def norms(self, order: float = 2) -> list[float]:
         """Return the norm by which each update is sorted, m of them.

@@ -66,6 +66,37 @@ def test_bad_tables_name_the_cause(tmp_path, row, options, message):
         Classification(3, 0, data="csv", data_dir=saved(tmp_path, f"{TEXT}\n{row}"), label="ill", site="site", **options)
 
 
+@pytest.mark.parametrize(
+    ("header", "rows", "label", "features"),
+    [
+        ("age,income\n", "39,<=50K\n52,>50K\n", "income", 1),
+        ("age,ill\n", "40-49,no\n50-59,yes\n", "ill", 2),
+        ("class,lived\n", "1st,yes\n3rd,no\n", "lived", 2),
+        ("doors,good\n", "2,no\n4,yes\n5more,yes\n", "good", 3),
+        ("", "red,round,edible\nwhite,flat,poisonous\n", "3", 4),
+    ],
+)
+def test_categories_may_have_digits_and_need_no_header(tmp_path, header, rows, label, features, caplog):
+    examples = load_sites(saved(tmp_path, header + 20 * rows), 0, label=label).examples
+    labels = torch.cat([examples.train.labels, examples.test.labels])
+    assert (examples.train.pixels.shape[-1], len(labels), labels.max()) == (features, 20 * rows.count("\n"), 1)
+    assert not caplog.text
+
+
+def test_timestamps_and_misspelt_labels_are_named(tmp_path, caplog):
+    rows = [f"2024-01-01 10:{i // 60:02}:{i % 60:02},{'benign' if i % 2 else 'malignant'}" for i in range(120)]
+    with pytest.raises(ConfigurationError, match=r"'seen'.*problem\.features"):
+        load_sites(saved(tmp_path, "\n".join(["seen,kind", *rows])), 0, label="kind")
+    load_sites(saved(tmp_path, "\n".join(["seen,kind", *rows[:60], "2024-01-02,malignent"]), "few.csv"), 0, label="kind")
+    assert "'seen'" in caplog.text and "'malignent' (1 rows)" in caplog.text
+
+
+def test_a_lack_of_memory_is_no_wrong_shape(tmp_path, monkeypatch):
+    monkeypatch.setattr(torch.nn.Linear, "forward", lambda *_: torch.empty(2**60, dtype=torch.uint8))
+    with pytest.raises(ConfigurationError, match="fit into memory"):
+        Classification(3, 0, data="csv", data_dir=saved(tmp_path), label="ill", site="site").initial()
+
+
 def test_the_names_of_sites_reach_the_report(tmp_path):
     data = saved(tmp_path, TEXT.replace("NA,", "</script><b>NA,"))
     problem = {"name": "classification", "data": "csv", "data_dir": data, "label": "ill", "site": "site", "hidden": 4}

@@ -110,6 +110,12 @@ def test_traffic_counts_evaluation(tmp_path):
     assert record["link_objects"] == 3 * 2
 
 
+def test_a_bundle_counts_as_one_array(tmp_path):
+    folder = write_app(tmp_path, {"[0 * task.TARGET]": "[0 * task.TARGET] * 9", "(1 + mu + STEPS[node])]": "2] * 9"})
+    plain, bundled = (run(folder, **fields)[-1]["link_objects"] for fields in ({}, {**DEFAULT, "compressor": "arraywise"}))
+    assert (plain, bundled) == (3 * 9 * 2, 3 * 2)
+
+
 def test_data_may_lie_beside_the_app(tmp_path):
     folder = write_app(tmp_path, {'"data/': '"../data/'})
     (folder / "data").rename(tmp_path / "data")

@@ -1,0 +1,50 @@
+"""Overrides that were written before a method gained parameters are still called as they were."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable
+from typing import Any
+
+from flwr_robustcomp._compat.renamed import Class, on_subclass
+
+__all__ = ["GROWN", "grown_method"]
+
+GROWN: dict[tuple[type, str], tuple[str, ...]] = {}
+"""The new parameters of each such method. A test holds this against the released signatures."""
+
+
+def grown_method(name: str, *parameters: str) -> Callable[[Class], Class]:
+    """Leave these parameters out of a call to an override that has no place for them. Callers must pass them by name."""
+
+    def decorate(owner: Class) -> Class:
+        declared = inspect.signature(getattr(owner, name)).parameters
+        positional = {key for key in parameters if declared[key].kind is not inspect.Parameter.KEYWORD_ONLY}
+
+        def adapt(cls: type) -> None:
+            if inspect.isfunction(method := inspect.getattr_static(cls, name)):
+                taken = inspect.signature(method, follow_wrapped=False).parameters
+                takes_all = any(parameter.kind is parameter.VAR_KEYWORD for parameter in taken.values())
+                if not takes_all and (unknown := [key for key in parameters if key not in taken]):
+                    setattr(cls, name, _as_before(method, unknown, positional))
+
+        GROWN[owner, name] = parameters
+        on_subclass(owner, adapt)
+        return owner
+
+    return decorate
+
+
+def _as_before(method: Callable[..., Any], unknown: list[str], positional: set[str]) -> Callable[..., Any]:
+    @functools.wraps(method)
+    def call(*args: Any, **options: Any) -> Any:
+        values = {key: options.pop(key) for key in unknown if key in options}
+        longer = (*args, *(value for key, value in values.items() if key in positional))
+        try:  # the override may have them under other names
+            inspect.signature(method).bind(*longer, **options)
+        except TypeError:
+            longer = args
+        return method(*longer, **options)
+
+    return call
