@@ -8,7 +8,10 @@ from pathlib import Path
 
 from flwr.supercore.utils import get_flwr_home
 
-__all__ = ["flower_home", "supernode_address"]
+__all__ = ["COMMAND_MODULE", "flower_home", "supernode_address"]
+
+COMMAND_MODULE = "flwr.supernode.cli.flwr_clientapp"
+"""What that process has imported before it loads the app."""
 
 _OPTIONS = ("--runtime-api-address", "--clientappio-api-address")
 """Of the command ``flwr-clientapp``, today and in older versions of Flower."""

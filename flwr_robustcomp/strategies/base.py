@@ -35,7 +35,7 @@ from flwr_robustcomp.strategies.core.next_model import (
 )
 from flwr_robustcomp.strategies.core.ranges import keep_in_range
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound, check_outcome
-from flwr_robustcomp.strategies.flower.defended import Defended, Host, sizes_of
+from flwr_robustcomp.strategies.defended import Defended, Host, sizes_of
 from flwr_robustcomp.strategies.flower.dense_replies import contents_as_sent
 from flwr_robustcomp.strategies.flower.handing_over import aggregate_metrics
 from flwr_robustcomp.strategies.flower.private import check_wrapped

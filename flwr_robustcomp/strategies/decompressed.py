@@ -31,7 +31,6 @@ from flwr_robustcomp.strategies.flower.dense_replies import (
 )
 from flwr_robustcomp.strategies.flower.handing_over import sums_up_itself
 from flwr_robustcomp.strategies.flower.private import check_model, check_wrapped, is_clipped, leave_out
-from flwr_robustcomp.strategies.flower.running import combine_by, standing_in, sum_up_by
 from flwr_robustcomp.strategies.flower.stateful import check_state, stateful
 from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD
 from flwr_robustcomp.strategies.nodes.sampling import Need
@@ -39,6 +38,7 @@ from flwr_robustcomp.strategies.packed_strategy import PackedStrategy, begun_arg
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 from flwr_robustcomp.strategies.report import RoundReport
+from flwr_robustcomp.strategies.running import combine_by, standing_in, sum_up_by
 from flwr_robustcomp.strategies.server_step import check_step_size
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.strategies.base import CompressedStrategy
-from flwr_robustcomp.strategies.flower.defended import Defended
+from flwr_robustcomp.strategies.defended import Defended
 
 __all__ = ["Facade", "WayLog", "inherited"]
 

@@ -14,8 +14,8 @@ from flwr.serverapp.strategy import FedAvg, Result, Strategy
 from flwr_robustcomp import wire
 from flwr_robustcomp.flower import UNKNOWN_ERROR, error_reply
 from flwr_robustcomp.strategies.base import CompressedStrategy
+from flwr_robustcomp.strategies.defended import Defended
 from flwr_robustcomp.strategies.flower.builtin import layers_of, start_arguments, starts_itself
-from flwr_robustcomp.strategies.flower.defended import Defended
 from flwr_robustcomp.strategies.flower.dense_replies import (
     ask_readably,
     for_numpy,
@@ -25,13 +25,13 @@ from flwr_robustcomp.strategies.flower.dense_replies import (
     with_content,
 )
 from flwr_robustcomp.strategies.flower.private import check_model, is_clipped, is_private, leave_out
-from flwr_robustcomp.strategies.flower.running import Combined, combine_by, standing_in, sum_up_by
 from flwr_robustcomp.strategies.flower.stateful import check_state, stateful
 from flwr_robustcomp.strategies.hosting import Facade, WayLog, inherited
 from flwr_robustcomp.strategies.packed_strategy import begun_arguments
 from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 from flwr_robustcomp.strategies.replies.screening import Screened
+from flwr_robustcomp.strategies.running import Combined, combine_by, standing_in, sum_up_by
 
 __all__ = ["Protected", "server_of"]
 

@@ -7,9 +7,11 @@ import tracemalloc
 from typing import Any
 
 import pytest
+from flwr.serverapp.strategy import FedAvg, FedMedian
 
+from flwr_robustcomp import configured_strategy
 from flwr_robustcomp.compressors import L1Sign
-from flwr_robustcomp.strategies import Decompressed, Reason
+from flwr_robustcomp.strategies import Decompressed, Reason, median_metrics
 from scripts.hostile import BUILT_IN, OURS, honest_replies, outcome
 from tests.support.hostile_replies import NORMS, VECTORS, kinds
 from tests.support.parts.strategies import installed
@@ -17,6 +19,13 @@ from tests.support.parts.strategies import installed
 KINDS = kinds()
 STRATEGIES: dict[str, Any] = {**OURS, "Decompressed(FedAvg)": lambda: Decompressed(BUILT_IN["FedAvg"](), compressor=L1Sign())}
 STRATEGIES |= {sample.label: functools.partial(sample.make, 1, fraction_evaluate=0.0) for sample in installed() if sample.extra}
+STRATEGIES |= {
+    f"configured_strategy({base.__name__} subclass)": lambda base=base: configured_strategy(
+        type("Mine", (base,), {})(fraction_evaluate=0.0, evaluate_metrics_aggr_fn=median_metrics),
+        {"robustcomp.compressor": "l1-sign"},
+    )
+    for base in (FedAvg, FedMedian)
+}
 OVERHEAD = 2**20
 """What a round may take beyond a few copies of the model: log lines, reports, records of the tiny model used here."""
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.flower.supernode import COMMAND_MODULE
 from flwr_robustcomp.simulations.apps.folder import read_manifest, workspace
 from flwr_robustcomp.simulations.apps.survey import Survey, resolve, survey
 from flwr_robustcomp.simulations.report.trial import Notes
@@ -39,8 +40,10 @@ _UNEQUAL = (
 _STEERS = " Your largest node has {:.0%} of the examples, so a roster does not protect you if that node attacks."
 
 _TIME_IMPORT = """
-import pkgutil, sys, time
-pkgutil.resolve_name(sys.argv[1])
+import contextlib, pkgutil, sys, time
+with contextlib.suppress(ImportError, AttributeError):
+    pkgutil.resolve_name(sys.argv[1])
+pkgutil.resolve_name(sys.argv[2])
 began = time.process_time()
 from flwr_robustcomp import configured_mod
 print("\\nimport_seconds", time.process_time() - began)
@@ -140,7 +143,7 @@ def _import_seconds(app: FlowerApp) -> float:
     """Return the processor time that the plugin adds to the start of a ClientApp's process."""
     copy = workspace(app)
     with copy.fresh():
-        command = [sys.executable, "-c", _TIME_IMPORT, read_manifest(copy.folder, {}).client]
+        command = [sys.executable, "-c", _TIME_IMPORT, COMMAND_MODULE, read_manifest(copy.folder, {}).client]
         environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
         child = subprocess.run(command, cwd=copy.folder, env=environment, capture_output=True, errors="replace", check=False)
     _, marker, rest = child.stdout.rpartition("\nimport_seconds ")

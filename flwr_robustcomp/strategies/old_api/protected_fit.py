@@ -28,17 +28,17 @@ from flwr_robustcomp.flower import (
 )
 from flwr_robustcomp.flower.old_strategies import OldFedAvg
 from flwr_robustcomp.strategies.base import CompressedStrategy
+from flwr_robustcomp.strategies.defended import Defended
 from flwr_robustcomp.strategies.flower.builtin import layers_of
-from flwr_robustcomp.strategies.flower.defended import Defended
 from flwr_robustcomp.strategies.flower.dense_replies import in_model_dtypes, warn_of_updates
 from flwr_robustcomp.strategies.flower.private import is_private
-from flwr_robustcomp.strategies.flower.running import Combined, judged
 from flwr_robustcomp.strategies.hosting import Facade, WayLog, inherited
 from flwr_robustcomp.strategies.old_api.decompressed_fit import DecompressedFit, aggregated, as_sent, attributes_of, restore
 from flwr_robustcomp.strategies.old_api.replies import AvailableClients, model_of, node_of, parameters_of, request_to
 from flwr_robustcomp.strategies.old_api.strategy import OldStrategy
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 from flwr_robustcomp.strategies.replies.screening import Screened
+from flwr_robustcomp.strategies.running import Combined, judged
 
 __all__ = ["ProtectedFit"]
 

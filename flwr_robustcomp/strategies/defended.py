@@ -22,10 +22,10 @@ from flwr_robustcomp.strategies.core.order import by_content
 from flwr_robustcomp.strategies.core.round import Outcome
 from flwr_robustcomp.strategies.flower.dense_replies import changed_arrays, for_numpy
 from flwr_robustcomp.strategies.flower.private import never_zero
-from flwr_robustcomp.strategies.flower.running import Combined
 from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened
+from flwr_robustcomp.strategies.running import Combined
 
 __all__ = ["Defended", "Host", "sizes_of"]
 
