@@ -11,15 +11,17 @@ from typing import Any, overload
 from flwr.app import MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg, Strategy
 
+from flwr_robustcomp.checkpoints import Checkpointed
 from flwr_robustcomp.component import Component
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.flower import LOG, OldApiStrategy
 from flwr_robustcomp.old_api import numbers_of
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.settings import TABLE, Settings
-from flwr_robustcomp.strategies import CompressedStrategy, Decompressed, RobustCompressed
+from flwr_robustcomp.strategies import CompressedStrategy, Decompressed, DecompressedFit, RobustCompressed
 from flwr_robustcomp.strategies.flower.builtin import TREES_REFUSED, check_parameters, layers_of
 from flwr_robustcomp.strategies.flower.private import is_private
+from flwr_robustcomp.strategies.hosting import Facade
 from flwr_robustcomp.strategies.old_api.protected_fit import ProtectedFit
 from flwr_robustcomp.strategies.old_api.replies import OTHER_METRICS
 from flwr_robustcomp.strategies.old_api.strategy import OldStrategy
@@ -104,9 +106,9 @@ def check_stock(strategy: Any) -> None:
     require(isinstance(strategy, Strategy | OldApiStrategy), "strategy", strategy, "an instance of Flower's Strategy")
     for layer in layers_of(strategy):
         name = type(layer).__name__
-        if any(cls.__module__.startswith("flwr_robustcomp.checkpoints") for cls in type(layer).__mro__):
+        if isinstance(layer, Checkpointed):
             raise ConfigurationError(f"strategy must be your own, got {name}: write {name}(configured_strategy(...), ...)")
-        if any(cls.__module__.startswith("flwr_robustcomp.") for cls in type(layer).__mro__):
+        if isinstance(layer, CompressedStrategy | Decompressed | DecompressedFit | OldStrategy | Facade):
             raise ConfigurationError(f"strategy must take dense replies, got {name}, which has the plugin already")
         for beginning, why in _REFUSED.items():
             if any(ancestor.startswith(beginning) for ancestor in _flower_ancestors(layer)):

@@ -194,7 +194,7 @@ class PackedStrategy(Strategy):
                 if missing <= 0:
                     stream.stop()
         if kind == "train" and self._is_overridden("aggregate_train"):
-            mark_packed(replies)
+            mark_packed(replies, type(self).__name__)
         return replies
 
     def _collect(self, replies: Iterable[Message]) -> Iterable[Message]:

@@ -57,7 +57,11 @@ def _the_one(dtype: str, shape: tuple[int, ...], stype: str, data: bytes) -> Sha
 
 def shared_arrays(tensors: Mapping[str, Tensor]) -> ArrayRecord:
     """Return tensors as such Arrays."""
-    return shared_record((name, to_array(tensor)) for name, tensor in tensors.items())
+    shared = ArrayRecord()
+    for name, tensor in tensors.items():
+        array = to_array(tensor)
+        shared[name] = _the_one(array.dtype, tuple(array.shape), array.stype, array.data)
+    return shared
 
 
 def shared_record(arrays: Iterable[tuple[str, Array]]) -> ArrayRecord:

@@ -185,20 +185,23 @@ def warn_of_updates(updates: Sequence[Update], expected: RoundRequest, wrapper: 
 
 
 class _PackedArray(Array):
+    reader = ""
+
     def numpy(self) -> NoReturn:
         raise ConfigurationError(
-            "your aggregate_train reads arrays that are compressed: derive its class from FedAvg, and pass the strategy to "
-            "configured_strategy(...) or Decompressed(...)"
+            f"{self.reader} reads arrays that are compressed: derive it from FedAvg, and use "
+            f"configured_strategy({self.reader}(), run_config) or Decompressed({self.reader}(), compressor=...)"
         )
 
 
-def mark_packed(replies: Iterable[Message]) -> None:
-    """Have the packed arrays of unscreened replies say what to do, if a subclass tries to read them."""
+def mark_packed(replies: Iterable[Message], reader: str) -> None:
+    """Have the packed arrays of unscreened replies say what to do, if the class ``reader`` tries to read them."""
     for reply in replies:
         with contextlib.suppress(Exception):  # foreign
             for record in reply.content.array_records.values():
                 for array in filter(wire.is_packed, record.values()):
                     array.__class__ = _PackedArray
+                    vars(array)["reader"] = reader
 
 
 def _equal(first: Tensor, second: Tensor) -> bool:

@@ -73,8 +73,8 @@ def check_wrapped(strategy: Strategy) -> None:
             inside = "strategy" if name == "Decompressed" else "FedAvg()"
             raise ConfigurationError(
                 f"{wrapper} must stand inside, where replies are decompressed: Decompressed({wrapper}({inside}, ...), "
-                f"compressor=...), got it around {name}, whose replies are packed. "
-                f"For a defence too, write configured_strategy({wrapper}(...), run_config)"
+                f"compressor=...), or with a defence configured_strategy({wrapper}(...), run_config), "
+                f"got it around {name}, whose replies are packed"
             )
 
 
