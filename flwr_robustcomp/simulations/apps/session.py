@@ -147,11 +147,15 @@ class Session:
         if self.stock is None:
             raise ConfigurationError(_OWN_LOOP)
 
+    def frames_of(self, error: BaseException) -> list[traceback.FrameSummary]:
+        """Return the places in the app's own code that an exception passed."""
+        frames = traceback.extract_tb(error.__traceback__)
+        return [frame for frame in frames if Path(frame.filename).is_relative_to(self.workspace.folder)]
+
     def failure(self, error: BaseException, where: str = "") -> AppError:
         """Describe an exception in one line, with the last place in the app's code that it passed."""
         folder = self.workspace.folder
-        frames = [frame for frame in traceback.extract_tb(error.__traceback__) if Path(frame.filename).is_relative_to(folder)]
-        if frames:
+        if frames := self.frames_of(error):
             where += f" at {Path(frames[-1].filename).relative_to(folder)}:{frames[-1].lineno}"
         text = printable(" ".join(str(error).replace(str(folder), self.app.path).split()), 400)
         if isinstance(error, MissingNodeConfig):

@@ -137,7 +137,14 @@ class _Probe(Session):
         self._reported |= {key: value for key, value in record.items() if key.startswith(("server.", "nodes.", "train."))}
         evaluated = any(not key.startswith("train.") for key in self._reported)
         for call in sorted(calls, key=lambda call: call.partition):  # Flower tolerates an app without @app.evaluate
-            if call.error is not None and (call.kind == "train" or not self._reported or _lacks_config(call)):
+            if call.error is None:
+                continue
+            if (
+                call.kind == "train"
+                or _lacks_config(call)
+                or not self._reported
+                or (not evaluated and self.frames_of(call.error))
+            ):
                 failure = self.failure(call.error, f" to {call.kind} on node {call.partition} of {self.scenario.nodes}")
                 working = [other.partition for other in calls if other.kind == call.kind and other.error is None]
                 if working and not _lacks_config(call) and max(working) < call.partition:

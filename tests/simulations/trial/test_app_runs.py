@@ -76,6 +76,13 @@ def test_a_training_loss_is_enough(tmp_path, old):
     assert last < first / 2
 
 
+def test_a_training_loss_hides_no_broken_evaluation(tmp_path):
+    changes = {'{"num-examples": 10 + node})': '{"num-examples": 1, "loss": 1.0})'}
+    assert run(write_app(tmp_path / "without", changes | {"@app.evaluate()": ""}))[-1]["train.loss"] == 1
+    with pytest.raises(ConfigurationError, match=r"to evaluate.*ZeroDivisionError"):
+        run(write_app(tmp_path, changes | {'metrics = {"loss": ': 'metrics = {"loss": 1 / 0 + '}))
+
+
 def test_each_node_gets_its_config(tmp_path):
     folder = write_app(tmp_path, {'context.node_config["partition-id"]': 'int(context.node_config["site"])'})
     expected = losses(run(write_app(tmp_path / "plain")))
