@@ -26,6 +26,7 @@ from flwr_robustcomp.simulations.report.heatmap import HeatMap, heat_map
 from flwr_robustcomp.simulations.report.section import Run, Section, Study
 from flwr_robustcomp.simulations.report.tables import MISSING, Table
 from flwr_robustcomp.simulations.report.trial import verdict_of
+from flwr_robustcomp.simulations.report.trial_results import REPEATS
 from flwr_robustcomp.simulations.report.verdicts import (
     ACCURACY_MARGIN,
     APP_MARGIN,
@@ -256,14 +257,14 @@ def render_page(study: Study, parts: Sequence[Chapter]) -> str:
         "compressor": dict.fromkeys(name for part in parts for name in part.section.compressors),
         "attack": dict.fromkeys(name for part in parts for name in part.heat.columns),
     }
-    start = study.starts[-1] if study.starts else None
+    start, trial = study.starts[-1] if study.starts else None, verdict_of(study)
     return (
         _environment()
         .get_template("page.html")
         .render(
-            title=join(part.section.title for part in parts),
+            title=join(part.section.title for part in parts if not (trial and part.section.name == REPEATS)),
             study=study,
-            trial=verdict_of(study),
+            trial=trial,
             skipped=left_out(study),
             chapters=parts,
             start=start,

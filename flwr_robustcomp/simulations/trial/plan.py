@@ -12,7 +12,7 @@ from typing import Any
 
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.flower.supernode import COMMAND_MODULE
-from flwr_robustcomp.simulations.apps.folder import read_manifest, workspace
+from flwr_robustcomp.simulations.apps.folder import read_manifest
 from flwr_robustcomp.simulations.apps.survey import Survey, resolve, survey
 from flwr_robustcomp.simulations.report.trial import Notes
 from flwr_robustcomp.simulations.scenario.flower_app import DESCRIBING, PEER, UNCHANGED, FlowerApp
@@ -40,10 +40,9 @@ _UNEQUAL = (
 _STEERS = " Your largest node has {:.0%} of the examples, so a roster does not protect you if that node attacks."
 
 _TIME_IMPORT = """
-import contextlib, pkgutil, sys, time
+import contextlib, numpy, pkgutil, sys, time
 with contextlib.suppress(ImportError, AttributeError):
     pkgutil.resolve_name(sys.argv[1])
-pkgutil.resolve_name(sys.argv[2])
 began = time.process_time()
 from flwr_robustcomp import configured_mod
 print("\\nimport_seconds", time.process_time() - began)
@@ -73,7 +72,7 @@ class Trial:
 
     def notes(self, requirement: str | None) -> Notes:
         """Make the diff of every recipe, and time the plugin's import."""
-        notes, sizes = Notes(import_seconds=_import_seconds(self.app)), self.facts.examples.values()
+        notes, sizes = Notes(import_seconds=_import_seconds()), self.facts.examples.values()
         for recipe, scenario in {cell.group.strategy: cell.scenario for cell in self.suite.cells()}.items():
             if scenario.strategy.name == UNCHANGED:
                 continue
@@ -139,15 +138,13 @@ def _recipes(facts: Survey) -> list[dict[str, Any]]:
     ]
 
 
-def _import_seconds(app: FlowerApp) -> float:
+def _import_seconds() -> float:
     """Return the processor time that the plugin adds to the start of a ClientApp's process."""
-    copy = workspace(app)
-    with copy.fresh():
-        command = [sys.executable, "-c", _TIME_IMPORT, COMMAND_MODULE, read_manifest(copy.folder, {}).client]
-        environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
-        child = subprocess.run(command, cwd=copy.folder, env=environment, capture_output=True, errors="replace", check=False)
+    command = [sys.executable, "-c", _TIME_IMPORT, COMMAND_MODULE]
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
+    child = subprocess.run(command, env=environment, capture_output=True, errors="replace", check=False)
     _, marker, rest = child.stdout.rpartition("\nimport_seconds ")
     if not marker:
         reason = child.stderr.strip().rpartition("\n")[2]
-        raise ConfigurationError(f"the ClientApp cannot be imported in a process of its own: {reason}")
+        raise ConfigurationError(f"the plugin cannot be imported in a process of its own: {reason}")
     return float(rest.split()[0])

@@ -35,7 +35,7 @@ REQUIREMENT = "flwr-robustcomp @ file:///plugin"
     ],
 )
 def test_the_patched_app_gives_the_trials_result(tmp_path, monkeypatch, recipe, old, changes):
-    monkeypatch.setattr(plan, "_import_seconds", lambda app: 0.0)
+    monkeypatch.setattr(plan, "_import_seconds", lambda: 0.0)
     folder = write_app(tmp_path, changes, old=old)
     trial = plan.plan({"path": str(folder)}, nodes=5, seeds=1)
     measured = run_scenario(next(cell.scenario for cell in trial.suite.cells() if cell.group.strategy == recipe))
