@@ -93,9 +93,11 @@ def configured_strategy(stock: Any, run_config: Mapping[str, Any], **options: An
     if isinstance(stock, OldApiStrategy):
         downlink = settings.downlink.name
         require(downlink in ("auto", "dense"), f"{TABLE}.downlink", downlink, "auto or dense with Flower's old API")
-    if _is_plain(stock, _MEANS) and (getattr(stock, "accept_failures", True) or not _is_linear(settings, options)):
+    new_api_only = isinstance(stock, OldApiStrategy) and bool(options.keys() & {*_KEYS, *_METRICS})
+    ours_combines = new_api_only or not _is_linear(settings, options)
+    if _is_plain(stock, _MEANS) and (getattr(stock, "accept_failures", True) or ours_combines):
         return _replaced(stock, settings, options)
-    if _is_plain(stock, _RULES) and not _is_linear(settings, options):
+    if _is_plain(stock, _RULES) and ours_combines:
         LOG.warning("The rule that the settings name takes the place of %s's", type(stock).__name__)
         return _replaced(stock, settings, options)
     return _protected(stock, settings, options)
@@ -152,7 +154,7 @@ def _protected(strategy: Any, settings: Settings, options: Mapping[str, Any]) ->
     """Run the strategy's own code behind the defence."""
     core, name, old_api = layers_of(strategy)[-1], type(strategy).__name__, isinstance(strategy, OldApiStrategy)
     if own := sorted(options.keys() & {*_SAMPLING, *_KEYS, *_METRICS}):
-        if not _is_plain(core, (*_MEANS, *_RULES)) or core is not strategy or (old_api and own[-1] not in _SAMPLING):
+        if not _is_plain(core, (*_MEANS, *_RULES)) or core is not strategy:
             raise ConfigurationError(f"{own[0]} must be an option of {name} itself, got it in configured_strategy")
         core = strategy = _with_options(core, {key: options[key] for key in own})
     if isinstance(core, FedAvg):

@@ -24,7 +24,7 @@ NOTES_FILE = "app.json"
 _SLOW_LINK, _FAST_LINK = 10, 100  # Mbit/s
 
 _NOTICED = 0.3
-"""Seconds per round from which a saving counts: a twentieth of what Flower needs for an empty message."""
+"""Seconds per round from which a saving counts."""
 
 
 class Notes(BaseModel):

@@ -363,3 +363,16 @@ def test_a_stock_mean_becomes_the_default_strategy_and_options_take_precedence()
     assert type(configured_strategy(new.FedProx(proximal_mu=0.1), {})) is RobustCompressed
     stock = new.FedMedian()
     assert (configured_strategy(stock, {}, fraction_train=0.5).fraction_train, stock.fraction_train) == (0.5, 1.0)
+
+
+@pytest.mark.parametrize("sampling", [{}, {"fraction_train": 0.5}])
+def test_a_stock_rule_of_the_old_api_takes_a_function_for_its_metrics(sampling, caplog):
+    from flwr.server.strategy import FedMedian as OldFedMedian
+
+    def mine(contents, weight_key):
+        return MetricRecord()
+
+    with caplog.at_level("WARNING", "flwr"):
+        strategy = configured_strategy(OldFedMedian(), {}, evaluate_metrics_aggr_fn=mine, **sampling)
+    assert strategy.strategy.evaluate_metrics_aggr_fn is mine
+    assert "takes the place of FedMedian" in caplog.text
