@@ -22,6 +22,9 @@ __all__ = ["Directions", "Groups", "Spectral", "VectorSpread", "eigenvalue_ratio
 _COPY = 0.05
 """Two directions are nearly copies if their squared distance is at most this share of the median one."""
 
+_LINE = 0.7
+"""Directions lie on one line if it holds this share of their squared length."""
+
 _STEPS = 8
 """A budget is spent in about as many steps; one vector at a time was no better on the paper's regression, and slower."""
 
@@ -284,6 +287,9 @@ class Groups(Directions):
     sending the same vector, and honest nodes do not do that. Those who differ on purpose meet ``wide_slack``, and need another
     bound, as clipping by array and by coordinate gives it.
 
+    Nothing is dropped where the directions lie on one line, with more than t at each end: both ends then have an honest node.
+    A linear model on raw features looks like that near its optimum, because the intercept is most of every update.
+
     Examples
     --------
     >>> import numpy as np
@@ -304,11 +310,23 @@ class Groups(Directions):
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
         """Choose the threshold."""
+        if trim and _at_both_ends(vectors.cosines, trim):
+            return np.eye(len(vectors))
         gaps = 1 - vectors.cosines[np.triu_indices(len(vectors), 1)]
         if trim and gaps.min() <= _COPY * np.median(gaps):
             both = [kind(trim, self.slack, self.resume_slack) for kind in (Directions, Spectral)]
             return walk(both, vectors, [True, True]).rows
         return Directions(trim, self.wide_slack, self.resume_slack).combine(vectors, trim)
+
+
+def _at_both_ends(cosines: Matrix, trim: int) -> bool:
+    """Whether directions lie on one line, and more than ``trim`` of them point each way."""
+    line = _LINE * len(cosines)
+    if np.linalg.norm(cosines) <= line:  # bounds the leading eigenvalue, and spares most rounds the decomposition
+        return False
+    values, vectors_of = np.linalg.eigh(cosines)
+    ends = vectors_of[:, -1]
+    return bool(values[-1] > line and min(np.sum(ends > 1e-6), np.sum(ends < -1e-6)) > trim)
 
 
 _QUANTILES = (0.05, 0.5, 0.95)

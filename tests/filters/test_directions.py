@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.filters import Directions, Filter, NormClipping, Spectral, Vectors, chain, fitted, reach_of
+from flwr_robustcomp.filters import Directions, Filter, Groups, NormClipping, Spectral, Vectors, chain, fitted, reach_of
 from flwr_robustcomp.filters.chains import own_budgets
 
 Rows = npt.NDArray[np.float64]
@@ -93,3 +93,13 @@ def test_zero_vectors_stay_zero() -> None:
 def test_bad_thresholds_are_refused(options: dict[str, float]) -> None:
     with pytest.raises(ConfigurationError, match="must be above 1 and finite"):
         Directions(1, **options)
+
+
+@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize(("m", "trim"), [(5, 1), (10, 2), (20, 4)])
+def test_groups_spares_the_far_end_of_a_line_only_if_an_honest_node_must_be_there(m, trim, seed):
+    x = np.random.default_rng(seed).standard_normal((m, 11))
+    x[:, 0] = np.where(np.arange(m) < trim, -100, 100)
+    assert _kept([Groups(trim)], x) == list(range(trim, m))
+    x[trim, 0] = -100
+    assert _kept([Groups(trim)], x) == list(range(m))
