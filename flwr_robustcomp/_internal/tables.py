@@ -16,13 +16,19 @@ from pathlib import Path
 from flwr_robustcomp._internal.user_files import decode_text, read_bytes, user_path
 from flwr_robustcomp.errors import ConfigurationError, did_you_mean, printable
 
-__all__ = ["Table", "column_key", "is_missing", "is_number", "read_table", "read_text"]
+__all__ = ["Table", "bare_numbers", "column_key", "is_missing", "is_number", "read_table", "read_text"]
 
 _DELIMITERS = "\t;|,"
 """In order of preference: rows with decimal commas split evenly at commas too."""
 
 _SAMPLED_LINES = 200
 _MISSING = frozenset({"", "?", "-", "na", "n/a", "#n/a", "nan", "null", "none"})
+_NO_NUMBER = re.compile(r"unknown|missing|n\.a\.?|<na>|\\n|\.+|-+|[\u2013\u2014]|#[a-z/0]+[!?]", re.IGNORECASE)
+"""What marks a missing value among numbers only, the errors of spreadsheets included. Among texts it is a category."""
+
+_UNIT = re.compile(r"\s*([$%\u00a2-\u00a5\u20a0-\u20bf])\s*")
+"""A sign of currency, or percent."""
+
 _GROUPING = " '\u2019\u00a0\u202f"
 _NUMBER = {
     mark: re.compile(rf"[+-]?(?=[{mark}]?\d)(\d*|[1-9]\d{{0,2}}([{other}{_GROUPING}]\d{{3}})+)([{mark}]\d*)?([eE][+-]?\d+)?")
@@ -65,9 +71,10 @@ class Table:
         """Return the position of a column; case, spaces, dashes and underscores in its name do not matter."""
         if isinstance(column, int):
             return column
-        matches = [i for i, name in enumerate(self.columns) if column_key(name) == column_key(column)]
+        matches = self._positions.get(column_key(column), [])
+        matches = [i for i in matches if self.columns[i] == column] or matches  # "t" and "T" can be two columns
         if len(matches) != 1:
-            hint = "" if matches else did_you_mean(column, self.columns)
+            hint = ": give each column a name of its own" if matches else did_you_mean(column, self.columns)
             raise ConfigurationError(
                 f"{self.path} must have one column {column!r}, got {printable(', '.join(self.columns))}{hint}"
             )
@@ -78,11 +85,12 @@ class Table:
         index = self.index(column)
         return [row[index] for row in self.rows]
 
-    def numbers(self, column: str | int, *, whole: bool = False) -> list[float | None]:
+    def numbers(self, column: str | int, *, whole: bool = False, bare: bool = False) -> list[float | None]:
         """Return a column as finite numbers, with None for missing values.
 
         The decimal mark is the one that the column proves, or else the file; in a comma-separated file without proof it is
-        the point. ``whole`` allows whole numbers only, which makes "1.250" and "1,250" both 1250.
+        the point. ``whole`` allows whole numbers only, which makes "1.250" and "1,250" both 1250. ``bare`` applies
+        `bare_numbers` first.
 
         Raises
         ------
@@ -90,17 +98,28 @@ class Table:
             For a cell that is no number, or that could be either of two.
         """
         name, cells = self.columns[self.index(column)], self.texts(column)
+        cells = bare_numbers(cells) if bare else cells
         marks = _proven_mark(cells, whole=whole) or self._decimal_marks
-        numbers: list[float | None] = []
+        numbers: dict[str, float | None] = {}
         for row, cell in enumerate(cells):
+            if cell in numbers:
+                continue
             readings = sorted({value for mark in marks if (value := _number(cell, mark, whole=whole)) is not None})
             if len(readings) > 1:
                 either = " or ".join(f"{value:g}" for value in readings)
-                raise self.error(row, f"{cell!r} in column {name} can be {either}: save it without thousands separators")
+                advice = "save it without thousands separators; if it has none, give this number one more decimal, a 0"
+                raise self.error(row, f"{cell!r} in column {name} can be {either}: {advice}")
             if not readings and not is_missing(cell):
                 raise self.error(row, f"column {name} must hold {'whole ' if whole else ''}numbers, got {cell!r}")
-            numbers.append(readings[0] if readings else None)
-        return numbers
+            numbers[cell] = readings[0] if readings else None
+        return [numbers[cell] for cell in cells]
+
+    @functools.cached_property
+    def _positions(self) -> dict[str, list[int]]:
+        positions: dict[str, list[int]] = {}
+        for index, name in enumerate(self.columns):
+            positions.setdefault(column_key(name), []).append(index)
+        return positions
 
     @functools.cached_property
     def _decimal_marks(self) -> str:
@@ -130,6 +149,8 @@ def read_table(path: str | Path, *, header: bool | None = True, expect: Collecti
     if declared := re.match(r'"?sep=(.)"?(?=[\r\n])', text):  # Excel's own hint
         text = text[declared.end() :]
     delimiter = declared[1] if declared else _delimiter(text)
+    if delimiter == ";" and text.partition("\n")[0].endswith(","):  # padded by a spreadsheet that expected commas
+        text = re.sub(r"(?<!,),+$", "", text, flags=re.MULTILINE)
     rows = _split(path, text, delimiter)
     rows = rows[_first_row([cells for _, cells in rows], expect) :]
     if header is None:
@@ -142,6 +163,8 @@ def read_table(path: str | Path, *, header: bool | None = True, expect: Collecti
     for line, cells in rows:
         if any(cells[width:]):
             raise ConfigurationError(f"{path}, line {line}: a row must have at most {width} cells, got {len(cells)}")
+        if delimiter == " " and len(cells) < width:  # nothing shows which cell is missing
+            raise ConfigurationError(f"{path}, line {line}: a row must have {width} cells between spaces, got {len(cells)}")
         cells.extend([""] * (width - len(cells)))
     # Without a header a column is known by its position, so an empty one stays.
     used = [i for i in range(width) if not header or any(cells[i] for _, cells in rows)]
@@ -158,9 +181,26 @@ def read_text(path: Path) -> str:
     try:
         return decode_text(data)
     except ValueError as error:
+        if b"\0" not in data and not data.startswith(b"%PDF"):
+            raise ConfigurationError(
+                f"{path} must be in UTF-8, UTF-16, UTF-32 or Windows-1252, got another encoding: save it as CSV (UTF-8)"
+            ) from error
         raise ConfigurationError(
             f"{path} must be text, got a workbook, an archive or other binary data: unpack it, or save it as CSV (UTF-8)"
         ) from error
+
+
+def bare_numbers(cells: Sequence[str]) -> list[str]:
+    """Return a column of numbers without its sign of currency or percent, and with "" for "unknown", "#DIV/0!" and the like.
+
+    Signs stay in a column that has several kinds of them.
+    """
+    distinct = set(cells)
+    one_unit = len({unit for cell in distinct for unit in _UNIT.findall(cell)}) == 1
+    bare = {cell: "" if _NO_NUMBER.fullmatch(cell) else cell for cell in distinct}
+    if one_unit:
+        bare |= {cell: number for cell in distinct if is_number(number := _UNIT.sub("", cell, count=1))}
+    return [bare[cell] for cell in cells]
 
 
 def column_key(name: str) -> str:
@@ -179,22 +219,37 @@ def is_number(cell: str) -> bool:
 
 
 def _delimiter(text: str) -> str:
-    """Return the delimiter that splits the most lines."""
-    lines = [re.sub(r'"[^"]*"', "", line) for line in re.split(r"[\r\n]+", text, maxsplit=_SAMPLED_LINES)[:_SAMPLED_LINES]]
+    """Return the delimiter that splits the most lines; spaces separate only where nothing else does."""
+    lines = [re.sub(r'"[^"]*"', "_", line) for line in re.split(r"[\r\n]+", text, maxsplit=_SAMPLED_LINES)[:_SAMPLED_LINES]]
     split = {delimiter: sum(delimiter in line for line in lines) for delimiter in _DELIMITERS}
     most = max(split.values())
+    filled = [line.strip() for line in lines if line.strip()]
+    if not most and filled and " " in filled[0] and sum(" " in line for line in filled) > 0.7 * len(filled):
+        return " "
     # A comma in a title must not outvote the semicolons between decimal commas.
     return next((delimiter for delimiter, count in split.items() if count > 0.7 * most), ",")
 
 
 def _split(path: Path, text: str, delimiter: str) -> list[tuple[int, list[str]]]:
     """Return the line and the cells of each row that is not empty."""
-    reader = csv.reader(io.StringIO(text, newline=""), delimiter=delimiter, skipinitialspace=True, strict=True)
-    try:
-        rows = [(reader.line_num, [cell.strip() for cell in cells]) for cells in reader]
-    except csv.Error as error:
-        raise ConfigurationError(f"{path}, line {reader.line_num}: {error}; check the quotation marks") from error
-    return [(line, cells) for line, cells in rows if any(cells)]
+    if delimiter == " ":
+        text = "\n".join(map(str.strip, text.split("\n")))
+    if delimiter == "\t" and '"' in text and len({line.count("\t") for line in text.split("\n") if line}) == 1:
+        rows = list(enumerate(map(_between_tabs, text.split("\n")), 1))
+    else:
+        reader = csv.reader(io.StringIO(text, newline=""), delimiter=delimiter, skipinitialspace=True, strict=True)
+        try:
+            rows = [(reader.line_num, cells) for cells in reader]
+        except csv.Error as error:
+            raise ConfigurationError(f"{path}, line {reader.line_num}: {error}; check the quotation marks") from error
+    stripped = ((line, [cell.strip() for cell in cells]) for line, cells in rows)
+    return [(line, cells) for line, cells in stripped if any(cells)]
+
+
+def _between_tabs(line: str) -> list[str]:
+    """Split a line that is a whole row. Many TSV files do not quote, so a stray quotation mark is text."""
+    cells = (cell.strip() for cell in line.split("\t"))
+    return [cell[1:-1].replace('""', '"') if len(cell) > 1 and cell[0] == cell[-1] == '"' else cell for cell in cells]
 
 
 def _first_row(rows: Sequence[Sequence[str]], expect: Collection[str]) -> int:

@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-import difflib
 import functools
+import json
 import logging
+import re
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
 import torch
 
-from flwr_robustcomp._internal.tables import Table, is_missing, is_number, read_table
+from flwr_robustcomp._internal.tables import Table, bare_numbers, is_missing, is_number, read_table
 from flwr_robustcomp._internal.user_files import plain_name, user_path
 from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.randomness import generator
@@ -30,6 +31,15 @@ _MAX_CATEGORIES = 100
 _FEWEST = 5
 """Rows from which a text among numbers is no typo."""
 
+_MANY = 20
+"""Different values above which a column no longer looks like a list of categories."""
+
+_NO_VALUE = ("", "?", "#N/A")
+"""Missing even as a site or a class, which can be called "NA" or "none"."""
+
+_TIMESTAMP = re.compile(
+    r"\d{4}([-/.])\d\d?\1\d\d?(?!\d)|\d\d?([-/. ])(\d\d?|[a-z]{3,9})\2\d{4}|\d\d?/\d\d?/\d\d|\d\d?:\d\d:\d\d"
+)
 _LEAVE_OUT = "to leave it out, name the other columns in problem.features"
 _LOG = logging.getLogger("flwr")
 
@@ -82,8 +92,9 @@ def load_sites(path: str, seed: int, *, label: str, site: str | None = None, fea
     Notes
     -----
     Numbers are standardised by the training rows of all sites, and a missing one becomes their mean. Text is one-hot coded.
+    Rows without a label are left out, with a warning.
     """
-    tables = [_read(file, file.stat().st_mtime_ns, label) for file in _files(user_path(path))]
+    tables = [_labelled(_read(file, file.stat().st_mtime_ns, label), label) for file in _files(user_path(path))]
     site_of = [
         name for table in tables for name in (_filled(table, site) if site else [plain_name(table.path).stem] * len(table.rows))
     ]
@@ -96,7 +107,9 @@ def load_sites(path: str, seed: int, *, label: str, site: str | None = None, fea
     labels = _labels(tables, label)
     held_out &= np.isin(labels, labels[~held_out])  # every class is trained on
     require(bool(held_out.any()), "problem.data_dir", path, "a table with enough rows to hold out a fifth of a site")
-    columns = [_encoded(tables, column, ~held_out) for column in _feature_columns(tables, label, site, features)]
+    features = _feature_columns(tables, label, site, features)
+    _refuse_free_text(tables, features)
+    columns = [_encoded(tables, column, ~held_out) for column in features]
     inputs = np.concatenate(columns, axis=1, dtype=np.float32)[:, None, None]  # (n, 1, 1, features)
     train, test = (Split(torch.from_numpy(inputs[rows]), torch.from_numpy(labels[rows])) for rows in (~held_out, held_out))
     owners = owners[~held_out]
@@ -119,16 +132,41 @@ def _files(path: Path) -> list[Path]:
 def _read(file: Path, modified: int, label: str) -> Table:
     """Read a file once for all seeds; ``modified`` only keys the cache."""
     table = read_table(file, header=None) if label.isdecimal() else read_table(file, expect=(label,))
-    if label.isdecimal() and label not in table.columns and _header_is_data(whole := read_table(file, header=False)):
+    if label.isdecimal() and label not in table.columns and _header_is_data(whole := read_table(file, header=False), label):
         table = whole
+    if label.isdecimal() and len(table.columns) > 2 and list(table.rows[0]) == [str(i) for i in range(len(table.columns))]:
+        _warn(f"{file}, line {table.lines[0]} looks like a header from pandas, and is read as data: delete it if it is one")
     if table.truncated:
         raise table.error(-1, f"the file is truncated: its last row must have {len(table.columns)} cells")
     return table
 
 
-def _header_is_data(table: Table) -> bool:
-    """Whether most cells of the first row occur again in their columns, as in a table of text without a header."""
-    return 2 * sum(cell in table.texts(index)[1:] for index, cell in enumerate(table.rows[0])) >= len(table.columns)
+def _header_is_data(table: Table, label: str) -> bool:
+    """Whether the label or most cells of the first row occur again in their columns, as in text without a header."""
+    again = {name: table.rows[0][index] in table.texts(index)[1:] for index, name in enumerate(table.columns)}
+    return again.get(label, False) or 2 * sum(again.values()) >= len(again)
+
+
+def _warn(words: str) -> None:
+    _LOG.warning("%s", printable(words, 600))
+
+
+def _labelled(table: Table, label: str) -> Table:
+    """Return the table without the rows that have no label."""
+    cells = table.texts(label)
+    missing = {cell for cell in set(cells) if is_missing(cell)}
+    classes = set(cells) - missing
+    if not (classes and all(map(is_number, classes))):
+        missing.intersection_update(_NO_VALUE)
+    if not missing:
+        return table
+    kept = [row for row, cell in enumerate(cells) if cell not in missing]
+    if not kept:
+        raise ConfigurationError(f"problem.label must be a column with values, got {label!r}, which is empty in {table.path}")
+    first = next(line for line, cell in zip(table.lines, cells, strict=True) if cell in missing)
+    count = f"{len(cells) - len(kept)} of {len(cells)} rows"
+    _warn(f"{table.path}: column {label} has no value in {count}, first in line {first}; they are left out")
+    return replace(table, rows=[table.rows[row] for row in kept], lines=[table.lines[row] for row in kept])
 
 
 def _feature_columns(tables: Sequence[Table], label: str, site: str | None, features: Sequence[str]) -> Sequence[str]:
@@ -145,30 +183,68 @@ def _feature_columns(tables: Sequence[Table], label: str, site: str | None, feat
 
 
 def _filled(table: Table, column: str) -> list[str]:
-    """Return a column that every row needs. "NA" and "none" can be the name of a site or a class."""
+    """Return a column that every row needs."""
     cells = table.texts(column)
     for row, cell in enumerate(cells):
-        if cell in ("", "?", "#N/A"):
+        if cell in _NO_VALUE:
             raise table.error(row, f"column {column} must have a value in every row, got {cell!r}")
     return cells
 
 
 def _is_numeric(cells: Sequence[str]) -> bool:
     """Return whether most cells are numbers. Rare text among them is then a typo; frequent text, as "5more", a category."""
-    counts = Counter(cell for cell in cells if not is_missing(cell))
+    counts = Counter({cell: count for cell, count in Counter(cells).items() if not is_missing(cell)})
     text = [count for cell, count in counts.items() if not is_number(cell)]
     frequent = bool(text) and min(text) >= max(_FEWEST, counts.total() / 100) and len(counts) <= _MAX_CATEGORIES
     return 2 * sum(text) <= counts.total() and not frequent
 
 
-def _warn_of_misspellings(column: str, cells: Sequence[str]) -> None:
-    """Warn of each rare class whose name is close to that of a much larger one."""
-    counts = Counter(cells)
-    for name, count in counts.items():
-        larger = [other for other, size in counts.items() if size >= 10 * count]
-        if near := difflib.get_close_matches(name, larger, n=1, cutoff=0.75):
-            words = f"{name!r} ({count} rows) becomes a class of its own beside {near[0]!r}: correct it if it is misspelt"
-            _LOG.warning("%s", printable(f"column {column}: {words}", 400))
+def _is_quantity(cells: Sequence[str]) -> bool:
+    """Return whether a feature is read as numbers. A few codes beside a frequent "unknown" are categories."""
+    if _is_numeric(cells):
+        return True
+    bare = bare_numbers(cells)
+    return _is_numeric(bare) and (len(set(bare)) > _MANY or all(new or not old for new, old in zip(bare, cells, strict=True)))
+
+
+def _within_edits(one: str, other: str, edits: int) -> bool:
+    """Return whether so many letters added, dropped, changed or swapped turn one text into the other."""
+    if abs(len(one) - len(other)) > edits:
+        return False
+    same = next((i for i, (a, b) in enumerate(zip(one, other, strict=False)) if a != b), None)
+    if same is None:
+        return True
+    one, other = one[same:], other[same:]
+    rests = [(one[1:], other), (one, other[1:]), (one[1:], other[1:])]
+    if one[:2] == other[1::-1]:
+        rests.append((one[2:], other[2:]))
+    return edits > 0 and any(_within_edits(a, b, edits - 1) for a, b in rests)
+
+
+def _is_misspelling(name: str, other: str, *, rare: bool) -> bool:
+    """Return whether two classes differ in punctuation only or, for a rare one, by a slip. Other numbers are no slip."""
+    one, two = (re.sub(r"(?<=[^\W\d])-(?=[^\W\d])|(?<!\d)\.|\.(?!\d)|[\s_'\"*]", "", text) for text in (name, other))
+    if one == two:
+        return True
+    if not rare or re.findall(r"-?\d+", one) != re.findall(r"-?\d+", two):
+        return False
+    longest = max(len(one), len(two))
+    return longest >= 3 and _within_edits(one, two, 2 if longest > 8 else 1)
+
+
+def _warn_of_odd_classes(column: str, cells: Sequence[str]) -> None:
+    """Warn of classes that look like a missing value, a misspelling of a larger class, or a stray row."""
+    ranked = Counter(cells).most_common()
+    for rank, (name, count) in enumerate(ranked):
+        larger = ranked[: min(rank, _MAX_CATEGORIES)]
+        near = next((other for other, size in larger if _is_misspelling(name, other, rare=size >= 10 * count)), None)
+        becomes = f"column {column}: {name!r} ({count} rows) becomes a class of its own"
+        if is_missing(name) and name not in ("none", "-"):
+            _warn(f"{becomes}: empty these cells if it marks a missing value")
+        elif near is not None:
+            _warn(f"{becomes} beside {near!r}: correct it if it is misspelt")
+        elif count == 1 and len(ranked) <= _MANY and len(cells) >= 10 * len(ranked):
+            _warn(f"{becomes}: correct or delete the row if it is a slip or a total")
 
 
 def _labels(tables: Sequence[Table], column: str) -> _Integers:
@@ -181,28 +257,74 @@ def _labels(tables: Sequence[Table], column: str) -> _Integers:
                 raise table.error(numbers.index(None), f"column {column} must have a value in every row, got none")
             values += numbers
     keys = np.array(values) if values else np.array([cell.casefold() for cell in cells])
-    if not values:
-        _warn_of_misspellings(column, keys.tolist())
     classes, labels = np.unique(keys, return_inverse=True)
+    if len(classes) > _MANY and (2 * len(classes) > len(cells) or (values and (classes % 1).any())):
+        _warn(f"column {column} gives {len(classes)} classes, as ids and measurements do: problem.label must name a class")
+    elif not values:
+        _warn_of_odd_classes(column, keys.tolist())
     require(len(classes) >= 2, "problem.label", column, "a column with at least 2 classes")
     return labels.astype(np.int64)
 
 
+def _cells(tables: Sequence[Table], column: str) -> list[str]:
+    return [cell.casefold() for table in tables for cell in table.texts(column)]
+
+
+def _categories(cells: Sequence[str]) -> list[str]:
+    """Return the different texts in sorted order; all missing values are the one category ""."""
+    return sorted({"" if is_missing(cell) else cell for cell in set(cells)})
+
+
+def _refuse_free_text(tables: Sequence[Table], features: Sequence[str]) -> None:
+    """Name all columns with too many texts at once, and the setting that leaves them out."""
+    refused = {}
+    for column in features:
+        cells = _cells(tables, column)
+        if len(texts := _categories(cells)) > _MAX_CATEGORIES and not _is_quantity(cells):
+            example = next(text for text in reversed(texts) if not is_number(text))
+            refused[column] = f"{column!r} ({len(texts)} texts such as {printable(example, 30)!r})"
+    if not refused:
+        return
+    others = [column for column in features if column not in refused]
+    setting = json.dumps(others, ensure_ascii=False)
+    advice = f"set problem.features = {setting}" if len(setting) <= 400 else "name the other columns in problem.features"
+    advice = f"to learn from the rest, {advice}" if others else "no other column is left to learn from"
+    got = printable(", ".join(refused.values()), 600)
+    raise ConfigurationError(
+        f"a column must hold numbers or at most {_MAX_CATEGORIES} categories, got {got}: {printable(advice, 500)}"
+    )
+
+
 def _encoded(tables: Sequence[Table], column: str, training: npt.NDArray[np.bool_]) -> _Floats:
     """Return a column as features, shape (n, 1) for numbers and (n, categories) for text."""
-    cells = [cell.casefold() for table in tables for cell in table.texts(column)]
-    if _is_numeric(cells):
-        values = np.array([number for table in tables for number in table.numbers(column)], dtype=np.float64)
-        known = values[training & ~np.isnan(values)]
-        if not len(known):
-            return np.zeros((len(values), 1))
-        return np.where(np.isnan(values), 0.0, (values - known.mean()) / (known.std() or 1.0))[:, None]
-    categories, codes = np.unique(["" if is_missing(cell) else cell for cell in cells], return_inverse=True)
-    if len(categories) > _MAX_CATEGORIES:
+    cells = _cells(tables, column)
+    return _standardised(tables, column, training) if _is_quantity(cells) else _one_hot(column, cells)
+
+
+def _standardised(tables: Sequence[Table], column: str, training: npt.NDArray[np.bool_]) -> _Floats:
+    try:
+        values = np.array([number for table in tables for number in table.numbers(column, bare=True)], dtype=np.float64)
+    except ConfigurationError as error:
         raise ConfigurationError(
-            f"column {column!r} must hold numbers or at most {_MAX_CATEGORIES} categories, got {len(categories)} texts "
-            f"such as {printable(str(categories[-1]), 40)!r}: {_LEAVE_OUT}"
-        )
-    if len(categories) > max(len(cells) / 2, 20):
-        _LOG.warning("column %r has another text in most rows, as ids, notes and timestamps do: %s", column, _LEAVE_OUT)
-    return np.eye(len(categories), dtype=np.float32)[codes]
+            f"{error}; correct the cell or, to leave the column out, name the others in problem.features"
+        ) from error
+    if len(values) > _MANY and (np.diff(values) == 1).all():
+        _warn(f"column {column!r} only counts the rows: {_LEAVE_OUT}")
+    known = values[training & ~np.isnan(values)]
+    if not len(known):
+        return np.zeros((len(values), 1))
+    return np.where(np.isnan(values), 0.0, (values - known.mean()) / (known.std() or 1.0))[:, None]
+
+
+def _one_hot(column: str, cells: Sequence[str]) -> _Floats:
+    categories = _categories(cells)
+    texts = [text for text in categories if text and not is_number(text)]
+    read_as = f"column {column!r} is read as {len(categories)} categories"
+    if len(categories) - len(texts) > max(_MANY, len(texts)):
+        _warn(f"{read_as}, and not as numbers, because of {texts[0]!r}: correct the column or, {_LEAVE_OUT}")
+    elif len(categories) > max(len(cells) / 2, _MANY):
+        _warn(f"column {column!r} has another text in most rows, as ids, notes and timestamps do: {_LEAVE_OUT}")
+    elif texts and all(map(_TIMESTAMP.match, texts)):
+        _warn(f"{read_as}, and not as dates or times: {_LEAVE_OUT}")
+    codes = {text: code for code, text in enumerate(categories)}
+    return np.eye(len(categories), dtype=np.float32)[[codes.get(cell, 0) for cell in cells]]

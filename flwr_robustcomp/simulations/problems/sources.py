@@ -73,6 +73,8 @@ def _download(name: str, repository: str, columns: tuple[str, str]) -> Images:
             pixels = np.asarray(rows[columns[0]][:], dtype=np.uint8)
             pixels = pixels[:, None] if pixels.ndim == 3 else pixels.transpose(0, 3, 1, 2)
             splits.append(Split(torch.from_numpy(pixels.copy()), torch.from_numpy(np.asarray(rows[columns[1]][:], np.int64))))
+    except MemoryError:
+        raise
     except Exception as error:  # whatever a download runs into, there are the same two ways out
         why = " ".join(f"{type(error).__name__}: {error}".split())
         raise ConfigurationError(f"{ways}, got neither ({why[:160]})") from error

@@ -1,5 +1,8 @@
 """Natural partitions from CSV files."""
 
+import sys
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 import torch
@@ -9,6 +12,7 @@ from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import Scenario, run_scenario
 from flwr_robustcomp.simulations.problems import Classification
 from flwr_robustcomp.simulations.problems.sites import load_sites
+from flwr_robustcomp.simulations.problems.sources import SOURCES
 
 SIZES = {"Bern": 50, "NA": 10, "Zürich": 20}
 ROWS = [
@@ -52,9 +56,7 @@ def test_spreadsheets_and_files_per_site_read_like_the_plain_file(tmp_path):
 @pytest.mark.parametrize(
     ("row", "options", "message"),
     [
-        ("Bern,l.5,a,1", {}, "line 82: column dose must hold numbers, got 'l.5'"),
-        ("Bern,1,a,", {}, "line 82: column ill must have a value"),
-        ("Bern,1,a,NA", {}, "line 82: column ill must have a value"),
+        ("Bern,l.5,a,1", {}, "line 82: column dose must hold numbers, got 'l.5'.*problem.features"),
         (",1,a,1", {}, "line 82: column site must have a value"),
         ("Basel,1,a,1", {}, "nodes must be 4, the number of sites .*'Basel' 1"),
         ("", {"features": ["dose", "ill"]}, "without the label"),
@@ -85,7 +87,7 @@ def test_categories_may_have_digits_and_need_no_header(tmp_path, header, rows, l
 
 def test_timestamps_and_misspelt_labels_are_named(tmp_path, caplog):
     rows = [f"2024-01-01 10:{i // 60:02}:{i % 60:02},{'benign' if i % 2 else 'malignant'}" for i in range(120)]
-    with pytest.raises(ConfigurationError, match=r"'seen'.*problem\.features"):
+    with pytest.raises(ConfigurationError, match=r"'seen'.*no other column"):
         load_sites(saved(tmp_path, "\n".join(["seen,kind", *rows])), 0, label="kind")
     load_sites(saved(tmp_path, "\n".join(["seen,kind", *rows[:60], "2024-01-02,malignent"]), "few.csv"), 0, label="kind")
     assert "'seen'" in caplog.text and "'malignent' (1 rows)" in caplog.text
@@ -95,6 +97,134 @@ def test_a_lack_of_memory_is_no_wrong_shape(tmp_path, monkeypatch):
     monkeypatch.setattr(torch.nn.Linear, "forward", lambda *_: torch.empty(2**60, dtype=torch.uint8))
     with pytest.raises(ConfigurationError, match="fit into memory"):
         Classification(3, 0, data="csv", data_dir=saved(tmp_path), label="ill", site="site").initial()
+
+
+def test_a_lack_of_memory_is_no_failed_download(monkeypatch):
+    def exhausted(**_):
+        raise MemoryError
+
+    monkeypatch.setitem(sys.modules, "flwr_datasets", SimpleNamespace(FederatedDataset=exhausted))
+    with pytest.raises(MemoryError):
+        SOURCES["mnist"]()
+
+
+def read(folder, text, label="y", **options):
+    """Return the features and the labels of all rows."""
+    examples = load_sites(saved(folder, text, f"{len(list(folder.iterdir()))}.csv"), 0, label=label, **options).examples
+    splits = (examples.train, examples.test)
+    return torch.cat([split.pixels for split in splits]).flatten(1), torch.cat([split.labels for split in splits])
+
+
+def table(row, header="x,y\n", rows=30):
+    return header + "".join(row.format(x=7 * i % 31, i=i, y="ab"[i % 2]) + "\n" for i in range(rows))
+
+
+@pytest.mark.parametrize(
+    ("row", "header", "label"),
+    [
+        ("  {x:4}   {y} ", "", "2"),
+        ('{x} "{y} c"', '"the x" "y"\n', "y"),
+        ("{x},0;{y};;,", "x;y;;,,\n", "y"),
+        ("${x}.00 ,{y}", "x,y\n", "y"),
+        ('"${x},000",{y}', "x,y\n", "y"),
+        ("{x},5 €;{y}", "x;y\n", "y"),
+        ("{x}%,{y}", "x,y\n", "y"),
+        ('"{x}"\t"{y}"', '"x"\t"y"\n', "y"),
+    ],
+)
+def test_spaces_padding_and_units_read_like_the_plain_file(tmp_path, row, header, label, caplog):
+    torch.testing.assert_close(read(tmp_path, table(row, header), label), read(tmp_path, table("{x},{y}")))
+    assert not caplog.text
+
+
+@pytest.mark.parametrize("mark", ["Unknown", "#DIV/0!", ".", "--", "\\N"])
+@pytest.mark.parametrize("count", [1, 8])
+def test_marks_among_numbers_are_missing_values(tmp_path, mark, count):
+    marked, empty = (read(tmp_path, table("{x},{y}") + count * f"{cell},a\n") for cell in (mark, ""))
+    torch.testing.assert_close(marked, empty)
+
+
+@pytest.mark.parametrize(
+    ("text", "label", "shape"),
+    [
+        (table("1,{y}") + 40 * "unknown,a\n", "y", (70, 2)),
+        (table("$5,{y}") + 30 * "€5,a\n", "y", (60, 2)),
+        (table("{x},{x},{y}", "t,T,y\n"), "y", (30, 2)),
+        (table('{y}\t"so" it is', "") + 'a\t"open\nb\tclosed"\n', "1", (32, 3)),
+        (table('{y}\t"two\nlines"', "y\tx\n"), "y", (30, 1)),
+        (table("n{i},t{i},{y}", "", 10), "3", (10, 20)),
+    ],
+    ids=["codes", "currencies", "case of names", "stray quotes", "quoted line end", "ids without a header"],
+)
+def test_rows_and_columns_stay_apart(tmp_path, text, label, shape):
+    assert read(tmp_path, text, label)[0].shape == shape
+
+
+@pytest.mark.parametrize("missing", ["", "?", "NA"])
+def test_rows_without_a_label_are_left_out_aloud(tmp_path, missing, caplog):
+    text = table("{x},{y}") if missing != "NA" else table("{x},{y}").replace("a", "0").replace("b", "1")
+    torch.testing.assert_close(read(tmp_path, f"{text}900,{missing}\n"), read(tmp_path, text))
+    assert "no value in 1 of 31 rows, first in line 32" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("text", "label", "message"),
+    [
+        (table("n{i},{x},t{i},{y}", "id,x,note,y\n", 120), "y", r"""'id' .*'note' .*problem.features = \["x"\]$"""),
+        (table("1.{i:03};{y}", "x;y\n"), "y", "one more decimal"),
+        (table("{x},"), "y", "problem.label must be a column with values"),
+        (table("{x} 1 {y}", "") + "1 a\n", "3", "line 31: a row must have 3 cells"),
+        (table("1,2,{y}", "x,x,y\n"), "y", "a name of its own"),
+    ],
+    ids=["all texts at once", "three decimals", "no labels", "short row", "one name twice"],
+)
+def test_refusals_say_what_helps(tmp_path, text, label, message):
+    with pytest.raises(ConfigurationError, match=message):
+        read(tmp_path, text, label)
+
+
+def test_another_encoding_is_no_workbook(tmp_path):
+    (tmp_path / "a.csv").write_bytes("x,y\n1,\u3001\n".encode("shift-jis"))
+    with pytest.raises(ConfigurationError, match="another encoding"):
+        load_sites(str(tmp_path), 0, label="y")
+
+
+@pytest.mark.parametrize(
+    ("text", "label", "warning"),
+    [
+        (table("2024-01-31,{y}"), "y", "'x' is read as 1 categories, and not as dates"),
+        (table("{i},{y}"), "y", "'x' only counts the rows"),
+        (table("{x},{y}") + 6 * "<5,a\n", "y", "not as numbers, because of '<5'"),
+        (table("{x}.5,{y}", rows=90), "x", "gives 31 classes"),
+        (table("{x},{y}") + 9 * "1,NA\n", "y", "marks a missing value"),
+        (table("{x},{y}") + "450,Total\n", "y", "'total' (1 rows)"),
+        (table("{x},1,{y}", "0,1,2\n"), "3", "header from pandas"),
+    ],
+    ids=["dates", "row numbers", "bounds", "measured label", "NA", "total", "pandas"],
+)
+def test_doubtful_readings_get_a_warning(tmp_path, text, label, warning, caplog):
+    read(tmp_path, text, label)
+    assert warning in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("usual", "other", "count", "warned"),
+    [
+        ("yes", "yse", 2, True),
+        ("malignant", "malingnent", 2, True),
+        ("malignant", "malignnt", 2, True),
+        (">50K", ">50K.", 20, True),
+        ("not ill", "not_ill", 20, True),
+        ("'-1'", "'1'", 2, False),
+        ("stage 1", "stage 2", 2, False),
+        ("normal", "abnormal", 2, False),
+        ("chicken salad bowl", "chicken salad", 2, False),
+        ("A+", "A-", 2, False),
+    ],
+)
+def test_slips_are_told_from_similar_classes(tmp_path, usual, other, count, warned, caplog):
+    read(tmp_path, "x,y\n" + 30 * f"1,{usual}\n" + count * f"2,{other}\n")
+    assert ("misspelt" in caplog.text) == warned
 
 
 def test_the_names_of_sites_reach_the_report(tmp_path):
