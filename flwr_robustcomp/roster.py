@@ -104,6 +104,12 @@ def load_roster(source: RosterSource | None) -> Roster:
     ------
     ConfigurationError
         With the file, the line or node, and the cause.
+
+    Notes
+    -----
+    A file that does not end in ``.toml`` is CSV, with the columns ``node_id``, ``name``, ``examples``, ``trusted`` and
+    ``notes``. Further columns are allowed only beside all of the first four, since they could be misspellings. Spreadsheets
+    keep 15 digits, so an id that looks rounded is refused unless it has a leading ``'``.
     """
     if source is None or source == "":
         return Roster()

@@ -44,7 +44,7 @@ class Settings(ClientSettings):
     compressor : Component
         The uplink compressor; "sign" by default with ``majority-vote``.
     strategy : Component
-        The server's strategy. Every strategy accepts ``trim = 0``, because ``--run-config`` cannot remove a key.
+        The server's strategy.
     error_feedback : bool, optional
         Whether clients keep a residual. By default they do for biased contractions, except with ``arraywise``, and with
         ``drive`` when a round samples at most a quarter of the nodes.
@@ -63,12 +63,14 @@ class Settings(ClientSettings):
     step : Component, optional
         The server optimiser of ``robust-compressed``; a plain step by default.
     policy : dict
-        Quorum and quarantine (`Policy`); 0 means None.
+        Quorum and quarantine (`Policy`).
     arrivals : dict
-        Deadlines and stragglers (`Arrivals`); 0 means None.
+        Deadlines and stragglers (`Arrivals`).
 
     Notes
     -----
+    Every strategy accepts ``trim = 0``, because ``--run-config`` cannot remove a key.
+
     Keys may be written with dashes, as Flower's are, or with underscores. An app without the table gets the defaults on both
     sides. They were chosen by measuring (docs/results.md): two bits a coordinate in each direction, an accuracy
     near that of dense `FedAvg`, and up to a fifth of the nodes Byzantine.

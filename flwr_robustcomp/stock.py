@@ -78,6 +78,11 @@ def configured_strategy(stock: Any, run_config: Mapping[str, Any], **options: An
     **options
         As for `Settings.make_strategy`, such as ``roster`` and ``on_round``.
 
+    Notes
+    -----
+    If your metrics function raises, or returns a minority's NaN, it runs again without the replies that differ from most. If it
+    still raises, medians stand in.
+
     Examples
     --------
     >>> from flwr.serverapp.strategy import FedAvg

@@ -55,13 +55,14 @@ def _keys() -> Rows:
 
 def _flower_strategies() -> Rows:
     for name, cls in FLOWER_STRATEGIES.items():
-        yield f"`{name}`", ", ".join(f"`{item.name}` ({_toml(_default(cls, item))})" for item in settable(name))
+        own = [item for item in settable(name) if item.name != "step_size"]  # the page says that all have it
+        yield f"`{name}`", ", ".join(f"`{item.name}` ({_toml(_default(cls, item))})" for item in own) or "none"
 
 
 def _added(name: str) -> list[inspect.Parameter]:
-    """Return a strategy's parameters, without those that it inherits from another registered strategy."""
+    """Return a strategy's parameters, without ``radius`` and those that it inherits from another registered strategy."""
     bases = [base for base, cls in OURS.items() if cls in OURS[name].__mro__[1:]]
-    inherited = {parameter.name for base in bases for parameter in settable(base)}
+    inherited = {"radius", *(parameter.name for base in bases for parameter in settable(base))}
     return [parameter for parameter in settable(name) if parameter.name not in inherited]
 
 

@@ -65,6 +65,9 @@ class Checkpointed(Strategy):
 
     A checkpoint is taken when a round has ended with the server's evaluation. A server that dies before that repeats the round.
 
+    Nodes are sampled from a separate generator, which is saved. Python's global generator is reseeded at every start, and
+    NumPy's and torch's too on resuming.
+
     Examples
     --------
     >>> from flwr_robustcomp import Checkpointed, L1Sign, NormThreshold

@@ -1,4 +1,7 @@
-"""`robustcomp advise`: what the theorems say about a configuration, before anyone runs it."""
+"""`robustcomp advise`: what the theorems say about a configuration, before anyone runs it.
+
+It takes at most 10^9 nodes, or 10,000 with ``--filters`` or ``--rule``, and a dimension of at most 10^8.
+"""
 
 from __future__ import annotations
 

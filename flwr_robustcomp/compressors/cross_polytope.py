@@ -32,7 +32,7 @@ class CrossPolytope(Compressor):
     repetitions : int
         R, how many vertices are drawn and averaged, in [1, 2**31).
     contraction : bool
-        Divide by 1 + omega. Without it Q is unbiased; with it Q is a contraction for every d and R.
+        Scale the result down to guarantee a delta. Otherwise it is unbiased.
 
     Notes
     -----

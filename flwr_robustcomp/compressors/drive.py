@@ -48,7 +48,7 @@ class Drive(ScaledBlocks):
     rotate : bool
         Without rotation the whole vector is one block, and the default scale makes this `L1Sign`.
     unbiased_scale : bool
-        The scale of DRIVE's unbiased form in place of the one of least error.
+        Send the update at its full length, with more noise, instead of with the least error.
     seed : int
         Rotation seed in [0, 2**64), equal on all nodes.
 
@@ -75,6 +75,9 @@ class Drive(ScaledBlocks):
     scale embeds ||y||_1 or ||x||^2 / ||y||_1. The decoder enforces the configured seed, the current round, the switches, zero
     padding, scales that are finite and non-negative, bits that are all set in a block of scale zero, and entries that do not
     overflow. Every such payload is Q of what it decodes to: y = c sign(y) has ||y||_1 / B = ||y||^2 / ||y||_1 = c.
+
+    The unbiased scale is more vulnerable to label attacks on non-IID data. On a model whose untouched rows are left out, the
+    guaranteed delta is 1/4 (`MaskedDrive`).
 
     Examples
     --------

@@ -266,6 +266,9 @@ class Eden(ScaledBlocks):
     most B, and those of the outer edges to at least B. Both sums are whole multiples of 2^-20 and the encoder's z, in double
     precision, is off by less: no rounding makes it write what is refused.
 
+    The errors match those of the authors' code within 1 % (tests/trajectories). Our levels are multiples of 1/512, and our
+    scale minimises the error.
+
     Examples
     --------
     >>> import torch

@@ -182,7 +182,7 @@ class NonZeros(AsValues):
     Parameters
     ----------
     values : Compressor
-        What the n non-zero entries go through, as one vector.
+        The compressor of the n non-zero entries, which it gets as one vector.
     shapes : sequence of tuple of int
         The arrays that lie end to end in a vector: rows and columns of zeros then cost little. By default it is one array.
 

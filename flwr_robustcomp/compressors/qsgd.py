@@ -47,15 +47,13 @@ class QSGD(Compressor):
     Parameters
     ----------
     levels : int
-        s, in [1, 2**15).
+        s, the number of non-zero magnitudes, in [1, 2**15).
     contraction : bool
-        Divide by c >= 1 + omega. Without it Q is unbiased, and a contraction where omega < 1, as at the defaults. With it Q is
-        a contraction for every s and B, and a step of a run without error feedback is c times as short.
+        Scale the result down to guarantee a delta for any s and B. That biases it, and shortens steps without error feedback.
     coding : {"entropy", "fixed"}
         Entropy-coded where that is shorter, or always ceil(log2(2s + 1)) bits a coordinate.
     bucket : int, optional
-        B, a power of two in [8, 2**20]: so many coordinates share a norm; the last bucket may be shorter. None, or 0 as TOML
-        has it, for one norm of the whole vector.
+        B, how many coordinates share a norm: a power of two in [8, 2**20], or None or 0 for all.
 
     Notes
     -----

@@ -33,9 +33,9 @@ class RotatedQuantizer(Rotated):
     Parameters
     ----------
     levels : int
-        k, in [2, 2**16].
+        k, the number of values to round to, in [2, 2**16].
     contraction : bool
-        Divide each block by 1 + omega. Without it Q is unbiased; with it Q is a contraction for every d and k.
+        Scale the result down to guarantee a delta. Otherwise it is unbiased.
     seed : int
         Rotation seed in [0, 2**64), equal on all nodes.
 

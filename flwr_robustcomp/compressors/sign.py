@@ -91,8 +91,7 @@ class Sign(Compressor):
     Parameters
     ----------
     plus_zero : bool
-        Send zeros as +1, as the paper's one-bit form does. By default mods and strategies see to it that zeros stay zero
-        (`NonZeros`); the payload is the same.
+        Send zeros as +1, as the paper does. By default zeros stay zero (`NonZeros`).
 
     Notes
     -----
@@ -188,8 +187,7 @@ class L1Sign(Compressor):
     Parameters
     ----------
     plus_zero : bool
-        Send zeros as +1, as the paper's one-bit form does. By default mods and strategies see to it that zeros stay zero
-        (`NonZeros`); the payload is the same.
+        Send zeros as +1, as the paper does. By default zeros stay zero (`NonZeros`).
 
     Notes
     -----

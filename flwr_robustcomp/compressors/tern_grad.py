@@ -53,15 +53,13 @@ class TernGrad(Compressor):
     Parameters
     ----------
     contraction : bool
-        Divide by 1 + omega, omega = (sqrt(n) - 1)/2 for buckets of n. Without it, and without clipping, Q is unbiased. With it
-        Q is a contraction, and a step of a run without error feedback is 1 + omega times as short.
+        Scale the result down to guarantee a delta. That biases it, and shortens steps without error feedback.
     clip : float, optional
         First clip every entry to [-c r, c r], r the root mean square of its bucket; Wen et al. take c = 2.5.
     coding : {"entropy", "fixed"}
         Entropy-coded where that is shorter, or always two bits a coordinate.
     bucket : int, optional
-        B, a power of two in [8, 2**20]: so many coordinates share a scale; the last bucket may be shorter. None, or 0 as TOML
-        has it, for one scale of the whole vector.
+        B, how many coordinates share a scale: a power of two in [8, 2**20], or None or 0 for all.
 
     Notes
     -----

@@ -44,7 +44,7 @@ class TopK(Sparsified):
     ratio : float, optional
         Share of entries kept, in (0, 1], rounded up. Exactly one of ``k`` and ``ratio`` is given.
     values : Compressor
-        What the kept entries go through, as they are by default.
+        The compressor of the kept entries.
     coding : {"entropy", "fixed"}
         Positions near log2 C(d, k) bits, or in a form of known size that is faster to write and to read.
 

@@ -2,6 +2,10 @@
 
 PyTorch's statistics are excluded by name (`layout.DEFAULT_UNCOMPRESSED`). This module covers other frameworks and lists of
 arrays without names. A false positive costs the bytes of a vector; a miss can make a variance negative.
+
+An ambiguous list may add a few bias or scale vectors, which then skip the filters too. An empty ``uncompressed`` turns the
+detection off. The downlinks ``replica`` and ``quantised`` round constant tables other than masks, unless ``uncompressed`` names
+them.
 """
 
 from __future__ import annotations

@@ -106,6 +106,11 @@ class TrimmedMean(Rule):
 
     *The basis* is the one that the payloads of a round share (`Columns`): with `Drive`, the rotated one.
 
+    *In a strategy* b is ``trim``, whatever the filters have dropped. With `Drive` one node can still move a single weight,
+    because the cut is of rotated coordinates. With `Arraywise`, `L1Sign` or `Identity` it is of the model's own, and it is
+    worth trying with `L1Sign` without error feedback. Sparse compressors are allowed under ``byz-ef21``, and under
+    ``node-momentum`` with a shared mask.
+
     Examples
     --------
     >>> import numpy as np, torch

@@ -98,6 +98,12 @@ class ByzFL(CompressedStrategy):
 
     The centre that CenteredClipping starts from is the last round's, as its authors have it, and is kept in checkpoints.
 
+    MoNNA trusts one node by its position among the ids. Rules that this package also has differ in details: ByzFL's Krum sums
+    one more distance, its geometric median starts from zero, and its CAF approximates the eigenvector. Only ByzFL's aggregators
+    are imported, because the whole package pulls in torchvision.
+
+    torch's global generator is seeded while a rule runs, and restored afterwards.
+
     Examples
     --------
     >>> from flwr_robustcomp import ByzFL, L1Sign

@@ -45,8 +45,8 @@ class NormThreshold(CompressedStrategy):
     trim : int or float
         How many updates to drop: a count, or a fraction in [0, 0.5), rounded up.
     norm : {"compressed", "reported"}
-        The norm to sort by. "compressed" needs a compressor of C_norm; "reported" needs
-        ``CompressionMod(report_norm=norm_order)``, and sorts by the larger of both norms (`sort_norm.sort_norm`).
+        Whether to sort by the norm of the compressed update, or by the larger of that and the one that clients report with
+        ``CompressionMod(report_norm=norm_order)``.
     norm_order : {1, 2, inf}
         The order of the norm: 1, 2 or inf.
     step_size : float

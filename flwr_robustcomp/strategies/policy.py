@@ -25,13 +25,13 @@ class Policy:
         How many replies must be accepted for the model to move. ``1`` is one reply, and ``1.0`` is all of them: a share in
         (0, 1] of the nodes asked, rounded up.
     patience : int or None
-        The run ends with a `QuorumError` after so many rounds in a row without quorum. None goes on forever.
+        The run ends with a `QuorumError` after so many rounds in a row without quorum. None, or 0 in TOML, never ends it.
     quarantine_after : int or None
-        A node is left out of sampling after so many rejections in a row. None leaves nobody out.
+        A node is left out of sampling after so many rejections in a row. None, or 0 in TOML, leaves nobody out.
     quarantine_rounds : int
         For how many rounds it is left out. Each further time without an accepted reply in between doubles it, 16-fold at most.
     rejected_spend_trim : bool
-        Whether each faulty reply lowers a ``trim`` that is a count by one.
+        Whether each malformed reply lowers an integer ``trim`` by one.
 
     Notes
     -----

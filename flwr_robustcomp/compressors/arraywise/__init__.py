@@ -58,6 +58,13 @@ class Arraywise(Compressor):
 
     A server with this compressor also reads `Drive`, which clients send unless they are offered this form.
 
+    Mods and the downlink send further arrays exactly (`packing.spared`). Where this compressor is the ``values`` of another,
+    only arrays of up to 1,024 entries travel exactly. A row counts as untouched if its update is under a hundredth as long as
+    those of the rows in the surrounding 4,096 entries.
+
+    With error feedback it takes the scale of least error. Keep two bits or more then: nodes that solve their problem within a
+    round correct each error a second time, and at one bit it can grow.
+
     Examples
     --------
     >>> import torch

@@ -1,10 +1,21 @@
 """Decoders for the levels, positions and signs of earlier wire versions.
 
-Before the positions a byte names the shortest of three forms, of equally short ones the first:
+These are read but never written. An inner codec has the form of the same release.
+
+- ``qsgd`` 2, ``tern-grad`` 1: with coding 1, form 1 is counted symbols, used if shorter than form 0. They are also read with
+  the defaults of 0.1.0: no buckets, contraction, and 16 levels where 32 are configured (inside ``top-k``, in any version).
+- ``low-rank+<codec>`` 1: a fifth header byte is 1 before a matrix's factors, or 0 before a vector in the oldest version of
+  ``<codec>``.
+- ``sparse-ternary`` 1: signs are a bitmap or, if shorter, ANS-coded with counts (negative, positive).
+- ``random-k`` 1: the k smallest ``mix(seed, i + 1)`` win, with ties to the lower position i.
+
+In ``top-k`` 2, ``sparse-ternary`` 1 and ``non-zeros`` 1, a byte before the positions names the shortest of three forms, of
+equally short ones the first:
 
 - 0: the fixed form, as today;
-- 1: gaps g with a Rice code, quotients g >> r in unary, in one string of bits, and remainders of r bits;
-- 2: the bitmap through the entropy coder, for densities above 1 / 128 only. It visits all d coordinates.
+- 1: gaps g with a Rice code: the quotients g >> r in unary, in one string of bits that is padded to a byte, and then the
+  remainders of r = round(log2(max(1, ln(2) d / k))) bits;
+- 2: the bitmap, ANS-coded with counts (d - k, k), only if d / 128 < k < d. It visits all d coordinates.
 """
 
 from __future__ import annotations

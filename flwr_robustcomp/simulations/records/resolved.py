@@ -1,4 +1,8 @@
-"""Resolved settings of scenarios, so that a stored run resumes with the defaults that it began with."""
+"""Resolved settings of scenarios, so that a stored run resumes with the defaults that it began with.
+
+New runs in a folder inherit its defaults for the same components. Code fixes, and defaults inside filters or a user's own
+classes, are not pinned. A newer format is refused.
+"""
 
 from __future__ import annotations
 

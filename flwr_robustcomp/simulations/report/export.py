@@ -1,4 +1,8 @@
-"""Tables and pictures as files: CSV, LaTeX, SVG, PDF and PNG."""
+"""Tables and pictures as files: CSV, LaTeX, SVG, PDF and PNG.
+
+Labels are plain text, never mathematics. In CSV, text that starts with ``=``, ``+``, ``-`` or ``@`` gets a leading apostrophe.
+Non-Latin labels need XeLaTeX or LuaLaTeX.
+"""
 
 from __future__ import annotations
 

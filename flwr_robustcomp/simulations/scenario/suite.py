@@ -127,6 +127,11 @@ class Suite(BaseModel):
         Counts; 0 is run once, without attack.
     seeds : list of int
         Each gives one run of every combination.
+
+    Notes
+    -----
+    A suite has at most 100,000 runs. A varied field under ``base`` must not contradict its list. Tables in TOML and in
+    ``--set`` nest at most 32 deep.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True)

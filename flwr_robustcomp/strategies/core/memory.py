@@ -52,6 +52,12 @@ class Memory:
     part once. So are those that have been absent longest where there are more than 1,024 nodes; never one of the round. A node
     that nothing is known of, or that was forgotten, has its update of the round as its history.
 
+    *Why it is off by default.* Honest non-IID nodes repeat themselves just as colluders do, colluders can change direction in
+    each round, and every update must be decompressed for its sketch of 4,096 numbers. `Opposition` does not need it.
+
+    ``"over-time:directions"`` applies a filter to the histories, and can expose a slow drift. ``"fools-gold"`` downweights
+    Sybils with similar histories, and therefore also honest IID nodes. Neither bounds the current update.
+
     Examples
     --------
     >>> import numpy as np

@@ -22,6 +22,8 @@ def keep_in_range(arrays: ArrayRecord, round_: Round, trim: int) -> None:
     An array counts if it was non-negative, and all but ``trim`` of the nodes that move it sent it exactly and keep it so. An
     entry that the step took to zero or below gets the median of these nodes' values, or stays if that is larger. So no step
     grows.
+
+    The repair is off under client-side privacy clipping, with per-node models, and behind `Decompressed`.
     """
     updates = [update for update in round_.updates if ESTIMATE not in update.message.content]  # the others send differences
     for number, slot in enumerate(round_.layout.compressed):

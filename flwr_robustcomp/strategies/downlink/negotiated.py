@@ -1,4 +1,8 @@
-"""The negotiated downlink: a plain dense model that nodes are asked to keep, then changes through `Arraywise`."""
+"""The negotiated downlink: a plain dense model that nodes are asked to keep, then changes through `Arraywise`.
+
+An array that is frozen later in a run is sent exactly once more. A change that a node cannot use is wasted, so a node that
+keeps losing its state is sent changes ever more rarely.
+"""
 
 from __future__ import annotations
 

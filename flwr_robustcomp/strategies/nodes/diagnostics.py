@@ -304,6 +304,8 @@ def common_fault(rejected: Sequence[Rejection], asked: Collection[int], connecte
     -----
     Whoever can make every node of a round fail can stop the run. Two nodes at least must have been asked, and among them most
     of the connected ones, or ten: a minority of the nodes does not make up a whole round, but by chance in a small sample.
+
+    One accepted reply turns this check off for the rest of the run.
     """
     if len(asked) < 2 or (2 * len(asked) <= connected and len(asked) < _MANY):
         return None

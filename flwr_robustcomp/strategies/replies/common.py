@@ -1,4 +1,8 @@
-"""Checks that every reply must pass (sender, size, metrics), and the accepted `Update`."""
+"""Checks that every reply must pass (sender, size, metrics), and the accepted `Update`.
+
+An evaluation reply may hold twice the request's arrays plus a megabyte. Metrics are limited to 1,024 names and 65,536 list
+entries.
+"""
 
 from __future__ import annotations
 

@@ -64,6 +64,8 @@ class ByzEF21(NodeVectors):
     not vanish either: of updates that stay the same, estimates end within 0.5 % of their length, with top-k as with unbiased
     random-k.
 
+    *Under clipping for differential privacy* clients send whole updates, because the bound says nothing of a difference.
+
     Examples
     --------
     >>> from flwr_robustcomp import TopK

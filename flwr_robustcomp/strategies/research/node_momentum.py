@@ -51,6 +51,8 @@ class NodeMomentum(NodeVectors):
     - A vote has no largest age. Whoever was absent longest loses it once more than ``most_absent`` others are absent. A node
       that is gone for good votes until then.
 
+    Absent votes come from older models and can cost accuracy, so they are off by default.
+
     Examples
     --------
     >>> from flwr_robustcomp import RandomK

@@ -147,6 +147,8 @@ class ByzEF21BC:
     <= theta_up L' V for the root U of the d_i. The aggregate: ||g - mean g_i|| <= rho (sqrt(zeta^2 + B ||grad F(v)||^2) + U_t)
     and ||mean g_i - grad F(v)|| <= U_t. Together R <= kappa D + rho zeta sqrt(T) + Theta x G, and the rest is as there.
 
+    *Departure from the publication.* Estimates start at zero and survive lost replies.
+
     Examples
     --------
     >>> from flwr_robustcomp.theory import ByzEF21BC

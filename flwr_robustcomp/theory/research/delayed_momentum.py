@@ -115,6 +115,8 @@ class DeMoA:
 
     *Not proved:* anything with a biased Q, or before every honest node was heard once: until then fewer vote.
 
+    *Departure from the publication.* The number of absent voters is capped.
+
     Examples
     --------
     >>> from flwr_robustcomp.theory import DeMoA

@@ -53,6 +53,9 @@ class LearntHessians:
 
     *Not proved:* anything with Byzantine nodes, or from far away.
 
+    *Departure from the publication.* The step uses this round's Hessians, and an eigenvalue shift instead of initial ones.
+    Filters see estimates, not changes.
+
     Examples
     --------
     >>> from flwr_robustcomp.theory import LearntHessians

@@ -77,6 +77,8 @@ class ByzDM21:
     gamma G + sigma sqrt(W T + V)) + s e_0 / sqrt(delta). With ||grad F - g|| <= rho (zeta + N_t + U_t) + ||mean u_i - grad F||
     + U_t and Minkowski, R <= Theta x G + c sqrt(T).
 
+    *Departure from the publication.* Estimates start at zero and survive lost replies.
+
     Examples
     --------
     >>> from flwr_robustcomp.theory import ByzDM21

@@ -70,6 +70,8 @@ class RoSDHB:
     *Not proved:* anything against Byzantine nodes that know the masks of later rounds, as those do who have the seed of
     ``RandomK(shared=True)``. They could steer the model to where a mask hurts. With absent nodes: `DeMoA`.
 
+    *Departure from the publication.* An absent node restarts its momentum.
+
     Examples
     --------
     >>> from flwr_robustcomp.theory import RoSDHB

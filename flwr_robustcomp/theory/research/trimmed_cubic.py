@@ -74,6 +74,8 @@ class TrimmedCubic:
 
     For the gradient, A p - H q = (N r / 2) p - H e, and ||H|| <= max(L, N r / 2). The Hessian changes by M ||q|| at most.
 
+    *Departure from the publication.* Steps are exact in a Krylov subspace, and nodes break ties alike.
+
     Examples
     --------
     >>> from flwr_robustcomp.theory import TrimmedCubic

@@ -71,6 +71,8 @@ class TrimmedNewton:
 
     *Not proved:* anything with a delta that holds in expectation only, or with the step `strategies.DampedNewton`.
 
+    *Departure from the publication.* The optional damping goes by the aggregate's norm, since reported losses can be forged.
+
     Examples
     --------
     >>> from flwr_robustcomp.theory import TrimmedNewton

@@ -82,6 +82,8 @@ class ByzDashaPage:
 
     With ||grad F - g|| <= rho (zeta + V_t + E_t) + ||mean v_i|| + ||mean e_i|| and Minkowski, R <= Theta x G + c sqrt(T).
 
+    *Departure from the publication.* Estimates start at zero and survive lost replies, and the coin follows from a public seed.
+
     Examples
     --------
     >>> from flwr_robustcomp.theory import ByzDashaPage
