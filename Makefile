@@ -45,7 +45,7 @@ $(DOCS_READY): $(READY)
 	$(INSTALL) '.[docs,looks]'
 	@touch $@
 
-demo: $(DEMO_READY) ## Compare the default recipe with FedAvg and other defences under attack; installs only what that needs
+demo: $(DEMO_READY) ## Attack a ResNet under the default, FedAvg and two other defences; installs only what that needs
 	@OMP_NUM_THREADS=1 $(BIN)/robustcomp demo --out $(OUT)/demo
 
 pictures: $(READY) demo ## Photograph the demo's report and the live page for the manual (needs Chromium)

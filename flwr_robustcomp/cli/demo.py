@@ -24,7 +24,7 @@ def demo_command(
     changes: Annotated[list[str] | None, SET] = None,
     quiet: Annotated[bool, QUIET] = False,
 ) -> None:
-    """Compare the default recipe with FedAvg and two other defences under attack, and write an HTML report."""
+    """Attack a ResNet under the default, FedAvg and two other defences, and write an HTML report."""
     speak(quiet=quiet)
     if not all(map(find_spec, _NEEDS)):
         wanted = requirement("demo") or "PATH_TO_CLONE_OR_WHEEL[demo]"
