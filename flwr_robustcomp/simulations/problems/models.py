@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import importlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 import torch
@@ -108,18 +109,35 @@ def make_model(spec: ModelSpec, shape: tuple[int, int, int], classes: int, seed:
         with torch.device("meta"):  # shapes without memory
             count = sum(parameter.numel() for parameter in MODELS[spec.name](spec, shape, classes).parameters())
         check_size(f"problem.model = {spec.name!r}", count, MAX_PARAMETERS, "parameters")
-    with seeded_torch(seed, "weights"):
+    with seeded_torch(seed, "weights"), _within_memory(spec.name):
         module = MODELS[spec.name](spec, shape, classes) if spec.name in MODELS else _imported(spec.name)
         try:
             with torch.no_grad():
                 logits = tuple(module.eval()(torch.zeros(2, *shape)).shape)
         except (RuntimeError, TypeError, ValueError) as error:
+            if _lacks_memory(error):
+                raise
             why = " ".join(str(error).split())
-            if "allocate" in why or "out of memory" in why:
-                raise ConfigurationError(f"problem.model must fit into memory, got {spec.name!r}: {why}") from error
             raise ConfigurationError(f"problem.model must take images of shape {shape}, got {spec.name!r}: {why}") from error
     require(logits == (2, classes), "problem.model", spec.name, f"a network of {classes} logits, not of shape {logits[1:]},")
     return module
+
+
+@contextmanager
+def _within_memory(name: str) -> Iterator[None]:
+    try:
+        yield
+    except (MemoryError, RuntimeError) as error:
+        if not _lacks_memory(error):
+            raise
+        why = " ".join(str(error).split()) or "out of memory"
+        raise ConfigurationError(f"problem.model must fit into memory, got {name!r}: {why}") from error
+
+
+def _lacks_memory(error: Exception) -> bool:
+    """Whether an allocation failed; torch has no class of error for that on the CPU."""
+    said = isinstance(error, RuntimeError) and ("allocate" in str(error) or "out of memory" in str(error))
+    return said or isinstance(error, MemoryError)
 
 
 def _imported(path: str) -> nn.Module:
@@ -130,6 +148,8 @@ def _imported(path: str) -> nn.Module:
     try:
         made = getattr(importlib.import_module(module), attribute)()
     except Exception as error:  # importing runs the user's code, which may raise anything
+        if _lacks_memory(error):
+            raise
         why = " ".join(f"{type(error).__name__}: {error}".split())
         raise ConfigurationError(f"problem.model must be {wanted}, got {path!r}: {why}") from error
     if not isinstance(made, nn.Module):

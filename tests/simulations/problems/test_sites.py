@@ -93,8 +93,9 @@ def test_timestamps_and_misspelt_labels_are_named(tmp_path, caplog):
     assert "'seen'" in caplog.text and "'malignent' (1 rows)" in caplog.text
 
 
-def test_a_lack_of_memory_is_no_wrong_shape(tmp_path, monkeypatch):
-    monkeypatch.setattr(torch.nn.Linear, "forward", lambda *_: torch.empty(2**60, dtype=torch.uint8))
+@pytest.mark.parametrize("method", ["forward", "reset_parameters"])
+def test_a_lack_of_memory_is_no_wrong_shape(method, tmp_path, monkeypatch):
+    monkeypatch.setattr(torch.nn.Linear, method, lambda *_: torch.empty(2**60, dtype=torch.uint8))
     with pytest.raises(ConfigurationError, match="fit into memory"):
         Classification(3, 0, data="csv", data_dir=saved(tmp_path), label="ill", site="site").initial()
 
