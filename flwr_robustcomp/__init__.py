@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from flwr_robustcomp._compat import moved as _moved
 from flwr_robustcomp._internal.lazy import lazy_exports
+from flwr_robustcomp._internal.version import __version__ as __version__
 
 if TYPE_CHECKING:
     from flwr_robustcomp.checkpoints import Checkpointed
@@ -123,7 +124,5 @@ __all__ = [
     "to_arrays",
     "training_labels",
 ]
-
-__version__ = "0.2.0"
 
 _moved.install()

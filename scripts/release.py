@@ -20,7 +20,7 @@ ROOT = Path(__file__).parents[1]
 
 _VERSIONS = {
     "pyproject.toml": r'^version = "(.*)"$',
-    "flwr_robustcomp/__init__.py": r'^__version__ = "(.*)"$',
+    "flwr_robustcomp/_internal/version.py": r'^__version__ = "(.*)"$',
     "CITATION.cff": r"^version: (.*)$",
 }
 """The line that has the version, by file."""

@@ -10,13 +10,13 @@ import pytest
 
 from scripts.release import ROOT, faults_in_files, faults_in_git, notes
 
-FILES = ("pyproject.toml", "CITATION.cff", "CHANGELOG.md", "flwr_robustcomp/__init__.py")
+FILES = ("pyproject.toml", "CITATION.cff", "CHANGELOG.md", "flwr_robustcomp/_internal/version.py")
 
 
 @pytest.fixture
 def clone(tmp_path: Path) -> Path:
     """Return a folder with the files that have to agree, in Git, with a release's changelog."""
-    (tmp_path / "flwr_robustcomp").mkdir()
+    (tmp_path / "flwr_robustcomp/_internal").mkdir(parents=True)
     for file in FILES:
         shutil.copy(ROOT / file, tmp_path / file)
     head, _, released = (tmp_path / "CHANGELOG.md").read_text(encoding="utf-8").partition("## [Unreleased]\n")
@@ -45,7 +45,7 @@ def test_a_clone_with_one_version_everywhere_is_ready(clone: Path) -> None:
 @pytest.mark.parametrize(
     ("file", "old", "new", "fault"),
     [
-        ("flwr_robustcomp/__init__.py", '__version__ = "', '__version__ = "9', "__init__.py has version 9"),
+        ("flwr_robustcomp/_internal/version.py", '__version__ = "', '__version__ = "9', "version.py has version 9"),
         ("CITATION.cff", "date-released: 20", "date-released: 19", "CITATION.cff has not the date"),
         ("pyproject.toml", 'version = "', 'version = "9', "CHANGELOG.md has no section '## [9"),
         ("CHANGELOG.md", "## [Unreleased]\n", "## [Unreleased]\n\n- More.\n", "changes under Unreleased"),
