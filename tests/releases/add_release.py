@@ -1,10 +1,12 @@
 """Add a release to the compatibility tests: ``python tests/releases/add_release.py TAG``.
 
-Checks the tag or commit out into a temporary folder, where its own code writes ``TAG/surface.txt`` and ``TAG/stored.tar.xz``.
+Checks the tag or commit out into a temporary folder, where its own code writes ``TAG/surface.txt`` and the archives
+``stored``, ``objects`` and ``package``. A file that is there already stays as it is.
 """
 
 import contextlib
 import os
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -28,6 +30,7 @@ def add(release):
 
 
 def record(release, checkout):
+    import objects
     import stored
     import surface
 
@@ -35,10 +38,21 @@ def record(release, checkout):
 
     assert Path(flwr_robustcomp.__file__).is_relative_to(checkout), "another copy of the package was imported"
     (target := HERE / release).mkdir(exist_ok=True)
-    (target / "surface.txt").write_text(surface.snapshot(checkout), "utf-8")
+    if not (target / "surface.txt").exists():
+        (target / "surface.txt").write_text(surface.snapshot(checkout), "utf-8")
+    pack(target / "package.tar.xz", lambda: shutil.copytree(checkout / "flwr_robustcomp", "flwr_robustcomp"))
+    pack(target / "stored.tar.xz", lambda: stored.write(checkout))
+    pack(target / "objects.tar.xz", objects.write, stored.write_lone_files)
+
+
+def pack(path, *writers):
+    """Archive what these functions write into the working directory."""
+    if path.exists():
+        return
     with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
-        stored.write(checkout)
-        with tarfile.open(target / "stored.tar.xz", "w:xz") as archive:
+        for write in writers:
+            write()
+        with tarfile.open(path, "w:xz") as archive:
             archive.add(".", filter=lambda member: member.replace(mtime=0, uid=0, gid=0, uname="", gname="", deep=False))
 
 

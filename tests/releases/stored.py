@@ -229,6 +229,24 @@ def _is_offered(parse, settings):
     return True
 
 
+def record_alone(path):
+    """Run a scenario as `flwr run` does with ``record=``."""
+    from flwr_robustcomp.simulations import app
+
+    config = Scenario.parse(BASE | {"rounds": 1}).to_run_config() | {"record": str(path)}
+    with InProcessGrid(app.client_app, BASE["nodes"], run_config=config) as grid:
+        app.server_app(grid, Context(1, 0, {}, RecordDict(), config))
+
+
+def write_lone_files():
+    """Write the ``record=`` file, and a privacy ledger of two replies, into the working directory."""
+    record_alone(Path("record.jsonl").absolute())
+    with contextlib.suppress(ImportError):
+        from flwr_robustcomp.clients.state.privacy_ledger import spend
+
+        spend(Path("privacy-spent.txt"), 0.25, 4, earlier=1)
+
+
 def write(checkout):
     """Write everything into the working directory, with the release's own results in ``expected.json``."""
     from flwr_robustcomp.cli import main
