@@ -19,7 +19,8 @@ from flwr_robustcomp.checkpoints import Checkpointed
 from flwr_robustcomp.clients import poison_of, wants_full_batch
 from flwr_robustcomp.clients.node import round_of
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.records.record import Recorder, RoundRecord
+from flwr_robustcomp.records.lone_file import LoneRecorder
+from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.records.round_record import simulated_record
 from flwr_robustcomp.simulations.attacks.colluding_grid import ColludingGrid
 from flwr_robustcomp.simulations.engines.batch import BatchClientApp, train_batch
@@ -94,7 +95,7 @@ def main(grid: Grid, context: Context) -> None:
     if not path:
         serve(grid, context, checkpoint=checkpoint or None, checkpoint_every=every)
         return
-    with Recorder(user_path(path)) as recorder:
+    with LoneRecorder(user_path(path)) as recorder:
         serve(grid, context, recorder, checkpoint=checkpoint or None, checkpoint_every=every)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+import re
 from pathlib import Path
 from typing import BinaryIO
 from urllib.parse import quote
@@ -12,6 +13,11 @@ from flwr_robustcomp._internal.files import open_own, open_regular
 from flwr_robustcomp.errors import ConfigurationError
 
 __all__ = ["ledger_path", "spend"]
+
+_FORMAT = 1
+"""A new ledger begins with the line ``format 1``. One without such a line has the same costs, and stays without."""
+
+_FORMAT_LINE = re.compile(rb"format ([0-9]{1,9})\n")
 
 
 def ledger_path(folder: Path, partition: object | None) -> Path:
@@ -26,7 +32,7 @@ def spend(path: Path, cost: float, replies: int, *, earlier: int = 0) -> None:
     Parameters
     ----------
     path : Path
-        The ledger: a line for each reply, with its cost.
+        The ledger: its format, and then a line for each reply, with its cost.
     cost : float
         (clipping norm / deviation)^2. Gaussian mechanisms compose by the sum of these (Dong, Roth and Su 2022), so replies
         under other settings count for what they revealed.
@@ -38,26 +44,33 @@ def spend(path: Path, cost: float, replies: int, *, earlier: int = 0) -> None:
     Raises
     ------
     ConfigurationError
-        If the budget is spent, or the ledger cannot be read or written.
+        If the budget is spent, or the ledger has a newer format or cannot be read or written.
     """
     budget = cost * replies * (1 + 1e-9)
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         with open_own(path, append=True) as writer, open_regular(path) as reader:
-            if (spent := _total(reader)) + cost <= budget:
+            if (spent := _total(reader, path.name)) + cost <= budget:
                 lines = f"{cost!r}\n".encode() * (1 if spent else 1 + earlier)
-                writer.write(lines)
+                writer.write(lines if spent else f"format {_FORMAT}\n".encode() + lines)
                 os.fsync(writer.fileno())
-                if _total(reader) <= budget:  # a concurrent run may have written, too
+                if _total(reader, path.name) <= budget:  # a concurrent run may have written, too
                     return
+    except ConfigurationError:
+        raise
     except (OSError, ValueError) as error:
         raise ConfigurationError(f"the privacy ledger {path.name} must be intact and writable, got: {error}") from error
     raise ConfigurationError(f"this node's budget is spent: {path.name} in its state folder counts the replies of all runs")
 
 
-def _total(file: BinaryIO) -> float:
+def _total(file: BinaryIO, name: str) -> float:
     file.seek(0)
-    costs = [float(line) if line.endswith(b"\n") else math.nan for line in file]
+    lines = [(line, _FORMAT_LINE.fullmatch(line)) for line in file]  # two runs that begin at once both state the format
+    if (newest := max((int(stated[1]) for _, stated in lines if stated), default=0)) > _FORMAT:
+        raise ConfigurationError(
+            f"the format of the privacy ledger {name} must be at most {_FORMAT}, got {newest}: upgrade the package"
+        )
+    costs = [float(line) if line.endswith(b"\n") else math.nan for line, stated in lines if not stated]
     if not all(cost > 0 for cost in costs):
         raise ValueError("a line that is incomplete or not positive")
     return math.fsum(costs)

@@ -1,0 +1,50 @@
+"""The privacy ledger and the ``record=`` file state their format; those of the releases have none, and still open."""
+
+import pytest
+
+from flwr_robustcomp import ConfigurationError
+from flwr_robustcomp.clients.state.privacy_ledger import spend
+from flwr_robustcomp.records.record import read_records
+from tests.releases import stored
+
+
+@pytest.mark.parametrize("kept", ["275e683"], indirect=True)
+def test_a_released_ledger_keeps_its_count_and_its_form(kept, tmp_path):
+    path = tmp_path / "privacy-spent.txt"
+    before = path.read_bytes()
+    for _ in range(2):
+        spend(path, 0.25, 4)
+    with pytest.raises(ConfigurationError, match="spent:"):
+        spend(path, 0.25, 4)
+    assert path.read_bytes() == before * 2
+
+
+@pytest.mark.parametrize("begun", [b"", b"format 1\n"], ids=["alone", "beside another run"])
+def test_a_new_ledger_states_its_format_which_costs_nothing(tmp_path, begun):
+    (path := tmp_path / "ledger").write_bytes(begun)
+    for _ in range(2):
+        spend(path, 0.25, 2)
+    assert path.read_bytes() == begun + b"format 1\n0.25\n0.25\n"
+
+
+@pytest.mark.parametrize("content", [b"format 2\n0.25\n", b"0.25\nformat 2\nanything"])
+def test_a_newer_ledger_is_refused_and_left_alone(tmp_path, content):
+    (path := tmp_path / "ledger").write_bytes(content)
+    with pytest.raises(ConfigurationError, match=r"\A.*at most 1, got 2.*\Z"):
+        spend(path, 0.25, 9)
+    assert path.read_bytes() == content
+
+
+def test_a_released_record_is_extended_by_lines_with_a_format(kept, tmp_path):
+    before = list(read_records(path := tmp_path / "record.jsonl"))
+    stored.record_alone(path)
+    records = list(read_records(path))
+    assert records[:2] == before
+    assert [(record["round"], record.get("format")) for record in records] == [(0, None), (1, None), (0, 1), (1, 1)]
+
+
+def test_a_newer_record_is_refused_and_left_alone(tmp_path):
+    (path := tmp_path / "record.jsonl").write_bytes(content := b'{"round": 0}\n{"format": 2}\n{"half a li')
+    with pytest.raises(ConfigurationError, match=r"\A.*at most 1, got 2.*\Z"):
+        stored.record_alone(path)
+    assert path.read_bytes() == content
