@@ -9,7 +9,14 @@ from typing import Any
 
 from flwr_robustcomp._compat.deprecation import Alias, Class, warn, with_members
 
-__all__ = ["adapt_underscored", "compressor_aliases", "delegates_vectors", "mod_aliases", "reads_unbucketed"]
+__all__ = [
+    "adapt_underscored",
+    "call_check_shapes",
+    "compressor_aliases",
+    "delegates_vectors",
+    "mod_aliases",
+    "reads_unbucketed",
+]
 
 _OF_PAYLOADS = ("check", "decode", "norm", "norm_bounds", "sign_counts")
 
@@ -18,6 +25,16 @@ def _check_shapes(self: Any, shapes: Sequence[Sequence[int]]) -> None:
     warn("Compressor.check_shapes", "Packing.check")
     for shape in shapes:
         self.check_shape(shape)
+
+
+def call_check_shapes(compressor: object, shapes: Sequence[Sequence[int]]) -> None:
+    """Call a subclass's own ``check_shapes``."""
+    if (check := getattr(type(compressor), "check_shapes", _check_shapes)) is not _check_shapes:
+        check(compressor, shapes)
+
+
+def _row_by_row(self: Any, x: Any, rngs: Sequence[Any]) -> list[Any]:
+    return [self.compress(row, rng) for row, rng in zip(x, rngs, strict=True)]
 
 
 def _of_packing(name: str) -> Alias:
@@ -32,7 +49,12 @@ mod_aliases = with_members(compressor=_of_packing("compressor"), granularity=_of
 
 
 def adapt_underscored(cls: type) -> None:
-    """Let a compressor define, and call through ``super()``, ``_encode``, ``_decode`` and ``_encode_array``."""
+    """Let a compressor define, and call through ``super()``, ``_encode``, ``_decode`` and ``_encode_array``.
+
+    One that overrides ``compress`` alone has it called for each row, which a base's ``compress_rows`` need not do.
+    """
+    if "compress" in vars(cls) and "compress_rows" not in vars(cls) and not cls.__module__.startswith("flwr_robustcomp."):
+        with_members(compress_rows=_row_by_row)(cls)
     names = ("encode", "decode", "encode_array")
     if renamed := [name for name in names if f"_{name}" in vars(cls) and name not in vars(cls)]:
         warn(f"{cls.__name__}._{renamed[0]}", "encode, decode and encode_array")

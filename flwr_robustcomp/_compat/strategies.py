@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import functools
+import inspect
 import pkgutil
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -23,6 +24,7 @@ __all__ = [
     "adapt_aggregate_train",
     "byzfl_aliases",
     "decompressed_aliases",
+    "own_ending",
     "receiver_aliases",
     "request_aliases",
     "robust_aliases",
@@ -81,7 +83,20 @@ def _conclude(
 def _skip(self: Any, report: Any, screened: Any, why: str, *, quorum: bool = False) -> Any:
     warn("CompressedStrategy.skip", "aggregate, which raises SkippedRound")
     self._close_stream()
-    return self._skip(self.outgoing.traffic.account(report), screened, why, quorum=quorum)
+    report = replace(self.outgoing.traffic.account(report), kept=(), skipped=why, quorum=quorum)
+    return None, self.history.publish(report, screened)
+
+
+def own_ending(strategy: object, name: str) -> Callable[..., tuple[Any, Any]] | None:
+    """Return a subclass's override of ``conclude`` or ``skip``; None for a method that only shares the name."""
+    method = getattr(type(strategy), name)
+    if method in (_conclude, _skip) or not inspect.isfunction(method):
+        return None
+    try:
+        inspect.signature(method).bind(*range(6 if name == "conclude" else 4), **({"quorum": True} if name == "skip" else {}))
+    except TypeError:
+        return None
+    return functools.partial(method, strategy)
 
 
 def _one_compressor(request: Any) -> Any:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, ClassVar, Self, cast
 
@@ -366,12 +366,20 @@ class MaskedDrive(AsValues):
             untouched = self._untouched([payloads[i] for i in counted])
             segments, total = self._segments(payloads[0].shape), out.numpy()
             shared = [self._shared(payloads[i]) for i in counted]
-            for part, summed in self.values.sums(shared, [weights[i] for i in counted], total.dtype):
+            for part, summed in self._sums(shared, [weights[i] for i in counted], out):
                 if untouched is not None:
                     segments.runs(untouched, part).clear(summed)
                 with np.errstate(over="ignore", invalid="ignore"):  # a strategy refuses a step that is not finite
                     total[part] += summed
         self._non_zeros.accumulate(out, [payloads[i] for i in earlier], [weights[i] for i in earlier])
+
+    def _sums(self, shared: Sequence[Payload], weights: Sequence[float], like: Tensor) -> Iterable[tuple[slice, Floats]]:
+        """Return the sum part by part; as one part from a subclass's own ``accumulate``."""
+        if type(self.values).accumulate is Drive.accumulate:
+            return self.values.sums(shared, weights, like.numpy().dtype)
+        total = torch.zeros_like(like)
+        self.values.accumulate(total, shared, weights)
+        return [(slice(0, len(total)), total.numpy())]
 
     def inner_products(
         self, payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None = None

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Literal, Self, cast, get_args
 
+from flwr_robustcomp._compat.compressors import call_check_shapes
 from flwr_robustcomp._internal.one_slot import OneSlot
 from flwr_robustcomp.component import Component, build
 from flwr_robustcomp.compressors import (
@@ -187,7 +188,9 @@ class Packing:
 
     def check(self, layout: Layout) -> None:
         """Raise `ConfigurationError` if a compressor does not fit the arrays that go through it, or fits none."""
-        for span in self.spans(layout):
+        spans = self.spans(layout)
+        call_check_shapes(self.compressor, [span.shape for span in spans])
+        for span in spans:
             try:
                 span.compressor.check_shape(span.shape)
             except ConfigurationError as error:

@@ -19,7 +19,7 @@ from flwr.serverapp.strategy import FedAvg
 from torch import Tensor
 
 from flwr_robustcomp import wire
-from flwr_robustcomp._compat.strategies import adapt_aggregate_train, strategy_aliases
+from flwr_robustcomp._compat.strategies import adapt_aggregate_train, own_ending, strategy_aliases
 from flwr_robustcomp.compressors import Choice, Compressor
 from flwr_robustcomp.downlink import Downlink
 from flwr_robustcomp.errors import ConfigurationError, printable, require
@@ -138,7 +138,9 @@ def _tracking(configure: Callable[..., Iterable[Message]], *, training: bool) ->
         if not training:
             return self._ask_to_evaluate(lambda *_: messages, server_round, arrays, ConfigRecord(), grid)
         if self._sampled:
-            messages = self.outgoing.pack(arrays, self.receiver.ask(server_round, arrays, messages), grid)
+            messages = self.receiver.ask(server_round, arrays, messages)
+            self.history.releases.sent(messages)
+            messages = self.outgoing.pack(arrays, messages, grid)
         else:
             check_wrapped(self)
             messages = self._ask_to_train(server_round, arrays, grid, self, lambda _: self.told(messages), self._need())
@@ -360,6 +362,9 @@ class CompressedStrategy(PackedStrategy, FedAvg):
             defended = Defended(screened, receiver.expected, outcome, sizes, buffers, moved.arrays, self.radius)
             return self._hand_over(self._host, defended, report)
         self.carried = outcome.state  # a step that was not made leaves nothing behind
+        if (conclude := own_ending(self, "conclude")) is not None:
+            kept = [update for update in accepted if weight_of[update.node_id] > 0]
+            return conclude(report, screened, wire.from_arrays(moved.arrays), kept, [weight_of[u.node_id] for u in kept])
         return moved.arrays, self._publish(report, screened)
 
     def _hand_over(self, host: Host, defended: Defended, report: RoundReport) -> tuple[ArrayRecord | None, MetricRecord]:
@@ -399,6 +404,8 @@ class CompressedStrategy(PackedStrategy, FedAvg):
 
     def _skip(self, report: RoundReport, screened: Screened, why: str, *, quorum: bool = True) -> tuple[None, MetricRecord]:
         """Publish the report of a round that leaves the model as it is; return what `aggregate_train` returns."""
+        if (skip := own_ending(self, "skip")) is not None:
+            return skip(report, screened, why, quorum=quorum)
         return None, self.history.publish(replace(report, kept=(), skipped=why, quorum=quorum), screened)
 
     def draw_from(self, seed: int) -> None:

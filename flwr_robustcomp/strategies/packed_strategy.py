@@ -282,7 +282,10 @@ class PackedStrategy(Strategy):
         self.receiver.training = training_on(grid).enter_round(server_round, arrays)
         self.outgoing.private = any(wire.offer.offered(message.content, "clipping_norm") for message in asked[:1])
         self._asking = "train" if asked else None
-        return self.outgoing.pack(arrays, self.receiver.ask(server_round, arrays, asked), grid)
+        asked = self.receiver.ask(server_round, arrays, asked)
+        if isinstance(grid, Grid) and not any(map(is_simulated, grids_in(grid))):  # the old API has no Grid
+            self.history.releases.ask(asked, sampling.configrecord_key, first=not self.reports)
+        return self.outgoing.pack(arrays, asked, grid)
 
     def _received(self, replies: Iterable[Message]) -> Screened:
         """Screen the replies of a training round as they come; name the late ones."""

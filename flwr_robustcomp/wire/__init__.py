@@ -7,7 +7,7 @@ before it looks at, or allocates for, the content.
 
 from __future__ import annotations
 
-from flwr_robustcomp.wire import bundle, exact, npy, offer
+from flwr_robustcomp.wire import bundle, exact, npy, offer, release
 from flwr_robustcomp.wire.dense import (
     LazyArray,
     dense_values,
@@ -55,6 +55,7 @@ __all__ = [
     "packed_fields",
     "read_dense",
     "read_packed",
+    "release",
     "same_bytes",
     "shared_arrays",
     "shared_tensors",

@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 
 __all__ = ["RESIDUAL", "CompressionMod", "Packed", "compress_with_feedback", "feedback_helps"]
 
-_OUR_KEYS = {RARELY_SAMPLED, offer.READS}
+_OUR_KEYS = {RARELY_SAMPLED, offer.READS, wire.release.KEY}
 """Keys that a server may add to the app's own config."""
 
 
@@ -166,6 +166,13 @@ class CompressionMod(TrainingMod):
         if rare and self._server_may_choose and not needs_contraction and packing.unbiased is not None:
             return packing.unbiased, False
         return packing, feedback
+
+    def train(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
+        """Let the node train and compress its reply, which names this release if the server asks."""
+        answer = super().train(message, context, call_next)
+        if wire.release.is_asked(message.content) and not answer.has_error():
+            wire.release.answer(answer.content)
+        return answer
 
     def ask(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
         """Return what the node replies; its config has the keys that it has under `FedAvg`, and none of ours."""

@@ -18,6 +18,7 @@ from flwr_robustcomp.randomness import seeded_python
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.nodes.diagnostics import DropWatch, RosterWatch, StepWatch, common_fault
 from flwr_robustcomp.strategies.nodes.ledger import Ledger
+from flwr_robustcomp.strategies.nodes.releases import Releases
 from flwr_robustcomp.strategies.nodes.sampling import Need, SamplingView, ask_enough
 from flwr_robustcomp.strategies.observer import MetricNames, Observer, Source, harmless
 from flwr_robustcomp.strategies.policy import Policy
@@ -57,6 +58,8 @@ class RunHistory:
         By node id; None for a strategy that takes none.
     weighted : bool
         Whether the strategy weights updates by size.
+    releases : Releases
+        Which nodes run an older release.
     """
 
     def __init__(
@@ -74,6 +77,7 @@ class RunHistory:
         self.metric_names = MetricNames()
         self.roster: Roster | None = None
         self.weighted = False
+        self.releases = Releases()
         self._roster_watch = RosterWatch()
         self._without_quorum = 0
         self._watch = StepWatch()
@@ -206,6 +210,7 @@ class RunHistory:
                 roster_warning=self._roster_watch.judge(report, self.roster, weighted=self.weighted),
             )
         report.log(self.reports[-1] if self.reports else None)
+        self.releases.judge(report.round_, screened, self.ledger.names)
         accepted = [update.node_id for update in screened.accepted] + list(screened.abstained)
         self.ledger.enter(report.round_, screened.asked, accepted, screened.rejected)
         if report.rejected:

@@ -157,6 +157,8 @@ class Screened:
         Of the round, where its replies were read as a `Receiving` strategy does.
     abstentions : list of Update
         Well-formed replies that count zero examples. They are neither accepted nor rejected; metric functions see them.
+    older : set of int
+        The nodes whose replies name no release, or an older one (`wire.release`).
     """
 
     accepted: list[Update] = field(default_factory=list)
@@ -171,6 +173,7 @@ class Screened:
     came: dict[int, float] = field(default_factory=dict)
     timing: Timing | None = None
     abstentions: list[Update] = field(default_factory=list)
+    older: set[int] = field(default_factory=set)
 
     @property
     def abstained(self) -> tuple[int, ...]:
@@ -222,6 +225,8 @@ def screen(
         size = size_of(message, request.limits)
         outcome.bytes_received += size.arrays
         update = _read(node_id, message, size, request)
+        if wire.release.is_older(message.content):
+            outcome.older.add(node_id)
         if expected.sort_order is not None:
             packed = [(span.compressor, payload) for span, payload in zip(request.spans, update.payloads, strict=True)]
             outcome.norms[node_id] = sort_norm(packed, expected.sort_order, update.reported_norm)
@@ -288,9 +293,8 @@ def _without_model(message: Message, arrays: ArrayRecord) -> Message:
     """Return a reply that does not keep the bytes of the model; the reply itself stays as it came."""
     rest = copy.copy(message)
     rest.content = message.content.copy()
-    for name in [
-        name for name, record in rest.content.items() if record is arrays or name in (wire.NORM_RECORD, wire.exact.RECORD)
-    ]:
+    ours = (wire.NORM_RECORD, wire.exact.RECORD, wire.release.RECORD)
+    for name in [name for name, record in rest.content.items() if record is arrays or name in ours]:
         del rest.content[name]
     return rest
 

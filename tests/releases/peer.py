@@ -1,0 +1,131 @@
+"""One side of a federation of two releases, run by whichever release is imported.
+
+The sides are two processes. Each can ask the other to `serve` a run, or to `answer` as a node; messages cross a pipe as
+Flower's protocol buffers.
+"""
+
+import json
+import os
+import sys
+
+import numpy as np
+import torch
+from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+
+import flwr_robustcomp
+from flwr_robustcomp import Settings, configured_mod
+from flwr_robustcomp.simulations import InProcessGrid
+
+if __package__:
+    from tests.releases import stored
+else:
+    import stored
+
+NODES = 5
+TARGET = {name: np.random.RandomState(0).normal(size=shape) for name, shape in {"a": (30, 20), "b": (20,), "c": (9, 9)}.items()}
+
+app = ClientApp(mods=[configured_mod])
+
+
+@app.train()
+def train(message, context):
+    model = {name: array.numpy() for name, array in message.content["arrays"].items()}
+    rng = np.random.RandomState([context.node_id, message.content["config"]["server-round"]])
+    moved = {name: x + (TARGET[name] - x) * rng.uniform(0.4, 0.6, x.shape) for name, x in model.items()}
+    arrays = ArrayRecord({name: torch.from_numpy(x).float() for name, x in moved.items()})
+    return Message(RecordDict({"arrays": arrays, "metrics": MetricRecord({"num-examples": 1})}), reply_to=message)
+
+
+@app.evaluate()
+def evaluate(message, context):
+    metrics = MetricRecord({"num-examples": 1, "distance": distance(message.content["arrays"])})
+    return Message(RecordDict({"metrics": metrics}), reply_to=message)
+
+
+def distance(arrays):
+    """Return the distance of a model from the target; that of the initial model is 1."""
+    squares = sum(np.sum((arrays[name].numpy() - target) ** 2) for name, target in TARGET.items())
+    return float(np.sqrt(squares / sum(np.sum(target**2) for target in TARGET.values())))
+
+
+class DeployedGrid(InProcessGrid):
+    """A Grid that strategies do not take for a simulation."""
+
+    wait_for_any = None
+
+
+class Peer:
+    def __init__(self, reader, writer):
+        self._reader, self._writer, self._contexts = reader, writer, {}
+
+    def call(self, method, *arguments):
+        """Return what a method of the other side returns."""
+        self._send({"method": method, "arguments": arguments})
+        return self.listen()
+
+    def listen(self):
+        """Run the other side's calls until it returns a result."""
+        while line := self._reader.readline():
+            if "method" not in (sent := json.loads(line)):
+                return sent["result"]
+            self._send({"result": getattr(self, sent["method"])(*sent["arguments"])})
+        raise EOFError("the other side has ended")
+
+    def _send(self, value):
+        print(json.dumps(value), file=self._writer, flush=True)
+
+    def package(self):
+        return flwr_robustcomp.__file__
+
+    def reset(self):
+        self._contexts.clear()
+
+    def answer(self, table, node, kind, content):
+        """Return a node's reply, or its error."""
+        context = self._contexts.setdefault(node, Context(1, node, {}, RecordDict(), stored.run_config(table)))
+        try:
+            return {"content": stored.to_text(app(Message(stored.from_text(content), node, kind), context).content)}
+        except Exception as error:  # noqa: BLE001 (the server's side raises it)
+            return {"error": repr(error)}
+
+    def serve(self, table, remote, rounds):
+        """Run a federation in which the first ``remote`` nodes belong to the other side."""
+        relay, distances, errors = ClientApp(), [], []
+
+        def pass_on(message, context):
+            node, kind = context.node_config["partition-id"], message.metadata.message_type
+            request = (table, node + 1, kind, stored.to_text(message.content))
+            reply = self.call("answer", *request) if node < remote else self.answer(*request)
+            if "error" in reply:
+                errors.append(reply["error"])
+                raise RuntimeError(reply["error"])
+            content = stored.from_text(reply["content"])
+            if kind == "evaluate" and "distance" in content.get("metrics", ()):
+                distances.append(content["metrics"]["distance"])
+            return Message(content, reply_to=message)
+
+        relay.train()(pass_on)
+        relay.evaluate()(pass_on)
+        self.reset()
+        self.call("reset")
+        strategy = Settings.from_run_config(stored.run_config(table)).make_strategy()
+        with DeployedGrid(relay, NODES) as grid:
+            initial = ArrayRecord({name: torch.zeros(target.shape) for name, target in TARGET.items()})
+            model = strategy.start(grid, initial, rounds).arrays
+        return {
+            "faults": errors
+            + [str(report.rejected or report.skipped) for report in strategy.reports if report.rejected or report.skipped],
+            "server": distance(model),
+            "nodes": distances[-NODES:],
+            "ids": sorted(grid.partition_of, key=grid.partition_of.get),
+        }
+
+
+if __name__ == "__main__":
+    pipe = os.fdopen(os.dup(sys.stdout.fileno()), "w")
+    os.dup2(sys.stderr.fileno(), sys.stdout.fileno())  # what else is printed stays out of the pipe
+    try:
+        Peer(sys.stdin, pipe).listen()
+    except EOFError:
+        sys.exit(0)
