@@ -38,6 +38,7 @@ FORMER_MODULES = {
     "simulations.summary": "simulations.comparison.summary",
     "simulations.sweep": "simulations.runs.sweep",
     "simulations.tensorboard": "records.tensorboard",
+    "strategies.account": "_compat.pickles",
     "strategies.evaluation": "strategies.replies.evaluation",
     "strategies.flower_builtin": "strategies.flower.builtin",
     "strategies.ledger": "strategies.nodes.ledger",
@@ -80,7 +81,11 @@ REMOVED_NAMES = {
         "accumulate_signs": "compressors.ops.signs:accumulate_signs",
     },
     "filters.base": {"chain": "filters:chain"},
-    "layout": {"Granularity": "packing:Granularity", "check_granularity": "_compat.helpers:check_granularity Packing"},
+    "layout": {
+        "Granularity": "packing:Granularity",
+        "Span": "_compat.pickles:Discarded packing.spans.Span",
+        "check_granularity": "_compat.helpers:check_granularity Packing",
+    },
     "simulations.setup": {"make_compressor": "_compat.helpers:make_compressor make_packing"},
     "strategies.aggregation": {"weighted_sum": "_compat.strategies:weighted_sum Round.sum"},
     "strategies.evaluation": {"median_metrics": "strategies.replies.metrics:median_metrics"},
@@ -92,7 +97,10 @@ REMOVED_NAMES = {
         "sender": "strategies.replies.common:sender",
         "shown": "strategies.replies.common:shown",
     },
-    "strategies.screening": {"Metrics": "strategies.replies.common:Metrics"},
+    "strategies.screening": {
+        "Expected": "_compat.pickles:Discarded RoundRequest",
+        "Metrics": "strategies.replies.common:Metrics",
+    },
 }
 """By released module and name: where it is now, and then what replaces it, if that differs."""
 

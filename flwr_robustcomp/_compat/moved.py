@@ -9,6 +9,7 @@ from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
 
+from flwr_robustcomp._compat import pickles
 from flwr_robustcomp._compat.deprecation import FORMER_MODULES, REMOVED_NAMES, removed_names, warn
 
 __all__ = ["MOVED", "install"]
@@ -228,13 +229,17 @@ MOVED = {
 }
 """Released path to current path."""
 
+_SUCCESSORS = {"strategies.account": "strategies.nodes.history", "strategies.norm_filter": "filters.Norm"}
+"""What replaces the modules whose names are served from `_compat`."""
 
-class _WithRemovedNames(SourceFileLoader):
-    """Loads a module that is still in its place, and adds the names that it has lost."""
+
+class _Compatible(SourceFileLoader):
+    """Loads a module that is still in its place, adds the names that it has lost, and lets it read earlier pickles."""
 
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
         vars(module).update(removed_names(self.name.removeprefix(_PREFIX)))
+        pickles.prepare(module)
 
 
 class _Redirect(MetaPathFinder, Loader):
@@ -244,15 +249,15 @@ class _Redirect(MetaPathFinder, Loader):
         name = fullname.removeprefix(_PREFIX)
         if name in MOVED or name in FORMER_MODULES:
             return ModuleSpec(fullname, self)
-        spec = PathFinder.find_spec(fullname, path) if name in REMOVED_NAMES else None
+        spec = PathFinder.find_spec(fullname, path) if name in REMOVED_NAMES or name in pickles.UPGRADES else None
         if spec is not None and isinstance(spec.loader, SourceFileLoader):
-            spec.loader = _WithRemovedNames(fullname, spec.loader.path)
+            spec.loader = _Compatible(fullname, spec.loader.path)
         return spec
 
     def exec_module(self, module: ModuleType) -> None:
         path = module.__name__.removeprefix(_PREFIX)
         if path in FORMER_MODULES:
-            warn(module.__name__, _PREFIX + ("filters.Norm" if path == "strategies.norm_filter" else FORMER_MODULES[path]))
+            warn(module.__name__, _PREFIX + _SUCCESSORS.get(path, FORMER_MODULES[path]))
         target = importlib.import_module(_PREFIX + (MOVED | FORMER_MODULES)[path])
         vars(target).update(removed_names(path))
         # The import system returns whatever `sys.modules` holds afterwards.

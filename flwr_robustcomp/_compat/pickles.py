@@ -1,0 +1,192 @@
+"""Objects that an earlier release pickled get the attributes that they lack, with the values that keep their behaviour.
+
+`moved` calls `prepare` as it imports a module. Copies of current objects pass through here too, and stay as they are.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import pkgutil
+from collections import Counter
+from collections.abc import Callable
+from types import ModuleType
+from typing import Any
+
+__all__ = ["UPGRADES", "Account", "Discarded", "prepare"]
+
+_Upgrade = Callable[[Any], None]
+"""Completes an object that has just been given its stored state."""
+
+
+class Account:
+    """What a strategy of 0.1.0 kept in the place of its history."""
+
+
+class Discarded:
+    """What a strategy of 0.1.0 kept of its last round; the next round needs none of it."""
+
+    def __setstate__(self, state: object) -> None:
+        pass
+
+
+def _ours(path: str) -> Any:
+    return pkgutil.resolve_name(f"flwr_robustcomp.{path}")
+
+
+def _add(target: Any, **values: object) -> None:
+    for name, value in values.items():
+        vars(target).setdefault(name, value)
+
+
+def _adding(**values: object) -> _Upgrade:
+    """Return an upgrade that adds these attributes. All objects share the values, which must not be mutable."""
+    return lambda target: _add(target, **values)
+
+
+def _default_fields(value: Any) -> None:
+    """Complete a dataclass with slots. It is pickled as a list, so a new field must come last."""
+    for field in dataclasses.fields(value):
+        if not hasattr(value, field.name):
+            default = field.default if field.default_factory is dataclasses.MISSING else field.default_factory()
+            object.__setattr__(value, field.name, default)
+
+
+def _default_settings(model: Any) -> None:
+    stored, fields = vars(model), type(model).model_fields
+    if fields.keys() - stored.keys():
+        defaults = {name: field.get_default(call_default_factory=True) for name, field in fields.items()}
+        object.__setattr__(model, "__dict__", defaults | stored)
+
+
+def _settings(settings: Any) -> None:
+    _add(settings, downlink=_ours("component:Component")(name="dense"))
+    _default_settings(settings)
+
+
+def _random_k(compressor: Any) -> None:
+    _add(compressor, legacy_draws="shared" not in vars(compressor))
+
+
+def _spectral(spectral: Any) -> None:
+    if "calm" in (state := vars(spectral)):
+        state["resume_slack"] = state.pop("calm")
+
+
+def _replica(replica: Any) -> None:
+    if "values" not in (state := vars(replica)):
+        state.update(vars(type(replica).of(state["version"], state.pop("arrays"))))
+
+
+def _packing_of(state: dict[str, Any]) -> Any:
+    return _ours("packing:Packing").of(state.pop("compressor"), state.pop("granularity"), state["uncompressed"])
+
+
+def _compression_mod(mod: Any) -> None:
+    if "packing" not in vars(mod):
+        mod.packing = _packing_of(vars(mod))
+    _add(mod, partial=False, _checked_run=None, _server_may_choose=False)
+
+
+def _history(history: Any) -> None:
+    if "releases" not in vars(history):
+        _add(history, resting=0, roster=None, weighted=False, releases=_ours("strategies.nodes.releases:Releases")())
+        _add(history, metric_names=_ours("strategies.observer:MetricNames")())
+        _add(history, _roster_watch=_ours("strategies.nodes.diagnostics:RosterWatch")())
+
+
+def _packed_strategy(strategy: Any) -> None:
+    state = vars(strategy)
+    if isinstance(state.get("account"), Account):
+        account, receiver = vars(state.pop("account")), vars(state["receiver"])
+        strategy._set_up(
+            _packing_of(receiver),
+            state.get("strategy", strategy),
+            on_round=account["on_round"],
+            policy=account["policy"],
+            downlink=None,
+            arrivals=None,
+            norm_order=receiver["norm_order"],
+            weight_required=receiver["weight_required"],
+            evaluation_weight_required=True,
+        )
+        kept = {name: account[name] for name in ("ledger", "reports")}
+        state.update(kept)
+        vars(strategy.history).update(kept, _without_quorum=account["_without_quorum"])
+    _add(strategy, _asking=None, _stream=None, _listed=False)
+
+
+def _robust_compressed(strategy: Any) -> None:
+    if "step_state" in (state := vars(strategy)) and "rule" not in state:
+        _add(strategy, carried=state.pop("step_state"), rule=_ours("rules:Mean")(), root=None, length_screen=None)
+    if "roster" not in state:
+        strategy.roster = strategy.history.roster = _ours("roster:load_roster")(None)
+    _add(strategy, weighting="equal", _warned=set(), _connected=[], _asked=0, _auto_screen=False)
+
+
+def _decompressed(wrapper: Any) -> None:
+    if "_core" not in vars(wrapper):
+        _add(wrapper, _core=_ours("strategies.flower.builtin:core_of")(wrapper.strategy))
+    _add(wrapper, _reply="weights", _evaluated=False, _theirs={})
+
+
+def _checkpointed(wrapper: Any) -> None:
+    if "_settings" not in vars(wrapper):
+        _add(wrapper, _settings=_ours("checkpoints.settings:settings_of")(wrapper.strategy) | {"app": {}})
+        _add(wrapper, _sampler=None, _notes=[], _entered=0, _unsaved=[], _mark=_ours("checkpoints.history:Mark")())
+
+
+UPGRADES: dict[str, dict[str, _Upgrade]] = {
+    "checkpoints.checkpointed": {"Checkpointed": _checkpointed},
+    "clients.exchange": {"TrainingMod": _adding(key=None)},
+    "clients.mods.compression": {"CompressionMod": _compression_mod},
+    "clients.mods.configured": {"ClientSettings": _settings},
+    "clients.mods.momentum": {"ClientMomentum": _adding(double=False)},
+    "clients.mods.page": {"PAGE": _adding(rewind=True, _warned=False)},
+    "compressors.payload": {"Payload": _default_fields},
+    "compressors.qsgd": {"QSGD": _adding(bucket=None)},
+    "compressors.random_k": {"RandomK": _random_k},
+    "compressors.sign": {"L1Sign": _adding(plus_zero=True), "Sign": _adding(plus_zero=True)},
+    "compressors.tern_grad": {"TernGrad": _adding(bucket=None)},
+    "downlink.replica": {"Replica": _replica},
+    "filters.spectral": {"Spectral": _spectral},
+    "simulations.scenario.flower_app": {"FlowerApp": _default_settings},
+    "simulations.scenario.scenario": {"Scenario": _default_settings},
+    "simulations.scenario.suite": {"Suite": _default_settings, "SuiteStrategy": _default_settings},
+    "strategies.base": {"CompressedStrategy": _adding(radius=None)},
+    "strategies.decompressed": {"Decompressed": _decompressed},
+    "strategies.downlink.nodes": {"Nodes": lambda nodes: _add(nodes, _losses=Counter(), _pauses=Counter())},
+    "strategies.downlink.outgoing": {"Outgoing": _adding(paused=False)},
+    "strategies.nodes.history": {"RunHistory": _history},
+    "strategies.nodes.ledger": {"Ledger": lambda ledger: _add(ledger, names={})},
+    "strategies.old_api.decompressed_fit": {"DecompressedFit": _adding(_reply="weights")},
+    "strategies.packed_strategy": {"PackedStrategy": _packed_strategy},
+    "strategies.replies.evaluation": {"EvaluationReceiver": lambda receiver: _add(receiver, _limits={})},
+    "strategies.replies.receiver": {"UpdateReceiver": _adding(_checked=None, _round=None, _statistics_checked=False)},
+    "strategies.report": dict.fromkeys(("Rejection", "RoundReport", "Verdict"), _default_fields),
+    "strategies.robust_compressed": {"RobustCompressed": _robust_compressed},
+}
+"""By module and class. The upgrades of an object's bases run before that of its class."""
+
+
+def prepare(module: ModuleType) -> None:
+    """Let the classes of a module that has just been imported upgrade what they unpickle."""
+    for name, upgrade in UPGRADES.get(module.__name__.removeprefix("flwr_robustcomp."), {}).items():
+        _upgrade_on_load(getattr(module, name), upgrade)
+
+
+def _upgrade_on_load(cls: Any, upgrade: _Upgrade) -> None:
+    own = vars(cls).get("__setstate__")
+
+    def set_state(self: Any, state: Any) -> None:
+        if own is not None:
+            own(self, state)
+        elif (inherited := getattr(super(cls, self), "__setstate__", None)) is not None:
+            inherited(state)
+        else:
+            attributes, slots = state if isinstance(state, tuple) else (state, {})
+            vars(self).update(attributes or {})
+            for name, value in slots.items():
+                setattr(self, name, value)
+        upgrade(self)
+
+    cls.__setstate__ = set_state
