@@ -1,9 +1,6 @@
 """An ANS coder in plain Python, for platforms without a wheel of ``constriction``, such as ARM Linux.
 
 Both write the same words. Only QSGD with more than 127 levels and payloads of older wire versions get here.
-
-``constriction`` has no wheel for ARM Linux; the log says so once there. Only QSGD above 127 levels and payloads of older wire
-versions use this coder.
 """
 
 from __future__ import annotations
