@@ -138,8 +138,7 @@ class Checkpointed(Strategy):
                 round_ = found.snapshot.round_
                 LOG.info("Going on after round %d of %s; Flower counts the rounds that are left from 1", round_, self.path)
                 found.put_in_place(self.strategy, engine, self.app_state)
-                resumed = settings_of(self.strategy)  # a run keeps the forms that it began with
-                self._settings |= {key: resumed[key] for key in ("compressor", "downlink") if key in resumed}
+                self._settings |= settings_of(self.strategy)  # a run keeps the forms and filters that it began with
                 warn_of_changes(found.snapshot.settings, self._settings)
             self._begin(initial_arrays)
             self._sampler = detach_sampler() if found is None else restored_sampler(found.snapshot.random)

@@ -36,7 +36,7 @@ def settings_of(strategy: Strategy) -> dict[str, Any]:
             options["name"] = registered[0]
         if "filters" in options:
             filters = vars(layer)["filters"]
-            options["filters"] = "+".join(stage.name for stage in filters)
+            options["filters"] = "+".join(stage.name for stage in (*filters, *vars(layer).get("clipping", ())))
             settings["filters"] = {stage.name: _as_json(stage) for stage in filters}
         if isinstance(layer, PackedStrategy):
             settings |= _as_json(layer.packing) | {"downlink": _as_json(layer.outgoing.downlink)}

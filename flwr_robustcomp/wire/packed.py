@@ -47,6 +47,8 @@ NORM_RECORD = "robustcomp"
 IDENTITY = Identity()
 """What bfloat16, which numpy lacks, travels by where it is dense."""
 
+_struct = functools.cache(struct.Struct)
+
 _FRAMED = "robustcomp/low-rank+"
 
 
@@ -122,9 +124,9 @@ class PackedReader:
         versions = (*self.compressor.older_versions, self.compressor.version)
         return {stype_of(self.compressor, version): version for version in versions}
 
-    @functools.cached_property
+    @property
     def _header(self) -> struct.Struct:
-        return struct.Struct(self.compressor.header)
+        return _struct(self.compressor.header)  # not kept here, since a Struct cannot be pickled
 
     @functools.cached_property
     def _sizes(self) -> tuple[int, int]:

@@ -50,6 +50,15 @@ def test_an_app_is_told_which_settings_differ_from_its_checkpoint(release, tmp_p
     assert "seed" not in read_snapshot(tmp_path / "app-checkpoint/checkpoint.npz").settings["strategy"]
 
 
+def test_a_run_that_keeps_its_former_filters_is_not_told_that_they_differ(tmp_path, caplog):
+    def run(table, rounds):
+        stored.federate(table, rounds=rounds, wrap=lambda inner: Checkpointed(inner, tmp_path))
+
+    run('compressor = "identity"\nstrategy.filters = "loose-clipping+directions+spectral"', 1)
+    run('compressor = "identity"', 2)
+    assert "goes on with them" in caplog.text and "(now " not in caplog.text
+
+
 @pytest.mark.parametrize("lost_rounds", [0, 2, 5], ids=["finished", "stopped", "not begun"])
 def test_a_comparison_ends_as_it_would_have(release, tmp_path, caplog, lost_rounds):
     out = tmp_path / "comparison"

@@ -76,3 +76,9 @@ def test_current_objects_are_copied_as_they_are():
     assert vars(copy.copy(strategy)) == vars(strategy)
     loaded = pickle.loads(pickle.dumps(strategy))
     assert (loaded.note, loaded.radius, loaded.packing) == ("kept", 2.0, strategy.packing)
+
+
+def test_a_strategy_that_has_trained_can_be_pickled():
+    strategy, mod = objects.builders()["new.robust-compressed"]()
+    objects.train(strategy, mod)
+    assert pickle.loads(pickle.dumps(strategy)).reports == strategy.reports

@@ -280,7 +280,10 @@ def _refuse_free_text(tables: Sequence[Table], features: Sequence[str]) -> None:
     refused = {}
     for column in features:
         cells = _cells(tables, column)
-        if len(texts := _categories(cells)) > _MAX_CATEGORIES and not _is_quantity(cells):
+        if len(texts := _categories(cells)) <= _MAX_CATEGORIES:
+            continue
+        words = [text for text in bare_numbers(texts) if text and not is_number(text)]
+        if len(words) > _MANY or not _is_quantity(cells):  # so many words among numbers are codes, and no typos
             example = next(text for text in reversed(texts) if not is_number(text))
             refused[column] = f"{column!r} ({len(texts)} texts such as {printable(example, 30)!r})"
     if not refused:

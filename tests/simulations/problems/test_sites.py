@@ -85,6 +85,12 @@ def test_categories_may_have_digits_and_need_no_header(tmp_path, header, rows, l
     assert not caplog.text
 
 
+def test_codes_that_are_mostly_digits_are_named_with_the_free_text(tmp_path):
+    rows = [f"guest {i},{'' if i % 4 else 'PC '}{7 * i},{i % 60},{i % 2}" for i in range(200)]
+    with pytest.raises(ConfigurationError, match=r"'name'.*'ticket'.* = \[\"age\"\]"):
+        load_sites(saved(tmp_path, "\n".join(["name,ticket,age,lived", *rows])), 0, label="lived")
+
+
 def test_timestamps_and_misspelt_labels_are_named(tmp_path, caplog):
     rows = [f"2024-01-01 10:{i // 60:02}:{i % 60:02},{'benign' if i % 2 else 'malignant'}" for i in range(120)]
     with pytest.raises(ConfigurationError, match=r"'seen'.*no other column"):
