@@ -100,7 +100,7 @@ def page(found: Sequence[Found], missing: Iterable[str] = ()) -> str:
         f"- **accuracy**: of the last round's model, on test data that no client has. {NODES} nodes take part in every round.",
         "  *Attacked*: one of them replies with ten times its update, backwards; in the robust app before compression. These",
         "  runs are made on nodes of one process, the others by a stock `flwr run` of the folder.",
-        "- **result**: how the two `flwr run` ended. The rows of other versions of Flower are kept from earlier runs.",
+        "- **result**: how the two `flwr run` ended.",
         "",
         "[Integration](../../docs/integration.md) explains the change to an app, and what each framework needs.",
         "",
