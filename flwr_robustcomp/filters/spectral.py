@@ -310,7 +310,7 @@ class Groups(Directions):
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
         """Choose the threshold."""
-        if trim and _at_both_ends(vectors.cosines, trim):
+        if trim and _at_both_ends(vectors, trim):
             return np.eye(len(vectors))
         gaps = 1 - vectors.cosines[np.triu_indices(len(vectors), 1)]
         if trim and gaps.min() <= _COPY * np.median(gaps):
@@ -319,14 +319,15 @@ class Groups(Directions):
         return Directions(trim, self.wide_slack, self.resume_slack).combine(vectors, trim)
 
 
-def _at_both_ends(cosines: Matrix, trim: int) -> bool:
-    """Whether directions lie on one line, and more than ``trim`` of them point each way."""
-    line = _LINE * len(cosines)
-    if np.linalg.norm(cosines) <= line:  # bounds the leading eigenvalue, and spares most rounds the decomposition
+def _at_both_ends(vectors: Vectors, trim: int) -> bool:
+    """Whether directions lie on one line, and each end has more untrusted vectors than can be Byzantine."""
+    line, weights = _LINE * len(vectors), vectors.weights
+    if np.linalg.norm(vectors.cosines) <= line:  # bounds the leading eigenvalue, and spares most rounds the decomposition
         return False
-    values, vectors_of = np.linalg.eigh(cosines)
-    ends = vectors_of[:, -1]
-    return bool(values[-1] > line and min(np.sum(ends > 1e-6), np.sum(ends < -1e-6)) > trim)
+    values, vectors_of = np.linalg.eigh(vectors.cosines)
+    along = vectors_of[:, -1] if weights is None else np.where(weights.trusted, 0.0, vectors_of[:, -1])
+    ends = (np.flatnonzero(sign * along > 1e-6).tolist() for sign in (1, -1))
+    return bool(values[-1] > line) and all(len(end) > trim and (weights is None or not weights.may_drop(end)) for end in ends)
 
 
 _QUANTILES = (0.05, 0.5, 0.95)
