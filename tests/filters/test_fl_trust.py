@@ -35,7 +35,7 @@ def dense(x: np.ndarray, root: np.ndarray) -> np.ndarray:
 def test_it_is_the_definition(m: int, d: int, seed: int) -> None:
     rng = np.random.default_rng(seed)
     root = rng.standard_normal(d)
-    x = np.concatenate([rng.standard_normal((m, d)) * rng.uniform(0.1, 10, (m, 1)), root[None] + 0.1])
+    x = np.concatenate([rng.standard_normal((m, d)) * rng.uniform(0.1, 10, (m, 1)), root[None] + 0.1 * np.sign(root)])
     assert np.allclose(chain([FLTrust()], known(x, root)) @ x, dense(x, root))
 
 
