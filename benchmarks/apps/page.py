@@ -96,7 +96,7 @@ def page(found: Sequence[Found], missing: Iterable[str] = ()) -> str:
         "FedAvg, and *robust* with the recipe of this package. No app loads anything from a network.",
         "",
         "- **lines**: added and removed, from plain to robust, counted by a diff of the two folders.",
-        "- **bytes**: Array data in the median training reply of a client.",
+        "- **bytes**: Array data in the median training reply of a client. Models of up to 16,384 weights travel exactly.",
         f"- **accuracy**: of the last round's model, on test data that no client has. {NODES} nodes take part in every round.",
         "  *Attacked*: one of them replies with ten times its update, backwards; in the robust app before compression. These",
         "  runs are made on nodes of one process, the others by a stock `flwr run` of the folder.",
