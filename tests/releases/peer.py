@@ -23,7 +23,8 @@ else:
     import stored
 
 NODES = 5
-TARGET = {name: np.random.RandomState(0).normal(size=shape) for name, shape in {"a": (30, 20), "b": (20,), "c": (9, 9)}.items()}
+SHAPES = {"a": (160, 120), "b": (20,), "c": (9, 9)}  # a smaller model would travel exactly
+TARGET = {name: np.random.RandomState(0).normal(size=shape) for name, shape in SHAPES.items()}
 
 app = ClientApp(mods=[configured_mod])
 
