@@ -1,7 +1,7 @@
 """Add a release to the compatibility tests: ``python tests/releases/add_release.py TAG``.
 
 Checks the tag or commit out into a temporary folder, where its own code writes ``TAG/surface.txt`` and the archives
-``stored``, ``objects`` and ``package``. A file that is there already stays as it is.
+``stored``, ``objects``, ``entries`` and ``package``. A file that is there already stays as it is.
 """
 
 import contextlib
@@ -30,6 +30,7 @@ def add(release):
 
 
 def record(release, checkout):
+    import entries
     import objects
     import stored
     import surface
@@ -43,6 +44,8 @@ def record(release, checkout):
     pack(target / "package.tar.xz", lambda: shutil.copytree(checkout / "flwr_robustcomp", "flwr_robustcomp"))
     pack(target / "stored.tar.xz", lambda: stored.write(checkout))
     pack(target / "objects.tar.xz", objects.write, stored.write_lone_files)
+    if hasattr(flwr_robustcomp, "configured_strategy"):
+        pack(target / "entries.tar.xz", entries.write)
 
 
 def pack(path, *writers):
