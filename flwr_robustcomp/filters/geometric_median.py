@@ -10,9 +10,12 @@ import numpy as np
 
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.base import Filter, shortening
-from flwr_robustcomp.filters.vectors import Matrix, Vectors
+from flwr_robustcomp.filters.vectors import ROUNDINGS, Matrix, Vectors
 
 __all__ = ["GeometricMedian", "distances_to"]
+
+_RESOLUTION = math.sqrt(4 * ROUNDINGS * np.finfo(np.float64).eps)
+"""The distance that rounding alone can put between equal unit vectors: its square is a sum of four inner products."""
 
 
 @dataclass(frozen=True)
@@ -71,9 +74,11 @@ class GeometricMedian(Filter):
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
         """Iterate from the mean of the shortened vectors."""
         m, gram = len(vectors), vectors.gram
-        weights = shortening(vectors.norms, float(np.sort(vectors.norms)[(m - 1) // 2])) / m
-        floor = self.smoothing * float(np.median(distances_to(gram, weights)))
-        if floor > 0:  # otherwise at least half of the vectors are the start itself
+        norm = float(np.sort(vectors.norms)[(m - 1) // 2])
+        weights = shortening(vectors.norms, norm) / m
+        distance = float(np.median(distances_to(gram, weights)))
+        floor = self.smoothing * distance
+        if floor > 0 and distance > _RESOLUTION * norm:  # otherwise at least half of the vectors are the start itself
             for _ in range(self.iterations):
                 weights = 1.0 / np.maximum(distances_to(gram, weights), floor)
                 weights /= weights.sum()

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from flwr_robustcomp.filters import Filter, NearestNeighborMixing, Spectral, Vectors, chain
+from flwr_robustcomp.filters import Filter, GeometricMedian, NearestNeighborMixing, Spectral, Vectors, chain
 from tests.filters.test_filter_contract import ALL, vectors
 from tests.machines.doubles import other_last_bits, with_other_eigenvectors
 from tests.support.effort import effort
@@ -67,6 +67,12 @@ def test_rounding_alone_is_no_direction_that_stands_out(seed: int) -> None:
     x = np.tile(vectors(1, 30, seed), (20, 1))
     weights = chain([Spectral(trim=3, slack=None)], Vectors.of_gram(elsewhere(x @ x.T, seed)))
     assert (weights > 0).all()
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_the_geometric_median_weighs_equal_vectors_equally(seed: int) -> None:
+    x = np.tile(vectors(1, 30, seed), (20, 1))
+    assert chain([GeometricMedian()], Vectors.of_gram(elsewhere(x @ x.T, seed))) == pytest.approx(np.full(20, 1 / 20))
 
 
 @pytest.mark.parametrize("seed", range(10))
