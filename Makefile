@@ -61,6 +61,10 @@ test: $(READY) ## Run all tests but those of a deployment
 test-fast: $(READY) ## Run the tests that start no other processes
 	@$(BIN)/python -m pytest $(SPREAD) -m "not processes and not deployment"
 
+test-ulps: $(READY) ## Run a few numerical tests with the last bits of another processor; `make test-machines` runs all
+	@ULPS_SEED=3 $(BIN)/python -m pytest tests/machines/test_ulps.py tests/compressors/test_golden.py tests/rules/test_rule_reach.py \
+		$(addprefix tests/filters/test_,reach.py definitions.py directions.py fl_trust.py scatter_filters.py spectral.py)
+
 test-deployment: $(READY) ## Run a deployment on loopback: SuperLink, SuperNodes, some of them Byzantine, and one with a compressed downlink (four to six minutes)
 	@$(BIN)/python -m pytest --numprocesses 3 --dist loadfile -m deployment
 
@@ -92,7 +96,7 @@ docs-release: $(DOCS_READY) ## Add the documentation of this version to the bran
 	@PATH="$(CURDIR)/$(BIN):$$PATH" mike deploy --update-aliases "$$(sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)" latest
 	@PATH="$(CURDIR)/$(BIN):$$PATH" mike set-default latest
 
-check: test-site lint types test test-deployment ## Everything that CI runs
+check: test-site lint types test test-ulps test-deployment ## Everything that CI runs
 
 bench: $(READY) ## Measure the default recipe on trained updates beside Flower's strategies (downloads two models; MNIST=FOLDER trains on MNIST)
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --upgrade --target $(OUT)/bench/packages 'transformers>=4.57,<5' "$$(grep '^numpy==' constraints.txt)"
@@ -127,7 +131,7 @@ release-check: $(DOCS_READY) docs ## Say what this clone lacks for a release; th
 	$(INSTALL) '.[release]'
 	@$(BIN)/python -m scripts.release --out $(OUT)/dist
 
-test-machines: $(READY) ## Run the numerical tests under other threads and vector widths
+test-machines: $(READY) ## Run the numerical tests under other threads, vector widths and last bits
 	@$(BIN)/python -m scripts.machines
 
 settings: $(READY) ## Write the tables of settings into the pages, from the code

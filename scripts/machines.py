@@ -1,7 +1,8 @@
 """The numerical tests, and a digest of every number, under settings that stand for other machines: `make test-machines`.
 
 A processor differs from another in what its kernels add first. Threads, torch's vector width and numpy's can be set, and each
-setting is a machine of its own. What steers BLAS itself is left as the machine has it.
+setting is a machine of its own. What steers BLAS itself is left as the machine has it; the last settings stand for
+another BLAS by moving its results by a few ulps (tests/machines/ulps.py), which acts in the tests and not in the digests.
 
 Each setting runs in processes of its own, because the libraries read it when they are loaded. The digests say which results are
 the same bit for bit under all settings, and which are not; the latter come from BLAS or LAPACK and agree to rounding.
@@ -24,6 +25,8 @@ from typing import Any
 import numpy as np
 import torch
 
+from tests.machines.ulps import VARIABLE
+
 __all__ = ["Setting", "main", "settings"]
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -36,14 +39,18 @@ TESTS = (
     "tests/docs/test_tour.py",
     "tests/compressors",
     "tests/filters",
+    "tests/rules",
     "tests/theory",
+    "tests/trajectories",
     "tests/packing/test_layout.py",
     "tests/packing/test_spans.py",
     "tests/wire/test_wire.py",
     "tests/strategies/replies/test_sort_norm.py",
     "tests/strategies/test_robust_compressed.py",
     "tests/strategies/test_server_step.py",
-    "tests/strategies/core/test_sketch.py",
+    "tests/strategies/core",
+    "tests/strategies/defence",
+    "tests/simulations/attacks",
     "tests/simulations/engines/test_batch.py",
     "tests/checkpoints/test_checkpointed.py",
 )
@@ -51,6 +58,9 @@ TESTS = (
 
 SLOW = ("tests/compressors/test_fuzz.py",)
 """Left out: they count on no arithmetic but the processor's integers."""
+
+SEEDS = (1, 2, 3)
+"""Of the settings that move last bits."""
 
 _RANKS = {"DEFAULT": 0, "AVX2": 1, "AVX512": 2}
 _WIDE = re.compile("AVX512|X86_V4")
@@ -70,12 +80,15 @@ class Setting:
         ATEN_CPU_CAPABILITY: the widest vectors that torch, and MKL inside it, may use.
     without : tuple of str
         NPY_DISABLE_CPU_FEATURES: what numpy must do without.
+    ulps : int, optional
+        The seed by which the tests move the results of BLAS and LAPACK.
     """
 
     name: str
     threads: int = 1
     torch: str | None = None
     without: tuple[str, ...] = field(default=())
+    ulps: int | None = None
 
     @property
     def environment(self) -> dict[str, str]:
@@ -86,6 +99,8 @@ class Setting:
             found["MKL_ENABLE_INSTRUCTIONS"] = "AVX2" if self.torch == "avx2" else "SSE4_2"
         if self.without:
             found["NPY_DISABLE_CPU_FEATURES"] = " ".join(self.without)
+        if self.ulps is not None:
+            found[VARIABLE] = str(self.ulps)
         return found
 
 
@@ -151,7 +166,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _settings() -> list[Setting]:
-    return settings(torch.backends.cpu.get_cpu_capability(), _features(), os.cpu_count() or 1)
+    real = settings(torch.backends.cpu.get_cpu_capability(), _features(), os.cpu_count() or 1)
+    return real + [Setting(f"ulps {seed}", ulps=seed) for seed in SEEDS]
 
 
 def _features() -> list[str]:

@@ -27,6 +27,11 @@ import pytest  # noqa: E402
 import torch  # noqa: E402
 from hypothesis import HealthCheck, settings  # noqa: E402
 
+from tests.machines import ulps  # noqa: E402
+
+if ulps.SEED is not None:
+    ulps.install(ulps.SEED)
+
 from flwr_robustcomp.flower import assume_identity  # noqa: E402
 from tests.support.command_line import Main, caller  # noqa: E402
 from tests.support.effort import EXHAUSTIVE, MARKERS, effort, left_out  # noqa: E402

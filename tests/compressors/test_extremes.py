@@ -32,6 +32,7 @@ from flwr_robustcomp.compressors.coding.values import values_from_bytes, values_
 from flwr_robustcomp.errors import WireError
 from tests.compressors.samples import ALL, DTYPE_LIST, SOME, SUMMED_UNROUNDED, gaussian, rng
 from tests.support.effort import effort
+from tests.support.rounding import ROUNDING
 
 every = pytest.mark.parametrize("compressor", ALL, ids=repr)
 
@@ -60,7 +61,7 @@ def test_qsgd_stays_unbiased_whatever_the_norm(norm: float, bucket: int | None) 
     unit = float(q.compress(x, rng()).scalars[1])
     if bucket is None or norm > 1e-38:  # a norm that travels in float32 is rounded up, far up where it is subnormal
         assert unit == pytest.approx(float(x.double().norm()), rel=1e-6)
-    assert unit >= float(x.double().norm())
+    assert unit >= float(x.double().norm()) * (1 - ROUNDING)
     draws = torch.stack([torch.from_numpy(_levels(q, x, seed)) for seed in range(effort(500, 2000))]).double()
     error = 5 * draws.std(dim=0) / math.sqrt(len(draws)) + 1e-9
     assert bool(((draws.mean(dim=0) - x.double() * (4 / unit)).abs() <= error).all())

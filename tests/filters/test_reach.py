@@ -29,6 +29,7 @@ from tests.support.colluding_vectors import CROWDS, SHAPES, Colluder, rows_of
 from tests.support.effort import effort
 from tests.support.fuzz_filters import least, outcome, play
 from tests.support.parts.filters import CHAINS
+from tests.support.rounding import ROUNDING
 
 lengths = st.one_of(
     st.floats(0.3, 5.0),
@@ -67,7 +68,9 @@ def test_the_search_can_fail() -> None:
     rows = rows_of("noise", 16, 20, [Colluder("rod", 1e30)] * 4, 0)
     assert float(np.linalg.norm(rows.mean(axis=0))) > 1e29
     assert not math.isfinite(reach_of([], 20))
-    assert all(play(name, number, 1)[0] <= play(name, number, 1)[1] for number, name in enumerate(CHAINS))
+    for number, name in enumerate(CHAINS):
+        length, promise = play(name, number, 1)
+        assert length <= promise * (1 + ROUNDING), name
 
 
 @pytest.mark.parametrize("trim", [1, 4, 8])

@@ -13,13 +13,11 @@ from torch import Tensor
 
 from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.ops import hadamard as rotation
+from tests.machines.ulps import ULPS
 
 __all__ = ["other_last_bits", "with_other_eigenvectors", "with_other_factors", "with_other_products", "with_other_rotation"]
 
 Array = npt.NDArray[Any]
-
-ULPS = 4
-"""By how many units in the last place an entry moves at most."""
 
 
 def other_last_bits(values: Array, seed: int = 0) -> Array:

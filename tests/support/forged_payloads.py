@@ -15,6 +15,7 @@ from flwr_robustcomp.compressors import (
     Compressor,
     CrossPolytope,
     Drive,
+    LowRank,
     NonZeros,
     Payload,
     RotatedQuantizer,
@@ -92,7 +93,7 @@ def _inputs(compressor: Compressor, shape: tuple[int, ...]) -> list[Tensor]:
             return [_in_one_bucket(torch.ones(in_bucket(d, compressor.bucket), dtype=torch.float64), shape)]
         case NonZeros():
             return _inputs(compressor.values, shape)
-        case CrossPolytope():
+        case CrossPolytope() | LowRank():  # of a single entry, no second singular value arises from rounding
             return [torch.eye(1, d, dtype=torch.float64).reshape(shape)]
         case Drive(rotate=True):
             y = np.zeros(d)
