@@ -20,6 +20,7 @@ from flwr_robustcomp.compressors.eden import POSITIVE_LEVELS, UNIT, Cells, cells
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, hadamard, unrotate
 from flwr_robustcomp.errors import ConfigurationError, WireError
 from tests.compressors.samples import DTYPE_LIST, gaussian, rng
+from tests.support.rounding import ROUNDING
 
 BITS = range(1, 9)
 
@@ -87,7 +88,7 @@ def test_the_bound_is_the_largest_error_against_a_growing_weight(bits: int) -> N
     levels = cells.levels[cells.zero :]
     squares = np.square(z - levels[np.searchsorted((levels[1:] + levels[:-1]) / 2, z, side="right")])
     found = [(squares * np.exp(-t * z**2)).max() / math.sqrt(1 - 2 * t) for t in np.arange(1, 50) / 100]
-    assert min(found) <= cells.error <= 1.01 * min(found)  # the grid misses the edges, where errors are largest
+    assert 1 - ROUNDING <= cells.error / min(found) <= 1.01  # the grid misses the edges, where errors are largest
 
 
 def _errors(cells: Cells, y: np.ndarray) -> np.ndarray:

@@ -25,6 +25,7 @@ from flwr_robustcomp.strategies import NormThreshold
 from tests.compressors.samples import DTYPE_LIST, gaussian, rng
 from tests.strategies.rounds import MODEL, SAMPLING, answers, moved, updates
 from tests.support.effort import effort
+from tests.support.rounding import ROUNDING
 
 methods = pytest.mark.parametrize("method", ["svd", "atomo", "power"])
 SHAPES = [(7, 5), (5, 7), (6, 6), (4, 3, 2, 2)]
@@ -44,7 +45,7 @@ def test_svd_keeps_the_largest_singular_values(shape: tuple[int, ...], rank: int
     squares = torch.linalg.svdvals(x.reshape(shape[0], -1)).square()
     assert q.measured_delta(x) == pytest.approx(float(squares[:rank].sum() / squares.sum()))
     delta = q.delta_of(shape)
-    assert delta is not None and q.measured_delta(x) >= delta and q.pointwise
+    assert delta is not None and q.measured_delta(x) >= delta * (1 - ROUNDING) and q.pointwise
 
 
 def test_svd_attains_its_guarantee_on_orthogonal_matrices() -> None:

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 import torch
 
+from flwr_robustcomp.compressors.eden import cells_of
 from flwr_robustcomp.filters import Vectors
 from tests.machines.ulps import SEED, ULPS, moved
 
@@ -37,6 +38,8 @@ def test_last_bits_move_in_the_mode_and_only_there(name: str) -> None:
 def test_what_every_processor_computes_alike_stays() -> None:
     whole = np.round(100 * X)
     assert np.array_equal(whole @ whole.T, whole.astype(int) @ whole.astype(int).T)
+    counts, cells = np.arange(12 * 256).reshape(12, 256) % 17, cells_of(8)
+    assert np.array_equal(cells.squares(counts), np.matmul(counts, np.square(cells.levels)))
     assert np.array_equal(np.eye(12) @ X, X)
     assert np.array_equal(np.linalg.norm(X[:, :1], axis=1), np.abs(X[:, 0]))
     assert np.array_equal(np.linalg.norm(X, np.inf, axis=1), np.abs(X).max(axis=1))

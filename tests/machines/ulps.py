@@ -101,13 +101,19 @@ def _other(result: Any, seed: int, *, where: Any = True, by_place: bool = True) 
     return torch.from_numpy(other) if isinstance(result, Tensor) else other[()]
 
 
-def _is_short(x: Any) -> bool:
-    """Whether all entries use a third of the mantissa at most, as small whole numbers do: their products add up exactly."""
-    values = _floats(x)
-    if values is None:
-        return True
-    low = (1 << np.finfo(values.dtype).nmant * 2 // 3) - 1
-    return not (values.view(_BITS[values.dtype]) & low).any()
+def _is_exact(result: Any, *factors: Any) -> bool:
+    """Whether the factors' products leave a third of the mantissa free, as those of whole numbers do: they add up exactly."""
+    values = _floats(result)
+    return values is None or sum(map(_width, factors)) <= np.finfo(values.dtype).nmant * 2 // 3
+
+
+def _width(x: Any) -> int:
+    """Return the most bits of the mantissa that an entry uses."""
+    if (values := _floats(x)) is None:
+        return 0
+    stored = np.finfo(values.dtype).nmant
+    used = int(np.bitwise_or.reduce(values.view(_BITS[values.dtype]), axis=None)) | 1 << stored
+    return stored + 2 - (used & -used).bit_length()
 
 
 def _support(x: Any) -> Array:
@@ -117,7 +123,7 @@ def _support(x: Any) -> Array:
 def _product(own: Callable[..., Any], seed: int) -> Callable[..., Any]:
     def product(a: Any, b: Any, *args: Any, **kwargs: Any) -> Any:
         result = own(a, b, *args, **kwargs)
-        if args or kwargs or _floats(result) is None or not (np.ndim(a) and np.ndim(b)) or (_is_short(a) and _is_short(b)):
+        if args or kwargs or _is_exact(result, a, b) or not (np.ndim(a) and np.ndim(b)):
             return result
         return _other(result, seed, where=np.matmul(_support(a), _support(b)) > 1)  # a single term has no order
 
@@ -127,7 +133,7 @@ def _product(own: Callable[..., Any], seed: int) -> Callable[..., Any]:
 def _sum(own: Callable[..., Any], seed: int) -> Callable[..., Any]:
     def summed(*args: Any, **kwargs: Any) -> Any:
         result = own(*args, **kwargs)
-        return result if "out" in kwargs or all(map(_is_short, args)) else _other(result, seed, by_place=False)
+        return result if "out" in kwargs or _is_exact(result, *args) else _other(result, seed, by_place=False)
 
     return summed
 
@@ -135,7 +141,7 @@ def _sum(own: Callable[..., Any], seed: int) -> Callable[..., Any]:
 def _norm(own: Callable[..., Any], seed: int) -> Callable[..., Any]:
     def norm(x: Any, *args: Any, **kwargs: Any) -> Any:
         result = own(x, *args, **kwargs)
-        if _is_short(x) or "out" in kwargs or (args[0] if args else kwargs.get("ord")) == 0:
+        if _is_exact(result, x, x) or "out" in kwargs or (args[0] if args else kwargs.get("ord")) == 0:
             return result
         ones = (x != 0).to(x.dtype) if isinstance(x, Tensor) else _support(x)
         several = np.asarray(own(ones, *args, **kwargs) > 1)  # neither a single term nor a maximum is rounded

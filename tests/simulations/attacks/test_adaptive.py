@@ -91,7 +91,7 @@ def test_each_group_works_on_its_own_coordinates() -> None:
 
 
 @seeds
-def test_decoys_cost_honest_nodes_and_give_the_hidden_half_away(seed: int) -> None:
+def test_decoys_share_the_fate_of_their_original_and_give_the_hidden_half_away(seed: int) -> None:
     seen = _seen(seed)
     rows, _ = Decoys(groups=1).craft(seen, None)
     (copied,) = (i for i, x in enumerate(seen.honest) if torch.equal(x, rows[0]))
@@ -99,8 +99,8 @@ def test_decoys_cost_honest_nodes_and_give_the_hidden_half_away(seed: int) -> No
     assert Spectral(trim=TRIM).is_quiet(quiet @ quiet.T, TRIM)  # without decoys the hidden half would pass
     x = _everyone(seen, rows)
     weights = _weights(x)
-    assert weights[copied] == 0
-    assert (weights[H : H + B // 2] == 0).sum() >= B // 2 - 2  # two alike are as good as one honest direction
+    # The decoys and their original are one vector, so rounding picks who stays. Two alike pass as one honest direction.
+    assert np.count_nonzero(weights[[copied, *range(H, H + B // 2)]]) <= 2
     alone = _everyone(seen, UnderEigenvalue().craft(seen, None)[0])
     assert _bias(x, seen) < 0.6 * _bias(alone, seen)  # the lower threshold finds those who hid under the higher
 
