@@ -62,7 +62,7 @@ test-fast: $(READY) ## Run the tests that start no other processes
 	@$(BIN)/python -m pytest $(SPREAD) -m "not processes and not deployment"
 
 test-ulps: $(READY) ## Run a few numerical tests with the last bits of another processor; `make test-machines` runs all
-	@ULPS_SEED=3 $(BIN)/python -m pytest tests/machines/test_ulps.py tests/compressors/test_golden.py tests/rules/test_rule_reach.py \
+	@ULPS_SEED=5 $(BIN)/python -m pytest tests/machines/test_ulps.py tests/compressors/test_golden.py tests/rules/test_rule_reach.py \
 		$(addprefix tests/filters/test_,reach.py definitions.py directions.py fl_trust.py scatter_filters.py spectral.py)
 
 test-deployment: $(READY) ## Run a deployment on loopback: SuperLink, SuperNodes, some of them Byzantine, and one with a compressed downlink (four to six minutes)

@@ -2,7 +2,7 @@
 
 A processor differs from another in what its kernels add first. Threads, torch's vector width and numpy's can be set, and each
 setting is a machine of its own. What steers BLAS itself is left as the machine has it; the last settings stand for
-another BLAS by moving its results by a few ulps (tests/machines/ulps.py), which acts in the tests and not in the digests.
+another BLAS by moving its results by a few ulps (tests/machines/ulps.py).
 
 Each setting runs in processes of its own, because the libraries read it when they are loaded. The digests say which results are
 the same bit for bit under all settings, and which are not; the latter come from BLAS or LAPACK and agree to rounding.
@@ -183,7 +183,9 @@ def _environment(setting: Setting) -> dict[str, str]:
 
 
 def _digests(setting: Setting) -> dict[str, str]:
-    command = [sys.executable, "-W", "error::ImportWarning", "-m", "scripts.digests"]
+    moved = f"import tests.machines.ulps as u; u.install({setting.ulps}); import scripts.digests as d; d.main()"
+    program = ["-m", "scripts.digests"] if setting.ulps is None else ["-c", moved]
+    command = [sys.executable, "-W", "error::ImportWarning", *program]
     done = subprocess.run(command, cwd=ROOT, env=_environment(setting), capture_output=True, text=True, check=False)
     if done.returncode:
         raise RuntimeError(f"digests under {setting.name!r}: {done.stderr.strip().splitlines()[-1:]}")
@@ -193,7 +195,7 @@ def _digests(setting: Setting) -> dict[str, str]:
 
 def _tests(setting: Setting, paths: Sequence[str], workers: str) -> tuple[str, list[str]]:
     """Return pytest's own count, and a line for each test that failed; one line at least where pytest itself did."""
-    options = ["-p", "scripts.thread_count", "-p", "no:cacheprovider", "-q", "--tb=line", "-n", workers]
+    options = ["-p", "scripts.thread_count", "-p", "no:cacheprovider", "--tb=line", "-n", workers]
     left_out = [f"--ignore={path}" for path in SLOW]
     command = [sys.executable, "-m", "pytest", *options, *left_out, "-m", "not processes and not deployment", *paths]
     done = subprocess.run(command, cwd=ROOT, env=_environment(setting), capture_output=True, text=True, check=False)
