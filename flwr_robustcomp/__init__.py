@@ -60,20 +60,7 @@ if TYPE_CHECKING:
     )
     from flwr_robustcomp.wire import from_arrays, to_arrays
 else:
-    __getattr__, __dir__ = lazy_exports(
-        __name__,
-        "errors",
-        "compressors",
-        "packing",
-        "downlink",
-        "wire",
-        "clients",
-        "filters",
-        "strategies",
-        "settings",
-        "checkpoints",
-        "stock",
-    )
+    __getattr__, __dir__ = lazy_exports(__name__)
 
 __all__ = [
     "QSGD",

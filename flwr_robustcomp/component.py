@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 from pydantic import BaseModel, ConfigDict, TypeAdapter, ValidationError, model_validator
 
+from flwr_robustcomp._internal.lazy import Registry
 from flwr_robustcomp.errors import ConfigurationError, MissingParameterError, UnknownKeyError, did_you_mean
 
 __all__ = [
@@ -205,7 +206,12 @@ def resolve(field: str, registry: Mapping[str, Callable[..., T]], name: str, *, 
 
 
 def find_subclass(base: type[T], name: str) -> type[T] | None:
-    """Return the subclass that has a ``name`` of its own, among those that this process has imported; it imports nothing."""
+    """Return the subclass that has a ``name`` of its own, among the registries' members and what has been imported.
+
+    The name may come from a peer: it is only looked up, and never taken for an import path.
+    """
+    for registry in Registry.instances:
+        registry.get(name)  # imports the member
     for cls in base.__subclasses__():
         if cls.__dict__.get("name") == name:
             return cls
@@ -217,7 +223,7 @@ def find_subclass(base: type[T], name: str) -> type[T] | None:
 def _members(hint: Any, registry: Mapping[str, Callable[..., T]]) -> dict[str, Callable[..., T]]:
     """Return the members of a registry that a parameter of this type can hold, where it is for such members."""
     bases = _bases(hint)
-    if not bases or object in bases:
+    if object in bases or all(base.__module__ == "builtins" for base in bases):  # a number must not import every member
         return {}
     classes = {name: member for name, member in registry.items() if isinstance(member, type)}
     return {name: registry[name] for name, member in classes.items() if issubclass(member, bases)}

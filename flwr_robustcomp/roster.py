@@ -11,7 +11,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from flwr_robustcomp._internal.tables import column_key, is_missing, read_table, read_text
 from flwr_robustcomp._internal.user_files import parse_toml, user_path
 from flwr_robustcomp.errors import ConfigurationError, did_you_mean, printable, require, require_one_of
 
@@ -119,6 +118,8 @@ def load_roster(source: RosterSource | None) -> Roster:
     path = user_path(source)
     if path.suffix.lower() != ".toml":
         return _from_csv(path)
+    from flwr_robustcomp._internal.tables import read_text  # noqa: PLC0415 - most servers read no file
+
     text = read_text(path)
     try:
         entries = parse_toml(text)
@@ -143,6 +144,8 @@ def _from_mapping(entries: Mapping[Any, Any], origin: str) -> Roster:
 
 
 def _from_csv(path: Path) -> Roster:
+    from flwr_robustcomp._internal.tables import column_key, is_missing, read_table  # noqa: PLC0415 - most servers read no file
+
     table = read_table(path, expect=_ID_COLUMNS)
     columns = [column_key(name) for name in table.columns]
     id_column = next((name for name in _ID_COLUMNS if name in columns), "node_id")

@@ -1,15 +1,22 @@
-"""Lazy exports (PEP 562), and a lazy torch: Flower starts a process for each message, so a client imports only what it uses."""
+"""Lazy exports (PEP 562), registries and torch. Flower starts a process for each message, so imports cost time."""
 
 from __future__ import annotations
 
+import ast
+import functools
 import importlib
 import importlib.util
+import pkgutil
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
 from types import ModuleType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
-__all__ = ["lazy_exports", "torch", "torch_is_loaded"]
+__all__ = ["Registry", "is_instance", "lazy_exports", "torch", "torch_is_loaded"]
+
+T = TypeVar("T")
+
+_ROOT = "flwr_robustcomp"
 
 
 class _LazyModule(ModuleType):
@@ -32,21 +39,72 @@ def torch_is_loaded() -> bool:
     return sys.modules.get("torch") is not None
 
 
-def lazy_exports(package: str, *sources: str) -> tuple[Callable[[str], Any], Callable[[], list[str]]]:
+def is_instance(value: object, *classes: str) -> bool:
+    """Whether a value is an instance of one of this package's classes with these names, which need not have been imported."""
+    return any(cls.__name__ in classes and cls.__module__.startswith(f"{_ROOT}.") for cls in type(value).__mro__)
+
+
+def lazy_exports(package: str) -> tuple[Callable[[str], Any], Callable[[], list[str]]]:
     """Return a package's ``__getattr__`` and ``__dir__``.
 
-    A name in its ``__all__`` comes from the first of the submodules ``sources`` that exports it, so list the cheapest first.
-    Any other name is tried as a submodule.
+    A name in its ``__all__`` comes from where the package imports it under ``if TYPE_CHECKING``, so the program, type checkers
+    and the API pages read one list. Any other name is tried as a submodule.
     """
     namespace = vars(sys.modules[package])
 
+    @functools.cache
+    def sources() -> dict[str, str]:
+        nodes = ast.walk(ast.parse(namespace["__spec__"].loader.get_source(package)))
+        return {alias.name: str(node.module) for node in nodes if isinstance(node, ast.ImportFrom) for alias in node.names}
+
     def find(name: str) -> Any:
         if name in namespace["__all__"]:
-            modules = (importlib.import_module(f"{package}.{source}") for source in sources)
-            namespace[name] = next(getattr(module, name) for module in modules if name in module.__all__)
+            namespace[name] = getattr(importlib.import_module(sources()[name]), name)
             return namespace[name]
         if name.isidentifier() and not name.startswith("__") and importlib.util.find_spec(f"{package}.{name}"):
             return importlib.import_module(f"{package}.{name}")
         raise AttributeError(f"module {package!r} has no attribute {name!r}")
 
     return find, lambda: sorted({*namespace, *namespace["__all__"]})
+
+
+def _loading_all(method: str) -> Any:
+    """Return a method of `dict` that first imports all members of its `Registry`."""
+
+    def call(self: Registry[Any], *args: Any) -> Any:
+        self.update({name: self[name] for name in self})
+        return getattr(dict, method)(self, *args)
+
+    return call
+
+
+class Registry(dict[str, T]):
+    """A dictionary of classes by name, each of which is imported when it is first read.
+
+    A member is given as ``"module:Class"``, relative to this package. Listing names and ``in`` import nothing. To join
+    registries without importing their members, use a `collections.ChainMap`.
+    """
+
+    instances: ClassVar[list[Registry[Any]]] = []
+
+    @classmethod
+    def of(cls, paths: Mapping[str, str]) -> Registry[Any]:
+        """Return the registry with these members, and add it to `instances`."""
+        cls.instances.append(registry := Registry[Any](paths))
+        return registry
+
+    def __getitem__(self, name: str) -> T:
+        if isinstance(member := super().__getitem__(name), str):
+            self[name] = pkgutil.resolve_name(f"{_ROOT}.{member}")
+        return super().__getitem__(name)
+
+    def __iter__(self) -> Iterator[str]:
+        # With this overridden, `dict(...)`, `{**...}`, `copy` and `|` read through `__getitem__` instead of copying the paths.
+        return super().__iter__()
+
+    def get(self, name: str, default: Any = None, /) -> Any:
+        """Return a member, or the default."""
+        return self[name] if name in self else default
+
+    items, values, pop, popitem, setdefault = map(_loading_all, ("items", "values", "pop", "popitem", "setdefault"))
+    __eq__, __ne__, __repr__ = map(_loading_all, ("__eq__", "__ne__", "__repr__"))

@@ -2,9 +2,16 @@
 
 from __future__ import annotations
 
-from flwr_robustcomp.checkpoints.checkpointed import Checkpointed
-from flwr_robustcomp.checkpoints.history import HISTORY_FILE, Entry, Mark
-from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, Snapshot, read_snapshot, write_snapshot
+from typing import TYPE_CHECKING
+
+from flwr_robustcomp._internal.lazy import lazy_exports
+
+if TYPE_CHECKING:
+    from flwr_robustcomp.checkpoints.checkpointed import Checkpointed
+    from flwr_robustcomp.checkpoints.history import HISTORY_FILE, Entry, Mark
+    from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, Snapshot, read_snapshot, write_snapshot
+else:
+    __getattr__, __dir__ = lazy_exports(__name__)
 
 __all__ = [
     "CHECKPOINT_FILE",

@@ -39,19 +39,7 @@ if TYPE_CHECKING:
     from flwr_robustcomp.clients.second_order.newton import newton_direction, newton_weights
     from flwr_robustcomp.clients.training_data import poison_of, training_images, training_labels
 else:
-    __getattr__, __dir__ = lazy_exports(
-        __name__,
-        "mods.compression",
-        "mods.configured",
-        "old_api",
-        "training_data",
-        "mods.local_privacy",
-        "mods.momentum",
-        "mods.page",
-        "second_order.newton",
-        "second_order.cubic",
-        "attacks",
-    )
+    __getattr__, __dir__ = lazy_exports(__name__)
 
 __all__ = [
     "ALWAYS",

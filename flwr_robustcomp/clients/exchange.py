@@ -17,7 +17,6 @@ from flwr_robustcomp._internal.device import on_cpu
 from flwr_robustcomp.clients import bundling
 from flwr_robustcomp.clients.incoming import with_model
 from flwr_robustcomp.clients.node import array_records, is_training, model_keys
-from flwr_robustcomp.clients.old_api import explain, through_old_api
 from flwr_robustcomp.clients.state.folder import with_vectors
 from flwr_robustcomp.clients.state.training import enter_training
 from flwr_robustcomp.clients.update import Reply, check_reply, read_exact
@@ -139,6 +138,8 @@ class TrainingMod(ABC):
 
     def _answer(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
         if FIT_MODEL in message.content:
+            from flwr_robustcomp.clients.old_api import through_old_api  # noqa: PLC0415 - for the old API only
+
             return through_old_api(self, message, context, call_next)
         if has_downlink(message.content):
             return with_model(message, context, lambda dense: self(dense, context, call_next))
@@ -170,6 +171,8 @@ class TrainingMod(ABC):
         try:
             return call_next(request, context)
         except KeyError as error:
+            from flwr_robustcomp.clients.old_api import explain  # noqa: PLC0415 - for the old API only
+
             explain(error)
             raise
 

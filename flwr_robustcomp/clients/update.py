@@ -9,8 +9,8 @@ import numpy as np
 from flwr.app import Array, ArrayRecord
 
 from flwr_robustcomp import wire
-from flwr_robustcomp._internal.lazy import torch
-from flwr_robustcomp.compressors import Compressor, NonZeros, Payload, keeping_zeros, working_dtype
+from flwr_robustcomp._internal.lazy import is_instance, torch
+from flwr_robustcomp.compressors import Compressor, Payload, keeping_zeros, working_dtype
 from flwr_robustcomp.compressors.coding.values import Values, as_numpy, rounded
 from flwr_robustcomp.compressors.payload import DTYPE_NAMES
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
@@ -235,6 +235,6 @@ def packed_update(arrays: ArrayRecord, names: Sequence[str], layout: Layout) -> 
         compressor, payload = wire.unpack_trusted(arrays[name], layout.shapes)
         reader = keeping_zeros(compressor, layout.shapes, reading=True)
         packed.append(
-            (reader, payload if reader.plain is None or isinstance(compressor, NonZeros) else reader.adopted(payload))
+            (reader, payload if reader.plain is None or is_instance(compressor, "NonZeros") else reader.adopted(payload))
         )
     return torch.cat([c.decompress(p).reshape(-1).to(working_dtype(p.dtype)) for c, p in packed]), packed

@@ -7,33 +7,32 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from flwr_robustcomp._internal.lazy import lazy_exports
-from flwr_robustcomp.compressors.arraywise import Arraywise
-from flwr_robustcomp.compressors.base import Compressor
-from flwr_robustcomp.compressors.choice import ByName, ByShape, BySize, Choice
-from flwr_robustcomp.compressors.coding.values import check_finite, values_from_bytes, values_to_bytes
-from flwr_robustcomp.compressors.cross_polytope import CrossPolytope
-from flwr_robustcomp.compressors.drive import Drive
-from flwr_robustcomp.compressors.eden import Eden
-from flwr_robustcomp.compressors.identity import Identity
-from flwr_robustcomp.compressors.keeping_zeros import keeping_zeros
-from flwr_robustcomp.compressors.low_rank import LowRank
-from flwr_robustcomp.compressors.non_zeros import NonZeros
-from flwr_robustcomp.compressors.ops.norms import NORM_ORDERS, vector_norm
-from flwr_robustcomp.compressors.payload import Payload, dtype_name, working_dtype
-from flwr_robustcomp.compressors.qsgd import QSGD
-from flwr_robustcomp.compressors.random_k import RandomK
-from flwr_robustcomp.compressors.rotated_quantizer import RotatedQuantizer
-from flwr_robustcomp.compressors.sign import L1Sign, Sign
-from flwr_robustcomp.compressors.sparse_ternary import SparseTernary
-from flwr_robustcomp.compressors.spherical_net import SphericalNet
-from flwr_robustcomp.compressors.tern_grad import TernGrad
-from flwr_robustcomp.compressors.top_k import TopK
+from flwr_robustcomp._internal.lazy import Registry, lazy_exports
+from flwr_robustcomp.compressors.keeping_zeros import keeping_zeros  # not lazy: its module would take the name
 
 if TYPE_CHECKING:
-    from flwr_robustcomp.compressors.payload import DTYPES
+    from flwr_robustcomp.compressors.arraywise import Arraywise
+    from flwr_robustcomp.compressors.base import Compressor
+    from flwr_robustcomp.compressors.choice import ByName, ByShape, BySize, Choice
+    from flwr_robustcomp.compressors.coding.values import check_finite, values_from_bytes, values_to_bytes
+    from flwr_robustcomp.compressors.cross_polytope import CrossPolytope
+    from flwr_robustcomp.compressors.drive import Drive
+    from flwr_robustcomp.compressors.eden import Eden
+    from flwr_robustcomp.compressors.identity import Identity
+    from flwr_robustcomp.compressors.low_rank import LowRank
+    from flwr_robustcomp.compressors.non_zeros import NonZeros
+    from flwr_robustcomp.compressors.ops.norms import NORM_ORDERS, vector_norm
+    from flwr_robustcomp.compressors.payload import DTYPES, Payload, dtype_name, working_dtype
+    from flwr_robustcomp.compressors.qsgd import QSGD
+    from flwr_robustcomp.compressors.random_k import RandomK
+    from flwr_robustcomp.compressors.rotated_quantizer import RotatedQuantizer
+    from flwr_robustcomp.compressors.sign import L1Sign, Sign
+    from flwr_robustcomp.compressors.sparse_ternary import SparseTernary
+    from flwr_robustcomp.compressors.spherical_net import SphericalNet
+    from flwr_robustcomp.compressors.tern_grad import TernGrad
+    from flwr_robustcomp.compressors.top_k import TopK
 else:
-    __getattr__, __dir__ = lazy_exports(__name__, "payload")
+    __getattr__, __dir__ = lazy_exports(__name__)
 
 __all__ = [
     "CHOICES",
@@ -71,25 +70,41 @@ __all__ = [
     "working_dtype",
 ]
 
-COMPRESSORS: dict[str, type[Compressor]] = {
-    "arraywise": Arraywise,
-    "cross-polytope": CrossPolytope,
-    "drive": Drive,
-    "eden": Eden,
-    "identity": Identity,
-    "l1-sign": L1Sign,
-    "low-rank": LowRank,
-    "non-zeros": NonZeros,
-    "qsgd": QSGD,
-    "random-k": RandomK,
-    "rotated-quantizer": RotatedQuantizer,
-    "sign": Sign,
-    "sparse-ternary": SparseTernary,
-    "spherical-net": SphericalNet,
-    "tern-grad": TernGrad,
-    "top-k": TopK,
-}
+COMPRESSORS: dict[str, type[Compressor]] = Registry.of(
+    {
+        "arraywise": "compressors.arraywise:Arraywise",
+        "cross-polytope": "compressors.cross_polytope:CrossPolytope",
+        "drive": "compressors.drive:Drive",
+        "eden": "compressors.eden:Eden",
+        "identity": "compressors.identity:Identity",
+        "l1-sign": "compressors.sign:L1Sign",
+        "low-rank": "compressors.low_rank:LowRank",
+        "non-zeros": "compressors.non_zeros:NonZeros",
+        "qsgd": "compressors.qsgd:QSGD",
+        "random-k": "compressors.random_k:RandomK",
+        "rotated-quantizer": "compressors.rotated_quantizer:RotatedQuantizer",
+        "sign": "compressors.sign:Sign",
+        "sparse-ternary": "compressors.sparse_ternary:SparseTernary",
+        "spherical-net": "compressors.spherical_net:SphericalNet",
+        "tern-grad": "compressors.tern_grad:TernGrad",
+        "top-k": "compressors.top_k:TopK",
+    }
+)
 """Every compressor by the name that scenarios and the wire use."""
 
-CHOICES: dict[str, type[Choice]] = {"by-name": ByName, "by-shape": ByShape, "by-size": BySize}
+CHOICES: dict[str, type[Choice]] = Registry.of(
+    {
+        "by-name": "compressors.choice:ByName",
+        "by-shape": "compressors.choice:ByShape",
+        "by-size": "compressors.choice:BySize",
+    }
+)
 """Every rule that gives each array a compressor, by the name that scenarios use."""
+
+_WIRE_ONLY: dict[str, type[Compressor]] = Registry.of(
+    {
+        "masked-drive": "compressors.masked_drive:MaskedDrive",
+        "unspoken": "compressors.coding.nested:Unspoken",
+    }
+)
+"""Codecs that no configuration names. `component.find_subclass` finds them for a payload that does."""

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import cast
 
-from flwr_robustcomp.compressors.arraywise import Arraywise
+from flwr_robustcomp import compressors
+from flwr_robustcomp._internal.lazy import is_instance
 from flwr_robustcomp.compressors.base import Compressor
-from flwr_robustcomp.compressors.drive import Drive
-from flwr_robustcomp.compressors.masked_drive import MaskedDrive
-from flwr_robustcomp.compressors.non_zeros import NonZeros
 
 __all__ = ["keeping_zeros"]
 
@@ -30,12 +29,15 @@ def keeping_zeros(compressor: Compressor, shapes: Sequence[Sequence[int]] = (), 
     -----
     Mods compress with it, and strategies read with it. `LowRank` keeps rows and columns of zeros itself.
     """
-    like_drive = type(compressor) is Drive or (reading and compressor.name == Drive.name)  # a server's subclass
-    if like_drive and isinstance(compressor, Drive) and compressor.rotate:
-        compressor = MaskedDrive(compressor, either_scale=reading and not compressor.unbiased_scale)
-    if isinstance(compressor, Arraywise | MaskedDrive):
+    if is_instance(compressor, "Drive"):
+        from flwr_robustcomp.compressors.masked_drive import MaskedDrive  # noqa: PLC0415 - no other compressor needs it
+
+        drive = cast("compressors.Drive", compressor)
+        if drive.rotate and (type(drive) is compressors.Drive or (reading and drive.name == "drive")):  # a server's subclass
+            compressor = MaskedDrive(drive, either_scale=reading and not drive.unbiased_scale)
+    if is_instance(compressor, "Arraywise", "MaskedDrive"):
         return compressor.for_shapes(shapes)
     moves_zeros = not compressor.keeps_zeros and not compressor.wants_matrices
     if compressor.wants_non_zeros or (reading and moves_zeros):
-        return NonZeros(compressor, tuple(tuple(shape) for shape in shapes))
+        return compressors.NonZeros(compressor, tuple(tuple(shape) for shape in shapes))
     return compressor.for_shapes(shapes)

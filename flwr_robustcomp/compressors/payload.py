@@ -6,11 +6,14 @@ import functools
 import math
 from collections.abc import MutableMapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Literal, cast
 
 from flwr_robustcomp._internal.lazy import torch
 
-__all__ = ["DTYPES", "DTYPE_NAMES", "Payload", "dtype_name", "torch_dtype", "working_dtype", "working_name"]
+__all__ = ["DTYPES", "DTYPE_NAMES", "Adversary", "Payload", "dtype_name", "torch_dtype", "working_dtype", "working_name"]
+
+Adversary = Literal["restricted", "arbitrary"]
+"""Whether Byzantine nodes choose the input of an honest compressor (section 4), or the payload and the norm (section 5)."""
 
 DTYPE_NAMES = ("float16", "bfloat16", "float32", "float64")
 """The dtypes that travel compressed, by the names that stand on the wire."""

@@ -7,8 +7,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
+from flwr_robustcomp import compressors
 from flwr_robustcomp._internal.lazy import torch
-from flwr_robustcomp.compressors import Arraywise, Compressor, Drive, Eden
+from flwr_robustcomp.compressors import Arraywise, Compressor
 from flwr_robustcomp.errors import require
 
 __all__ = [
@@ -78,7 +79,7 @@ _MANY = 2**20
 
 def _quantiser(bits: int) -> Compressor:
     """Return the compressor of so many bits a coordinate; both draw their rotation from the version that is sent."""
-    return Drive() if bits == 1 else Eden(bits=bits)
+    return compressors.Drive() if bits == 1 else compressors.Eden(bits=bits)
 
 
 @dataclass(frozen=True)

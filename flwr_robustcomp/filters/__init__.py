@@ -7,31 +7,32 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from flwr_robustcomp._internal.lazy import lazy_exports
-from flwr_robustcomp.filters.base import Filter, kept_rows, shortening
-from flwr_robustcomp.filters.bucketing import Bucketing
-from flwr_robustcomp.filters.caf import CAF
-from flwr_robustcomp.filters.centred_clipping import CentredClipping
-from flwr_robustcomp.filters.chains import Bounds, bounds_of, chain, chain_rows, fitted, reach_of
-from flwr_robustcomp.filters.clipping import AdaptiveClipping, LooseClipping, NormClipping
-from flwr_robustcomp.filters.dnc import DnC
-from flwr_robustcomp.filters.fl_trust import FLTrust
-from flwr_robustcomp.filters.flame import Flame
-from flwr_robustcomp.filters.fools_gold import FoolsGold
-from flwr_robustcomp.filters.geometric_median import GeometricMedian
-from flwr_robustcomp.filters.length import Length
-from flwr_robustcomp.filters.multi_krum import MultiKrum
-from flwr_robustcomp.filters.nearest_neighbor_mixing import NearestNeighborMixing
-from flwr_robustcomp.filters.norm import Norm
-from flwr_robustcomp.filters.opposition import Opposition
-from flwr_robustcomp.filters.over_time import OverTime
-from flwr_robustcomp.filters.profile import Profile
-from flwr_robustcomp.filters.sign_guard import SignGuard
-from flwr_robustcomp.filters.spectral import Directions, Groups, Spectral, VectorSpread, spread_of, spread_seen
-from flwr_robustcomp.filters.vectors import Beside, Matrix, Root, Vectors
-from flwr_robustcomp.filters.zeno import Zeno
+from flwr_robustcomp._internal.lazy import Registry, lazy_exports
 
-if not TYPE_CHECKING:
+if TYPE_CHECKING:
+    from flwr_robustcomp.filters.base import Filter, kept_rows, shortening
+    from flwr_robustcomp.filters.bucketing import Bucketing
+    from flwr_robustcomp.filters.caf import CAF
+    from flwr_robustcomp.filters.centred_clipping import CentredClipping
+    from flwr_robustcomp.filters.chains import Bounds, bounds_of, chain, chain_rows, fitted, reach_of
+    from flwr_robustcomp.filters.clipping import AdaptiveClipping, LooseClipping, NormClipping
+    from flwr_robustcomp.filters.dnc import DnC
+    from flwr_robustcomp.filters.fl_trust import FLTrust
+    from flwr_robustcomp.filters.flame import Flame
+    from flwr_robustcomp.filters.fools_gold import FoolsGold
+    from flwr_robustcomp.filters.geometric_median import GeometricMedian
+    from flwr_robustcomp.filters.length import Length
+    from flwr_robustcomp.filters.multi_krum import MultiKrum
+    from flwr_robustcomp.filters.nearest_neighbor_mixing import NearestNeighborMixing
+    from flwr_robustcomp.filters.norm import Norm
+    from flwr_robustcomp.filters.opposition import Opposition
+    from flwr_robustcomp.filters.over_time import OverTime
+    from flwr_robustcomp.filters.profile import Profile
+    from flwr_robustcomp.filters.sign_guard import SignGuard
+    from flwr_robustcomp.filters.spectral import Directions, Groups, Spectral, VectorSpread, spread_of, spread_seen
+    from flwr_robustcomp.filters.vectors import Beside, Matrix, Root, Vectors
+    from flwr_robustcomp.filters.zeno import Zeno
+else:
     __getattr__, __dir__ = lazy_exports(__name__)
 
 __all__ = [
@@ -77,29 +78,31 @@ __all__ = [
     "spread_seen",
 ]
 
-FILTERS: dict[str, type[Filter]] = {
-    "adaptive-clipping": AdaptiveClipping,
-    "bucketing": Bucketing,
-    "caf": CAF,
-    "centred-clipping": CentredClipping,
-    "directions": Directions,
-    "dnc": DnC,
-    "fl-trust": FLTrust,
-    "flame": Flame,
-    "fools-gold": FoolsGold,
-    "geometric-median": GeometricMedian,
-    "groups": Groups,
-    "length": Length,
-    "loose-clipping": LooseClipping,
-    "multi-krum": MultiKrum,
-    "nearest-neighbor-mixing": NearestNeighborMixing,
-    "norm": Norm,
-    "norm-clipping": NormClipping,
-    "opposition": Opposition,
-    "over-time": OverTime,
-    "profile": Profile,
-    "sign-guard": SignGuard,
-    "spectral": Spectral,
-    "zeno": Zeno,
-}
+FILTERS: dict[str, type[Filter]] = Registry.of(
+    {
+        "adaptive-clipping": "filters.clipping:AdaptiveClipping",
+        "bucketing": "filters.bucketing:Bucketing",
+        "caf": "filters.caf:CAF",
+        "centred-clipping": "filters.centred_clipping:CentredClipping",
+        "directions": "filters.spectral:Directions",
+        "dnc": "filters.dnc:DnC",
+        "fl-trust": "filters.fl_trust:FLTrust",
+        "flame": "filters.flame:Flame",
+        "fools-gold": "filters.fools_gold:FoolsGold",
+        "geometric-median": "filters.geometric_median:GeometricMedian",
+        "groups": "filters.spectral:Groups",
+        "length": "filters.length:Length",
+        "loose-clipping": "filters.clipping:LooseClipping",
+        "multi-krum": "filters.multi_krum:MultiKrum",
+        "nearest-neighbor-mixing": "filters.nearest_neighbor_mixing:NearestNeighborMixing",
+        "norm": "filters.norm:Norm",
+        "norm-clipping": "filters.clipping:NormClipping",
+        "opposition": "filters.opposition:Opposition",
+        "over-time": "filters.over_time:OverTime",
+        "profile": "filters.profile:Profile",
+        "sign-guard": "filters.sign_guard:SignGuard",
+        "spectral": "filters.spectral:Spectral",
+        "zeno": "filters.zeno:Zeno",
+    }
+)
 """Every filter by the name that strategies and scenarios use."""

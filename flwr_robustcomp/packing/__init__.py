@@ -3,24 +3,17 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Mapping, Sequence
+from collections import ChainMap
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Literal, Self, cast, get_args
 
+from flwr_robustcomp import compressors
 from flwr_robustcomp._compat.compressors import call_check_shapes
+from flwr_robustcomp._internal.lazy import is_instance
 from flwr_robustcomp._internal.one_slot import OneSlot
 from flwr_robustcomp.component import Component, build
-from flwr_robustcomp.compressors import (
-    CHOICES,
-    COMPRESSORS,
-    Arraywise,
-    ByShape,
-    Choice,
-    Compressor,
-    Drive,
-    LowRank,
-    keeping_zeros,
-)
+from flwr_robustcomp.compressors import CHOICES, COMPRESSORS, Arraywise, ByShape, Choice, Compressor, keeping_zeros
 from flwr_robustcomp.compressors.choice import is_matrix
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.packing.layout import DEFAULT_UNCOMPRESSED, Layout, checked_patterns, shared_layout
@@ -109,8 +102,8 @@ class Packing:
     def choice(self) -> Compressor | Choice:
         """What chooses: ``compressor``, or `ByShape` of one that is of use on matrices alone."""
         q = self.compressor
-        if isinstance(q, LowRank) and q.vectors is not None:
-            return ByShape(replace(q, vectors=None), q.vectors)
+        if is_instance(q, "LowRank") and (low_rank := cast("compressors.LowRank", q)).vectors is not None:
+            return ByShape(replace(low_rank, vectors=None), low_rank.vectors)
         return ByShape(matrices=q) if isinstance(q, Compressor) and q.wants_matrices else q
 
     @property
@@ -128,13 +121,18 @@ class Packing:
     def unbiased(self) -> Packing | None:
         """The same with the unbiased scale of `Drive`, which needs no residual; None for any other compressor."""
         q = self.compressor
-        biased = type(q) is Drive and q.rotate and not q.unbiased_scale
-        return replace(self, compressor=cast("Drive", q).with_scale(unbiased=True)) if biased else None
+        biased = is_instance(q, "Drive") and type(q) is compressors.Drive and q.rotate and not q.unbiased_scale
+        return replace(self, compressor=cast("compressors.Drive", q).with_scale(unbiased=True)) if biased else None
+
+    @property
+    def may_be_unbiased(self) -> bool:
+        """Whether this packing, or its `fallback`, has an `unbiased` form."""
+        return isinstance(self.compressor, Arraywise) or self.unbiased is not None
 
     @functools.cached_property
     def fallback(self) -> Packing:
         """What a client sends unless the server offers `Arraywise`: `Drive` in its place, or this very packing."""
-        return replace(self, compressor=Drive()) if isinstance(self.compressor, Arraywise) else self
+        return replace(self, compressor=compressors.Drive()) if isinstance(self.compressor, Arraywise) else self
 
     @functools.cached_property
     def randomized(self) -> bool:
@@ -212,8 +210,9 @@ _SPANS: dict[bool, OneSlot[tuple[Span, ...]]] = {False: OneSlot(), True: OneSlot
 
 def build_compressor(field: str, component: Component) -> Compressor | Choice:
     """Build what a configuration names: one of `COMPRESSORS` or `CHOICES`, or a class of your own by its import path."""
-    registry: dict[str, Callable[..., Compressor | Choice]] = {**COMPRESSORS, **CHOICES}
-    return build(field, registry, component, base=(Compressor, Choice))
+    return cast(
+        "Compressor | Choice", build(field, ChainMap[str, Any](COMPRESSORS, CHOICES), component, base=(Compressor, Choice))
+    )
 
 
 OWN_COMPRESSOR: dict[str, str] = {"majority-vote": "sign"}

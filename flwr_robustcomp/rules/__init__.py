@@ -5,10 +5,23 @@
 
 from __future__ import annotations
 
-from flwr_robustcomp.rules.base import Mass, Mean, Rule
-from flwr_robustcomp.rules.trimmed_mean import Median, TrimmedMean
+from typing import TYPE_CHECKING
+
+from flwr_robustcomp._internal.lazy import Registry, lazy_exports
+
+if TYPE_CHECKING:
+    from flwr_robustcomp.rules.base import Mass, Mean, Rule
+    from flwr_robustcomp.rules.trimmed_mean import Median, TrimmedMean
+else:
+    __getattr__, __dir__ = lazy_exports(__name__)
 
 __all__ = ["RULES", "Mass", "Mean", "Median", "Rule", "TrimmedMean"]
 
-RULES: dict[str, type[Rule]] = {"mean": Mean, "median": Median, "trimmed-mean": TrimmedMean}
+RULES: dict[str, type[Rule]] = Registry.of(
+    {
+        "mean": "rules.base:Mean",
+        "median": "rules.trimmed_mean:Median",
+        "trimmed-mean": "rules.trimmed_mean:TrimmedMean",
+    }
+)
 """Every rule by the name that strategies and scenarios use."""

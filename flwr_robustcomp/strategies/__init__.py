@@ -5,28 +5,29 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from flwr_robustcomp._internal.lazy import lazy_exports
-from flwr_robustcomp.strategies.base import CompressedStrategy
-from flwr_robustcomp.strategies.byzfl import ByzFL
-from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
-from flwr_robustcomp.strategies.decompressed import Decompressed
-from flwr_robustcomp.strategies.majority_vote import SignMajorityVote
-from flwr_robustcomp.strategies.nodes.ledger import Ledger
-from flwr_robustcomp.strategies.norm_threshold import NormThreshold
-from flwr_robustcomp.strategies.old_api.decompressed_fit import DecompressedFit
-from flwr_robustcomp.strategies.old_api.strategy import OldStrategy
-from flwr_robustcomp.strategies.policy import Policy
-from flwr_robustcomp.strategies.replies.further_records import further_arrays
-from flwr_robustcomp.strategies.replies.metrics import median_metrics
-from flwr_robustcomp.strategies.report import Reason, Rejection, RoundReport, Verdict
-from flwr_robustcomp.strategies.research.byz_ef21 import ByzEF21
-from flwr_robustcomp.strategies.research.fed_nl import FedNL
-from flwr_robustcomp.strategies.research.node_momentum import NodeMomentum
-from flwr_robustcomp.strategies.robust_compressed import RobustCompressed
-from flwr_robustcomp.strategies.server_step import Adam, DampedNewton, Momentum, Plain, ServerStep
-from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
-from flwr_robustcomp.strategies.trusted_root import TrustedRoot
 
-if not TYPE_CHECKING:
+if TYPE_CHECKING:
+    from flwr_robustcomp.strategies.base import CompressedStrategy
+    from flwr_robustcomp.strategies.byzfl import ByzFL
+    from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
+    from flwr_robustcomp.strategies.decompressed import Decompressed
+    from flwr_robustcomp.strategies.majority_vote import SignMajorityVote
+    from flwr_robustcomp.strategies.nodes.ledger import Ledger
+    from flwr_robustcomp.strategies.norm_threshold import NormThreshold
+    from flwr_robustcomp.strategies.old_api.decompressed_fit import DecompressedFit
+    from flwr_robustcomp.strategies.old_api.strategy import OldStrategy
+    from flwr_robustcomp.strategies.policy import Policy
+    from flwr_robustcomp.strategies.replies.further_records import further_arrays
+    from flwr_robustcomp.strategies.replies.metrics import median_metrics
+    from flwr_robustcomp.strategies.report import Reason, Rejection, RoundReport, Verdict
+    from flwr_robustcomp.strategies.research.byz_ef21 import ByzEF21
+    from flwr_robustcomp.strategies.research.fed_nl import FedNL
+    from flwr_robustcomp.strategies.research.node_momentum import NodeMomentum
+    from flwr_robustcomp.strategies.robust_compressed import RobustCompressed
+    from flwr_robustcomp.strategies.server_step import Adam, DampedNewton, Momentum, Plain, ServerStep
+    from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
+    from flwr_robustcomp.strategies.trusted_root import TrustedRoot
+else:
     __getattr__, __dir__ = lazy_exports(__name__)
 
 __all__ = [

@@ -3,27 +3,22 @@
 from __future__ import annotations
 
 import inspect
+from collections import ChainMap
 from collections.abc import Callable, Mapping
 from typing import Any
 
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp._compat.strategies import takes_compressor
+from flwr_robustcomp._internal.lazy import Registry
 from flwr_robustcomp.component import Component, build, parameters_of, resolve
 from flwr_robustcomp.downlink import Downlink
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.packing import OWN_COMPRESSOR, Packing, reported_norm, with_own_compressor
 from flwr_robustcomp.strategies.base import CompressedStrategy
-from flwr_robustcomp.strategies.byzfl import ByzFL
 from flwr_robustcomp.strategies.decompressed import Decompressed
 from flwr_robustcomp.strategies.flower.builtin import FLOWER_STRATEGIES, TREE_NAMES, TREES_REFUSED, check_named
-from flwr_robustcomp.strategies.majority_vote import SignMajorityVote
-from flwr_robustcomp.strategies.norm_threshold import NormThreshold
 from flwr_robustcomp.strategies.policy import Policy
-from flwr_robustcomp.strategies.research.byz_ef21 import ByzEF21
-from flwr_robustcomp.strategies.research.fed_nl import FedNL
-from flwr_robustcomp.strategies.research.node_momentum import NodeMomentum
-from flwr_robustcomp.strategies.robust_compressed import RobustCompressed
 from flwr_robustcomp.strategies.server_step import Adam, DampedNewton, Momentum, Plain, ServerStep
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 
@@ -39,15 +34,17 @@ __all__ = [
     "with_own_compressor",
 ]
 
-OURS: dict[str, type[CompressedStrategy]] = {
-    "byz-ef21": ByzEF21,
-    "byzfl": ByzFL,
-    "fed-nl": FedNL,
-    "majority-vote": SignMajorityVote,
-    "node-momentum": NodeMomentum,
-    "norm-threshold": NormThreshold,
-    "robust-compressed": RobustCompressed,
-}
+OURS: dict[str, type[CompressedStrategy]] = Registry.of(
+    {
+        "byz-ef21": "strategies.research.byz_ef21:ByzEF21",
+        "byzfl": "strategies.byzfl:ByzFL",
+        "fed-nl": "strategies.research.fed_nl:FedNL",
+        "majority-vote": "strategies.majority_vote:SignMajorityVote",
+        "node-momentum": "strategies.research.node_momentum:NodeMomentum",
+        "norm-threshold": "strategies.norm_threshold:NormThreshold",
+        "robust-compressed": "strategies.robust_compressed:RobustCompressed",
+    }
+)
 
 STRATEGIES: tuple[str, ...] = tuple(sorted([*OURS, *FLOWER_STRATEGIES]))
 """Every strategy by the name that run configs and scenarios use; Flower's own run behind `Decompressed`.
@@ -70,7 +67,7 @@ def find_strategy(field: str, name: str) -> Callable[..., FedAvg]:
     """Return the class that a name or an import path stands for; `ConfigurationError` if it stands for none."""
     if name in TREE_NAMES:
         raise ConfigurationError(f"{field} must average arrays, got {name!r}: {TREES_REFUSED}")
-    return resolve(field, {**OURS, **FLOWER_STRATEGIES}, name, base=FedAvg)
+    return resolve(field, ChainMap[str, Any](OURS, FLOWER_STRATEGIES), name, base=FedAvg)
 
 
 def settable(name: str) -> list[inspect.Parameter]:

@@ -186,8 +186,9 @@ def checked_root(root: RootFunction | TrustedRoot | None, filters: Sequence[Filt
     """
     trusted = TrustedRoot.of(root)
     looked = any(what in ("root", "losses") for stage in filters for what in stage.looks_at)
-    looking = [name for name, stage in FILTERS.items() if stage.trusts_root]
-    require(trusted is None or looked, "root", root, f"left out where no filter looks at it, as {' and '.join(looking)} do")
+    if trusted is not None and not looked:
+        looking = " and ".join(name for name, stage in FILTERS.items() if stage.trusts_root)
+        require(False, "root", root, f"left out where no filter looks at it, as {looking} do")
     return trusted
 
 

@@ -12,42 +12,51 @@ directions and cubic steps with a threshold; `server_momentum` and `delayed_mome
 
 from __future__ import annotations
 
-from flwr_robustcomp.privacy_budget import noise_for, privacy_spent
-from flwr_robustcomp.theory.catalogue import CATALOGUE, label
-from flwr_robustcomp.theory.conditions import (
-    Form,
-    Theorem,
-    allowed_trims,
-    contraction,
-    is_covered,
-    largest_alpha,
-    largest_byzantine,
-    needed_delta,
-)
-from flwr_robustcomp.theory.cost import Cost, Traffic, downlink, traffic, uplink
-from flwr_robustcomp.theory.coverage import Adversary, Coverage, cover, shortfall
-from flwr_robustcomp.theory.error_feedback import ErrorFeedback
+from typing import TYPE_CHECKING
+
+from flwr_robustcomp._internal.lazy import lazy_exports
+
+# Not lazy: the module would take the name of the function `error_floor`.
 from flwr_robustcomp.theory.error_floor import convergence_bound, epsilon_1, epsilon_2, error_floor, failure_probability
-from flwr_robustcomp.theory.lag import lag_factor, memoryless_floor, replica_lag
-from flwr_robustcomp.theory.projection import ProjectedDescent, progress
-from flwr_robustcomp.theory.research.both_ways import ByzEF21BC, FeedbackBothWays
-from flwr_robustcomp.theory.research.delayed_momentum import DeMoA, sampling_failure
-from flwr_robustcomp.theory.research.learnt_hessians import LearntHessians
-from flwr_robustcomp.theory.research.node_estimates import ByzDM21
-from flwr_robustcomp.theory.research.primal_feedback import PrimalErrorFeedback, sampling_noise
-from flwr_robustcomp.theory.research.server_momentum import RoSDHB
-from flwr_robustcomp.theory.research.trimmed_cubic import TrimmedCubic, step_spread
-from flwr_robustcomp.theory.research.trimmed_newton import TrimmedNewton
-from flwr_robustcomp.theory.research.variance_reduction import ByzDashaPage
-from flwr_robustcomp.theory.spectral_filter import (
-    filtered_contraction,
-    filtered_floor,
-    honest_loss,
-    payload_scatter,
-    rounding_scatter,
-    stopped_bias,
-)
-from flwr_robustcomp.theory.trimmed_feedback import TrimmedErrorFeedback, delta_for_feedback, feedback_contraction
+
+if TYPE_CHECKING:
+    from flwr_robustcomp.privacy_budget import noise_for, privacy_spent
+    from flwr_robustcomp.theory.catalogue import CATALOGUE, label
+    from flwr_robustcomp.theory.conditions import (
+        Form,
+        Theorem,
+        allowed_trims,
+        contraction,
+        is_covered,
+        largest_alpha,
+        largest_byzantine,
+        needed_delta,
+    )
+    from flwr_robustcomp.theory.cost import Cost, Traffic, downlink, traffic, uplink
+    from flwr_robustcomp.theory.coverage import Adversary, Coverage, cover, shortfall
+    from flwr_robustcomp.theory.error_feedback import ErrorFeedback
+    from flwr_robustcomp.theory.lag import lag_factor, memoryless_floor, replica_lag
+    from flwr_robustcomp.theory.projection import ProjectedDescent, progress
+    from flwr_robustcomp.theory.research.both_ways import ByzEF21BC, FeedbackBothWays
+    from flwr_robustcomp.theory.research.delayed_momentum import DeMoA, sampling_failure
+    from flwr_robustcomp.theory.research.learnt_hessians import LearntHessians
+    from flwr_robustcomp.theory.research.node_estimates import ByzDM21
+    from flwr_robustcomp.theory.research.primal_feedback import PrimalErrorFeedback, sampling_noise
+    from flwr_robustcomp.theory.research.server_momentum import RoSDHB
+    from flwr_robustcomp.theory.research.trimmed_cubic import TrimmedCubic, step_spread
+    from flwr_robustcomp.theory.research.trimmed_newton import TrimmedNewton
+    from flwr_robustcomp.theory.research.variance_reduction import ByzDashaPage
+    from flwr_robustcomp.theory.spectral_filter import (
+        filtered_contraction,
+        filtered_floor,
+        honest_loss,
+        payload_scatter,
+        rounding_scatter,
+        stopped_bias,
+    )
+    from flwr_robustcomp.theory.trimmed_feedback import TrimmedErrorFeedback, delta_for_feedback, feedback_contraction
+else:
+    __getattr__, __dir__ = lazy_exports(__name__)
 
 __all__ = [
     "CATALOGUE",

@@ -4,19 +4,17 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import Literal, get_args
+from typing import get_args
 
 from flwr_robustcomp._compat.arguments import optional_measured
 from flwr_robustcomp.compressors import Compressor
+from flwr_robustcomp.compressors.payload import Adversary
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.theory.catalogue import label
 from flwr_robustcomp.theory.conditions import Form, Theorem, needed_delta
 from flwr_robustcomp.theory.trimmed_feedback import delta_for_feedback
 
 __all__ = ["Adversary", "Coverage", "cover", "deciding_form", "delta_to_measure", "shortfall"]
-
-Adversary = Literal["restricted", "arbitrary"]
-"""Whether Byzantine nodes choose the input of an honest compressor (section 4), or the bytes and the norm (section 5)."""
 
 
 @optional_measured

@@ -14,11 +14,10 @@ from typing import cast
 
 from flwr.app import Array
 
-from flwr_robustcomp._internal.lazy import torch
+from flwr_robustcomp._internal.lazy import is_instance, torch
 from flwr_robustcomp.component import find_subclass
 from flwr_robustcomp.compressors import COMPRESSORS, Arraywise, Compressor, Identity, Payload, dtype_name
 from flwr_robustcomp.compressors.coding.masks import Floats
-from flwr_robustcomp.compressors.non_zeros import AsValues
 from flwr_robustcomp.errors import ConfigurationError, WireError
 
 __all__ = [
@@ -114,7 +113,7 @@ class PackedReader:
 
     @functools.cached_property
     def _others(self) -> dict[str, PackedReader]:
-        """What parses the payloads that the compressor adopts, by their stypes."""
+        """What parses the payloads that the compressor adopts, by their stypes; asking for it imports their codecs."""
         readers = [PackedReader(other, self.shape, self.dtype) for other in self.compressor.other_forms]
         return {stype: reader for reader in readers for stype in reader._versions}
 
@@ -154,7 +153,7 @@ class PackedReader:
             In every other case; nothing larger than the announced length was allocated.
         """
         array = _without_low_rank_frame(array)
-        other = self._others.get(array.stype)
+        other = None if array.stype in self._versions else self._others.get(array.stype)
         payload = self._parse(array) if other is None else self.compressor.adopted(other._parse(array))
         self.compressor.check(payload)
         return payload
@@ -163,7 +162,7 @@ class PackedReader:
         """Check the frame of an Array of the compressor's own codec; return its payload in the current version."""
         compressor, header, data = self.compressor, self._header, array.data
         if (version := self._versions.get(array.stype)) is None:
-            wraps = isinstance(compressor, AsValues) or compressor.plain is not None  # users know the one inside
+            wraps = is_instance(compressor, "AsValues") or compressor.plain is not None  # users know the one inside
             wanted = stype_of(next(iter(compressor.other_forms), compressor) if wraps else compressor)
             raise WireError(f"stype must be {wanted!r}, got {array.stype[:64]!r}")
         if array.dtype != dtype_name(self.dtype):
@@ -185,7 +184,7 @@ class PackedReader:
         payload = Payload(self.shape, self.dtype, scalars, body)
         if not current:
             payload = compressor.upgraded(payload, version)
-        if self._others and (sent_as := compressor.sent_as(payload)[0]) is not compressor:
+        if (sent_as := compressor.sent_as(payload)[0]) is not compressor and self._others:
             raise WireError(f"this payload must be sent as {sent_as.codec!r}")
         return payload
 
@@ -208,7 +207,7 @@ def _without_low_rank_frame(array: Array) -> Array:
 
 
 def _class_named(name: str) -> type[Compressor] | None:
-    """Return a compressor of the registry, or one that this process has imported."""
+    """Return a compressor of this package, or one that this process has imported."""
     return COMPRESSORS.get(name) or find_subclass(Compressor, name)  # type: ignore[type-abstract]
 
 

@@ -21,14 +21,14 @@ from flwr_robustcomp.compressors.base import Compressor, Scalars
 from flwr_robustcomp.compressors.coding.bits import packed_size
 from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.coding.values import as_numpy
-from flwr_robustcomp.compressors.drive import Drive
-from flwr_robustcomp.compressors.masked_drive import MaskedDrive
 from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.compressors.payload import Payload, dtype_name
 from flwr_robustcomp.errors import WireError, require
 
 if TYPE_CHECKING:
     from torch import Tensor
+
+    from flwr_robustcomp.compressors.masked_drive import MaskedDrive
 
 __all__ = ["Arraywise"]
 
@@ -292,6 +292,9 @@ class Arraywise(Compressor):
 
 @functools.lru_cache(maxsize=4)
 def _drive_reader(round_: int, shapes: tuple[tuple[int, ...], ...]) -> MaskedDrive:
+    from flwr_robustcomp.compressors.drive import Drive  # noqa: PLC0415 - only for a reply in another form
+    from flwr_robustcomp.compressors.masked_drive import MaskedDrive  # noqa: PLC0415
+
     return MaskedDrive(Drive().for_round(round_), shapes, either_scale=True)
 
 

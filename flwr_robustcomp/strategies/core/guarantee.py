@@ -5,14 +5,15 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from logging import INFO, WARNING
+from typing import Literal
 
+from flwr_robustcomp.compressors.payload import Adversary
 from flwr_robustcomp.filters import Filter
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.packing import Packing
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.packing.spans import Span
 from flwr_robustcomp.rules import Rule
-from flwr_robustcomp.theory import Adversary, Theorem, cover, shortfall
 
 __all__ = ["delta_of_spans", "guarantee_line", "length_line"]
 
@@ -35,7 +36,7 @@ def guarantee_line(
     nodes: int,
     trim: int | float,
     *,
-    theorem: Theorem,
+    theorem: Literal[1, 2],
     norm_order: float = 2,
     adversary: Adversary = "arbitrary",
 ) -> tuple[int, str] | None:
@@ -65,6 +66,8 @@ def guarantee_line(
         run inside the theorem, and INFO where the compressor merely does not guarantee the delta, which most vectors may have:
         the scaled sign guarantees 1/d, and has 2/pi on Gaussian vectors.
     """
+    from flwr_robustcomp.theory import cover, shortfall  # noqa: PLC0415 - the default strategy needs `length_line` alone
+
     trimmed = trim_of(trim, nodes)
     if 2 * trimmed >= nodes:
         return None  # the round says so itself
