@@ -6,29 +6,31 @@ import copy
 import functools
 import inspect
 from collections.abc import Mapping
-from typing import Any, overload
+from typing import TYPE_CHECKING, Any, overload
 
 from flwr.app import MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg, Strategy
 
-from flwr_robustcomp.checkpoints import Checkpointed
+from flwr_robustcomp import strategies
+from flwr_robustcomp._internal.lazy import is_instance
 from flwr_robustcomp.component import Component
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.flower import LOG, OldApiStrategy
 from flwr_robustcomp.old_api import numbers_of
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.settings import TABLE, Settings
-from flwr_robustcomp.strategies import CompressedStrategy, Decompressed, DecompressedFit, RobustCompressed
+from flwr_robustcomp.strategies import CompressedStrategy, Decompressed, RobustCompressed
 from flwr_robustcomp.strategies.flower.builtin import TREES_REFUSED, check_parameters, layers_of
 from flwr_robustcomp.strategies.flower.private import is_private
 from flwr_robustcomp.strategies.hosting import Facade
-from flwr_robustcomp.strategies.old_api.protected_fit import ProtectedFit
-from flwr_robustcomp.strategies.old_api.replies import OTHER_METRICS
-from flwr_robustcomp.strategies.old_api.strategy import OldStrategy
 from flwr_robustcomp.strategies.protected import Protected
 from flwr_robustcomp.strategies.registry import find_strategy
 from flwr_robustcomp.strategies.replies.metrics import median_metrics
 from flwr_robustcomp.strategies.server_step import Adagrad, Adam, Momentum, ServerStep, Yogi
+
+if TYPE_CHECKING:
+    from flwr_robustcomp.strategies.old_api.protected_fit import ProtectedFit
+    from flwr_robustcomp.strategies.old_api.strategy import OldStrategy
 
 __all__ = ["check_stock", "configured_strategy", "optimiser_of"]
 
@@ -113,9 +115,11 @@ def check_stock(strategy: Any) -> None:
     require(isinstance(strategy, Strategy | OldApiStrategy), "strategy", strategy, "an instance of Flower's Strategy")
     for layer in layers_of(strategy):
         name = type(layer).__name__
-        if isinstance(layer, Checkpointed):
+        if is_instance(layer, "Checkpointed"):
             raise ConfigurationError(f"strategy must be your own, got {name}: write {name}(configured_strategy(...), ...)")
-        if isinstance(layer, CompressedStrategy | Decompressed | DecompressedFit | OldStrategy | Facade):
+        if isinstance(layer, CompressedStrategy | Decompressed | Facade) or is_instance(
+            layer, "DecompressedFit", "OldStrategy"
+        ):
             raise ConfigurationError(f"strategy must take dense replies, got {name}, which has the plugin already")
         for beginning, why in _REFUSED.items():
             if any(ancestor.startswith(beginning) for ancestor in _flower_ancestors(layer)):
@@ -172,7 +176,11 @@ def _protected(strategy: Any, settings: Settings, options: Mapping[str, Any]) ->
     trusted = any(site.trusted for site in (defence.history.roster or Roster()).sites.values())
     if is_private(strategy) and (trusted or defence.history.weighted or getattr(defence, "weighting", None) == "examples"):
         LOG.warning("Unequal weights and trusted nodes void the privacy guarantee of %s: leave out roster and weighting", name)
-    return (ProtectedFit if old_api else Protected)(strategy, defence, differences=settings.reply == "update")
+    if old_api:
+        from flwr_robustcomp.strategies.old_api.protected_fit import ProtectedFit  # noqa: PLC0415 - for the old API only
+
+        return ProtectedFit(strategy, defence, differences=settings.reply == "update")
+    return Protected(strategy, defence, differences=settings.reply == "update")
 
 
 def _with_options(stock: Any, options: Mapping[str, Any]) -> Any:
@@ -224,11 +232,13 @@ def _replaced(stock: Any, settings: Settings, options: Mapping[str, Any]) -> Com
     strategy = settings.make_strategy(**kept | dict(options))
     if hasattr(stock, "proximal_mu"):
         strategy._train_config = {"proximal_mu" if old_api else "proximal-mu": stock.proximal_mu}
-    return OldStrategy(strategy, **{name: getattr(stock, name) for name in _OLD_OPTIONS}) if old_api else strategy
+    return strategies.OldStrategy(strategy, **{name: getattr(stock, name) for name in _OLD_OPTIONS}) if old_api else strategy
 
 
 def _weighted(replies: list[RecordDict], weight_key: str) -> list[tuple[int, dict[str, Any]]]:
     """Return the (examples, metrics) pairs that the old API's aggregation functions take."""
+    from flwr_robustcomp.strategies.old_api.replies import OTHER_METRICS  # noqa: PLC0415 - for the old API only
+
     metrics: list[dict[str, Any]] = [{**reply.get(OTHER_METRICS, {}), **reply["metrics"]} for reply in replies]
     return [(values.pop(weight_key), values) for values in metrics]
 

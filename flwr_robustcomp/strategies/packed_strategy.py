@@ -14,6 +14,7 @@ from flwr.serverapp.strategy import FedAvg, Result, Strategy
 from torch import Tensor
 
 from flwr_robustcomp import wire
+from flwr_robustcomp.compressors.payload import Adversary
 from flwr_robustcomp.downlink import Downlink
 from flwr_robustcomp.downlink.records import array_bytes
 from flwr_robustcomp.errors import ConfigurationError, require
@@ -37,7 +38,6 @@ from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.strategies.streaming.grid import GridStream, Overdue, StreamingGrid
 from flwr_robustcomp.strategies.streaming.stream import bursts_of
-from flwr_robustcomp.theory import Adversary
 
 __all__ = ["EvaluateFn", "PackedStrategy", "begun_arguments", "is_user_code"]
 
@@ -277,7 +277,7 @@ class PackedStrategy(Strategy):
         """Sample (`RunHistory.ask`); remember w_t and who was asked; pack the model."""
         self._check_begun(grid)
         asked = self.history.ask(server_round, grid, sampling, sample, need)
-        if self.packing.fallback.unbiased is not None:
+        if self.packing.may_be_unbiased:
             mark_rare_sampling(asked, len(list(grid.get_node_ids())), sampling.configrecord_key)
         self.receiver.training = training_on(grid).enter_round(server_round, arrays)
         self.outgoing.private = any(wire.offer.offered(message.content, "clipping_norm") for message in asked[:1])

@@ -21,8 +21,9 @@ from flwr_robustcomp._compat.strategies import robust_aliases
 from flwr_robustcomp.component import resolve
 from flwr_robustcomp.compressors import Arraywise, Identity
 from flwr_robustcomp.compressors.ops.products import RUN
+from flwr_robustcomp.compressors.payload import Adversary
 from flwr_robustcomp.errors import ConfigurationError, require, require_one_of
-from flwr_robustcomp.filters import Beside, Bounds, Filter, Matrix, Norm, Vectors, bounds_of, chain_rows, fitted, spread_seen
+from flwr_robustcomp.filters import FILTERS, Beside, Bounds, Filter, Matrix, Vectors, bounds_of, chain_rows, fitted, spread_seen
 from flwr_robustcomp.filters.base import check_trim, trim_of
 from flwr_robustcomp.filters.chains import own_budgets
 from flwr_robustcomp.filters.vectors import specimen
@@ -71,7 +72,6 @@ from flwr_robustcomp.strategies.replies.screening import Screened
 from flwr_robustcomp.strategies.report import listed, node_label
 from flwr_robustcomp.strategies.server_step import Plain, ServerStep, StepState
 from flwr_robustcomp.strategies.trusted_root import RootFunction, TrustedRoot, checked_root
-from flwr_robustcomp.theory import Adversary
 
 __all__ = ["DEFENCE", "RECIPE", "RobustCompressed"]
 
@@ -323,7 +323,7 @@ class RobustCompressed(CompressedStrategy):
         """Return a logging level and a line on what is proved; None for the filter `Norm` and a mean, which are Algorithm 2."""
         if self.history.weighted:
             return INFO, "no theorem covers unequal weights: the default filters bound lengths only (docs/threat-model.md)"
-        if [type(stage) for stage in self.filters] == [Norm] and isinstance(self.rule, Mean):
+        if len(self.filters) == 1 and type(self.filters[0]) is FILTERS["norm"] and isinstance(self.rule, Mean):
             return None
         return INFO, length_line(self.filters, self.rule, nodes, trim_of(self.trim, nodes), self.norm_bound(nodes))
 

@@ -14,7 +14,7 @@ import numpy as np
 from flwr_robustcomp._internal.user_files import MAX_NESTING
 from flwr_robustcomp.component import resolve
 from flwr_robustcomp.errors import ConfigurationError, printable, require
-from flwr_robustcomp.filters import FILTERS, Filter, Matrix, OverTime, Vectors
+from flwr_robustcomp.filters import FILTERS, Filter, Matrix, Vectors
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.filters.chains import Walk, walk
 from flwr_robustcomp.filters.length import length_limit, overlong
@@ -272,7 +272,9 @@ def _filter(stage: Filter | str, trim: int | float) -> Filter:
     require(isinstance(stage, str), "filters", stage, "Filters, or names of them")
     require(stage.count(":") <= MAX_NESTING, "filters", printable(stage, 40), f"nested at most {MAX_NESTING} deep")
     over_time, colon, name = stage.partition(":")
-    if colon and over_time == OverTime.name:
+    if colon and over_time == "over-time":
+        from flwr_robustcomp.filters import OverTime  # noqa: PLC0415 - no default filter
+
         return OverTime(trim, _filter(name, 0))
     return resolve("filters", FILTERS, stage, base=Filter)(trim)
 

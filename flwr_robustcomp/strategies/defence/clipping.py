@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
+from collections import ChainMap
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import ClassVar, cast
+from typing import Any, ClassVar, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -108,7 +109,7 @@ def without_clipping(filters: str | Filter | Sequence[Filter | str]) -> tuple[li
     require(LengthScreen.name not in chain, "filters", filters, "a chain without length-screen, which length_screen sets")
     for name in chain:
         if isinstance(name, str) and ":" not in name:
-            resolve("filters", {**FILTERS, **CLIPPING}, name)  # names the nearest one
+            resolve("filters", ChainMap[str, Any](FILTERS, CLIPPING), name)  # names the nearest one
     last = [name for name in CLIPPING if name in chain]
     first = chain[: len(chain) - len(last)]
     ordered = chain[len(first) :] == last and not any(name in first for name in last)
