@@ -12,11 +12,13 @@ from collections import ChainMap
 from pathlib import Path
 
 import pytest
+from flwr.app import Array
 
 import flwr_robustcomp
-from flwr_robustcomp import checkpoints, clients, compressors, filters, rules, strategies, theory
+from flwr_robustcomp import WireError, checkpoints, clients, compressors, filters, rules, strategies, theory, wire
 from flwr_robustcomp._internal.lazy import Registry, is_instance
 from flwr_robustcomp.compressors import Compressor, Drive, Eden
+from flwr_robustcomp.compressors.coding.nested import Unspoken
 from flwr_robustcomp.filters import Filter
 from flwr_robustcomp.rules import Rule
 from flwr_robustcomp.strategies.registry import OURS
@@ -170,7 +172,7 @@ def test_every_named_class_is_found_before_it_is_imported():
     for package, base in [(compressors, Compressor), (filters, Filter), (rules, Rule)]:
         for info in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
             classes = [cls for cls in vars(importlib.import_module(info.name)).values() if isinstance(cls, type)]
-            named = [cls for cls in classes if issubclass(cls, base) and "name" in vars(cls)]
+            named = [cls for cls in classes if issubclass(cls, base) and vars(cls).get("name") not in (None, "unspoken")]
             names |= {(f"{package.__name__}:{base.__name__}", cls.name) for cls in named}
     assert {"masked-drive", "zeno", "median"} <= {name for _, name in names}
     assert run(FIND, json.dumps(sorted(names))) == {name: name for _, name in names}
@@ -228,3 +230,8 @@ def test_a_registry_imports_only_the_member_that_is_read():
 def test_is_instance_knows_subclasses_and_ignores_namesakes():
     assert is_instance(type("Mine", (Drive,), {})(), "Eden", "Drive")
     assert not is_instance(type("Drive", (), {})(), "Drive")
+
+
+def test_a_placeholder_is_no_codec_even_once_it_is_imported():
+    with pytest.raises(WireError, match="not a packed array"):
+        wire.compressor_of(Array("float32", (4,), f"robustcomp/{Unspoken.name}/1", bytes(64)))

@@ -101,10 +101,5 @@ CHOICES: dict[str, type[Choice]] = Registry.of(
 )
 """Every rule that gives each array a compressor, by the name that scenarios use."""
 
-_WIRE_ONLY: dict[str, type[Compressor]] = Registry.of(
-    {
-        "masked-drive": "compressors.masked_drive:MaskedDrive",
-        "unspoken": "compressors.coding.nested:Unspoken",
-    }
-)
+_WIRE_ONLY: dict[str, type[Compressor]] = Registry.of({"masked-drive": "compressors.masked_drive:MaskedDrive"})
 """Codecs that no configuration names. `component.find_subclass` finds them for a payload that does."""

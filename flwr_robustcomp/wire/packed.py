@@ -208,6 +208,8 @@ def _without_low_rank_frame(array: Array) -> Array:
 
 def _class_named(name: str) -> type[Compressor] | None:
     """Return a compressor of this package, or one that this process has imported."""
+    if name == "unspoken":  # a placeholder inside a composed codec, which never travels under its own name
+        return None
     return COMPRESSORS.get(name) or find_subclass(Compressor, name)  # type: ignore[type-abstract]
 
 
