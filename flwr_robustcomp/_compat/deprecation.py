@@ -88,6 +88,7 @@ REMOVED_NAMES = {
     },
     "simulations.setup": {"make_compressor": "_compat.helpers:make_compressor make_packing"},
     "strategies.aggregation": {"weighted_sum": "_compat.strategies:weighted_sum Round.sum"},
+    "strategies.downlink.negotiated": {"NegotiatedContents": "strategies.downlink.contents:Contents"},
     "strategies.evaluation": {"median_metrics": "strategies.replies.metrics:median_metrics"},
     "strategies.norm_threshold": {"Norm": "strategies.norm_threshold:NormSource"},
     "strategies.replies": {

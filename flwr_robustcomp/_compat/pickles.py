@@ -87,6 +87,12 @@ def _compression_mod(mod: Any) -> None:
     _add(mod, partial=False, _checked_run=None, _server_may_choose=False)
 
 
+def _nodes(nodes: Any) -> None:
+    if "_versions" in (state := vars(nodes)):
+        state["versions"] = state.pop("_versions")
+    _add(nodes, _losses=Counter(), _pauses=Counter())
+
+
 def _history(history: Any) -> None:
     if "releases" not in vars(history):
         _add(history, resting=0, roster=None, weighted=False, releases=_ours("strategies.nodes.releases:Releases")())
@@ -154,7 +160,7 @@ UPGRADES: dict[str, dict[str, _Upgrade]] = {
     "simulations.scenario.suite": {"Suite": _default_settings, "SuiteStrategy": _default_settings},
     "strategies.base": {"CompressedStrategy": _adding(radius=None)},
     "strategies.decompressed": {"Decompressed": _decompressed},
-    "strategies.downlink.nodes": {"Nodes": lambda nodes: _add(nodes, _losses=Counter(), _pauses=Counter())},
+    "strategies.downlink.nodes": {"Nodes": _nodes},
     "strategies.downlink.outgoing": {"Outgoing": _adding(paused=False)},
     "strategies.nodes.history": {"RunHistory": _history},
     "strategies.nodes.ledger": {"Ledger": lambda ledger: _add(ledger, names={})},

@@ -5,13 +5,14 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import TypeGuard
 
 from flwr_robustcomp._compat.overrides import grown_method
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.strategies.report import NO_GARBAGE, Rejection
 
-__all__ = ["Policy"]
+__all__ = ["Policy", "is_number"]
 
 
 @grown_method("left_to_trim", "left_out", "short")
@@ -57,10 +58,9 @@ class Policy:
     rejected_spend_trim: bool = False
 
     def __post_init__(self) -> None:
-        share = isinstance(self.quorum, float)
-        allowed = "a count from 1, or a share in (0, 1]"
-        require(_is_number(self.quorum), "policy.quorum", self.quorum, allowed)
-        require(0 < self.quorum <= 1 if share else self.quorum >= 1, "policy.quorum", self.quorum, allowed)
+        quorum = self.quorum
+        valid = is_number(quorum) and 0 < quorum <= (1 if isinstance(quorum, float) else math.inf)
+        require(valid, "policy.quorum", quorum, "a count from 1, or a share in (0, 1]")
         for name in ("patience", "quarantine_after"):
             value = getattr(self, name)
             require(value is None or _is_count(value), f"policy.{name}", value, "a count from 1, or None")
@@ -108,8 +108,9 @@ class Policy:
         return max(0, trim - len(faulty) - left_out)
 
 
-def _is_number(value: object) -> bool:
-    return isinstance(value, int | float) and not isinstance(value, bool) and math.isfinite(value)
+def is_number(value: object) -> TypeGuard[float]:
+    """Whether a setting is a finite integer or float; a bool is neither."""
+    return isinstance(value, int | float) and not isinstance(value, bool) and -math.inf < value < math.inf
 
 
 def _is_count(value: object) -> bool:

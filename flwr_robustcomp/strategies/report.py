@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from logging import INFO, WARNING
+from typing import TypeVar
 
 from flwr.app import MetricRecord
 
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.filters import VectorSpread
 from flwr_robustcomp.flower import LOG
-from flwr_robustcomp.packing.spans import DELTA_METRIC
 
 __all__ = [
     "STRANGERS",
@@ -24,12 +25,9 @@ __all__ = [
     "late_in_words",
     "listed",
     "node_label",
-    "overdue_in_words",
-    "trimmed_in_words",
 ]
 
-_MOST_NAMES = 8
-"""Names in a line."""
+_Key = TypeVar("_Key", int, str)
 
 
 def node_label(node: int, names: Mapping[int, str] | None) -> str:
@@ -37,16 +35,10 @@ def node_label(node: int, names: Mapping[int, str] | None) -> str:
     return printable(names[node]) if names and node in names else str(node)
 
 
-def trimmed_in_words(trimmed: Mapping[int, float], names: Mapping[int, str] | None = None) -> str:
-    """Return one line on the nodes that were trimmed, those of the largest norms first."""
-    ranked = sorted(trimmed.items(), key=lambda item: (-item[1], item[0]))
-    return f"trimmed, with their norms: {listed([f'{node_label(node, names)} ({norm:.4g})' for node, norm in ranked])}"
-
-
 def drops_in_words(dropped: Mapping[str, int]) -> str:
     """Return one line on the metrics that were dropped, those of the most replies first."""
-    ranked = sorted(dropped.items(), key=lambda item: (-item[1], item[0]))
-    return f"metrics dropped, not finite: {listed([f'{name[:64]} (of {count} replies)' for name, count in ranked])}"
+    names = [f"{name[:64]} (of {count} replies)" for name, count in _largest_first(dropped)]
+    return f"metrics dropped, not finite: {listed(names)}"
 
 
 def late_in_words(late: Sequence[int], stand_ins: Sequence[int] = (), names: Mapping[int, str] | None = None) -> str:
@@ -56,17 +48,13 @@ def late_in_words(late: Sequence[int], stand_ins: Sequence[int] = (), names: Map
     return f"late, the round went on without them: {absent}{instead}"
 
 
-def overdue_in_words(overdue: Mapping[int, float], names: Mapping[int, str] | None = None) -> str:
-    """Return one line on replies to earlier rounds, the latest first."""
-    ranked = sorted(overdue.items(), key=lambda item: (-item[1], item[0]))
-    delays = [f"{node_label(node, names)} ({late:.1f} s)" for node, late in ranked]
-    return f"replies to earlier rounds, after these had gone on: {listed(delays)}"
-
-
-def listed(items: Sequence[str]) -> str:
+def listed(items: Sequence[str], most: int = 8) -> str:
     """Return the first few of a list, and how many more there are."""
-    rest = f", and {len(items) - _MOST_NAMES} more" if len(items) > _MOST_NAMES else ""
-    return f"{', '.join(items[:_MOST_NAMES])}{rest}"
+    return ", ".join(items[:most]) + (f", and {len(items) - most} more" if len(items) > most else "")
+
+
+def _largest_first(values: Mapping[_Key, float]) -> list[tuple[_Key, float]]:
+    return sorted(values.items(), key=lambda item: (-item[1], item[0]))
 
 
 STRANGERS = 0
@@ -304,53 +292,45 @@ class RoundReport:
 
     def metrics(self) -> MetricRecord:
         """Return the report as metrics of the round, under names that start with ``robustcomp.``."""
-        record = MetricRecord()
-        record["robustcomp.kept"] = len(self.kept)
-        record["robustcomp.trimmed"] = len(self.trimmed)
-        record["robustcomp.rejected"] = len(self.rejected)
-        record["robustcomp.bytes-received"] = self.bytes_received
-        record["robustcomp.bytes-sent"] = self.bytes_sent
-        for form, count in self.forms.items():
-            record[f"robustcomp.sent-{form}"] = count
-        if self.resent:
-            record["robustcomp.resent-nodes"] = list(self.resent)
-        if self.threshold is not None:
-            record["robustcomp.norm-threshold"] = self.threshold
-        if self.delta is not None:
-            record[DELTA_METRIC] = self.delta
-        if self.step is not None:
-            record["robustcomp.step-norm"] = self.step
-            record["robustcomp.alarm"] = int(self.alarm is not None)
-        if self.weakened is not None:
-            record["robustcomp.weakened"] = 1
-        if self.spread is not None:
-            record.update(_spread_metrics(self.spread))
-        if self.minority_warning is not None:
-            record["robustcomp.minority-warning"] = 1
-        if self.roster_warning is not None:
-            record["robustcomp.roster-warning"] = 1
-        if self.abstained:
-            record["robustcomp.abstained-nodes"] = list(self.abstained)
-        if self.dropped_metrics:
-            record["robustcomp.metrics-dropped"] = sum(self.dropped_metrics.values())
-        if self.survived:
-            record["robustcomp.survived"] = list(self.survived.values())
-            record["robustcomp.survived-nodes"] = list(self.survived)
-        if self.trimmed:
-            record["robustcomp.trimmed-nodes"] = list(self.trimmed)
-        if self.rejected:
-            record["robustcomp.rejected-nodes"] = [r.node_id for r in self.rejected]
-        if self.waited is not None:
-            record["robustcomp.waited"] = self.waited
-        if self.late:
-            record["robustcomp.late-nodes"] = list(self.late)
-        return record
+        spread = self.spread
+        cosines = () if spread is None else spread.cosines or ()
+        values: dict[str, int | float | list[int] | list[float] | None] = {
+            "kept": len(self.kept),
+            "trimmed": len(self.trimmed),
+            "rejected": len(self.rejected),
+            "bytes-received": self.bytes_received,
+            "bytes-sent": self.bytes_sent,
+            **{f"sent-{form}": count for form, count in self.forms.items()},
+            "resent-nodes": list(self.resent),
+            "norm-threshold": self.threshold,
+            "delta": self.delta,
+            "step-norm": self.step,
+            "alarm": None if self.step is None else int(self.alarm is not None),
+            "weakened": None if self.weakened is None else 1,
+            "spread-ratio": None if spread is None else spread.ratio,
+            "spread-direction-ratio": None if spread is None else spread.direction_ratio,
+            **{f"spread-cosine-{percentile}": cosine for percentile, cosine in zip((5, 50, 95), cosines, strict=False)},
+            "minority-warning": None if self.minority_warning is None else 1,
+            "roster-warning": None if self.roster_warning is None else 1,
+            "abstained-nodes": list(self.abstained),
+            "metrics-dropped": sum(self.dropped_metrics.values()) or None,
+            "survived": list(self.survived.values()),
+            "survived-nodes": list(self.survived),
+            "trimmed-nodes": list(self.trimmed),
+            "rejected-nodes": [rejection.node_id for rejection in self.rejected],
+            "waited": self.waited,
+            "late-nodes": list(self.late),
+        }
+        return MetricRecord(
+            {f"robustcomp.{name}": value for name, value in values.items() if value is not None and value != []}
+        )
 
     def log(self, before: RoundReport | None = None) -> None:
         """Write the report to Flower's log: one line, and one for each rejection, an alarm, and a skipped round.
 
         Weakened filters are a warning once, and then what they were in the round ``before``.
         """
+        label = functools.partial(node_label, names=self.names)
         threshold = "" if self.threshold is None else f" (norm threshold {self.threshold:.4g})"
         further = "" if self.delta is None else f"; delta {self.delta:.3g}"
         further += "" if self.spread is None else f"; {self.spread}"
@@ -367,20 +347,20 @@ class RoundReport:
             further,
         )
         if self.trimmed:
-            LOG.info("\t> %s", trimmed_in_words(self.trimmed, self.names))
+            norms = [f"{label(node)} ({norm:.4g})" for node, norm in _largest_first(self.trimmed)]
+            LOG.info("\t> trimmed, with their norms: %s", listed(norms))
         if self.filtered:
             ranked = sorted(self.filtered.items(), key=lambda item: item[1].share)
-            LOG.info("\t> %s", listed([f"{node_label(node, self.names)} {verdict}" for node, verdict in ranked]))
+            LOG.info("\t> %s", listed([f"{label(node)} {verdict}" for node, verdict in ranked]))
         if self.abstained:
-            LOG.info("\t> abstained, with zero examples: %s", listed([node_label(node, self.names) for node in self.abstained]))
+            LOG.info("\t> abstained, with zero examples: %s", listed([label(node) for node in self.abstained]))
         if self.late:
             LOG.warning("\t> %s", late_in_words(self.late, self.stand_ins, self.names))
         if self.overdue:
-            LOG.info("\t> %s", overdue_in_words(self.overdue, self.names))
+            delays = [f"{label(node)} ({late:.1f} s)" for node, late in _largest_first(self.overdue)]
+            LOG.info("\t> replies to earlier rounds, after these had gone on: %s", listed(delays))
         for rejection in self.rejected:
-            LOG.warning(
-                "\t> rejected node %s (%s): %s", node_label(rejection.node_id, self.names), rejection.reason, rejection.detail
-            )
+            LOG.warning("\t> rejected node %s (%s): %s", label(rejection.node_id), rejection.reason, rejection.detail)
         if self.dropped_metrics:
             LOG.warning("\t> %s", drops_in_words(self.dropped_metrics))
         if self.weakened is not None:
@@ -397,11 +377,3 @@ class RoundReport:
             LOG.warning("\t> ALARM in round %d: %s", self.round_, self.alarm)
         if self.skipped is not None:
             LOG.warning("\t> round %d leaves the model as it is: %s", self.round_, self.skipped)
-
-
-def _spread_metrics(spread: VectorSpread) -> dict[str, float]:
-    """Return what is known of a spread as metrics."""
-    low, middle, high = spread.cosines or (None, None, None)
-    named = {"ratio": spread.ratio, "direction-ratio": spread.direction_ratio}
-    named |= {"cosine-5": low, "cosine-50": middle, "cosine-95": high}
-    return {f"robustcomp.spread-{name}": value for name, value in named.items() if value is not None}

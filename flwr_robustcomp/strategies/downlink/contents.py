@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from dataclasses import dataclass
 
 from flwr.app import ArrayRecord, Message, RecordDict
@@ -23,31 +24,20 @@ from flwr_robustcomp.downlink.records import (
 )
 from flwr_robustcomp.downlink.replica import Replica, change_to, exact_arrays, packed_size
 from flwr_robustcomp.flower import LOG
+from flwr_robustcomp.strategies.downlink.negotiated import NegotiatedRing
 from flwr_robustcomp.strategies.downlink.ring import Ring
 
-__all__ = ["Contents", "Sent", "Shot", "carries", "with_model"]
+__all__ = ["Contents", "Sent", "carries"]
 
 
 @dataclass
 class Sent:
-    """What a node was sent in a round.
+    """What a node was sent in a round."""
 
-    Attributes
-    ----------
-    message : Message
-        The last one that it got.
-    plain : RecordDict
-        The content that the strategy had for it.
-    base : Held or None
-        The version that the changes in the message build on; None where there are none.
-    again : int
-        How many times it was sent the model again.
-    """
-
-    message: Message
-    plain: RecordDict
-    base: Held | None
-    again: int = 0
+    message: Message  # the last one that it got
+    plain: RecordDict  # the content that the strategy had for it
+    base: Held | None  # the version that the changes in the message build on, if it has any
+    again: int = 0  # how many times the model was sent again
 
     @property
     def node(self) -> int:
@@ -71,7 +61,7 @@ def carries(content: RecordDict, key: str, arrays: ArrayRecord) -> bool:
     return isinstance(record, ArrayRecord) and HEADER not in content and shares_data(record, arrays)
 
 
-def with_model(content: RecordDict, header: Header, arrays: ArrayRecord) -> RecordDict:
+def _with_model(content: RecordDict, header: Header, arrays: ArrayRecord) -> RecordDict:
     """Return a message's content with other Arrays in the place of the model, and what they are."""
     other = RecordDict({name: arrays if name == header.key else record for name, record in content.items()})
     other[HEADER] = header.record()
@@ -79,60 +69,36 @@ def with_model(content: RecordDict, header: Header, arrays: ArrayRecord) -> Reco
 
 
 class Shot:
-    """One model in the form without memory.
+    """A round's model in the quantised form, of which nodes keep nothing.
 
-    Parameters
-    ----------
-    downlink : Downlink, optional
-        Whose ``model`` is what it goes through; without one the form is not used.
-
-    Attributes
-    ----------
-    dense : int
-        Bytes of Array data of the dense model.
-    size : int or None
-        Bytes of Array data of this form; None where it is not used.
+    ``size`` is the bytes of Array data in this form, or None where the downlink does not use it. ``dense`` is those of the
+    dense model.
     """
 
-    def __init__(self, downlink: Downlink | None) -> None:
+    def __init__(self, downlink: Downlink | None, arrays: ArrayRecord) -> None:
         self.compressor = None if downlink is None else downlink.model
         self.uncompressed = () if downlink is None else downlink.uncompressed
-        self.dense = 0
-        self.size: int | None = None
-        self._arrays = ArrayRecord()
-        self._record: ArrayRecord | None = None
-        self._unpacked: ArrayRecord | None = None
-
-    def aim(self, arrays: ArrayRecord) -> None:
-        """Take another model."""
-        self._arrays, self._record, self._unpacked = arrays, None, None
+        self._arrays = arrays
         self.dense = array_bytes(arrays)
-        self.size = None
+        self.size: int | None = None
         if self.compressor is not None:
             model = wire.shared_tensors(arrays)
             packed = {name: packed_size(model[name], name, self.compressor, self.uncompressed) for name in arrays}
             packed |= dict.fromkeys(exact_arrays(model, self.uncompressed))
             self.size = sum(array_bytes(ArrayRecord({name: arrays[name]})) if n is None else n for name, n in packed.items())
 
-    @property
+    @functools.cached_property
     def record(self) -> ArrayRecord:
-        """The packed model."""
-        if self._record is None:
-            # Another model gets another rotation, and one model the same, also after a resume.
-            number = int(arrays_digest(self._arrays), 16) % 2**32
-            compressor = None if self.compressor is None else self.compressor.for_round(number)
-            model = wire.shared_tensors(self._arrays)
-            self._record = change_record(change_to(model, Replica.empty(), compressor, self.uncompressed))
-        return self._record
+        """The packed model. Another model gets another rotation, and one model the same, also after a resume."""
+        number = int(arrays_digest(self._arrays), 16) % 2**32
+        compressor = None if self.compressor is None else self.compressor.for_round(number)
+        return change_record(change_to(wire.shared_tensors(self._arrays), Replica.empty(), compressor, self.uncompressed))
 
-    @property
+    @functools.cached_property
     def unpacked(self) -> ArrayRecord:
         """The dense model that a node gets from `record`."""
-        if self._unpacked is None:
-            empty = Replica.empty()
-            change = {name: part_of(array, name, empty) for name, array in self.record.items()}
-            self._unpacked = model_record(empty.after(change))
-        return self._unpacked
+        empty = Replica.empty()
+        return model_record(empty.after({name: part_of(array, name, empty) for name, array in self.record.items()}))
 
 
 _MOST_FOR_A_REPLICA = 1.5
@@ -140,53 +106,27 @@ _MOST_FOR_A_REPLICA = 1.5
 
 
 class Contents:
-    """The model of a round, as it can travel.
-
-    Parameters
-    ----------
-    downlink : Downlink, optional
-        What may be sent.
-    key : str
-        Of the model's ArrayRecord in the messages.
-
-    Attributes
-    ----------
-    ring : Ring or None
-        The replica with its last changes; None where there is none.
-    """
-
-    ring: Ring | None
-    _snapshot: ArrayRecord | None
+    """The model of a round in the forms that a downlink allows; ``key`` names its ArrayRecord in the messages."""
 
     def __init__(self, downlink: Downlink | None, key: str) -> None:
         self.key = key
         self._downlink = downlink
-        self._shot = Shot(downlink)
+        self._shot = Shot(None, ArrayRecord())
+        self._snapshot: ArrayRecord | None = None  # the dense form, made once for all nodes of a round
+        self.ring: Ring | None = None
         self.forget()
 
     def forget(self) -> None:
-        """Begin a replica that no node holds."""
-        self.ring = Ring(self._downlink) if self._downlink is not None and self._downlink.rungs else None
-        self._snapshot = None
+        """Begin a replica that no node holds, if the downlink has one."""
+        if self._downlink is not None and self._downlink.rungs:
+            self.ring = (NegotiatedRing if self._downlink.negotiates else Ring)(self._downlink)
 
     def take(self, arrays: ArrayRecord, *, moved: bool, step: float | None) -> bool:
-        """Take the model of a round.
+        """Take the model of a round; return whether the replica begins anew, because the model has other arrays than it had.
 
-        Parameters
-        ----------
-        arrays : ArrayRecord
-            The model, w.
-        moved : bool
-            Whether it is another than the last one: then the replica follows it.
-        step : float or None
-            What the lag of the replica is measured in.
-
-        Returns
-        -------
-        bool
-            Whether the replica begins anew, because the model has other arrays than it had.
+        The replica follows a model that has ``moved``, and its lag is measured in ``step``.
         """
-        self._shot.aim(arrays)
+        self._shot = Shot(self._downlink, arrays)
         self._snapshot = None
         if self.ring is None or not moved:
             return False
@@ -203,48 +143,43 @@ class Contents:
         return {Form.REPLICA: changes, Form.QUANTISED: self._shot.size, Form.DENSE: self._shot.dense}
 
     def of(self, content: RecordDict, form: Form, base: Held | None) -> RecordDict:
-        """Return a message's content with the model in a form.
-
-        Parameters
-        ----------
-        content : RecordDict
-            A strategy's, with the dense model.
-        form : Form
-            One of which `sizes` says that it can be made.
-        base : Held or None
-            The version that changes build on.
-
-        Returns
-        -------
-        RecordDict
-            A new one. The dense form is the replica, to be kept, where that is no larger than the model; else ``content``.
-        """
+        """Return a strategy's content with the model in a form that `sizes` offers; changes build on ``base``."""
         chain = None if self.ring is None or base is None else self.ring.chain(base)
         if self.ring is not None and base is not None and chain is not None:
-            return with_model(content, Header.between(self.key, base, self.ring.held), chain)
+            return _with_model(content, Header.between(self.key, base, self.ring.held), chain)
         if form is Form.QUANTISED:
-            return with_model(content, Header(form=form, key=self.key), self._shot.record)
+            return _with_model(content, Header(form=form, key=self.key), self._shot.record)
         return self._dense(content)
 
     def _dense(self, content: RecordDict) -> RecordDict:
+        """Return the replica for the node to keep; ``content`` itself where there is none, or it costs too much."""
+        if isinstance(self.ring, NegotiatedRing):
+            return self._offered(content, self.ring)
         if self.ring is None or not self.ring.held.version:
             return content
-        self._snapshot = self._snapshot or snapshot_record(self.ring.replica)  # one for all nodes of a round
+        self._snapshot = self._snapshot or snapshot_record(self.ring.replica)
         if array_bytes(self._snapshot) > _MOST_FOR_A_REPLICA * self._shot.dense:
             return content
-        held, dtypes = self.ring.held, narrow_dtypes(self.ring.replica)
-        header = Header(form=Form.DENSE, key=self.key, version=held.version, digest=held.digest, dtypes=dtypes)
-        return with_model(content, header, self._snapshot)
+        header = Header(form=Form.DENSE, key=self.key, dtypes=narrow_dtypes(self.ring.replica), **self.ring.held.model_dump())
+        return _with_model(content, header, self._snapshot)
+
+    def _offered(self, content: RecordDict, ring: Ring) -> RecordDict:
+        """Return the replica as a plain model that any app can read, with the offer to keep it."""
+        if self._snapshot is None:
+            self._snapshot = content.array_records[self.key].copy()
+            model = wire.shared_tensors(self._snapshot)
+            lagging = {name: v for name, v in ring.replica.model().items() if v.data_ptr() != model[name].data_ptr()}
+            self._snapshot.update(wire.to_arrays(lagging))
+        header = Header(form=Form.DENSE, key=self.key, **ring.held.model_dump())
+        offer = {wire.offer.KEEP: header.model_dump_json(exclude_defaults=True)}
+        return wire.offer.with_offer(RecordDict({**content, self.key: self._snapshot}), offer)
 
     def lose_snapshot(self) -> None:
         """Let go of the dense copy that a round may have made."""
         self._snapshot = None
 
     def model_of(self, message: Message) -> ArrayRecord | None:
-        """Return the dense model that a node gets from a message of this round; None where the message has none.
-
-        For whoever sees all that the server does, as the adversary of a simulation.
-        """
+        """Return the dense model that a node gets from a message of this round, if any; for a simulation's adversary."""
         content = message.content
         if HEADER not in content:
             plain = content.get(self.key)

@@ -14,17 +14,14 @@ from flwr.app import RecordDict
 from pydantic import Field
 from torch import Tensor
 
-from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.coding.values import values_in_bytes
-from flwr_robustcomp.downlink import Downlink, Form
-from flwr_robustcomp.downlink.records import Header
+from flwr_robustcomp.downlink import Downlink
 from flwr_robustcomp.downlink.replica import Change, Replica, arraywise_change, change_to
 from flwr_robustcomp.downlink.typed_record import TypedRecord
-from flwr_robustcomp.strategies.downlink.contents import Contents
 from flwr_robustcomp.strategies.downlink.ring import Ring, distance
 
-__all__ = ["NegotiatedContents", "NegotiatedRing"]
+__all__ = ["NegotiatedRing"]
 
 _CHECKSUMS = "robustcomp.downlink.checksums"
 """Name of the record in a checkpoint."""
@@ -37,17 +34,11 @@ class _Checksums(TypedRecord):
 
 
 class NegotiatedRing(Ring):
-    """A replica that is the model itself wherever that costs little: at first, in frozen arrays, and after a jump.
-
-    Attributes
-    ----------
-    in_use : set of int
-        The versions that nodes hold; to be set before `advance`.
-    """
+    """A replica that is the model itself wherever that costs little: at first, in frozen arrays, and after a jump."""
 
     def __init__(self, downlink: Downlink) -> None:
         super().__init__(downlink)
-        self.in_use: set[int] = set()
+        self.in_use: set[int] = set()  # the versions that nodes hold, to be set before `advance`
         self._checksums = _Checksums()
         self._resting: set[str] = set()
 
@@ -86,23 +77,3 @@ class NegotiatedRing(Ring):
         checksums = _Checksums.in_checkpoint(state, _CHECKSUMS)
         super().restore(RecordDict() if checksums is None else state)
         self._checksums = checksums or _Checksums()
-
-
-class NegotiatedContents(Contents):
-    """Contents whose dense form any app can read."""
-
-    ring: NegotiatedRing
-
-    def forget(self) -> None:
-        """Begin a replica that no node holds."""
-        self.ring, self._snapshot = NegotiatedRing(cast("Downlink", self._downlink)), None
-
-    def _dense(self, content: RecordDict) -> RecordDict:
-        if self._snapshot is None:  # one for all nodes of a round
-            self._snapshot = content.array_records[self.key].copy()
-            model = wire.shared_tensors(self._snapshot)
-            lagging = {name: v for name, v in self.ring.replica.model().items() if v.data_ptr() != model[name].data_ptr()}
-            self._snapshot.update(wire.to_arrays(lagging))
-        header = Header(form=Form.DENSE, key=self.key, **self.ring.held.model_dump())
-        offer = {wire.offer.KEEP: header.model_dump_json(exclude_defaults=True)}
-        return wire.offer.with_offer(RecordDict({**content, self.key: self._snapshot}), offer)

@@ -22,50 +22,31 @@ from flwr_robustcomp.errors import printable, require
 from flwr_robustcomp.flower import LOG, Metadata, addressed, answering, sent_again
 from flwr_robustcomp.packing.spared import is_small_model
 from flwr_robustcomp.strategies.downlink.contents import Contents, Sent, carries
-from flwr_robustcomp.strategies.downlink.negotiated import NegotiatedContents
+from flwr_robustcomp.strategies.downlink.negotiated import NegotiatedRing
 from flwr_robustcomp.strategies.downlink.nodes import Debts, Nodes
 from flwr_robustcomp.strategies.nodes.history import RunHistory
 from flwr_robustcomp.strategies.replies.common import sender
-from flwr_robustcomp.strategies.report import UNAVAILABLE, RoundReport
+from flwr_robustcomp.strategies.report import UNAVAILABLE, RoundReport, listed
 from flwr_robustcomp.strategies.streaming.stream import Given, Stream, Through
 
 __all__ = ["Outgoing", "Traffic"]
 
-_MOST_NODES = 8
-"""Nodes that a line of the log names."""
-
 
 @dataclass
 class Traffic:
-    """The account of the messages of one kind in one round.
+    """The account of the messages of one kind in one round."""
 
-    Attributes
-    ----------
-    sent : int
-        Bytes of Array data in the messages, those that were sent again included.
-    dense : int
-        What the same messages would have had with the dense model.
-    forms : Counter of Form
-        How many nodes were sent which form first.
-    again : dict of int to str
-        The nodes that were sent the model again, and why.
-    missed : dict of int to (int, Form)
-        The nodes that missed more than the last change, how many changes they missed, and the form in which they got the model.
-    """
+    sent: int = 0  # bytes of Array data, with the messages that were sent again
+    dense: int = 0  # what the first messages would have had with the dense model
+    forms: Counter[Form] = field(default_factory=Counter)  # how many nodes were sent which form first
+    again: dict[int, str] = field(default_factory=dict)  # the nodes that were sent the model again, and why
 
-    sent: int = 0
-    dense: int = 0
-    forms: Counter[Form] = field(default_factory=Counter)
-    again: dict[int, str] = field(default_factory=dict)
-    missed: dict[int, tuple[int, Form]] = field(default_factory=dict)
-
-    def count(self, sent: Sequence[RecordDict], dense: Sequence[RecordDict]) -> None:
-        """Count contents that are sent, and those that would have been with the dense model."""
-        sizes = {
-            id(content): array_bytes(content) for content in {id(message): message for message in (*sent, *dense)}.values()
-        }
-        self.sent += sum(sizes[id(content)] for content in sent)
-        self.dense += sum(sizes[id(content)] for content in dense)
+    def count(self, sent: Sequence[Message], dense: Sequence[Message]) -> None:
+        """Count messages that are sent, and those that would have been with the dense model."""
+        contents = {id(message.content): message.content for message in (*sent, *dense)}
+        sizes = {identity: array_bytes(content) for identity, content in contents.items()}
+        self.sent += sum(sizes[id(message.content)] for message in sent)
+        self.dense += sum(sizes[id(message.content)] for message in dense)
 
     def account(self, report: RoundReport, **fields: Any) -> RoundReport:
         """Return the report of a training round with what it sent, and other fields."""
@@ -76,33 +57,9 @@ class Traffic:
         """Return what a round of evaluation sent, as metrics."""
         return MetricRecord({"robustcomp.evaluation-bytes-sent": self.sent})
 
-    def say_again(self, node: int, kind: str, why: str, *, at_once: bool) -> None:
-        """Count and write a line for a node that could not read a model."""
-        if at_once:
-            self.again[node] = why
-        when = "" if at_once else "when it is next asked "
-        LOG.warning("\t> node %d gets the model again %s(%s): %s", node, when, kind, why)
-
-    def say_missed(self) -> None:
-        """Write one line on the nodes that missed changes, those that missed the most first; nothing where there are none."""
-        if not self.missed:
-            return
-        ranked = sorted(self.missed.items(), key=lambda item: (-item[1][0], item[0]))
-        named = ", ".join(f"node {node} missed {missed} ({form})" for node, (missed, form) in ranked[:_MOST_NODES])
-        rest = f", and {len(ranked) - _MOST_NODES} more nodes" if len(ranked) > _MOST_NODES else ""
-        LOG.info("\t> changes of the model to catch up with: %s%s", named, rest)
-
 
 _PERHAPS_BLIND = (
     "it fails on its first packed model. List the mod for these messages, and before any mod that reads their arrays"
-)
-
-_REPORTED_LOSSES = 2
-"""In a row; a restart costs one."""
-
-_LOSES_STATE = (
-    "\t> node %d keeps losing its state, so it mostly gets the dense model. Unless restarts are the cause, give it a "
-    "robustcomp.state_folder that lasts"
 )
 
 
@@ -110,25 +67,13 @@ class Outgoing:
     """Packs the messages that a strategy sends, and reads what their replies say of it.
 
     A strategy hands every message that it sends through `pack`, and every reply that it gets through `collect`. Nothing else
-    in it knows that there is a downlink. Without a `Downlink` messages pass as they are, and are counted.
-
-    Parameters
-    ----------
-    downlink : Downlink, optional
-        What may be sent; None for the dense model.
-    key : str
-        Of the model's ArrayRecord in the messages.
-    history : RunHistory
-        The strategy's: it knows the lengths of the model's last steps.
+    in it knows that there is a downlink. Without a `Downlink` messages pass as they are, and are counted. ``key``
+    names the model's ArrayRecord in the messages, and ``history`` knows the lengths of the model's last steps.
 
     Attributes
     ----------
     timeout : float or None
         Seconds that a round may take, as Flower's ``start`` was told: what is sent again has what is left of it.
-    traffic : Traffic
-        Of the last messages that were packed.
-    contents : Contents
-        The model of the last messages, in its forms.
     paused : bool
         Whether `pack` leaves messages as they are, because a subclass of the strategy may still change them.
     private : bool
@@ -158,14 +103,14 @@ class Outgoing:
         self.key = key
         self.history = history
         self.timeout: float | None = 3600.0  # as Flower's
-        self.traffic = Traffic()
-        self.contents = (NegotiatedContents if self.negotiates else Contents)(downlink, key)
+        self.traffic = Traffic()  # of the last messages that were packed
+        self.contents = Contents(downlink, key)
         self.paused = False
         self._restored = False
-        self._nodes, self._debts = Nodes(), Debts()
+        self._nodes, self._debts = Nodes(RecordDict()), Debts(RecordDict())
         self._grid: Grid | None = None
         self._sent: dict[int, Sent] = {}
-        self._behind: dict[int, int] = {}
+        self._behind: dict[int, int] = {}  # the version with which the log last named a node
         self._deadline: float | None = None
 
     @property
@@ -178,25 +123,13 @@ class Outgoing:
         self.timeout = timeout
         if not self._restored:
             self.contents.forget()
-            self._nodes, self._debts = Nodes(), Debts()
+            self._nodes, self._debts = Nodes(RecordDict()), Debts(RecordDict())
         self._restored = False
 
     def pack(self, arrays: ArrayRecord, messages: Iterable[Message], grid: object) -> list[Message]:
-        """Pack the model in messages that are about to be sent.
+        """Pack the model ``arrays`` in messages that are about to be sent; those that get the same share one content.
 
-        Parameters
-        ----------
-        arrays : ArrayRecord
-            The model, w.
-        messages : iterable of Message
-            A strategy's. One whose model is another than ``arrays`` passes as it is.
-        grid : object
-            What sends them; to any but a Grid, such as that of the old API, the dense model goes.
-
-        Returns
-        -------
-        list of Message
-            Messages to nodes that get the same share one content.
+        A message with another model passes as it is. So do all where ``grid`` is no Grid, as under the old API.
         """
         plain = list(messages)
         if self.paused:
@@ -204,25 +137,26 @@ class Outgoing:
         self.traffic, self._sent = Traffic(), {}
         self._deadline = None if self.timeout is None else time.monotonic() + self.timeout
         small = self.negotiates and is_small_model(array.shape for array in arrays.values())
-        if self.downlink is None or small or not plain or not isinstance(grid, Grid):  # the old API's is none
-            self.traffic.count([message.content for message in plain], [message.content for message in plain])
+        if self.downlink is None or small or not plain or not isinstance(grid, Grid):
+            self.traffic.count(plain, plain)
             return plain
         self._grid = grid
-        if isinstance(self.contents, NegotiatedContents):
-            self.contents.ring.in_use = self._nodes.versions
+        if isinstance(self.contents.ring, NegotiatedRing):
+            self.contents.ring.in_use = set(self._nodes.versions.values())
         step = None if self.private and self.negotiates else self.history.longest_step
         moved = self.negotiates or self._nodes.moves(arrays)  # a negotiated ring tells that itself
         if self.contents.take(arrays, moved=moved, step=step):
-            self._nodes.lose_versions()
+            self._nodes.versions.clear()  # they are of another replica
         packed: list[Message] = []
+        forms: dict[int, Form] = {}
         contents: dict[tuple[int, Form, Held | None], RecordDict] = {}  # nodes that get the same share it
         for message in plain:
             node, content = message.metadata.dst_node_id, message.content
             held, sent = self._held(node), Sent(message, content, None)
             once = node not in self._sent  # of more messages to a node, only the first is packed
-            reads = once and carries(content, self.key, arrays) and not self._nodes.is_blind(node, sent.kind)
+            reads = once and carries(content, self.key, arrays) and not self._nodes.is_blind(sent)
             form = self._form(sent, held) if reads else Form.DENSE
-            self._tell_missed(node, form)
+            forms.setdefault(node, form)
             sent.base = held if form is Form.REPLICA else None
             which = (id(content), form, sent.base)
             if reads and which not in contents:
@@ -231,8 +165,8 @@ class Outgoing:
             self._sent.setdefault(node, sent)
             packed.append(sent.message)
             self.traffic.forms[form] += 1
-        self.traffic.count([message.content for message in packed], [message.content for message in plain])
-        self.traffic.say_missed()
+        self.traffic.count(packed, plain)
+        self._log_missed(forms)
         return packed
 
     def collect(self, replies: Iterable[Message]) -> Iterable[Message]:
@@ -252,7 +186,7 @@ class Outgoing:
                 node, said = reply.metadata.src_node_id, self._known(Held.read(reply.content.pop(HELD)))
             except Exception:  # noqa: BLE001 (foreign: it names none, or one that cannot be read)
                 continue
-            if said > self._nodes.version(node):
+            if said > self._nodes.versions.get(node, 0):
                 self._nodes.says(node, "train", said)
         return replies
 
@@ -274,7 +208,7 @@ class Outgoing:
                     first |= self._send_again(stream, again)
                 yield answered
         finally:
-            self._grid = None  # a strategy that is copied does not copy it
+            self._grid = None
             self.contents.lose_snapshot()
 
     # -- what a node gets -------------------------------------------------------------------------------------------------
@@ -282,21 +216,22 @@ class Outgoing:
     def _form(self, sent: Sent, held: Held) -> Form:
         if not self.negotiates:
             return self._debts.form(sent.node, held, self.contents)
-        return cheapest(self.contents.sizes(held)) if self._nodes.takes_changes(sent.node, sent.kind) else Form.DENSE
+        return cheapest(self.contents.sizes(held)) if self._nodes.takes_changes(sent) else Form.DENSE
 
     def _held(self, node: int) -> Held:
         """Return the version that a node holds, as far as that is known and of use."""
         ring = self.contents.ring
-        return NOTHING if ring is None else ring.at(self._nodes.version(node))
+        return NOTHING if ring is None else ring.at(self._nodes.versions.get(node, 0))
 
-    def _tell_missed(self, node: int, form: Form) -> None:
-        """Take down how many changes a node missed that held the replica before the last one."""
-        known = self._nodes.version(node)
-        ring = self.contents.ring
-        missed = 0 if ring is None or not known else ring.replica.version - known
-        if missed > 1 and self._behind.get(node) != known:  # a node that holds on to an old version is named once
-            self.traffic.missed[node] = (missed, form)
-            self._behind[node] = known
+    def _log_missed(self, forms: Mapping[int, Form]) -> None:
+        """Name the nodes that missed more than the last change, the most first; one that stays at its version only once."""
+        version = 0 if self.contents.ring is None else self.contents.ring.replica.version
+        held = {node: known for node in forms if 0 < (known := self._nodes.versions.get(node, 0)) < version - 1}
+        behind = sorted((known, node) for node, known in held.items() if self._behind.get(node) != known)
+        self._behind |= held
+        if behind:
+            missed = [f"node {node} missed {version - known} ({forms[node]})" for known, node in behind]
+            LOG.info("\t> changes of the model to catch up with: %s", listed(missed))
 
     # -- what a node says -------------------------------------------------------------------------------------------------
 
@@ -311,35 +246,22 @@ class Outgoing:
         """Return why a node could not read what it got, in words; None where it could. Take what it says out of the reply."""
         node, kind = sent.node, sent.kind
         try:
-            if reply.has_error():
-                return self._erred(sent, reply.error.code)
+            if reply.has_error():  # a node that is gone says nothing of its app
+                return _PERHAPS_BLIND if reply.error.code not in UNAVAILABLE and self._nodes.erred(sent) else None
             content = reply.content
             if self.negotiates and sent.packed:
                 self._nodes.built_on_replica(node, could=RESEND not in content)
-                if self._nodes.losses(node) == _REPORTED_LOSSES:
-                    LOG.warning(_LOSES_STATE, node)
             if RESEND in content:
                 asks = Resend.read(content[RESEND])
                 self._nodes.says(node, kind, self._known(asks))
                 return printable(asks.why, 200)
             if HELD in content:
                 said = Held.read(content.pop(HELD))
-                take_down = self._nodes.keeps if self.negotiates and not sent.packed else self._nodes.says
-                take_down(node, kind, self._known(said))
+                self._nodes.says(node, kind, self._known(said), dense=self.negotiates and not sent.packed)
                 if (ring := self.contents.ring) is not None and not ring.made(said):
                     LOG.warning("\t> node %d says that it holds %s, which was never sent: it gets the whole model", node, said)
         except Exception:  # noqa: BLE001 (as above)
             LOG.debug("a reply of node %d says nothing of the model that can be read", node)
-        return None
-
-    def _erred(self, sent: Sent, code: int) -> str | None:
-        if code in UNAVAILABLE:  # a node that is gone says nothing of its app
-            return None
-        if sent.packed and not self._nodes.reads(sent.node, sent.kind):
-            self._nodes.blind(sent.node, sent.kind)
-            return _PERHAPS_BLIND
-        if sent.again and self._nodes.is_blind(sent.node, sent.kind):
-            self._nodes.errs_anyway(sent.node, sent.kind)
         return None
 
     def _known(self, said: Held) -> int:
@@ -353,15 +275,17 @@ class Outgoing:
         most = self.downlink.resends if self.downlink is not None and in_time else 0
         now: list[Sent] = []
         for sent, why in asking:
-            at_once = sent.packed and sent.again < most
-            self.traffic.say_again(sent.node, sent.kind, why, at_once=at_once)
-            now += [sent] if at_once else []
+            if at_once := sent.packed and sent.again < most:
+                self.traffic.again[sent.node] = why
+                now.append(sent)
+            when = "" if at_once else "when it is next asked "
+            LOG.warning("\t> node %d gets the model again %s(%s): %s", sent.node, when, sent.kind, why)
         return now
 
     def _send_again(self, stream: Stream, again: Sequence[Sent]) -> dict[str, Metadata]:
         """Send to nodes what they can read; return the first message's metadata, to which a reply must be, by the new ids."""
         messages = [sent_again(sent.message, self._second(sent)) for sent in again]
-        self.traffic.count([message.content for message in messages], ())
+        self.traffic.count(messages, ())
         try:
             stream.push(messages)
         except Exception as error:  # noqa: BLE001 (a Grid's own: the nodes that answered the first time are not lost for it)
@@ -377,7 +301,7 @@ class Outgoing:
 
     def _second(self, sent: Sent) -> RecordDict:
         """Return the content that a node gets that could not read the first one."""
-        if self._nodes.is_blind(sent.node, sent.kind):
+        if self._nodes.is_blind(sent):
             return sent.plain
         base = self._held(sent.node)
         sizes = self.contents.sizes(base)
@@ -399,7 +323,7 @@ class Outgoing:
         """Go on from what `state` returned; `ConfigurationError` for what it cannot have left behind."""
         if self.downlink is None:
             return
-        nodes, debts = Nodes.restored(state), Debts.restored(state)
+        nodes, debts = Nodes(state), Debts(state)
         if self.contents.ring is not None:
             self.contents.ring.restore(state)
         self._nodes, self._debts, self._restored = nodes, debts, True

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Annotated, Self
 
 from flwr.app import ArrayRecord, RecordDict
@@ -37,22 +37,10 @@ _REPLICA, _CHANGES, _VERSION = "robustcomp.downlink.replica", "robustcomp.downli
 
 
 class Ring:
-    """The current version of the replica, and the K changes that led to it.
+    """The current version of the replica, which is 0 until the first `advance`, and the last changes that led to it.
 
-    Parameters
-    ----------
-    downlink : Downlink
-        One with a replica.
-
-    Attributes
-    ----------
-    replica : Replica
-        v; version 0 until the first `advance`.
-
-    Notes
-    -----
-    Memory: the replica, in working precision, and the packed changes, together no more than the cheapest other form of the
-    model, or ``downlink.keep`` of them.
+    It holds the replica in working precision, and the changes packed. These are together no larger than the cheapest other form
+    of the model, or ``downlink.keep`` in number.
     """
 
     def __init__(self, downlink: Downlink) -> None:
@@ -86,34 +74,23 @@ class Ring:
 
     def chain(self, base: Held) -> ArrayRecord | None:
         """Return the changes from a version to the current one; None where one is no longer kept, or there is none yet."""
-        chain = ArrayRecord()
-        if not self.replica.version:
+        versions = range(base.version + 1, self.replica.version + 1)
+        if not self.replica.version or any(version not in self._changes for version in versions):
             return None
-        for version in range(base.version + 1, self.replica.version + 1):
-            if version not in self._changes:
-                return None
-            chain.update(self._changes[version])
-        return chain
+        return _joined(self._changes[version] for version in versions)
 
     def advance(self, model: Mapping[str, Tensor], step: float | None, whole: int) -> None:
-        """Bring the replica towards the model by one change; by none where the two are equal.
+        """Bring the replica towards a model that `fits` by one change; by none where the two are equal.
 
-        Parameters
-        ----------
-        model : mapping of str to Tensor
-            w; one that `fits`.
-        step : float or None
-            The length of w's longest step of late, if it is known: what the lag is measured in.
-        whole : int
-            Bytes of the whole model in the cheapest form: of more changes than that no use is made.
+        The lag is measured in ``step``, the length of the model's longest recent step, if that is known. ``whole`` is the bytes
+        of the whole model in its cheapest form: a longer chain of changes is of no use.
         """
         change, replica = self._change(model, step)
         if not change:
             return
-        version = replica.version
         self.replica = replica
-        self._changes[version] = change_record(change, version)
-        self._digests[version] = replica.digest
+        self._changes[replica.version] = change_record(change, replica.version)
+        self._digests[replica.version] = replica.digest
         self._forget(whole)
 
     def fits(self, model: Mapping[str, Tensor]) -> bool:
@@ -138,37 +115,26 @@ class Ring:
         return change, replica
 
     def _forget(self, bound: int) -> None:
-        """Forget the oldest changes beyond K."""
-        total = sum(map(array_bytes, self._changes.values()))
-        for version in sorted(self._changes):
-            most = len(self._changes) if self.downlink.keep is None else self.downlink.keep
-            too_large = self.downlink.keep is None and total > bound and len(self._changes) > 1
-            if len(self._changes) <= most and not too_large:
-                break
-            total -= array_bytes(self._changes.pop(version))
-            del self._digests[version - 1]
-
-    # -- checkpoints ------------------------------------------------------------------------------------------------------
+        """Forget the oldest changes beyond ``downlink.keep``, or without that beyond so many bytes; the last one stays."""
+        keep, total = self.downlink.keep, sum(map(array_bytes, self._changes.values()))
+        while len(self._changes) > (1 if keep is None else keep) and (keep is not None or total > bound):
+            oldest = min(self._changes)
+            total -= array_bytes(self._changes.pop(oldest))
+            del self._digests[oldest - 1]
 
     def state(self) -> RecordDict:
         """Return what a checkpoint keeps."""
-        every = ArrayRecord()
-        for change in self._changes.values():
-            every.update(change)
+        every = _joined(self._changes.values())
         known, digests = tuple(self._digests), tuple(self._digests.values())
         kept = _Known(version=self.replica.version, dtypes=narrow_dtypes(self.replica), known=known, digests=digests)
         return RecordDict({_REPLICA: snapshot_record(self.replica), _CHANGES: every, _VERSION: kept.record()})
 
     def restore(self, state: RecordDict) -> None:
-        """Go on from what `state` returned; from nothing where a checkpoint has none of it: nodes then get the model anew.
+        """Go on from what `state` returned; `ConfigurationError` for records that no ring leaves behind.
 
-        Raises
-        ------
-        ConfigurationError
-            For records that no ring leaves behind.
+        Where a checkpoint has none of them, the ring begins empty and nodes get the model anew.
         """
-        names = (_REPLICA, _CHANGES, _VERSION)
-        if not any(name in state for name in names):
+        if not any(name in state for name in (_REPLICA, _CHANGES, _VERSION)):
             state = Ring(self.downlink).state()
         try:
             kept = _Known.read(state.get(_VERSION))
@@ -193,6 +159,10 @@ class _Known(TypedRecord):
         require(len(self.known) == len(self.digests), "digests", len(self.digests), f"{len(self.known)} of them")
         require(self.version in self.known, "version", self.version, "one with a digest")
         return self
+
+
+def _joined(changes: Iterable[ArrayRecord]) -> ArrayRecord:
+    return ArrayRecord({label: array for change in changes for label, array in change.items()})
 
 
 def _arrays(state: RecordDict, name: str) -> ArrayRecord:

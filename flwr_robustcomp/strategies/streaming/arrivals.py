@@ -7,56 +7,9 @@ from dataclasses import dataclass
 from typing import Literal, get_args
 
 from flwr_robustcomp.errors import require
+from flwr_robustcomp.strategies.policy import is_number
 
-__all__ = ["Arrivals", "LateReplies", "Patience"]
-
-_LEAST = 60.0
-"""Seconds that a round waits in any case: within them the SuperLink notices that a SuperNode is gone."""
-
-
-class Patience:
-    """Ends the wait for stragglers at a multiple of the time that most nodes took.
-
-    While fewer than half of the nodes lie, an honest node is among the first half. So Byzantine clients can neither hold up a
-    round for longer, nor end it before a node that takes less than ``factor`` times as long as the fastest honest one.
-
-    Parameters
-    ----------
-    factor : float or None
-        As `Arrivals.straggler_factor`.
-    begun : float
-        When the first message was sent, by `time.monotonic`.
-
-    Attributes
-    ----------
-    end : float
-        When the wait ends, by the same clock; infinite until most nodes have replied.
-    """
-
-    def __init__(self, factor: float | None, begun: float) -> None:
-        self._factor = factor
-        self._begun = begun
-        self._asked = self._replied = 0
-        self.end = math.inf
-
-    def ask(self, nodes: int) -> None:
-        """Count messages that were sent."""
-        self._asked += nodes
-
-    def hear(self, now: float) -> None:
-        """Count a reply that came now."""
-        self._replied += 1
-        if self._factor is not None and self.has_most and self.end == math.inf:
-            self.end = self._begun + max(_LEAST, self._factor * (now - self._begun))
-
-    @property
-    def has_most(self) -> bool:
-        """Whether more than half of the messages have a reply."""
-        return 2 * self._replied > self._asked
-
-    def __str__(self) -> str:
-        return f"{self.end - self._begun:.0f} s, {self._factor:g} times what most nodes took and {_LEAST:g} s at least"
-
+__all__ = ["Arrivals", "LateReplies"]
 
 LateReplies = Literal["drop", "next"]
 """What becomes of a reply whose round has gone on without it."""
@@ -111,19 +64,15 @@ class Arrivals:
     memory_limit: float | None = None
 
     def __post_init__(self) -> None:
-        factor = self.straggler_factor
-        slower = _is_number(factor) and 1 <= float(factor or 0) < math.inf
-        require(factor is None or slower, "arrivals.straggler_factor", factor, "a number from 1, or None")
-        number = _is_number(self.deadline) and 0 < float(self.deadline or 0) < math.inf
-        require(self.deadline is None or number, "arrivals.deadline", self.deadline, "seconds above 0, or None")
-        share = isinstance(self.surplus, float)
-        allowed = "a count from 0, or a share in [0, 0.5)"
-        require(_is_number(self.surplus), "arrivals.surplus", self.surplus, allowed)
-        require(0 <= self.surplus < (0.5 if share else math.inf), "arrivals.surplus", self.surplus, allowed)
+        factor, deadline, surplus, limit = self.straggler_factor, self.deadline, self.surplus, self.memory_limit
+        slower = factor is None or (is_number(factor) and factor >= 1)
+        require(slower, "arrivals.straggler_factor", factor, "a number from 1, or None")
+        later = deadline is None or (is_number(deadline) and deadline > 0)
+        require(later, "arrivals.deadline", deadline, "seconds above 0, or None")
+        spare = is_number(surplus) and 0 <= surplus < (0.5 if isinstance(surplus, float) else math.inf)
+        require(spare, "arrivals.surplus", surplus, "a count from 0, or a share in [0, 0.5)")
         require(self.late in get_args(LateReplies), "arrivals.late", self.late, f"one of {', '.join(get_args(LateReplies))}")
-        limit = self.memory_limit
-        limited = _is_number(limit) and 0 <= float(limit or 0) < math.inf
-        require(limit is None or limited, "arrivals.memory_limit", limit, "gigabytes from 0, or None")
+        require(limit is None or (is_number(limit) and limit >= 0), "arrivals.memory_limit", limit, "gigabytes from 0, or None")
 
     @property
     def cuts(self) -> bool:
@@ -147,7 +96,3 @@ class Arrivals:
     def limit(self, timeout: float | None) -> float | None:
         """Return after how many seconds a round goes on in any case; None for never."""
         return min((seconds for seconds in (timeout, self.deadline) if seconds is not None), default=None)
-
-
-def _is_number(value: object) -> bool:
-    return isinstance(value, int | float) and not isinstance(value, bool)

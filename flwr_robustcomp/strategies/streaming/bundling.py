@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Sequence
+from typing import Literal
 
 from flwr.app import Message, RecordDict
 
@@ -25,21 +26,13 @@ _FAILS = (
 
 
 class Bundling:
-    """Knows which nodes read bundles.
+    """Knows which nodes read bundles; ``largest`` returns how many bytes a reply may have now."""
 
-    Parameters
-    ----------
-    largest : callable
-        Returns how many bytes a reply may have now.
-    """
-
-    def __init__(self, largest: Callable[[], Most] = Most) -> None:
+    def __init__(self, largest: Callable[[], Most]) -> None:
         self._largest = largest
         self._readers: set[_Route] = set()
         self._offered: set[_Route] = set()
-        self._unproven: set[_Route] = set()  # their first bundle is under way
-        self._proven: set[_Route] = set()
-        self._failing: set[_Route] = set()
+        self._first: dict[_Route, Literal["sent", "read", "failed"]] = {}  # what became of the first bundle
 
     def outgoing(self, messages: Sequence[Message]) -> list[Message]:
         """Return messages with the offer, and bundled where the node reads that. They share their metadata with the given."""
@@ -52,9 +45,9 @@ class Bundling:
                 sent.append(message)
                 continue
             self._offered.add(route)
-            reads = route in self._readers and route not in self._failing and _has_many_arrays(content)
-            if reads and route not in self._proven:
-                self._unproven.add(route)
+            reads = route in self._readers and self._first.get(route) != "failed" and _has_many_arrays(content)
+            if reads:
+                self._first.setdefault(route, "sent")
             if (which := (id(content), reads)) not in contents:
                 contents[which] = offer.with_offer(bundles.bundled(content, made) if reads else content, {offer.BUNDLES: 1})
             sent.append(addressed(contents[which], message.metadata))
@@ -62,7 +55,7 @@ class Bundling:
 
     def _offers(self, route: _Route, content: RecordDict) -> bool:
         """Whether to make the offer. An app that does not know it would see the record, so it joins one that is there."""
-        if route in self._readers or route in self._proven:
+        if route in self._readers or self._first.get(route) == "read":
             return True
         if not _has_many_arrays(content):
             return False
@@ -81,18 +74,18 @@ class Bundling:
                 self._readers.discard(route)
             else:
                 self._readers.add(route)
-            if route in self._unproven:
-                self._unproven.remove(route)
-                self._proven.add(route)
+            if self._first.get(route) == "sent":
+                self._first[route] = "read"
             reply.content = bundles.unbundled(reply.content, self._largest().besides)
 
     def _erred(self, route: _Route, code: int) -> None:
         """Send the next message unbundled, since the node may have been downgraded; all of them, if it never read a bundle."""
         self._readers.discard(route)
-        if route in self._unproven and code not in UNAVAILABLE:
-            self._failing.add(route)
-            LOG.warning(_FAILS, *route)
-        self._unproven.discard(route)
+        if self._first.get(route) == "sent":
+            del self._first[route]
+            if code not in UNAVAILABLE:
+                self._first[route] = "failed"
+                LOG.warning(_FAILS, *route)
 
 
 def _has_many_arrays(content: RecordDict) -> bool:

@@ -15,8 +15,8 @@ from flwr.serverapp import Grid
 from flwr_robustcomp.flower import LOG, Metadata
 from flwr_robustcomp.flower.announced import Announced, Most, announced
 from flwr_robustcomp.flower.grids import PassingGrid, grids_in, is_simulated
-from flwr_robustcomp.strategies.report import UNAVAILABLE
-from flwr_robustcomp.strategies.streaming.arrivals import Arrivals, Patience
+from flwr_robustcomp.strategies.report import UNAVAILABLE, listed
+from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.strategies.streaming.bundling import Bundling
 from flwr_robustcomp.strategies.streaming.stream import Stream
 
@@ -28,21 +28,11 @@ _LOST = 3
 
 @dataclass(frozen=True, slots=True)
 class LateReply:
-    """A reply to a round that has gone on without it.
-
-    Attributes
-    ----------
-    node_id : int
-        The node that was asked.
-    seconds : float
-        How long after the end of its round the reply was there, at most.
-    message : Message or None
-        The reply; None where late replies are dropped.
-    """
+    """A reply to a round that has gone on without it."""
 
     node_id: int
-    seconds: float
-    message: Message | None
+    seconds: float  # how long after the end of its round it was there, at most
+    message: Message | None  # None where late replies are dropped
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,12 +48,8 @@ class _Request:
 class Overdue:
     """Tracks unanswered requests: which nodes are busy, and which are too slow to wait for.
 
-    Late replies are fetched in any case: the SuperLink would keep them for hours.
-
-    Parameters
-    ----------
-    keeps : bool
-        Whether the replies are kept, or only who sent them and when.
+    Late replies are fetched in any case, because the SuperLink would keep them for hours. Unless it ``keeps`` them, only their
+    sender and delay are remembered.
     """
 
     def __init__(self, *, keeps: bool) -> None:
@@ -170,19 +156,10 @@ _LONG = 10.0
 
 
 class Downloads:
-    """Brings replies one after the other, and goes on with the next where an upload is not complete.
+    """Brings a Grid's replies one after the other, and goes on with the next where an upload is not complete.
 
-    Parameters
-    ----------
-    grid : Grid
-        Where replies come from.
-    largest : callable
-        Returns how many bytes a reply may have now.
-
-    Attributes
-    ----------
-    requests : int
-        How many the last `pull` took: a SuperLink is asked about each node by itself, any other Grid about hundreds at once.
+    ``largest`` returns how many bytes a reply may have now. ``requests`` is how many requests the last `pull` took: a SuperLink
+    is asked about each node by itself, any other Grid about hundreds at once.
     """
 
     def __init__(self, grid: Grid, largest: Callable[[], Most] = Most) -> None:
@@ -245,6 +222,9 @@ _IDLE = 0.5
 _REST = 0.005
 """Seconds between two looks for each request that one takes, so that the SuperLink has time for its nodes."""
 
+_LEAST = 60.0
+"""Seconds that a round waits for stragglers in any case: within them the SuperLink notices that a SuperNode is gone."""
+
 _RETRY = 3600.0
 """Seconds for which a silent node counts as busy, unless the run's timeout is longer."""
 
@@ -252,26 +232,8 @@ _RETRY = 3600.0
 class StreamingGrid(PassingGrid):
     """Any Grid; `send_and_receive` returns as soon as the messages are sent, and its replies come as they are iterated over.
 
-    Parameters
-    ----------
-    grid : Grid
-        The Grid.
-    arrivals : Arrivals
-        How long a round waits.
-    whole : bool
-        Whether to return a list all the same, for loops that look at the replies more than once.
-    largest : callable
-        As in `Downloads`.
-    deliver : callable, optional
-        Turns the stream of replies into what `send_and_receive` returns.
+    ``deliver`` turns the stream of replies into what `send_and_receive` returns, and ``largest`` is as in `Downloads`.
 
-    Attributes
-    ----------
-    overdue : Overdue
-        What was not waited for.
-
-    Notes
-    -----
     A Grid is asked by its own `send_and_receive`, with the deadline for a timeout, where that does more than push and pull: a
     class that overrides it alone, or one that says so by an attribute ``whole_rounds``.
     """
@@ -281,7 +243,6 @@ class StreamingGrid(PassingGrid):
         grid: Grid,
         arrivals: Arrivals,
         *,
-        whole: bool = False,
         largest: Callable[[], Most] = Most,
         deliver: Callable[[GridStream], Iterable[Message]] = lambda stream: stream,
     ) -> None:
@@ -290,7 +251,7 @@ class StreamingGrid(PassingGrid):
         self._downloads = Downloads(grid, largest)
         self._bundling = Bundling(largest)
         self._arrivals = arrivals
-        self._deliver = list if whole else deliver
+        self._deliver = deliver
         self._first = True
         if _has_its_own_way(grid) and (arrivals.surplus or not any(map(is_simulated, grids_in(grid)))):
             LOG.warning(
@@ -301,99 +262,57 @@ class StreamingGrid(PassingGrid):
 
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> Iterable[Message]:
         """Send messages; return their replies."""
-        arrivals, limit = self._arrivals, self._arrivals.limit(timeout)
         if _has_its_own_way(self._grid):
-            return self._grid.send_and_receive(messages, timeout=limit)
-        simulated = is_simulated(self._grid)  # there a node is slow because the machine is busy
-        stream = GridStream(
-            self._grid,
-            self._downloads,
-            limit,
-            self.overdue,
-            first=timeout if self._first else limit,  # nodes that have to start may all be late in the first round
-            factor=None if simulated else arrivals.straggler_factor,
-            retry_after=0.0 if simulated else max(timeout or 0.0, _RETRY),
-            wait_for_busy=arrivals.cuts or arrivals.late == "next",
-            bundling=self._bundling,
-        )
+            return self._grid.send_and_receive(messages, timeout=self._arrivals.limit(timeout))
+        stream = GridStream(self, timeout)
         self._first = False
         stream.push(list(messages))
         return self._deliver(stream)
 
 
 class GridStream(Stream):
-    """The replies to pushed messages, pulled as they come.
+    """The replies to pushed messages, pulled as they come, until the deadline or ``timeout``; None waits for ever.
 
-    Parameters
-    ----------
-    grid : Grid
-        Where the messages go. One that has a method ``wait_for_any``, as ours have, is not polled.
-    downloads : Downloads
-        Where the replies come from.
-    timeout : float or None
-        Seconds until the stream ends without the replies that are missing; None for never.
-    overdue : Overdue
-        Gets the requests without a reply, and the replies to earlier ones.
-    first : float or None
-        Seconds to wait for the first reply, ``timeout`` or more. If it comes after the timeout, that begins anew with it.
-    factor : float or None
-        As `Arrivals.straggler_factor`.
-    retry_after : float
-        As in `Overdue.busy`.
-    wait_for_busy : bool
-        Whether to wait for busy nodes, too: a deadline or a surplus leaves nodes behind that are about to finish.
-    bundling : Bundling, optional
-        Knows from earlier rounds which nodes read bundles.
+    Nodes that have to start may all be late in a run's first round. So that round waits ``timeout`` for its first reply, and
+    the deadline begins anew with a reply that comes after it. A Grid that has a method ``wait_for_any``, as ours have, is not
+    polled.
 
-    Attributes
-    ----------
-    asked : int
-        How many messages were pushed, the held ones included.
-    kinds : set of str
-        Of the messages, such as ``"train"``.
-    held : list of Message
-        Messages to busy nodes. Each is sent when its node becomes free, or never.
-    arrived : dict of int to float
-        When each node replied, by `time.monotonic`.
+    The wait for stragglers ends at `Arrivals.straggler_factor` times the time that most nodes took. While fewer than half of
+    the nodes lie, an honest node is among the first half. So Byzantine clients can neither hold up a round for longer, nor end
+    it before a node that takes less than that factor times as long as the fastest honest one.
     """
 
-    def __init__(
-        self,
-        grid: Grid,
-        downloads: Downloads,
-        timeout: float | None,
-        overdue: Overdue,
-        *,
-        first: float | None,
-        factor: float | None = None,
-        retry_after: float = 0.0,
-        wait_for_busy: bool = False,
-        bundling: Bundling | None = None,
-    ) -> None:
-        self._grid = grid
-        self._downloads = downloads
-        self._overdue = overdue
-        self._bundling = bundling or Bundling()
+    def __init__(self, grid: StreamingGrid, timeout: float | None) -> None:
+        self._grid, self._downloads, self._bundling, self._overdue = grid._grid, grid._downloads, grid._bundling, grid.overdue
+        arrivals, simulated = grid._arrivals, is_simulated(self._grid)  # there a node is slow because the machine is busy
+        self._factor = None if simulated else arrivals.straggler_factor
+        self._retry_after = 0.0 if simulated else max(timeout or 0.0, _RETRY)
+        # A deadline or a surplus leaves nodes behind that are about to finish.
+        self._wait_for_busy = arrivals.cuts or arrivals.late == "next"
+        limit = arrivals.limit(timeout)
+        first = timeout if grid._first else limit
         self._begun = time.monotonic()
-        self._timeout = math.inf if timeout is None else timeout
+        self._timeout = math.inf if limit is None else limit
         self._end = self._begun + (math.inf if first is None else first)
+        self._patience_ends = math.inf  # until most nodes have replied
         self._waiting: dict[str, Metadata] = {}
-        self._patience = Patience(factor, self._begun)
-        self._gives_up = factor is not None
-        self._retry_after = retry_after
-        self._wait_for_busy = wait_for_busy
         self._sent_at: dict[str, float] = {}
-        self.asked = 0
-        self.kinds: set[str] = set()
-        self.held: list[Message] = []
-        self.arrived: dict[int, float] = {}
+        self._replied = 0
+        self.asked = 0  # how many messages were pushed, the held ones included
+        self.kinds: set[str] = set()  # of the messages, such as "train"
+        self.held: list[Message] = []  # messages to busy nodes; each is sent when its node becomes free, or never
+        self.arrived: dict[int, float] = {}  # when each node replied, by `time.monotonic`
+
+    @property
+    def _has_most(self) -> bool:
+        """Whether more than half of the messages have a reply; those that the Grid could not send do not count."""
+        return self._replied > len(self._waiting) + len(self.held)
 
     def push(self, messages: Sequence[Message]) -> None:
         """Send messages and wait for their replies; those that the Grid could not send are not waited for."""
         self.kinds.update(kind_of(message.metadata) for message in messages)
         self.asked += len(messages)
         self.held += messages
-        self._patience.ask(len(messages))
         self._send_to_free_nodes()
 
     def _send_to_free_nodes(self) -> None:
@@ -401,15 +320,13 @@ class GridStream(Stream):
         pending, self.held = self.held, []
         for message in pending:
             (self.held if self._overdue.busy(message.metadata.dst_node_id, self._retry_after) else messages).append(message)
-        count = len(messages)
         ids = list(self._grid.push_messages(self._bundling.outgoing(messages))) if messages else []
-        if len(ids) != count:  # some were left out, and the others have their ids
+        if len(ids) != len(messages):  # some were left out, and the others have their ids
             by_id = {message.metadata.message_id: message for message in messages}
             messages = [by_id[key] for key in ids]
         sent = {key: message.metadata for key, message in zip(ids, messages, strict=True) if key}
         self._waiting.update(sent)
         self._sent_at.update(dict.fromkeys(sent, time.monotonic()))
-        self._patience.ask(len(sent) - count)
 
     def stop(self) -> None:
         """End with this look at what has come."""
@@ -433,8 +350,9 @@ class GridStream(Stream):
 
     def _leave_behind(self) -> None:
         """Log why the round goes on without some nodes, and hand their requests to `Overdue`."""
-        if self._awaits_replies() and self._patience.end == self._end < math.inf:
-            LOG.warning("\t> the round went on after %s (arrivals.straggler_factor)", self._patience)
+        if self._awaits_replies() and self._patience_ends == self._end < math.inf:
+            waited = f"{self._end - self._begun:.0f} s, {self._factor:g} times what most nodes took and {_LEAST:g} s at least"
+            LOG.warning("\t> the round went on after %s (arrivals.straggler_factor)", waited)
         if self.held:
             LOG.info(
                 "\t> sent nothing, still busy with an earlier round: %s", _nodes(message.metadata for message in self.held)
@@ -443,12 +361,8 @@ class GridStream(Stream):
             LOG.info("\t> not waited for, late three times in a row: %s", _nodes(slow))
         for message in self.held if self._wait_for_busy else ():
             self._overdue.missed(message.metadata)
-        self._overdue.add(self._waiting, self._sent_at, min(self._timeout, self._patience.end - self._begun))
+        self._overdue.add(self._waiting, self._sent_at, min(self._timeout, self._patience_ends - self._begun))
         self._waiting = {}
-
-    def _after(self, reply: float) -> float:
-        """Return when the stream ends, given when a reply came."""
-        return (self._begun if reply <= self._begun + self._timeout else reply) + self._timeout
 
     def _look(self) -> Iterator[list[Message]]:
         requests = {**self._waiting, **self._overdue.requests()}
@@ -462,20 +376,23 @@ class GridStream(Stream):
                 for reply in came:
                     if (request := self._waiting.pop(reply.metadata.reply_to_message_id, None)) is not None:
                         self._overdue.answered(request, reply)
-                        self._patience.hear(now)
+                        self._replied += 1
                         self.arrived[request.dst_node_id] = now
-                self._end = min(self._end, self._after(now), self._patience.end)
+                if self._factor is not None and self._has_most and self._patience_ends == math.inf:
+                    self._patience_ends = self._begun + max(_LEAST, self._factor * (now - self._begun))
+                begun = self._begun if now <= self._begun + self._timeout else now
+                self._end = min(self._end, begun + self._timeout, self._patience_ends)
                 yield came
 
     def _awaits_replies(self) -> bool:
         """Whether a reply is worth waiting for; any is, until most nodes have replied."""
-        if not self._patience.has_most:
+        if not self._has_most:
             return bool(self._waiting or self.held)
         busy = [message.metadata for message in self.held] if self._wait_for_busy else []
         return not all(map(self._is_lost, [*self._waiting.values(), *busy]))
 
     def _is_lost(self, request: Metadata) -> bool:
-        return self._gives_up and self._overdue.lost(request.dst_node_id, kind_of(request))
+        return self._factor is not None and self._overdue.lost(request.dst_node_id, kind_of(request))
 
     def _more_may_come(self, in_vain: float) -> bool:
         """Wait a while after a look that took so many seconds and found nothing; return whether to look again."""
@@ -488,17 +405,16 @@ class GridStream(Stream):
         return True
 
 
-def _nodes(requests: Iterable[Metadata], most: int = 8) -> str:
-    nodes = sorted({request.dst_node_id for request in requests})
-    return ", ".join(map(str, nodes[:most])) + (f" and {len(nodes) - most} more" if len(nodes) > most else "")
+def _nodes(requests: Iterable[Metadata]) -> str:
+    return listed([str(node) for node in sorted({request.dst_node_id for request in requests})])
 
 
 def _has_its_own_way(grid: Grid) -> bool:
     """Whether a Grid's `send_and_receive` does more than push, and pull until all have replied."""
     if getattr(grid, "whole_rounds", False) or not isinstance(grid, Grid):  # what only looks like one has what Flower calls
         return True
-    definers = [[i for i, cls in enumerate(type(grid).__mro__) if name in vars(cls)] for name in _PAIR]
-    return min(definers[0]) < min(definers[1])
-
-
-_PAIR = ("send_and_receive", "push_messages")
+    sends, pushes = (
+        next(i for i, cls in enumerate(type(grid).__mro__) if name in vars(cls))
+        for name in ("send_and_receive", "push_messages")
+    )
+    return sends < pushes

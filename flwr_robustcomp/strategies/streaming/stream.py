@@ -21,9 +21,8 @@ class Stream(ABC, Iterable[Message]):
     def push(self, messages: Sequence[Message]) -> None:
         """Send further messages, and yield their replies too."""
 
-    @abstractmethod
     def stop(self) -> None:
-        """Wait no longer: what has come already is still yielded."""
+        """Wait no longer, if anybody waits: what has come already is still yielded."""
 
     def __iter__(self) -> Iterator[Message]:
         """Yield one reply after the other."""
@@ -32,51 +31,36 @@ class Stream(ABC, Iterable[Message]):
 
 
 class Given(Stream):
-    """Replies that somebody else has waited for: one burst, and one for each time that messages are pushed.
+    """Replies that somebody else has waited for; ``send`` sends further messages and returns their replies.
 
-    Parameters
-    ----------
-    replies : iterable of Message
-        Where it raises, the replies that came are yielded, and the exception comes last.
-    send : callable
-        Sends messages and returns their replies.
+    Where ``replies`` raises, the replies that came are yielded, and the exception comes last.
     """
 
     def __init__(self, replies: Iterable[Message], send: Callable[[Sequence[Message]], Iterable[Message]]) -> None:
         self._replies = replies
         self._send = send
-        self._more: list[list[Message]] = []
+        self._came: list[Message] = []
 
     def bursts(self) -> Iterator[list[Message]]:
         """Yield all replies, then those to what was pushed."""
-        came, broken = _as_far_as_they_come(lambda: self._replies)
-        yield came
-        while self._more:
-            yield self._more.pop(0)
+        broken = None
+        try:
+            self._came.extend(self._replies)
+        except Exception as error:  # noqa: BLE001 (a Grid's own: screening counts it, after the replies that came)
+            broken = error
+        while self._came:
+            burst, self._came = self._came, []
+            yield burst
         if broken is not None:
             raise broken
 
     def push(self, messages: Sequence[Message]) -> None:
         """Send messages and wait for their replies, which are the next burst."""
-        came, broken = _as_far_as_they_come(lambda: self._send(messages))
-        self._more.append(came)
-        if broken is not None:
-            raise broken
-
-    def stop(self) -> None:
-        """Do nothing: nobody waits."""
+        self._came.extend(self._send(messages))
 
 
 class Through(Stream):
-    """A stream whose bursts somebody changes on their way.
-
-    Parameters
-    ----------
-    stream : Stream
-        Where they come from.
-    bursts : iterator of list of Message
-        What becomes of them.
-    """
+    """A stream whose bursts somebody changes on their way."""
 
     def __init__(self, stream: Stream, bursts: Iterator[list[Message]]) -> None:
         self._stream = stream
@@ -98,13 +82,3 @@ class Through(Stream):
 def bursts_of(replies: Iterable[Message]) -> Iterator[list[Message]]:
     """Return the bursts of a stream; of any other iterable, each reply is one."""
     return replies.bursts() if isinstance(replies, Stream) else ([reply] for reply in replies)
-
-
-def _as_far_as_they_come(ask: Callable[[], Iterable[Message]]) -> tuple[list[Message], Exception | None]:
-    """Return the replies that came, and what a Grid raised in the middle of them."""
-    came: list[Message] = []
-    try:
-        came.extend(ask())
-    except Exception as error:  # noqa: BLE001 (screening counts it, after the replies that came)
-        return came, error
-    return came, None

@@ -64,28 +64,34 @@ def test_where_the_replica_costs_no_more_than_the_model_it_is_what_is_sent() -> 
 
 
 def test_debts_are_in_checkpoints() -> None:
-    debts = Debts()
-    assert debts.asked(7, 3) == 0
+    kept = {"robustcomp.downlink.debts": ConfigRecord({"nodes": [7], "versions": [3], "owed": [0]})}
+    debts = Debts(RecordDict(dict(kept)))
+    assert debts.state() == kept
     assert not debts.owe(7, 10, 25)
-    again = Debts.restored(RecordDict(dict(debts.state())))
-    assert again.asked(7, 5) == 3
-    assert again.owe(7, 15, 25)
+    assert Debts(RecordDict(dict(debts.state()))).owe(7, 15, 25)
     with pytest.raises(ConfigurationError, match="debts"):
-        Debts.restored(RecordDict({"robustcomp.downlink.debts": ConfigRecord({"nodes": [1], "versions": [], "owed": [0]})}))
-    assert Debts.restored(RecordDict()).asked(7, 1) == 0
+        Debts(RecordDict({"robustcomp.downlink.debts": ConfigRecord({"nodes": [1], "versions": [], "owed": [0]})}))
 
 
 def test_a_liar_waits_longer_for_the_next() -> None:
-    debts = Debts()
+    debts = Debts(RecordDict())
     bought = [debts.owe(7, 10, 30) for _ in range(40)]
     assert [i for i, buys in enumerate(bought) if buys] == [2, 14, 26, 38]
-    debts.holds(7)
-    assert [debts.owe(7, 10, 30) for _ in range(3)] == [False, False, True], "who holds it owes nothing, and is owed nothing"
+
+
+def test_a_node_that_holds_the_replica_owes_nothing_and_is_owed_nothing() -> None:
+    outgoing, party = _outgoing(), Party(2)
+    _forms(outgoing, party, range(1, 12), [1])
+    owed = []
+    for round_ in range(12, 24):
+        _forms(outgoing, party, range(round_, round_ + 1), [1, 2])
+        owed.append(outgoing.state()["robustcomp.downlink.debts"]["owed"][1])
+    assert min(owed) < 0 < max(owed) and owed[-1] == 0
 
 
 @given(st.integers(1, 1000), st.lists(st.integers(0, 400), min_size=1, max_size=40))
 def test_it_costs_at_most_twice_the_best_in_hindsight_and_one_model(price: int, extras: list[int]) -> None:
-    debts, cost = Debts(), 0
+    debts, cost = Debts(RecordDict()), 0
     for extra in extras:
         cost += extra
         if debts.owe(7, extra, price):

@@ -11,7 +11,7 @@ from flwr_robustcomp import to_arrays
 from flwr_robustcomp.compressors import Drive, Eden
 from flwr_robustcomp.downlink import Downlink, Form
 from flwr_robustcomp.downlink.records import HELD, Held
-from flwr_robustcomp.strategies.downlink.outgoing import Outgoing, Traffic
+from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
 from flwr_robustcomp.strategies.nodes.history import RunHistory
 from tests.strategies.downlink.party import Party, random_model
 
@@ -53,10 +53,12 @@ def test_who_missed_changes_is_said_in_one_line(caplog: pytest.LogCaptureFixture
 
 def test_a_line_names_a_few_nodes(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO", logger="flwr")
-    Traffic(missed={node: (2 + node, Form.QUANTISED) for node in range(20)}).say_missed()
-    assert caplog.text.count("(quantised)") == 8
-    assert "node 19 missed 21" in caplog.text
-    assert "and 12 more nodes" in caplog.text
+    outgoing, party = _outgoing(), Party(21)
+    for seed, nodes in enumerate([range(1, 22), [19, 21], [21], range(1, 22)]):
+        _round(outgoing, party, seed, nodes)
+    assert caplog.text.count("missed 3 (replica)") == 8
+    assert "node 19" not in caplog.text, "it missed the fewest"
+    assert "and 12 more" in caplog.text
 
 
 @pytest.mark.parametrize("said", [Held(version=9, digest="f" * 16), Held(version=1, digest="0" * 16)])
