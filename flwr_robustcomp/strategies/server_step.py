@@ -30,24 +30,10 @@ __all__ = [
 
 
 def check_vectors(what: str, vectors: Mapping[str, Tensor], d: int | None = None, dtype: torch.dtype | None = None) -> None:
-    """Refuse anything but finite vectors of one length.
+    """Raise `ConfigurationError` unless a checkpoint's vectors are finite, and have one length and a floating dtype.
 
-    Parameters
-    ----------
-    what : str
-        What they belong to, for the message.
-    vectors : mapping of str to Tensor
-        From a checkpoint.
-    d : int, optional
-        Their length, where the model is known.
-    dtype : torch.dtype, optional
-        Their dtype, where the model is known; else any that is floating.
-
-    Raises
-    ------
-    ConfigurationError
-        If one has another shape or dtype, NaN or infinity: a sum with it would fail in the middle of a round, be broadcast
-        to other lengths, or leave all later rounds without a step.
+    ``d`` and ``dtype`` are given where the model is known. A sum with another vector would fail in the middle of a round, be
+    broadcast to other lengths, or leave all later rounds without a step.
     """
     for name, vector in vectors.items():
         length = next(iter(vectors.values())).numel() if d is None else d

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Literal, get_args
+from typing import Any, Literal
 
 import numpy as np
 import torch
@@ -19,6 +19,7 @@ from flwr_robustcomp.filters import FILTERS, Beside, Filter, Matrix, Root
 from flwr_robustcomp.packing.buffers import statistics_of
 from flwr_robustcomp.strategies.core.next_model import is_finite_model
 from flwr_robustcomp.strategies.core.round import Round
+from flwr_robustcomp.strategies.policy import is_number
 
 __all__ = ["AskedRoot", "RootFunction", "TrustedRoot", "checked_root"]
 
@@ -88,10 +89,8 @@ class TrustedRoot:
         require(
             self.loss is None or callable(self.loss), "loss of the root", self.loss, "callable, as loss(server_round, arrays)"
         )
-        replies = get_args(Literal["weights", "update"])
-        require(self.reply in replies, "reply of the root", self.reply, f"one of {', '.join(replies)}")
-        number = isinstance(self.share, int | float) and not isinstance(self.share, bool)
-        require(number and 0 <= self.share < 1, "share of the root", self.share, "in [0, 1)")
+        require(self.reply in ("weights", "update"), "reply of the root", self.reply, "one of weights, update")
+        require(is_number(self.share) and 0 <= self.share < 1, "share of the root", self.share, "in [0, 1)")
 
     @classmethod
     def of(cls, root: RootFunction | TrustedRoot | None) -> TrustedRoot | None:
@@ -152,14 +151,9 @@ class TrustedRoot:
         if theirs.keys() != layout.names:
             raise ConfigurationError(f"the root must return the model's arrays {sorted(layout.order)}, got {sorted(theirs)}")
         for slot in (*layout.compressed, *layout.uncompressed):
-            root_array = theirs[slot.name]
-            require(
-                root_array.shape == slot.shape,
-                f"shape of the root's {slot.name!r}",
-                tuple(root_array.shape),
-                f"{tuple(slot.shape)}",
-            )
-            require(not root_array.is_complex(), f"dtype of the root's {slot.name!r}", root_array.dtype, f"{slot.dtype}")
+            shape, dtype = theirs[slot.name].shape, theirs[slot.name].dtype
+            require(shape == slot.shape, f"shape of the root's {slot.name!r}", tuple(shape), f"{tuple(slot.shape)}")
+            require(not dtype.is_complex, f"dtype of the root's {slot.name!r}", dtype, f"{slot.dtype}")
         require(is_finite_model(theirs, round_.model), "arrays of the root", "NaN or inf", "finite")
         buffers = self._statistics(round_).union(slot.name for slot in layout.uncompressed)
         x = layout.flatten(theirs | {name: round_.model[name] for name in buffers})
@@ -177,13 +171,7 @@ class TrustedRoot:
 
 
 def checked_root(root: RootFunction | TrustedRoot | None, filters: Sequence[Filter]) -> TrustedRoot | None:
-    """Return the root of a strategy; None for none.
-
-    Raises
-    ------
-    ConfigurationError
-        For what cannot be called, or where no filter would look at it.
-    """
+    """Return the root of a strategy, if it has one; `ConfigurationError` if it cannot be called or no filter looks at it."""
     trusted = TrustedRoot.of(root)
     looked = any(what in ("root", "losses") for stage in filters for what in stage.looks_at)
     looking = [name for name, stage in FILTERS.items() if stage.trusts_root]
@@ -193,24 +181,12 @@ def checked_root(root: RootFunction | TrustedRoot | None, filters: Sequence[Filt
 
 @dataclass(frozen=True)
 class AskedRoot:
-    """What a root said in one round.
-
-    Attributes
-    ----------
-    root : TrustedRoot
-        Who.
-    round_ : Round
-        With the updates that filters see.
-    x : Tensor, shape (d,), or None
-        The root's update, where a filter asks for it.
-    aside : mapping of str to Tensor, or None
-        Its values of the arrays that travel uncompressed, where a filter trusts it.
-    """
+    """What a root said in one round."""
 
     root: TrustedRoot
-    round_: Round
-    x: Tensor | None
-    aside: Mapping[str, Tensor] | None
+    round_: Round  # with the updates that filters see
+    x: Tensor | None  # the root's update, shape (d,), where a filter asks for it
+    aside: Mapping[str, Tensor] | None  # its values of the uncompressed buffers, where a filter trusts it
 
     def beside(self, other: Beside) -> Beside:
         """Return what filters may ask for, with the root in it."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from types import MappingProxyType
 from typing import Self
 
 import numpy as np
@@ -18,6 +17,7 @@ from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.filters import FILTERS, Filter, Matrix
 from flwr_robustcomp.packing.spans import decompress_spans
 from flwr_robustcomp.strategies.core.round import Round
+from flwr_robustcomp.strategies.policy import is_number
 
 __all__ = ["MOST_NODES", "Memory", "checked_memory", "memory_in"]
 
@@ -30,19 +30,8 @@ _NEGLIGIBLE = 0.01
 
 @dataclass(frozen=True)
 class Memory:
-    """A sum s_i and a weight c_i for each node that is remembered; immutable.
+    """A sum s_i, shape (k,), and a weight c_i for each node that is remembered; who took part last stands last.
 
-    Parameters
-    ----------
-    keep : float
-        In (0, 1): what a round leaves of the rounds before.
-    sums : mapping of int to numpy.ndarray, shape (k,), float64
-        s_i by node id. Who took part last stands last.
-    weights : mapping of int to float
-        c_i by node id, in the same order.
-
-    Notes
-    -----
     A round sets s_i <- keep s_i + x_i and c_i <- keep c_i + 1 for the nodes that took part, x_i being the sketch of the update;
     s_i <- keep s_i and c_i <- keep c_i for all others. The history of a node is s_i / c_i, the mean of its updates, recent ones
     counting more: a mean, so that nodes which are sampled more often do not stand out by their lengths. For independent noise
@@ -57,21 +46,11 @@ class Memory:
 
     ``"over-time:directions"`` applies a filter to the histories, and can expose a slow drift. ``"fools-gold"`` downweights
     Sybils with similar histories, and therefore also honest IID nodes. Neither bounds the current update.
-
-    Examples
-    --------
-    >>> import numpy as np
-    >>> from flwr_robustcomp.strategies.core.memory import Memory
-    >>> first = Memory(0.5).after({7: np.array([1.0, 0.0]), 8: np.array([0.0, 2.0])})
-    >>> second = first.after({7: np.array([4.0, 0.0])})
-    >>> second.gram([7, 8])
-    array([[9., 0.],
-           [0., 4.]])
     """
 
-    keep: float
-    sums: Mapping[int, Matrix] = field(default_factory=lambda: MappingProxyType({}))
-    weights: Mapping[int, float] = field(default_factory=lambda: MappingProxyType({}))
+    keep: float  # in (0, 1): what a round leaves of the rounds before
+    sums: Mapping[int, Matrix] = field(default_factory=dict)
+    weights: Mapping[int, float] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         require(0 < self.keep < 1, "memory", self.keep, "in (0, 1)")
@@ -80,13 +59,7 @@ class Memory:
         return len(self.sums)
 
     def after(self, sketches: Mapping[int, Matrix]) -> Self:
-        """Return the memory after a round.
-
-        Parameters
-        ----------
-        sketches : mapping of int to numpy.ndarray, shape (k,), float64
-            Of the updates of the nodes that took part. Sums of another length are of another model, and are forgotten.
-        """
+        """Return a new memory with the sketches of a round; sums of another length are of another model, and are forgotten."""
         size = next(iter(sketches.values())).size if sketches else None
         sums, weights = {}, {}
         for node, weight in self.weights.items():
@@ -98,7 +71,7 @@ class Memory:
             sums[node], weights[node] = sums.pop(node, 0.0) + sketch, weights.pop(node, 0.0) + 1.0
         for node in [node for node in sums if node not in sketches][: max(0, len(sums) - MOST_NODES)]:
             del sums[node], weights[node]
-        return replace(self, sums=MappingProxyType(sums), weights=MappingProxyType(weights))
+        return replace(self, sums=sums, weights=weights)
 
     def after_round(self, round_: Round, seed: int) -> Self:
         """Return the memory with a round's updates in it.
@@ -121,20 +94,7 @@ class Memory:
         return {str(node): torch.from_numpy(np.append(weight, self.sums[node])) for node, weight in self.weights.items()}
 
     def restored(self, state: Mapping[str, Tensor], size: int | None = None) -> Self:
-        """Return the memory of which `state` returned this.
-
-        Parameters
-        ----------
-        state : mapping of str to Tensor
-            From a checkpoint.
-        size : int, optional
-            k, where the model is known.
-
-        Raises
-        ------
-        ConfigurationError
-            For what no memory with this ``keep`` has.
-        """
+        """Return the memory of which `state` returned this, or raise `ConfigurationError`; ``size`` is k, if known."""
         nodes = [_node(name) for name in state]
         length = next((row.numel() for row in state.values()), 1) - 1 if size is None else size
         most = 1 / (1 - self.keep) * (1 + 1e-9)  # the sum of a geometric series, with room for its rounding
@@ -144,12 +104,9 @@ class Memory:
             require(fits, what, f"{row.dtype} {tuple(row.shape)}", f"torch.float64 {(length + 1,)}")
             require(bool(torch.isfinite(row).all()), what, "NaN or inf", "finite")
             require(0 < float(row[0]) <= most, f"the weight of node {name}", float(row[0]), f"in (0, {most:.3g}]")
-        rows = [row.numpy() for row in state.values()]
-        return replace(
-            self,
-            sums=MappingProxyType({node: row[1:].copy() for node, row in zip(nodes, rows, strict=True)}),
-            weights=MappingProxyType({node: float(row[0]) for node, row in zip(nodes, rows, strict=True)}),
-        )
+        rows = dict(zip(nodes, state.values(), strict=True))
+        sums = {node: row[1:].numpy().copy() for node, row in rows.items()}
+        return replace(self, sums=sums, weights={node: float(row[0]) for node, row in rows.items()})
 
 
 def _node(name: str) -> int:
@@ -164,15 +121,8 @@ _SIZE = 4096
 
 
 def checked_memory(memory: float | None, filters: Sequence[Filter]) -> Memory | None:
-    """Return the memory to begin with; None for none.
-
-    Raises
-    ------
-    ConfigurationError
-        For a share outside (0, 1), or where no filter would look at it.
-    """
-    number = isinstance(memory, int | float) and not isinstance(memory, bool)
-    require(memory is None or (number and 0 <= memory < 1), "memory", memory, "in (0, 1), or None or 0 for none")
+    """Return the memory to begin with, if any; `ConfigurationError` for a bad share, or if no filter looks at it."""
+    require(memory is None or (is_number(memory) and 0 <= memory < 1), "memory", memory, "in (0, 1), or None or 0 for none")
     if not memory:
         return None
     looking = [name for name, stage in FILTERS.items() if "history" in stage.looks_at]

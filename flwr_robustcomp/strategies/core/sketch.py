@@ -29,34 +29,14 @@ _TYPICAL = 2.0
 
 @dataclass(frozen=True)
 class Shown:
-    """What a sketch shows of m vectors.
-
-    Attributes
-    ----------
-    squares : numpy.ndarray, shape (m,), float64
-        Estimated squared lengths, without bias.
-    errors : numpy.ndarray, shape (m,), float64
-        Their standard errors, estimated from the same coordinates.
-    """
+    """Unbiased estimates of m squared lengths, and their standard errors from the same coordinates; shape (m,) each."""
 
     squares: Matrix
     errors: Matrix
 
 
 def choose_runs(sizes: Sequence[int], size: int | None, seed: int, server_round: int) -> list[Runs] | None:
-    """Return the runs that a round's sketch takes from each span; None for all of them.
-
-    Parameters
-    ----------
-    sizes : sequence of int
-        Coordinates of each span.
-    size : int or None
-        About how many coordinates to take in all.
-    seed : int
-        The strategy's.
-    server_round : int
-        t.
-    """
+    """Return the runs that a round's sketch of about ``size`` coordinates takes from spans of ``sizes``; None for all."""
     share = 1.0 if size is None else size / sum(sizes)
     if share >= 1:
         return None
@@ -79,17 +59,8 @@ def shown(compressors: Sequence[Compressor], vectors: Sequence[Sequence[Payload]
 
 
 def misleading(norms: Matrix, seen: Shown) -> npt.NDArray[np.bool_] | None:
-    """Return which vectors a sketch does not show as they are, shape (m,); None where it shows nobody so.
+    """Return which vectors a sketch does not show with their exact l2 ``norms``, shape (m,); None where it shows nobody so.
 
-    Parameters
-    ----------
-    norms : numpy.ndarray, shape (m,), float64
-        Exact l2 norms.
-    seen : Shown
-        What the sketch shows.
-
-    Notes
-    -----
     Length that lies in coordinates that nobody looks at has no inner products: a filter cannot judge it. A vector is misleading
     where its squared length and the one that the sketch shows differ by more than a factor of 8 beyond what chance explains, 5
     standard errors of the estimate. The errors come from the coordinates that were looked at, so that energy in a few others

@@ -8,9 +8,11 @@ import re
 import statistics
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import TypeVar
 
 from pydantic import BaseModel, ValidationError
 
+from flwr_robustcomp.component import one_line
 from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.report import UNAVAILABLE, Reason, Rejection, RoundReport, listed, node_label
@@ -31,18 +33,27 @@ Drops = tuple[frozenset[int], frozenset[int]]
 """Who was kept in a round, and who was dropped."""
 
 
+_Model = TypeVar("_Model", bound=BaseModel)
+
+
+def _read(model: type[_Model], state: object, what: str) -> _Model:
+    """Return what a checkpoint keeps as JSON; `ConfigurationError` for anything else."""
+    try:
+        return model.model_validate_json(str(state), strict=True)
+    except ValidationError as error:
+        raise ConfigurationError(
+            f"{what} must be as a checkpoint keeps them, got others: {printable(one_line(error))}"
+        ) from error
+
+
+class _KeptDrops(BaseModel):
+    told: bool
+    rounds: list[Drops]
+
+
 class DropWatch:
     """Who was dropped in the last ten rounds, and a warning, once in a run, where nobody stands out among them.
 
-    Parameters
-    ----------
-    rounds : iterable of (set of int, set of int)
-        Those of an earlier part of the run: the nodes that were kept, and those that were dropped.
-    told : bool
-        Whether the warning was given there.
-
-    Notes
-    -----
     Colluders persist, and honest noise does not. The warning needs ten rounds, at least eight of them with drops, in which no
     node stands out. Let r be the share of replies that were dropped and n the number of nodes. A node that took part in k
     rounds and was dropped in j of them stands out if n P(Binomial(k, r) >= j) < 0.05: in 95 of 100 windows without persistence
@@ -51,17 +62,6 @@ class DropWatch:
     dropped each time.
 
     The same honest nodes, dropped in every round because their data are unlike all others', look like colluders here.
-
-    Examples
-    --------
-    >>> watch = DropWatch()
-    >>> nodes = set(range(20))
-    >>> told = [watch.judge(nodes - {t, t + 1}, {t, t + 1}) for t in range(12)]
-    >>> [t for t, warning in enumerate(told) if warning]
-    [9]
-    >>> watch = DropWatch()
-    >>> any(watch.judge(nodes - {3, 5}, {3, 5}) for _ in range(12))
-    False
     """
 
     def __init__(self, rounds: Iterable[Drops] = (), *, told: bool = False) -> None:
@@ -72,7 +72,7 @@ class DropWatch:
         """Remember a round; return the warning if it is due."""
         self.rounds.append((frozenset(kept), frozenset(dropped)))
         drops = sum(bool(out) for _, out in self.rounds)
-        if self.told or len(self.rounds) < _ROUNDS or drops < _WITH_DROPS or not _nobody_stands_out(self.rounds):
+        if self.told or len(self.rounds) < _ROUNDS or drops < _WITH_DROPS or _tested(self.rounds) != (set(), True):
             return None
         self.told = True
         return _WARNING.format(drops=drops, rounds=_ROUNDS)
@@ -83,60 +83,32 @@ class DropWatch:
 
     @classmethod
     def restored(cls, state: object) -> DropWatch:
-        """Return the watch of which `state` was kept; a new one for None, which older checkpoints hold.
-
-        Raises
-        ------
-        ConfigurationError
-            For anything else.
-        """
+        """Return the watch of which `state` was kept; a new one for None, which older checkpoints hold."""
         if state is None:
             return cls()
-        try:
-            read = json.loads(str(state))
-            rounds = [(_nodes(kept), _nodes(out)) for kept, out in read["rounds"]]
-            return cls(rounds, told=bool(read["told"]))
-        except (LookupError, TypeError, ValueError, RecursionError) as error:
-            why = printable(str(error))
-            raise ConfigurationError(f"the last drops must be as a checkpoint keeps them, got others: {why}") from error
+        kept = _read(_KeptDrops, state, "the last drops")
+        return cls(kept.rounds, told=kept.told)
 
 
 def standing_out(rounds: Collection[Drops]) -> set[int]:
-    """Return the nodes that were dropped more often than chance would have it; see `DropWatch`.
+    """Return the nodes that were dropped more often than chance would have it; see `DropWatch`."""
+    return _tested(rounds)[0]
 
-    Examples
-    --------
-    >>> nodes = frozenset(range(10))
-    >>> standing_out([(nodes - {3, t}, frozenset({3, t})) for t in range(10)])
-    {3}
-    """
+
+def _tested(rounds: Collection[Drops]) -> tuple[set[int], bool]:
+    """Return the nodes that stand out, and whether at least half of the drops fell on nodes that could have."""
     took = Counter(node for kept, out in rounds for node in kept | out)
     dropped = Counter(node for _, out in rounds for node in out)
     if not dropped:
-        return set()
-    share, level = dropped.total() / took.total(), _LEVEL / len(took)
-    return {node for node in dropped if _at_least(dropped[node], took[node], share) < level}
-
-
-def _nobody_stands_out(rounds: Collection[Drops]) -> bool:
-    if standing_out(rounds):
-        return False
-    took = Counter(node for kept, out in rounds for node in kept | out)
-    dropped = Counter(node for _, out in rounds for node in out)
+        return set(), False
     share, level = dropped.total() / took.total(), _LEVEL / len(took)
     tested = sum(count for node, count in dropped.items() if share ** took[node] < level)
-    return 2 * tested >= dropped.total()
+    return {node for node in dropped if _at_least(dropped[node], took[node], share) < level}, 2 * tested >= dropped.total()
 
 
 def _at_least(successes: int, trials: int, chance: float) -> float:
     """Return P(Binomial(trials, chance) >= successes)."""
     return sum(math.comb(trials, k) * chance**k * (1 - chance) ** (trials - k) for k in range(successes, trials + 1))
-
-
-def _nodes(ids: object) -> frozenset[int]:
-    if not isinstance(ids, list) or not all(isinstance(node, int) and not isinstance(node, bool) for node in ids):
-        raise ValueError("a round is two lists of node ids")
-    return frozenset(ids)
 
 
 _REMEMBERED = 10
@@ -146,21 +118,8 @@ _TIMES = 1000.0
 class StepWatch:
     """The lengths of the last ten steps that moved the model, and what they say about the next one.
 
-    Parameters
-    ----------
-    norms : iterable of float
-        Those of an earlier part of the run.
-
-    Notes
-    -----
     An adaptive step that a huge reply froze is zero from then on, and a model that an attack threw is far away after one step.
     Neither shows in the counts of kept and trimmed replies. One step of ten moves their median little.
-
-    Examples
-    --------
-    >>> watch = StepWatch()
-    >>> [watch.judge(norm) for norm in (1.0, 0.9, 5000.0, 0.0)]
-    [None, None, 'the step is 5e+03 long, the last ones 0.95 (median)', 'the step is zero: the model stays as it is']
     """
 
     def __init__(self, norms: Iterable[float] = ()) -> None:
@@ -201,10 +160,7 @@ class RosterWatch(BaseModel):
     @classmethod
     def restored(cls, state: object) -> RosterWatch:
         """Return the watch whose JSON a checkpoint kept; a new one for None."""
-        try:
-            return cls() if state is None else cls.model_validate_json(str(state))
-        except ValidationError as error:
-            raise ConfigurationError("the drop streaks must be as a checkpoint keeps them, got others") from error
+        return cls() if state is None else _read(cls, state, "the drop streaks")
 
     def judge(self, report: RoundReport, roster: Roster, *, weighted: bool) -> str | None:
         """Remember a round; return the warning if it is due. ``weighted`` says whether sizes already count."""
@@ -269,9 +225,6 @@ def _with_shares(nodes: Collection[int], shares: Mapping[int, float], roster: Ro
     return listed([node_label(node, roster.names) + (f" ({shares[node]:.0%})" if node in shares else "") for node in ranked])
 
 
-_OWN_FAULTS = {Reason.RECORDS, Reason.ARRAYS, Reason.WIRE, Reason.NORM, Reason.METRICS, Reason.SIZE, Reason.UNREADABLE}
-"""Reasons that say what a reply holds. The others say who sent it, or how often."""
-
 _MANY = 10
 """So many nodes are believed although most nodes were not asked: chance alone does not draw that many from a minority."""
 
@@ -283,28 +236,13 @@ _IF_ZEROS = "non-zeros+"
 
 
 def common_fault(rejected: Sequence[Rejection], asked: Collection[int], connected: int) -> str | None:
-    """Return what all nodes of a round failed for, and what to do; None unless all of them failed alike.
+    """Return one line on what all nodes of a round failed for, and what to do; None unless all of them failed alike.
 
-    Parameters
-    ----------
-    rejected : sequence of Rejection
-        Those of the round, in which no reply was accepted.
-    asked : collection of int
-        Node ids.
-    connected : int
-        How many nodes could have been asked.
+    Nodes fail alike if they have the same reason and the same words, numbers aside. That a node or a message is not available
+    is no such reason.
 
-    Returns
-    -------
-    str or None
-        One line. Nodes fail alike if they have the same reason and the same words, numbers aside. That a node or a message is
-        not available is no such reason.
-
-    Notes
-    -----
     Whoever can make every node of a round fail can stop the run. Two nodes at least must have been asked, and among them most
-    of the connected ones, or ten: a minority of the nodes does not make up a whole round, but by chance in a small sample.
-
+    of the ``connected`` ones, or ten: a minority of the nodes does not make up a whole round, but by chance in a small sample.
     One accepted reply turns this check off for the rest of the run.
     """
     if len(asked) < 2 or (2 * len(asked) <= connected and len(asked) < _MANY):
@@ -321,7 +259,7 @@ def common_fault(rejected: Sequence[Rejection], asked: Collection[int], connecte
 def _tells_of_the_app(rejection: Rejection) -> bool:
     if rejection.reason is Reason.ERROR_REPLY:
         return rejection.code is not None and rejection.code not in UNAVAILABLE
-    return rejection.reason in _OWN_FAULTS
+    return rejection.reason not in (Reason.NOT_ASKED, Reason.DUPLICATE)  # these say who sent a reply, or how often
 
 
 def _words(rejection: Rejection) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import time
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any
 
@@ -35,31 +36,8 @@ LEDGER_RECORD = "robustcomp.ledger"
 class RunHistory:
     """Keeps and publishes the reports of a run, and holds them against a policy.
 
-    Parameters
-    ----------
-    on_round : callable, optional
-        Called with each report; an `Observer` is told of evaluations, too.
-    policy : Policy, optional
-        By default `Policy()`.
-    arrivals : Arrivals, optional
-        For how many replies a round waits: the quorum must be among them.
-
-    Attributes
-    ----------
-    reports : list of RoundReport
-        One for each round so far.
-    ledger : Ledger
-        The rejections so far.
-    left_out : int
-        How many nodes that had sent garbage are left out of the current round, where all others are asked.
-    sampling_seed : int or None
-        Which nodes Flower samples in a round follows from it; None to leave that to Python's global generator.
-    roster : Roster or None
-        By node id; None for a strategy that takes none.
-    weighted : bool
-        Whether the strategy weights updates by size.
-    releases : Releases
-        Which nodes run an older release.
+    ``on_round`` is called with each report; an `Observer` is told of evaluations, too. The policy's quorum must be among the
+    replies that ``arrivals`` waits for.
     """
 
     def __init__(
@@ -71,12 +49,12 @@ class RunHistory:
         self._arrivals = Arrivals() if arrivals is None else arrivals
         self.ledger = Ledger(self.policy)
         self.reports: list[RoundReport] = []
-        self.left_out = 0
+        self.left_out = 0  # nodes that the round leaves out because they had sent garbage
         self.resting = 0  # nodes that the round leaves out because they kept failing
-        self.sampling_seed: int | None = None
+        self.sampling_seed: int | None = None  # None leaves Flower's sampling to Python's global generator
         self.metric_names = MetricNames()
-        self.roster: Roster | None = None
-        self.weighted = False
+        self.roster: Roster | None = None  # by node id; None for a strategy that takes none
+        self.weighted = False  # whether the strategy weights updates by size
         self.releases = Releases()
         self._roster_watch = RosterWatch()
         self._without_quorum = 0
@@ -100,27 +78,10 @@ class RunHistory:
         sample: Callable[[Grid], Iterable[Message]],
         need: Need,
     ) -> list[Message]:
-        """Return a round's messages; refuse in the first round what no later round can mend.
+        """Return the messages that ``sample`` makes for the nodes it draws from a Grid, with the options of ``sampling``.
 
-        Parameters
-        ----------
-        server_round : int
-            t.
-        grid : Grid
-            The round's.
-        sampling : FedAvg
-            Who has the options of sampling.
-        sample : callable
-            Samples from the Grid that it is given, and returns a message for each node.
-        need : Need
-            What the strategy needs. The policy's quorum is checked beside.
-
-        Raises
-        ------
-        ConfigurationError
-            In the first round if the nodes that are sampled can never be enough.
-        QuorumError
-            As `open` does.
+        It raises what `open` does, and in the first round a `ConfigurationError` if the sampled nodes can never meet the
+        strategy's ``need`` or the policy's quorum.
         """
         view = self.open(server_round, grid, max(sampling.min_available_nodes, sampling.min_train_nodes))
         draw = functools.partial(self._draw, server_round, sample, view)
@@ -147,13 +108,8 @@ class RunHistory:
     def open(self, server_round: int, grid: Grid, needed: int) -> Grid:
         """Return the Grid to sample a round's nodes from; ``needed`` is how many nodes sampling waits for.
 
-        Raises
-        ------
-        QuorumError
-            If the policy's patience is at its end. Here, and not in `aggregate_train`: the last round's evaluation, record and
-            checkpoint have been made.
-        ConfigurationError
-            As `check` does.
+        It raises what `check` does, and `QuorumError` if the policy's patience is at its end. That happens here, and not in
+        `aggregate_train`, so that the last round's evaluation, record and checkpoint have been made.
         """
         self.check()
         self._connected = len(list(grid.get_node_ids()))
@@ -185,7 +141,6 @@ class RunHistory:
 
     def publish(self, report: RoundReport, screened: Screened) -> MetricRecord:
         """Complete a report with what screening found; log it, keep it, hand it on, return it as metrics."""
-        timing = screened.timing
         report = replace(
             report,
             rejected=tuple(screened.rejected),
@@ -195,13 +150,14 @@ class RunHistory:
             late=screened.late,
             stand_ins=screened.stand_ins,
             overdue=screened.overdue,
-            arrived={} if timing is None else timing.arrived,
-            seconds={} if timing is None else timing.seconds(time.monotonic()),
             alarm=None if report.step is None else self._watch.judge(report.step),
             minority_warning=None if report.spread is None else self._drops.judge(report.kept, report.trimmed),
             abstained=tuple(sorted(screened.abstained)),
             examples={update.node_id: update.weight for update in screened.accepted if update.weight},
         )
+        if (timing := screened.timing) is not None:
+            seconds = {"replies": timing.read_at - timing.asked_at, "aggregation": time.monotonic() - timing.read_at}
+            report = replace(report, seconds=seconds, arrived={node: at - timing.asked_at for node, at in timing.came.items()})
         if self.roster is not None:
             names = self.ledger.names = self.roster.names
             report = replace(
@@ -221,11 +177,9 @@ class RunHistory:
             LOG.error("\t> round %d: %s", report.round_, fault)
             self._fault = None if self.policy.patience is None else fault  # without patience's end a run goes on for ever
         self.reports.append(report)
-        if isinstance(self.on_round, Observer):
-            with harmless(self.on_round):
+        if self.on_round is not None:
+            with harmless(self.on_round) if isinstance(self.on_round, Observer) else nullcontext():
                 self.on_round(report)
-        elif self.on_round is not None:
-            self.on_round(report)
         self._ended_at = time.monotonic()
         metrics = report.metrics()
         metrics.update(self.ledger.metrics())

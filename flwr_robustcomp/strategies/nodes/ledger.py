@@ -111,15 +111,12 @@ class Ledger:
         """
         connected = list(nodes)
         out = {n: s.out_until for n in connected if (s := self.standings.get(n)) is not None and s.out_until >= server_round}
-        missing = needed - (len(connected) - len(out))
-        if missing > 0:
-            back = sorted(out, key=lambda node: (out[node], node))[:missing]
-            if back:
-                names = ", ".join(node_label(node, self.names) for node in back)
-                LOG.info("\t> back before their time, %d nodes are needed: %s", needed, names)
-            for node in back:
-                del out[node]
-        return [node for node in connected if node not in out]
+        missing = max(0, needed - (len(connected) - len(out)))
+        if back := sorted(out, key=lambda node: (out[node], node))[:missing]:
+            names = ", ".join(node_label(node, self.names) for node in back)
+            LOG.info("\t> back before their time, %d nodes are needed: %s", needed, names)
+        still_out = out.keys() - back
+        return [node for node in connected if node not in still_out]
 
     def garbage_senders(self, nodes: Iterable[int]) -> int:
         """Return how many of some nodes sent more replies that were at fault themselves than error replies."""

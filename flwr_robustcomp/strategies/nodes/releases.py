@@ -11,14 +11,12 @@ from flwr_robustcomp import wire
 from flwr_robustcomp._internal.version import __version__
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.strategies.replies.screening import Screened
-from flwr_robustcomp.strategies.report import node_label
+from flwr_robustcomp.strategies.report import listed, node_label
 
 __all__ = ["Releases"]
 
 _TRIES = 2
 """A node whose replies are rejected is not asked for ever."""
-
-_MOST_NAMES = 100
 
 _OLDER = (
     "These nodes run an older release of flwr_robustcomp than the server's %s, or pack their replies without its mod: %s. "
@@ -65,7 +63,5 @@ class Releases:
         self._known |= answered
         self._unnamed |= answered & screened.older
         if self._unnamed and not self._named_in <= server_round < 2 * self._named_in:
-            labels = [node_label(node, names) for node in sorted(self._unnamed)[:_MOST_NAMES]]
-            rest = len(self._unnamed) - len(labels)
-            LOG.warning(_OLDER, __version__, ", ".join(labels) + (f", and {rest} more" if rest else ""))
+            LOG.warning(_OLDER, __version__, listed([node_label(node, names) for node in sorted(self._unnamed)], most=100))
             self._unnamed, self._named_in = set(), server_round

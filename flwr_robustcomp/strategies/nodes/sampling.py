@@ -31,15 +31,7 @@ def mark_rare_sampling(messages: Sequence[Message], nodes: int, config_key: str)
 
 
 class SamplingView(PassingGrid):
-    """Any Grid with fewer node ids; all else is the Grid's own.
-
-    Parameters
-    ----------
-    grid : Grid
-        The Grid.
-    available : callable
-        Node ids of the Grid to those that may be sampled; asked anew each time, for nodes come and go.
-    """
+    """Any Grid with only those node ids that ``available`` leaves; it is asked anew each time, for nodes come and go."""
 
     def __init__(self, grid: Grid, available: Callable[[Iterable[int]], Iterable[int]]) -> None:
         super().__init__(grid)
@@ -52,24 +44,12 @@ class SamplingView(PassingGrid):
 
 @dataclass(frozen=True)
 class Need:
-    """Something that needs a number of nodes.
+    """Something that needs a number of nodes."""
 
-    Attributes
-    ----------
-    subject : str
-        What it is, as the user wrote it: ``"trim = 1"``.
-    check : callable
-        Raises `ConfigurationError` if a round of so many nodes cannot move the model, even if every one of them replies.
-    trim : callable
-        The largest trim that works with so many nodes; None where no trim helps.
-    wanted : int
-        With fewer sampled, the first round starts only once no node has joined for two seconds.
-    """
-
-    subject: str
-    check: Callable[[int], None]
-    trim: Callable[[int], int | None] = lambda nodes: None
-    wanted: int = 0
+    subject: str  # what it is, as the user wrote it: "trim = 1"
+    check: Callable[[int], None]  # raises `ConfigurationError` if so many nodes cannot move the model, even if all reply
+    trim: Callable[[int], int | None] = lambda nodes: None  # the largest that works with so many nodes, if any does
+    wanted: int = 0  # with fewer sampled, the first round starts only once no node has joined for two seconds
 
 
 _PAUSE = 0.5  # seconds
@@ -83,25 +63,11 @@ _SEARCHED = 64
 
 
 def ask_enough(sample: Callable[[], Iterable[Message]], needs: Sequence[Need], grid: Grid, sampling: FedAvg) -> list[Message]:
-    """Return the messages of the first round, or refuse a configuration under which no round can succeed.
+    """Return the messages of the first round, or raise a `ConfigurationError` that says what to set if no round can succeed.
 
-    Parameters
-    ----------
-    sample : callable
-        Samples nodes anew at each call, and returns one message for each.
-    needs : sequence of Need
-        All of them must be met.
-    grid : Grid
-        Where nodes may still join. While too few are sampled, this waits until nobody has joined for ten seconds. Grids that
-        have all of their nodes from the start, which tell ``partition_of``, are not waited for.
-    sampling : FedAvg
-        Who has ``fraction_train`` and ``min_train_nodes``. Where ``fraction_train`` is 0, nobody is to train, and nothing is
-        checked.
-
-    Raises
-    ------
-    ConfigurationError
-        With the number of nodes needed, sampled and connected, and what to set.
+    While ``sample`` draws too few nodes for one of the needs, this waits until nobody has joined for ten seconds, and samples
+    anew. Grids that have all of their nodes from the start, which tell ``partition_of``, are not waited for. Where
+    ``fraction_train`` is 0, nobody is to train, and nothing is checked.
     """
     while True:
         connected = len(list(grid.get_node_ids()))

@@ -75,19 +75,9 @@ class Rejected(Exception):
 
 
 def sender(message: Message, asked: Mapping[str, int]) -> int:
-    """Return the node that a reply is of: for an error that the SuperLink answers itself, the one that was asked.
+    """Return the node that a reply is of; raise `Rejected` unless that is a number of 64 bits, as in Flower's messages.
 
-    Parameters
-    ----------
-    message : Message
-        A reply.
-    asked : mapping of str to int
-        Message ids of the requests, and whom they went to.
-
-    Raises
-    ------
-    Rejected
-        If the sender is no number of 64 bits, which is what Flower's messages carry.
+    For an error that the SuperLink answers itself it is the node that was asked, which ``asked`` has by message id.
     """
     source = message.metadata.src_node_id
     if source == SERVER_NODE_ID and message.has_error():
@@ -120,8 +110,6 @@ def rejections(node_id: int, messages: Sequence[Message], error: Exception) -> l
 def check_asked(message: Message, node_id: int, requests: Mapping[int, Metadata]) -> None:
     """Reject a reply of a node that was not asked, or to something else than it was asked.
 
-    Notes
-    -----
     Flower's `send_and_receive` returns replies to the ids that it pushed and no others. Grids, Flower's and ours, write those
     ids into the requests; where one does not, the type of the message is all that is checked.
     """
@@ -157,30 +145,10 @@ def read_metrics(
 ) -> tuple[Metrics, list[str]]:
     """Return a client's metrics that are finite, and the names of the others; a reply is not worth less for a NaN.
 
-    A metric can be undefined on honest data: the area under a curve, say, where a client has examples of one class only.
-
-    Parameters
-    ----------
-    record : mapping of str
-        What the client sent.
-    weight_key : str
-        The metric that counts examples.
-    weight_required : bool
-        Whether it must be there, as one number in [0, 2^53]. Elsewhere a count that is not plausible is dropped too.
-    ours : collection of str
-        Reserved names that a mod of ours may have used.
-
-    Returns
-    -------
-    metrics : dict
-        Finite numbers, or lists of them; the weight among them if it is plausible.
-    dropped : list of str
-        Metrics that hold NaN, infinity or a number beyond floats; their names are printable.
-
-    Raises
-    ------
-    Rejected
-        For metrics that are too many, badly named, or no numbers, and for a required weight that is missing or not plausible.
+    A metric can be undefined on honest data: the area under a curve, say, where a client has examples of one class only. A
+    count of examples that is not one number in [0, 2^53] is dropped too, or rejects the reply where it is required. `Rejected`
+    is also raised for metrics that are too many, badly named, or no numbers. ``ours`` are the reserved names that a mod of ours
+    may use.
     """
     numbers_in_lists = sum([len(value) for value in record.values() if isinstance(value, list)])
     if len(record) > _MAX_METRICS or numbers_in_lists > _MAX_METRIC_NUMBERS:
@@ -258,15 +226,7 @@ _ENTRY = 64
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """How many bytes a reply may have.
-
-    Attributes
-    ----------
-    total : int
-        Altogether.
-    besides : int
-        Of these, outside of the data of Arrays.
-    """
+    """How many bytes a reply may have: altogether, and outside of the data of Arrays."""
 
     total: int
     besides: int
@@ -274,25 +234,11 @@ class Limits:
 
 @dataclass(slots=True)
 class Size:
-    """What was counted of a reply: all of it, or enough to know that it is too large.
-
-    Attributes
-    ----------
-    records : int
-        All of them.
-    arrays : int
-        Bytes of Array data.
-    besides : int
-        Bytes of everything else.
-    array_records : dict of str to ArrayRecord
-        Those that were met, by their keys: all of them, if the size is allowed.
-    metric_records : list of MetricRecord
-        The same.
-    """
+    """What was counted of a reply: all of it, or enough to know that it is too large."""
 
     records: int = 0
-    arrays: int = 0
-    besides: int = 0
+    arrays: int = 0  # bytes of Array data
+    besides: int = 0  # bytes of everything else
     array_records: dict[str, ArrayRecord] = field(default_factory=dict)
     metric_records: list[MetricRecord] = field(default_factory=list)
 
@@ -352,12 +298,12 @@ def check_size(size: Size, limits: Limits) -> None:
         allowed = f"{limits.total} bytes, {limits.besides} of them outside of arrays"
         counted = f"{size.arrays} bytes in arrays and {size.besides} outside"
         raise Rejected(Reason.SIZE, f"this reply may have at most {allowed}, got {counted} when counting ended")
-    for record in filter(bundle.is_bundle, size.array_records.values()):
+    if bundles := list(filter(bundle.is_bundle, size.array_records.values())):
         try:
-            bundle.read(record, limits.besides)
+            for record in bundles:
+                bundle.read(record, limits.besides)
         except WireError as error:
             raise Rejected(Reason.WIRE, str(error)) from error
-    if any(map(bundle.is_bundle, size.array_records.values())):
         raise Rejected(Reason.WIRE, "a reply may hold bundles only where the server offers to read them")
 
 
@@ -426,31 +372,8 @@ class Update:
 
 @dataclass(frozen=True)
 class Timing:
-    """The clock of a round's replies.
-
-    Attributes
-    ----------
-    asked_at, read_at : float
-        When the round's messages were ready, and when its last reply was read.
-    came : mapping of int to float
-        When the first reply of each node that was asked came.
-
-    Examples
-    --------
-    >>> timing = Timing(10.0, 14.0, {7: 11.5})
-    >>> timing.arrived, timing.seconds(14.25)
-    ({7: 1.5}, {'replies': 4.0, 'aggregation': 0.25})
-    """
+    """When a round's messages were ready, when its last reply was read, and when each asked node first replied."""
 
     asked_at: float
     read_at: float
     came: Mapping[int, float] = field(default_factory=dict)
-
-    @property
-    def arrived(self) -> dict[int, float]:
-        """Seconds from the round's messages to the first reply of each node."""
-        return {node_id: when - self.asked_at for node_id, when in self.came.items()}
-
-    def seconds(self, now: float) -> dict[str, float]:
-        """Return how long the stations took that have ended now, as in `RoundReport`."""
-        return {"replies": self.read_at - self.asked_at, "aggregation": now - self.read_at}

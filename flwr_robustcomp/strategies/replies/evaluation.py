@@ -29,19 +29,7 @@ __all__ = ["Evaluation", "EvaluationReceiver"]
 
 @dataclass(frozen=True, slots=True)
 class Evaluation:
-    """An accepted reply.
-
-    Attributes
-    ----------
-    node_id : int
-        Its sender.
-    message : Message
-        The reply itself.
-    metrics : dict
-        All finite; the weight is among them where it is required.
-    dropped : tuple of str
-        Metrics that are not finite.
-    """
+    """An accepted reply, with its metrics that are finite and the names of the others."""
 
     node_id: int
     message: Message
@@ -52,26 +40,14 @@ class Evaluation:
 class EvaluationReceiver:
     """Remembers who was asked to evaluate, and screens what comes back against it.
 
-    Parameters
-    ----------
-    weight_key : str
-        The metric that counts examples.
-    weight_required : bool
-        Whether every reply must have it. A median does not need it; a function that weights by it does.
-
-    Attributes
-    ----------
-    rejected : list of Rejection
-        Of the last round: never more than its replies.
-    dropped : dict of str to int
-        Of the last round: metrics that are not finite, with the number of the accepted replies that lost them.
+    ``weight_required`` says whether every reply must count its examples. A median does not need that; a weighted mean does.
     """
 
     def __init__(self, weight_key: str, *, weight_required: bool = True) -> None:
         self.weight_key = weight_key
         self.weight_required = weight_required
-        self.dropped: dict[str, int] = {}
-        self.rejected: list[Rejection] = []
+        self.dropped: dict[str, int] = {}  # how many of the last round's accepted replies lost each metric
+        self.rejected: list[Rejection] = []  # in the last round
         self._requests: Mapping[int, Metadata] | None = None
         self._limits: dict[int, Limits] = {}
 
@@ -93,7 +69,7 @@ class EvaluationReceiver:
         inbox = Inbox(requests, self._read)
         inbox.take_all(replies, None if arrivals is None else arrivals.fewer(len(requests)))
         accepted, self.rejected = inbox.close()
-        if late := sorted(requests.keys() - inbox.nodes):
+        if late := sorted(requests.keys() - inbox.came.keys()):
             LOG.warning("aggregate_evaluate: %s", late_in_words(late))
         for rejection in self.rejected:
             LOG.warning("aggregate_evaluate: rejected node %d (%s): %s", rejection.node_id, rejection.reason, rejection.detail)
@@ -116,9 +92,8 @@ class EvaluationReceiver:
         if self._requests is not None:
             check_asked(message, node_id, self._requests)
         limits = self._limits.get(node_id, EVALUATION)
-        check_size(size_of(message, limits), limits)
-        records = [record for record in message.content.values() if isinstance(record, MetricRecord)]
-        if len(records) != 1:
+        check_size(size := size_of(message, limits), limits)
+        if len(records := size.metric_records) != 1:
             raise Rejected(Reason.RECORDS, f"an evaluation reply holds one MetricRecord, got {len(records)}")
         metrics, dropped = read_metrics(records[0], self.weight_key, self.weight_required)
         return Evaluation(node_id, message, metrics, tuple(dropped))

@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-import dataclasses
-import functools
 import math
 import mmap
-import os
+import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
-from itertools import pairwise
-from typing import IO, Generic, TypeVar, cast
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import accumulate, pairwise
+from typing import Generic, TypeVar, cast
 
+import torch
 from flwr.app import Message
+from torch import Tensor
 
 from flwr_robustcomp.compressors import Payload
 from flwr_robustcomp.flower import LOG, Metadata
@@ -22,85 +23,57 @@ from flwr_robustcomp.strategies.replies.common import Rejected, Update, rejectio
 from flwr_robustcomp.strategies.report import STRANGERS, Reason, Rejection
 from flwr_robustcomp.strategies.streaming.stream import Stream, bursts_of
 
-__all__ = ["Inbox", "Overflow"]
+__all__ = ["Inbox", "Overflow", "mapped"]
+
+
+def mapped(parts: Sequence[bytes | memoryview]) -> Tensor:
+    """Write bytes into a temporary file; return them as a view of that file, shape (n,), uint8. It raises `OSError`.
+
+    The system reads what a sum or an inner product needs, and lets it go again. The file has no name, and goes with the view.
+    """
+    with tempfile.NamedTemporaryFile(prefix="robustcomp-", buffering=0) as file:
+        # Written first, and mapped then: on a full disk a write fails, and a write to mapped memory ends the process.
+        for rest in map(memoryview, parts):
+            while rest:  # a system writes two gigabytes at a time
+                rest = rest[file.write(rest) :]
+        if sys.platform == "win32":  # cannot open a temporary file a second time; it is deleted with its last mapping
+            return torch.frombuffer(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY), dtype=torch.uint8)
+        # Torch closes its file once it is mapped. Python's mmap keeps it open, and a process may open about a thousand.
+        return torch.from_file(file.name, shared=False, size=file.tell(), dtype=torch.uint8)
 
 
 class Overflow:
-    """Keeps the packed bytes of a round's updates: so many in memory, the others in one file without a name.
+    """Keeps ``limit`` packed bytes of a round's updates in memory, and further updates in `mapped` files.
 
-    Parameters
-    ----------
-    limit : float
-        How many bytes stay in memory.
-
-    Notes
-    -----
-    The file is mapped into memory once all replies are there. The system then reads what a sum or an inner product needs, and
-    lets it go again. The file goes with the last payload that lies in it. If it cannot be written, because the disk is full for
-    example, updates stay in memory and the log says so.
+    If a file cannot be written, because the disk is full for example, updates stay in memory and the log says so.
     """
 
     def __init__(self, limit: float) -> None:
         self._left = limit
-        self._file: IO[bytes] | None = None
-        self._ends: dict[int, list[int]] = {}
 
     def put(self, update: Update) -> Update:
-        """Take an update; return what stays of it in memory until `get`."""
-        payloads = [stored for payload in update.payloads for stored in (payload, *_derived(payload).values())]
-        size = sum(len(payload.body) for payload in payloads)
-        if size <= self._left or update.node_id in self._ends:  # a node that replies twice loses both replies
+        """Return an update from where it is to stay. In a file it loses other notes than payloads: compressors redo them."""
+        bodies = [stored.body for payload in update.payloads for stored in (payload, *_derived(payload).values())]
+        if (size := sum(map(len, bodies))) <= self._left:
             self._left -= size
             return update
         try:
-            self._ends[update.node_id] = self._write(payloads)
+            # A memoryview answers as bytes do, but for their methods, which no compressor calls.
+            file = cast("bytes", mapped(bodies).numpy().data.toreadonly())
         except OSError as error:
             LOG.warning("packed replies stay in memory, whatever arrivals.memory_limit says: %s", error)
             self._left = math.inf
             return update
-        return _with_bodies(update, [b""] * len(payloads))
-
-    def get(self, update: Update) -> Update:
-        """Return a whole update, given what `put` returned."""
-        ends = self._ends.get(update.node_id)
-        return update if ends is None else _with_bodies(update, [self._mapped[start:stop] for start, stop in pairwise(ends)])
-
-    def close(self) -> None:
-        """Let go of the file; updates that `get` returned keep it."""
-        if self._file is not None:
-            self._file.close()
-
-    def _write(self, payloads: list[Payload]) -> list[int]:
-        """Append the bytes to the file; return where the first payload begins and where each ends."""
-        if self._file is None:
-            self._file = tempfile.TemporaryFile(prefix="robustcomp-", buffering=0)
-        ends = [self._file.seek(0, os.SEEK_END)]
-        for payload in payloads:
-            rest = memoryview(payload.body)
-            while rest:  # a system writes two gigabytes at a time
-                rest = rest[self._file.write(rest) :]
-            ends.append(ends[-1] + len(payload.body))
-        return ends
-
-    @functools.cached_property
-    def _mapped(self) -> bytes:
-        """The file. A memoryview answers as bytes do, but for their methods, which no compressor calls."""
-        file = cast("IO[bytes]", self._file)
-        return cast("bytes", memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)))
+        views, payloads = (file[start:stop] for start, stop in pairwise(accumulate(map(len, bodies), initial=0))), []
+        for payload in update.payloads:
+            payloads.append(moved := replace(payload, body=next(views)))
+            moved.notes.update({name: replace(note, body=next(views)) for name, note in _derived(payload).items()})
+        return replace(update, payloads=tuple(payloads))
 
 
 def _derived(payload: Payload) -> dict[str, Payload]:
     """Return the payloads among a payload's notes: what it expands to can be far larger than what was sent."""
     return {name: note for name, note in payload.notes.items() if isinstance(note, Payload)}
-
-
-def _with_bodies(update: Update, bodies: list[bytes]) -> Update:
-    """Return an update with other bytes, in the order of `put`; all other notes go, and compressors find them out again."""
-    rest, payloads = iter(bodies), []
-    for payload in update.payloads:
-        payloads.append(moved := dataclasses.replace(payload, body=next(rest)))
-        moved.notes.update({name: dataclasses.replace(note, body=next(rest)) for name, note in _derived(payload).items()})
-    return dataclasses.replace(update, payloads=tuple(payloads))
 
 
 T = TypeVar("T")
@@ -114,7 +87,6 @@ class _Node(Generic[T]):
     value: T | None = None
     fault: list[Rejection] = field(default_factory=list)
     errors: list[Rejection] = field(default_factory=list)
-    came: float = field(default_factory=time.monotonic)
 
     @property
     def accepted(self) -> bool:
@@ -131,19 +103,10 @@ class _Node(Generic[T]):
 
 
 class Inbox(Generic[T]):
-    """Reads replies and keeps what is made of them, not the messages.
+    """Reads the replies to ``requests``, and keeps what ``read`` makes of them, not the messages.
 
-    Parameters
-    ----------
-    requests : mapping of int to Metadata
-        What each node was asked with.
-    read : callable
-        Makes a value of a node's reply. What it raises costs that reply.
-    counts : callable
-        Whether a value counts towards the replies that a round waits for.
+    What ``read`` raises costs that reply. ``counts`` says whether a value is among those that a round waits for.
 
-    Notes
-    -----
     Of two replies from one node both are rejected: nothing says which is meant. A node that answers with errors alone has one
     rejection for each, for the SuperLink answers for all lost nodes. What has no sender that can be read counts as the
     `STRANGERS`', and so does the end of replies that break off: those that came before are read.
@@ -155,20 +118,13 @@ class Inbox(Generic[T]):
         self._asked = {request.message_id: node for node, request in requests.items() if request.message_id}
         self._read = read
         self._counts = counts
-        self._nodes: dict[int, _Node[T]] = {}
+        self._nodes: defaultdict[int, _Node[T]] = defaultdict(_Node)
         self._lost: list[Rejection] = []
         self._good = 0
+        self.came: dict[int, float] = {}  # when each node first replied, whatever it sent, by `time.monotonic`
 
     def take_all(self, replies: Iterable[Message], enough: int | None = None) -> None:
-        """Read replies as they come.
-
-        Parameters
-        ----------
-        replies : iterable of Message
-            A `Stream`, or whatever else came back.
-        enough : int, optional
-            How many good ones suffice: a stream is then stopped, and what has come by then is read. By default all count.
-        """
+        """Read replies as they come. A `Stream` is stopped after ``enough`` good ones; what has come by then is read."""
         try:
             for burst in bursts_of(replies):
                 for message in burst:
@@ -185,8 +141,8 @@ class Inbox(Generic[T]):
         except Exception as error:  # noqa: BLE001 - whatever a reply does, it costs that reply only
             self._lost += rejections(STRANGERS, [message], error)
             return
-        if (node := self._nodes.get(node_id)) is None:
-            node = self._nodes[node_id] = _Node()
+        self.came.setdefault(node_id, time.monotonic())
+        node = self._nodes[node_id]
         before = self._is_good(node)
         try:
             if message.has_error():
@@ -201,16 +157,6 @@ class Inbox(Generic[T]):
 
     def _is_good(self, node: _Node[T]) -> bool:
         return node.accepted and self._counts(cast("T", node.value))
-
-    @property
-    def nodes(self) -> set[int]:
-        """The nodes that have replied, whatever they sent."""
-        return set(self._nodes)
-
-    @property
-    def came(self) -> dict[int, float]:
-        """When the first reply of each of these nodes came, by `time.monotonic`."""
-        return {node_id: node.came for node_id, node in self._nodes.items()}
 
     def close(self) -> tuple[list[T], list[Rejection]]:
         """Return the values by ascending node id, and the rejections in an order that does not depend on that of arrival."""

@@ -54,14 +54,7 @@ def with_round(message: Message, server_round: int, *, override: bool) -> Messag
 
 @receiver_aliases
 class UpdateReceiver:
-    """Remembers what a round asked for, and screens what comes back against it.
-
-    Parameters
-    ----------
-    packing : Packing
-        Equal to the clients'.
-    norm_order, weight_key, weight_required, arrays_key
-        What replies must have, as in `RoundRequest`.
+    """Remembers what a round asked for, and screens what comes back against it; the options are those of `RoundRequest`.
 
     Attributes
     ----------
@@ -69,13 +62,9 @@ class UpdateReceiver:
         How many times as large as the dense model a reply may be, its further records included; to be set before a run.
     sort_order : float or None
         The order of the norm that the strategy sorts updates by, None where it sorts by none: as `models_per_reply`.
-    asked_at : float
-        When the round began, by `time.monotonic`.
-    training : int
-        How many trainings came before this one on the same nodes.
     """
 
-    training = 0
+    training = 0  # how many trainings came before this one on the same nodes
 
     def __init__(
         self,
@@ -93,7 +82,7 @@ class UpdateReceiver:
         self.arrays_key = arrays_key
         self.models_per_reply = MODELS
         self.sort_order: float | None = None
-        self.asked_at = 0.0
+        self.asked_at = 0.0  # when the round began, by `time.monotonic`
         self.model: dict[str, Tensor] = {}
         self._expected: RoundRequest | None = None
         self._last: RoundRequest | None = None

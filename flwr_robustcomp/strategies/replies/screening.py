@@ -8,7 +8,6 @@ import heapq
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
-from contextlib import closing
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -51,45 +50,19 @@ __all__ = ["RoundRequest", "Screened", "screen"]
 @request_aliases
 @dataclass(frozen=True)
 class RoundRequest:
-    """What the server asked for; everything that a reply is held against.
-
-    Attributes
-    ----------
-    layout : Layout
-        Of w_t.
-    spans : sequence of Span
-        The vectors that are compressed, each with its compressor.
-    requests : mapping of int to Metadata
-        What each node was asked with: a reply must be to that very message.
-    norm_order : float or None
-        The order of the norm that must be reported, None if none is needed.
-    weight_key : str
-        The metric that counts examples.
-    weight_required : bool
-        Whether that metric must be there.
-    arrays_key : str
-        The key of the model's ArrayRecord, where a reply has several.
-    models : float
-        How many times as large as the dense model a reply may be, its further records included.
-    sort_order : float or None
-        The order of the norm that updates will be sorted by, where that is known: it is computed while others still train.
-    model : mapping of str to Tensor
-        w_t.
-    personal : mapping of int to RoundRequest
-        The requests of the nodes that were sent another model.
-    """
+    """What the server asked for; everything that a reply is held against."""
 
     layout: Layout
     spans: Sequence[Span]
-    requests: Mapping[int, Metadata]
-    norm_order: float | None = None
+    requests: Mapping[int, Metadata]  # what each node was asked with: a reply must be to that very message
+    norm_order: float | None = None  # of the norm that must be reported, if one must
     weight_key: str = "num-examples"
     weight_required: bool = False
-    arrays_key: str = "arrays"
-    models: float = MODELS
-    sort_order: float | None = None
-    model: Mapping[str, Tensor] = field(default_factory=dict)
-    personal: Mapping[int, RoundRequest] = field(default_factory=dict)
+    arrays_key: str = "arrays"  # of the model's ArrayRecord, where a reply has several
+    models: float = MODELS  # how many times as large as the dense model a reply may be, with its further records
+    sort_order: float | None = None  # of the norm that updates will be sorted by: it is computed while others still train
+    model: Mapping[str, Tensor] = field(default_factory=dict)  # w_t
+    personal: Mapping[int, RoundRequest] = field(default_factory=dict)  # for the nodes that were sent another model
     _equal: dict[tuple[str, str], bool] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     def of(self, node_id: int) -> RoundRequest:
@@ -131,34 +104,11 @@ class RoundRequest:
 
 @dataclass(slots=True)
 class Screened:
-    """The outcome of screening a round's replies.
+    """The outcome of screening a round's replies; a field that `RoundReport` has, too, means the same there.
 
-    Attributes
-    ----------
-    accepted : list of Update
-        In the order of their node ids.
-    rejected : list of Rejection
-        In an order that does not depend on that of arrival.
-    bytes_received : int
-        Of Array data, in all replies.
-    asked : set of int
-        The nodes that were asked.
-    late : tuple of int
-        Those that had not replied when the round went on.
-    stand_ins : tuple of int
-        Those of them whose reply to the last round is among the accepted.
-    norms : dict of int to float
-        The norms that accepted updates are sorted by, computed as they came (`RoundRequest.sort_order`).
-    waited, overdue
-        As in `RoundReport`.
-    came : dict of int to float
-        When the first reply of each node that was asked came, by `time.monotonic`.
-    timing : Timing or None
-        Of the round, where its replies were read as a `Receiving` strategy does.
-    abstentions : list of Update
-        Well-formed replies that count zero examples. They are neither accepted nor rejected; metric functions see them.
-    older : set of int
-        The nodes whose replies name no release, or an older one (`wire.release`).
+    Accepted updates are sorted by node id, so that no sum depends on the order of arrival, and nor does the order of
+    rejections. Abstentions are well-formed replies that count zero examples. They are neither accepted nor rejected; metric
+    functions see them.
     """
 
     accepted: list[Update] = field(default_factory=list)
@@ -167,13 +117,13 @@ class Screened:
     asked: AbstractSet[int] = frozenset()
     late: tuple[int, ...] = ()
     stand_ins: tuple[int, ...] = ()
-    norms: dict[int, float] = field(default_factory=dict)
+    norms: dict[int, float] = field(default_factory=dict)  # of `RoundRequest.sort_order`, computed as the updates came
     waited: float | None = None
     overdue: dict[int, float] = field(default_factory=dict)
-    came: dict[int, float] = field(default_factory=dict)
+    came: dict[int, float] = field(default_factory=dict)  # when each asked node first replied, by `time.monotonic`
     timing: Timing | None = None
     abstentions: list[Update] = field(default_factory=list)
-    older: set[int] = field(default_factory=set)
+    older: set[int] = field(default_factory=set)  # nodes that name no release, or an older one (`wire.release`)
 
     @property
     def abstained(self) -> tuple[int, ...]:
@@ -199,26 +149,12 @@ class Screened:
 def screen(
     replies: Iterable[Message], expected: RoundRequest, enough: int | None = None, in_memory: float = math.inf
 ) -> Screened:
-    """Screen the replies of a training round, each as it comes.
+    """Screen the replies of a training round, each as it comes; a `Stream` is stopped after ``enough`` accepted ones.
 
-    Parameters
-    ----------
-    replies : iterable of Message
-        Whatever comes back. Of a `Stream` each reply is let go once it is read.
-    expected : RoundRequest
-        What was asked for.
-    enough : int, optional
-        After how many accepted replies a stream is not waited for any longer.
-    in_memory : float
-        How many packed bytes stay in memory; `Overflow` has the others.
-
-    Returns
-    -------
-    Screened
-        Sorted by node id, so that no sum depends on the order of arrival. `Inbox` has what becomes of more replies from one
-        node. Of a reply that is too large, ``bytes_received`` has what was counted until that was known.
+    ``in_memory`` packed bytes stay in memory, and `Overflow` has the others. `Inbox` has what becomes of more replies from one
+    node. Of a reply that is too large, ``bytes_received`` has what was counted until that was known.
     """
-    outcome = Screened(asked=expected.nodes)
+    outcome, overflow = Screened(asked=expected.nodes), Overflow(in_memory)
 
     def read(node_id: int, message: Message) -> Update:
         request = expected.of(node_id)
@@ -236,12 +172,11 @@ def screen(
         return update.metrics.get(expected.weight_key) == 0
 
     inbox = Inbox(expected.requests, read, counts=lambda update: not abstains(update))
-    with closing(Overflow(in_memory)) as overflow:
-        inbox.take_all(replies, enough)
-        accepted, outcome.rejected = inbox.close()
-        for update in map(overflow.get, accepted):
-            (outcome.abstentions if abstains(update) else outcome.accepted).append(update)
-    outcome.late = tuple(sorted(expected.nodes - inbox.nodes))
+    inbox.take_all(replies, enough)
+    accepted, outcome.rejected = inbox.close()
+    for update in accepted:
+        (outcome.abstentions if abstains(update) else outcome.accepted).append(update)
+    outcome.late = tuple(sorted(expected.nodes - inbox.came.keys()))
     outcome.came = {node_id: when for node_id, when in inbox.came.items() if node_id in expected.nodes}
     return outcome
 
@@ -273,20 +208,8 @@ def _read(node_id: int, message: Message, size: Size, expected: RoundRequest) ->
     delta = None if isinstance(delta, list | None) else float(delta)
     weight = float(str(reported.get(expected.weight_key, 0)))
     tied = {name: source for name, source in tied.items() if expected.are_equal(name, source)}
-    return Update(
-        _without_model(message, arrays),
-        node_id,
-        payloads,
-        buffers,
-        norm,
-        reported,
-        delta,
-        tuple(dropped),
-        weight,
-        exact,
-        tied,
-        key,
-    )
+    rest = _without_model(message, arrays)
+    return Update(rest, node_id, payloads, buffers, norm, reported, delta, tuple(dropped), weight, exact, tied, key)
 
 
 def _without_model(message: Message, arrays: ArrayRecord) -> Message:

@@ -22,22 +22,9 @@ def combine_norms(norms: Sequence[float], order: float) -> float:
 def sort_norm(packed: Sequence[tuple[Compressor, Payload]], order: float, reported: float | None = None) -> float:
     """Return the norm that an update is sorted by.
 
-    Parameters
-    ----------
-    packed : sequence of (Compressor, Payload), at least one
-        Q and Q(x), one pair for each vector that was compressed.
-    order : float
-        q.
-    reported : float, optional
-        ||x||_q as the client reports it (Algorithm 1); None where the server sorts by ||Q(x)||_q (Algorithm 2).
+    ``packed`` has Q and Q(x) of each compressed vector. Without a report the norm is ||Q(x)||_q (Algorithm 2). With a
+    ``reported`` ||x||_q (Algorithm 1) it is the larger of the two, and the report alone for a compressor of C_normless.
 
-    Returns
-    -------
-    float
-        ||Q(x)||_q without a report, else the larger of the two norms. A compressor of C_normless has the report alone.
-
-    Notes
-    -----
     *Why the larger.* The mean is taken over the Q(x_i), so their length is what must be bounded. Algorithm 1 as printed bounds
     ||x||, and leaves it to the honest compressor that ||Q(x)|| is near it. A sender of its own bytes chooses the draws too:
     one vertex in all draws of `CrossPolytope`, at d = 1000, is 15.8 times as long as the smallest norm that its payload allows.

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import math
-import mmap
-import sys
 import tempfile
 from abc import abstractmethod
 from collections.abc import Mapping
@@ -22,7 +20,9 @@ from flwr_robustcomp.estimates import halved
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.strategies.core.next_model import PackedSum
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
+from flwr_robustcomp.strategies.policy import is_number
 from flwr_robustcomp.strategies.replies.common import Update
+from flwr_robustcomp.strategies.replies.inbox import mapped
 from flwr_robustcomp.strategies.robust_compressed import RobustCompressed
 from flwr_robustcomp.strategies.server_step import check_vectors
 
@@ -30,52 +30,18 @@ __all__ = ["NodeVectors", "Precision", "VectorMemory", "as_sent"]
 
 
 class VectorMemory:
-    """Puts vectors into memory, or into files where all of them would take more than a limit.
+    """Puts vectors into memory, or each into a `mapped` file where all of them would take more than ``limit`` gigabytes.
 
-    Parameters
-    ----------
-    limit : float or None
-        Gigabytes; None for no limit.
-
-    Raises
-    ------
-    ConfigurationError
-        For a limit that is no number of gigabytes.
-
-    Notes
-    -----
-    Each vector has a file of its own, without a name and mapped into memory. The system reads what a sum or an inner product
-    needs, and lets it go again. The file goes with its vector. If it cannot be written, because the disk is full for example,
-    the vector stays in memory and the log says so.
-
-    Examples
-    --------
-    >>> import torch
-    >>> from flwr_robustcomp.strategies.research.node_vectors import VectorMemory
-    >>> memory = VectorMemory(limit=1e-9)  # one byte
-    >>> memory.expect(2, 12, "vectors")
-    >>> memory.put(torch.ones(3))
-    tensor([1., 1., 1.])
+    If a file cannot be written, because the disk is full for example, the vector stays in memory and the log says so.
     """
 
     def __init__(self, limit: float | None) -> None:
-        number = isinstance(limit, int | float) and not isinstance(limit, bool) and 0 <= limit < math.inf
-        require(limit is None or number, "memory_limit", limit, "gigabytes from 0, or None")
+        require(limit is None or (is_number(limit) and limit >= 0), "memory_limit", limit, "gigabytes from 0, or None")
         self.limit = math.inf if limit is None else limit * 1e9
         self._on_disk: bool | None = None
 
     def expect(self, count: int, size: int, what: str) -> None:
-        """Decide where the next vectors go; log it at first, and whenever it changes.
-
-        Parameters
-        ----------
-        count : int
-            How many vectors there are at the same time, while new ones take the place of the old.
-        size : int
-            Bytes of each.
-        what : str
-            What they are, for the log.
-        """
+        """Decide where ``count`` vectors of ``size`` bytes go, old and new together; log it whenever it changes."""
         on_disk = count * size > self.limit
         if on_disk != self._on_disk:
             place = f"in temporary files under {tempfile.gettempdir()}" if on_disk else "in memory"
@@ -87,25 +53,12 @@ class VectorMemory:
         if not self._on_disk:
             return vector
         try:
-            return _mapped(vector)
+            return mapped([values_in_bytes(vector)]).view(vector.dtype)
         except OSError as error:
             LOG.warning("the vectors of nodes stay in memory, whatever memory_limit says: %s", error)
             self.limit = math.inf
             self._on_disk = False
             return vector
-
-
-def _mapped(vector: Tensor) -> Tensor:
-    """Write a vector into a file; return it as a view of that file, which has no name any more."""
-    with tempfile.NamedTemporaryFile(prefix="robustcomp-", buffering=0) as file:
-        # Written first, and mapped then: on a full disk a write fails, and a write to mapped memory ends the process.
-        rest = values_in_bytes(vector)
-        while rest:  # a system writes two gigabytes at a time
-            rest = rest[file.write(rest) :]
-        if sys.platform == "win32":  # cannot open a temporary file a second time; it is deleted with its last mapping
-            return torch.frombuffer(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY), dtype=vector.dtype)
-        # Torch closes its file once it is mapped. Python's mmap keeps it open, and a process may open about a thousand.
-        return torch.from_file(file.name, shared=False, size=vector.numel(), dtype=vector.dtype)
 
 
 _T = TypeVar("_T")
@@ -216,7 +169,7 @@ class NodeVectors(RobustCompressed):
             norms=present(outcome.norms),
             survived=present(outcome.survived),
             filtered=present(outcome.filtered),
-            state={**outcome.state, **{f"{self.what} {node}": vector for node, vector in held.items()}},
+            state={**outcome.state, **self._named(held)},
         )
 
     def restore(self, state: RecordDict) -> None:
@@ -225,18 +178,15 @@ class NodeVectors(RobustCompressed):
         vectors, others = self._divided(self.carried)
         if vectors:
             self._expect(2 * len(vectors), max(vector.nbytes for vector in vectors.values()))
-            self.carried = {
-                **others,
-                **{f"{self.what} {node}": self.vector_memory.put(vector) for node, vector in vectors.items()},
-            }
+            self.carried = others | self._named({node: self.vector_memory.put(vector) for node, vector in vectors.items()})
 
     def handed(self) -> dict[str, Tensor]:
         """Return what the last round left: the vectors themselves, which nobody writes to, and copies of all else."""
         vectors, others = self._divided(self.carried)
-        return {
-            **{name: vector.clone() for name, vector in others.items()},
-            **{f"{self.what} {n}": vectors[n] for n in vectors},
-        }
+        return {name: vector.clone() for name, vector in others.items()} | self._named(vectors)
+
+    def _named(self, vectors: Mapping[_T, Tensor]) -> dict[str, Tensor]:
+        return {f"{self.what} {node}": vector for node, vector in vectors.items()}
 
     def _kept(self, dtype: torch.dtype) -> torch.dtype:
         """Return the dtype in which the vectors are kept, given the working precision."""

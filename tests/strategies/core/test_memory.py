@@ -53,8 +53,6 @@ def test_a_round_changes_no_memory_that_somebody_holds() -> None:
     first = Memory(0.5).after({1: np.ones(2)})
     first.after({1: np.ones(2)})
     assert first.sums[1].tolist() == [1.0, 1.0] and first.weights[1] == 1.0
-    with pytest.raises(TypeError):
-        first.sums[2] = np.ones(2)  # type: ignore[index]
 
 
 def test_who_stays_away_long_enough_is_forgotten() -> None:

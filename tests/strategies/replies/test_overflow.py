@@ -50,8 +50,7 @@ def test_payloads_in_a_file_answer_as_those_in_memory_do(compressor: Compressor)
     payloads = [compressor.compress(gaussian(300, seed=seed), rng(seed)) for seed in range(3)]
     overflow = Overflow(limit=0)
     put = [overflow.put(_update(node, payload)) for node, payload in enumerate(payloads)]
-    got = [overflow.get(update).payloads[0] for update in put]
-    overflow.close()
+    got = [update.payloads[0] for update in put]
     assert any(isinstance(one.body, memoryview) for one in got) or not any(p.body for p in payloads)
     assert _answers(compressor, got) == _answers(compressor, [replace(one) for one in payloads])
 
@@ -65,12 +64,10 @@ def test_replies_stay_in_memory_where_the_disk_is_full(
         tried.append(1)
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr("tempfile.TemporaryFile", full)
+    monkeypatch.setattr("tempfile.NamedTemporaryFile", full)
     overflow, update = Overflow(limit=0), _update(1, L1Sign().compress(gaussian(99)))
     with caplog.at_level("WARNING", logger="flwr"):
         assert overflow.put(update) is update and overflow.put(replace(update, node_id=2)).payloads == update.payloads
-    overflow.close()
-    assert overflow.get(update) is update
     assert len(tried) == 1 and "packed replies stay in memory" in caplog.text and "No space left" in caplog.text
 
 
@@ -78,6 +75,6 @@ def test_the_limit_counts_bytes() -> None:
     payload = L1Sign().compress(gaussian(800))  # 100 bytes
     overflow = Overflow(limit=250)
     put = [overflow.put(_update(node, payload, payload)) for node in range(3)]
-    assert [len(update.payloads[0].body) for update in put] == [100, 0, 0]
-    assert [overflow.get(update).payloads for update in put] == 3 * [(payload, payload)]
-    overflow.close()
+    assert put[0].payloads[0] is payload and put[1].payloads[0] is not payload
+    assert [type(update.payloads[0].body) for update in put] == [type(payload.body), memoryview, memoryview]
+    assert [update.payloads for update in put] == 3 * [(payload, payload)]
