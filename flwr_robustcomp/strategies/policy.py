@@ -5,14 +5,14 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TypeGuard
 
 from flwr_robustcomp._compat.overrides import grown_method
+from flwr_robustcomp._internal.numbers import is_number
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.strategies.report import NO_GARBAGE, Rejection
 
-__all__ = ["Policy", "is_number"]
+__all__ = ["Policy"]
 
 
 @grown_method("left_to_trim", "left_out", "short")
@@ -106,11 +106,6 @@ class Policy:
             return trim
         faulty = {rejection.node_id for rejection in rejected if rejection.reason not in NO_GARBAGE}
         return max(0, trim - len(faulty) - left_out)
-
-
-def is_number(value: object) -> TypeGuard[float]:
-    """Whether a setting is a finite integer or float; a bool is neither."""
-    return isinstance(value, int | float) and not isinstance(value, bool) and -math.inf < value < math.inf
 
 
 def _is_count(value: object) -> bool:

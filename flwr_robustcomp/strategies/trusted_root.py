@@ -13,13 +13,13 @@ from flwr.app import ArrayRecord
 from torch import Tensor
 
 from flwr_robustcomp import wire
+from flwr_robustcomp._internal.numbers import is_number
 from flwr_robustcomp.compressors import vector_norm
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
 from flwr_robustcomp.filters import FILTERS, Beside, Filter, Matrix, Root
 from flwr_robustcomp.packing.buffers import statistics_of
 from flwr_robustcomp.strategies.core.next_model import is_finite_model
 from flwr_robustcomp.strategies.core.round import Round
-from flwr_robustcomp.strategies.policy import is_number
 
 __all__ = ["AskedRoot", "RootFunction", "TrustedRoot", "checked_root"]
 

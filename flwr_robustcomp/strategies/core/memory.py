@@ -12,12 +12,12 @@ from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 from torch import Tensor
 
 from flwr_robustcomp import wire
+from flwr_robustcomp._internal.numbers import is_number
 from flwr_robustcomp.compressors.ops.count_sketch import CountSketch
 from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.filters import FILTERS, Filter, Matrix
 from flwr_robustcomp.packing.spans import decompress_spans
 from flwr_robustcomp.strategies.core.round import Round
-from flwr_robustcomp.strategies.policy import is_number
 
 __all__ = ["MOST_NODES", "Memory", "checked_memory", "memory_in"]
 
@@ -46,6 +46,16 @@ class Memory:
 
     ``"over-time:directions"`` applies a filter to the histories, and can expose a slow drift. ``"fools-gold"`` downweights
     Sybils with similar histories, and therefore also honest IID nodes. Neither bounds the current update.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> from flwr_robustcomp.strategies.core.memory import Memory
+    >>> first = Memory(0.5).after({7: np.array([1.0, 0.0]), 8: np.array([0.0, 2.0])})
+    >>> second = first.after({7: np.array([4.0, 0.0])})
+    >>> second.gram([7, 8])
+    array([[9., 0.],
+           [0., 4.]])
     """
 
     keep: float  # in (0, 1): what a round leaves of the rounds before

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 from dataclasses import dataclass
+from typing import Any
 
 from flwr.app import ArrayRecord, Message, RecordDict
 
@@ -115,6 +116,10 @@ class Contents:
         self._snapshot: ArrayRecord | None = None  # the dense form, made once for all nodes of a round
         self.ring: Ring | None = None
         self.forget()
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave out the forms of the round's model; `take` makes those of the next."""
+        return vars(self) | {"_shot": Shot(None, ArrayRecord()), "_snapshot": None}
 
     def forget(self) -> None:
         """Begin a replica that no node holds, if the downlink has one."""

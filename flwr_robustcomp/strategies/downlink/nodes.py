@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import Annotated
+from typing import Annotated, Any
 
 from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 from pydantic import Field
@@ -75,6 +75,10 @@ class Nodes:
             for pairs, kinds in ((kept.seen, self._read), (kept.blind, self._blind)):
                 for kind, node in (pair.rpartition(" ")[::2] for pair in pairs):
                     kinds.setdefault(kind, set()).add(int(node))
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave out the last model; its digest stands for it."""
+        return vars(self) | {"_last": None}
 
     def moves(self, arrays: ArrayRecord) -> bool:
         """Whether this is another model than the last one; it is the last one from now on."""

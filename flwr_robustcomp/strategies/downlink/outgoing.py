@@ -113,6 +113,10 @@ class Outgoing:
         self._behind: dict[int, int] = {}  # the version with which the log last named a node
         self._deadline: float | None = None
 
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave out the Grid, so that a copy sends nothing again, and the messages of a round that is over."""
+        return vars(self) | {"_grid": None, "_sent": {} if self._grid is None else self._sent}
+
     @property
     def negotiates(self) -> bool:
         """Whether nodes get the dense model until they have shown that they keep it."""

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping
-from typing import Annotated, Self
+from dataclasses import replace
+from typing import Annotated, Any, Self
 
 from flwr.app import ArrayRecord, RecordDict
 from pydantic import Field, model_validator
@@ -49,6 +50,10 @@ class Ring:
         self._changes: dict[int, ArrayRecord] = {}
         self._digests: dict[int, str] = {0: ""}
         self._model: OneSlot[ArrayRecord] = OneSlot()
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave out the dense copies that `model` and the replica cache."""
+        return vars(self) | {"_model": OneSlot(), "replica": replace(self.replica)}
 
     @property
     def model(self) -> ArrayRecord:

@@ -41,9 +41,8 @@ def _read(model: type[_Model], state: object, what: str) -> _Model:
     try:
         return model.model_validate_json(str(state), strict=True)
     except ValidationError as error:
-        raise ConfigurationError(
-            f"{what} must be as a checkpoint keeps them, got others: {printable(one_line(error))}"
-        ) from error
+        why = printable(one_line(error))
+        raise ConfigurationError(f"{what} must be as a checkpoint keeps them, got others: {why}") from error
 
 
 class _KeptDrops(BaseModel):
@@ -62,6 +61,17 @@ class DropWatch:
     dropped each time.
 
     The same honest nodes, dropped in every round because their data are unlike all others', look like colluders here.
+
+    Examples
+    --------
+    >>> watch = DropWatch()
+    >>> nodes = set(range(20))
+    >>> told = [watch.judge(nodes - {t, t + 1}, {t, t + 1}) for t in range(12)]
+    >>> [t for t, warning in enumerate(told) if warning]
+    [9]
+    >>> watch = DropWatch()
+    >>> any(watch.judge(nodes - {3, 5}, {3, 5}) for _ in range(12))
+    False
     """
 
     def __init__(self, rounds: Iterable[Drops] = (), *, told: bool = False) -> None:
@@ -72,7 +82,10 @@ class DropWatch:
         """Remember a round; return the warning if it is due."""
         self.rounds.append((frozenset(kept), frozenset(dropped)))
         drops = sum(bool(out) for _, out in self.rounds)
-        if self.told or len(self.rounds) < _ROUNDS or drops < _WITH_DROPS or _tested(self.rounds) != (set(), True):
+        if self.told or len(self.rounds) < _ROUNDS or drops < _WITH_DROPS:
+            return None
+        outstanding, conclusive = _tested(self.rounds)
+        if outstanding or not conclusive:
             return None
         self.told = True
         return _WARNING.format(drops=drops, rounds=_ROUNDS)
@@ -91,7 +104,14 @@ class DropWatch:
 
 
 def standing_out(rounds: Collection[Drops]) -> set[int]:
-    """Return the nodes that were dropped more often than chance would have it; see `DropWatch`."""
+    """Return the nodes that were dropped more often than chance would have it; see `DropWatch`.
+
+    Examples
+    --------
+    >>> nodes = frozenset(range(10))
+    >>> standing_out([(nodes - {3, t}, frozenset({3, t})) for t in range(10)])
+    {3}
+    """
     return _tested(rounds)[0]
 
 
@@ -120,6 +140,12 @@ class StepWatch:
 
     An adaptive step that a huge reply froze is zero from then on, and a model that an attack threw is far away after one step.
     Neither shows in the counts of kept and trimmed replies. One step of ten moves their median little.
+
+    Examples
+    --------
+    >>> watch = StepWatch()
+    >>> [watch.judge(norm) for norm in (1.0, 0.9, 5000.0, 0.0)]
+    [None, None, 'the step is 5e+03 long, the last ones 0.95 (median)', 'the step is zero: the model stays as it is']
     """
 
     def __init__(self, norms: Iterable[float] = ()) -> None:

@@ -27,13 +27,14 @@ __all__ = ["Inbox", "Overflow", "mapped"]
 
 
 def mapped(parts: Sequence[bytes | memoryview]) -> Tensor:
-    """Write bytes into a temporary file; return them as a view of that file, shape (n,), uint8. It raises `OSError`.
+    """Write bytes into a temporary file; return them as a view of that file, shape (n,), uint8.
 
     The system reads what a sum or an inner product needs, and lets it go again. The file has no name, and goes with the view.
     """
     with tempfile.NamedTemporaryFile(prefix="robustcomp-", buffering=0) as file:
         # Written first, and mapped then: on a full disk a write fails, and a write to mapped memory ends the process.
-        for rest in map(memoryview, parts):
+        for part in parts:
+            rest = memoryview(part)
             while rest:  # a system writes two gigabytes at a time
                 rest = rest[file.write(rest) :]
         if sys.platform == "win32":  # cannot open a temporary file a second time; it is deleted with its last mapping
@@ -52,7 +53,7 @@ class Overflow:
         self._left = limit
 
     def put(self, update: Update) -> Update:
-        """Return an update from where it is to stay. In a file it loses other notes than payloads: compressors redo them."""
+        """Return an update from where it is to stay. In a file it keeps only those notes that are payloads."""
         bodies = [stored.body for payload in update.payloads for stored in (payload, *_derived(payload).values())]
         if (size := sum(map(len, bodies))) <= self._left:
             self._left -= size
@@ -60,12 +61,13 @@ class Overflow:
         try:
             # A memoryview answers as bytes do, but for their methods, which no compressor calls.
             file = cast("bytes", mapped(bodies).numpy().data.toreadonly())
-        except OSError as error:
+        except (OSError, RuntimeError) as error:  # the latter is torch's, if it cannot map the file
             LOG.warning("packed replies stay in memory, whatever arrivals.memory_limit says: %s", error)
             self._left = math.inf
             return update
-        views, payloads = (file[start:stop] for start, stop in pairwise(accumulate(map(len, bodies), initial=0))), []
-        for payload in update.payloads:
+        views = (file[start:stop] for start, stop in pairwise(accumulate(map(len, bodies), initial=0)))
+        payloads = []
+        for payload in update.payloads:  # compressors find out the other notes again
             payloads.append(moved := replace(payload, body=next(views)))
             moved.notes.update({name: replace(note, body=next(views)) for name, note in _derived(payload).items()})
         return replace(update, payloads=tuple(payloads))

@@ -13,6 +13,7 @@ import torch
 from flwr.app import Message, RecordDict
 from torch import Tensor
 
+from flwr_robustcomp._internal.numbers import is_number
 from flwr_robustcomp.compressors import Identity, Payload
 from flwr_robustcomp.compressors.coding.values import is_finite, values_in_bytes
 from flwr_robustcomp.errors import require
@@ -20,7 +21,6 @@ from flwr_robustcomp.estimates import halved
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.strategies.core.next_model import PackedSum
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
-from flwr_robustcomp.strategies.policy import is_number
 from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.replies.inbox import mapped
 from flwr_robustcomp.strategies.robust_compressed import RobustCompressed
@@ -33,6 +33,15 @@ class VectorMemory:
     """Puts vectors into memory, or each into a `mapped` file where all of them would take more than ``limit`` gigabytes.
 
     If a file cannot be written, because the disk is full for example, the vector stays in memory and the log says so.
+
+    Examples
+    --------
+    >>> import torch
+    >>> from flwr_robustcomp.strategies.research.node_vectors import VectorMemory
+    >>> memory = VectorMemory(limit=1e-9)  # one byte
+    >>> memory.expect(2, 12, "vectors")
+    >>> memory.put(torch.ones(3))
+    tensor([1., 1., 1.])
     """
 
     def __init__(self, limit: float | None) -> None:

@@ -6,8 +6,8 @@ import math
 from dataclasses import dataclass
 from typing import Literal, get_args
 
+from flwr_robustcomp._internal.numbers import is_number
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.strategies.policy import is_number
 
 __all__ = ["Arrivals", "LateReplies"]
 

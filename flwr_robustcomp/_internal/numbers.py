@@ -1,0 +1,13 @@
+"""The test of a numeric setting's type."""
+
+from __future__ import annotations
+
+import math
+from typing import TypeGuard
+
+__all__ = ["is_number"]
+
+
+def is_number(value: object) -> TypeGuard[float]:
+    """Whether a setting is a finite integer or float; a bool is neither."""
+    return isinstance(value, int | float) and not isinstance(value, bool) and -math.inf < value < math.inf
