@@ -40,7 +40,7 @@ READS_BYTES = {
         *("compressors/coding/levels.py", "compressors/_rotated.py", "compressors/coding/positions.py"),
         "compressors/coding/values.py",
     },
-    "torch.frombuffer": {"compressors/coding/values.py", "strategies/research/node_vectors.py"},
+    "torch.frombuffer": {"compressors/coding/values.py", "strategies/replies/inbox.py"},
     "np.load": set(),
     "np.lib.npyio.NpzFile": {_FOLDER},
     "torch.load": set(),

@@ -28,7 +28,7 @@ from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.strategies.downlink.negotiated import NegotiatedRing
 from flwr_robustcomp.strategies.downlink.ring import Ring
 
-__all__ = ["Contents", "Sent", "carries"]
+__all__ = ["Contents", "Sent", "Shot", "carries"]
 
 
 @dataclass

@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import accumulate, pairwise
-from typing import Generic, TypeVar, cast
+from typing import Any, Generic, TypeVar, cast
 
 import torch
 from flwr.app import Message
@@ -60,7 +60,7 @@ class Overflow:
             return update
         try:
             # A memoryview answers as bytes do, but for their methods, which no compressor calls.
-            file = cast("bytes", mapped(bodies).numpy().data.toreadonly())
+            file = cast("bytes", memoryview(cast("Any", mapped(bodies).numpy())).toreadonly())
         except (OSError, RuntimeError) as error:  # the latter is torch's, if it cannot map the file
             LOG.warning("packed replies stay in memory, whatever arrivals.memory_limit says: %s", error)
             self._left = math.inf
