@@ -14,7 +14,7 @@ import numpy.typing as npt
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.base import Compressor, Scalars
 from flwr_robustcomp.compressors.coding.values import as_numpy, is_finite, values_from_bytes
-from flwr_robustcomp.compressors.ops.columns import Columns
+from flwr_robustcomp.compressors.ops.columns import Columns, Reader, aligned
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, block_sizes, largest_block, rotate, runs_of_blocks, unrotate
 from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.compressors.ops.products import dense_dots, dense_products, widened
@@ -213,6 +213,18 @@ class ScaledBlocks(Rotated):
             if payload.dtype != work:
                 out[part] = x
         return out
+
+    def reader(self, payload: Payload) -> Reader:
+        """Rotate back the blocks of a range."""
+        factors = self._scales(payload).astype(np.float64 if payload.dtype == torch.float64 else np.float32)
+
+        def read(start: int, stop: int) -> Floats:
+            first = min(start // MAX_BLOCK, factors.size - 1)  # without a rotation, all share one scale
+            out = np.empty(stop - start, factors.dtype)
+            self._decode_part(out, payload, start, factors[first : first + len(self._sizes(out.size))])
+            return out
+
+        return aligned(read, MAX_BLOCK, payload.size)
 
     def subtract(self, rows: Tensor, payloads: Sequence[Payload]) -> None:
         """Subtract part by part, so that no Q(x) is in memory as a whole."""

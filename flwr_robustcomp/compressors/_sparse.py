@@ -13,6 +13,7 @@ import numpy.typing as npt
 from flwr_robustcomp import kernels
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.base import Compressor
+from flwr_robustcomp.compressors.ops.columns import Reader, entries_reader
 from flwr_robustcomp.compressors.ops.products import entry_dots, widened
 from flwr_robustcomp.compressors.ops.sparse import Entries, accumulate_entries, sparse_products
 from flwr_robustcomp.compressors.payload import Payload, working_dtype
@@ -151,6 +152,10 @@ class Sparsified(Compressor):
     def dot(self, payloads: Sequence[Payload], x: Tensor) -> npt.NDArray[np.float64]:
         """Multiply kept entries with those of x."""
         return entry_dots(map(self.entries, payloads), widened(x))
+
+    def reader(self, payload: Payload) -> Reader:
+        """Hold the k entries, and look up those of a range."""
+        return entries_reader(*self.entries(payload))
 
     def decode(self, payload: Payload) -> Tensor:
         """Put the values at their positions."""

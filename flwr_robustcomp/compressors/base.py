@@ -14,7 +14,7 @@ import numpy.typing as npt
 from flwr_robustcomp._compat.compressors import adapt_underscored, compressor_aliases
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.coding.values import as_numpy, is_finite
-from flwr_robustcomp.compressors.ops.columns import Columns
+from flwr_robustcomp.compressors.ops.columns import Columns, Reader
 from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.ops.products import dense_dots, dense_products, widened
 from flwr_robustcomp.compressors.ops.signs import SignCounts, dense_counts
@@ -104,6 +104,8 @@ class Compressor(ABC):
     def __init_subclass__(cls, **options: object) -> None:
         super().__init_subclass__(**options)
         adapt_underscored(cls)
+        if "decode" in vars(cls) and "reader" not in vars(cls):  # its base's would decode something else
+            cls.reader = Compressor.reader  # type: ignore[method-assign]
 
     # -- mathematics ------------------------------------------------------------------------------------------------------
 
@@ -318,6 +320,14 @@ class Compressor(ABC):
     def columns(self, payloads: Sequence[Payload]) -> Columns:
         """Return packed vectors for a rule that goes by coordinates; all payloads are of one model and round."""
         return Columns(payloads, payloads[0].size, self.decompress_rows)
+
+    def reader(self, payload: Payload) -> Reader | None:
+        """Return a function that decodes a range of coordinates, at a cost and in memory that do not depend on the others.
+
+        The entries are those of `decode`, but need not be rounded to a half type. None, the default, says that only the whole
+        vector can be decoded. Large vectors then wait in a temporary file while their coordinates are clipped.
+        """
+        return None
 
     def dot(self, payloads: Sequence[Payload], x: Tensor) -> npt.NDArray[np.float64]:
         """Return the inner products <Q_i, x> of m packed vectors with a dense one, shape (d,), as float64 of shape (m,).

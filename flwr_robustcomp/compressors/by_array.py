@@ -1,31 +1,35 @@
-"""Queries by array and by coordinate for any compressor. `Arraywise` answers from the packed form; others are decoded."""
+"""Queries by array and by coordinate for any compressor. `Arraywise` answers from the packed form.
+
+Others are decoded: one vector at a time for norms and sums, and a window of all vectors at a time for coordinates.
+"""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
-from itertools import accumulate, dropwhile
+from itertools import accumulate, compress, dropwhile
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.arraywise import Arraywise
-from flwr_robustcomp.compressors.arraywise.form import Coded, Form
+from flwr_robustcomp.compressors.arraywise.blocks import blocks_of
 from flwr_robustcomp.compressors.arraywise.planes import Doubles
-from flwr_robustcomp.compressors.arraywise.windows import Windows
+from flwr_robustcomp.compressors.arraywise.windows import DecodedWindows, Windows
 from flwr_robustcomp.compressors.base import Compressor
 from flwr_robustcomp.compressors.coding.masks import Floats, Mask
-from flwr_robustcomp.compressors.coding.values import as_numpy, values_view
+from flwr_robustcomp.compressors.coding.values import as_numpy
 from flwr_robustcomp.compressors.identity import Identity
 from flwr_robustcomp.compressors.ops.clipping import ClippedSum
-from flwr_robustcomp.compressors.ops.columns import decoded_rows
+from flwr_robustcomp.compressors.ops.columns import Reader, decoded_rows, fits_a_block
 from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.compressors.payload import Payload
 
-__all__ = ["DOUBLINGS", "Clipping", "PackedArrays", "array_norms"]
+__all__ = ["DOUBLINGS", "Clipping", "PackedArrays", "array_norms", "has_ranges", "sums_as_decoded"]
 
 DOUBLINGS = 3
 
@@ -41,7 +45,26 @@ def array_norms(compressor: Compressor, payload: Payload, shapes: Shapes) -> Dou
     """Return the l2 norm of each array."""
     if isinstance(compressor, Arraywise) and compressor.is_own(payload):
         return compressor.array_norms(payload)
+    if len(shapes) == 1 and sums_as_decoded(compressor, payload):
+        return np.array([compressor.norm(payload)])
     return np.array([*map(array_norm, _arrays(_values(compressor, payload), shapes))])
+
+
+def has_ranges(compressor: Compressor) -> bool:
+    """Whether the updates can give most coordinates a range, which takes a majority of values that are not zero.
+
+    Sparse ones cannot, unless they keep over half of the entries or share their positions. An attacker picks the others.
+    """
+    q = compressor.plain or compressor
+    return not q.sparse or bool(getattr(q, "shared", False)) or (getattr(q, "ratio", None) or 0) > 0.5
+
+
+def sums_as_decoded(compressor: Compressor, payload: Payload) -> bool:
+    """Whether a packed sum adds the vector that `array_norms` measures.
+
+    A masked reply of `Drive` also adds what lies under its mask, wherever another reply touches these rows.
+    """
+    return compressor.sent_as(payload)[0].name != "masked-drive"
 
 
 @dataclass(frozen=True)
@@ -75,7 +98,10 @@ class PackedArrays:
         if isinstance(self.compressor, Arraywise):
             self.compressor.accumulate(out, self.payloads, weights)
             return
-        for payload, row in zip(self.payloads, weights.tolist(), strict=True):
+        uniform = (weights == weights[:, :1]).all(axis=1) & [sums_as_decoded(self.compressor, p) for p in self.payloads]
+        if uniform.any():  # these need no decoding
+            self.compressor.accumulate(out, list(compress(self.payloads, uniform)), weights[uniform, 0].tolist())
+        for payload, row in zip(compress(self.payloads, ~uniform), weights[~uniform].tolist(), strict=True):
             decoded = _arrays(_values(self.compressor, payload), self.shapes)
             for total, values, weight in zip(_arrays(out.numpy(), self.shapes), decoded, row, strict=True):
                 total += weight * values
@@ -93,21 +119,30 @@ class PackedArrays:
             The share of each array that clipping left, by the l1 norm.
         """
         total = out.numpy()
-        windows, rows = Windows(*self._coded(), factors, total.dtype), None if terms is None else terms.numpy()
+        windows, rows = self._windows(factors, total.dtype), None if terms is None else terms.numpy()
         write = partial(_write_array, total, rows, windows, weights.astype(total.dtype), spared, clipping)
         return np.array(kernels.mapped(write, range(len(self.shapes)), steps=len(self.payloads) * total.size)).T
 
-    def _coded(self) -> tuple[Form, list[Coded]]:
-        """Return all vectors as `Arraywise` parses them; those in another form are decoded, and count as exact arrays."""
+    def _windows(self, factors: Doubles, dtype: np.dtype[np.floating]) -> Windows | DecodedWindows:
         q, payloads = self.compressor, self.payloads
-        form = (q if isinstance(q, Arraywise) else Arraywise().for_shapes(self.shapes)).form(payloads[0])
-        parsed = {i: q.coded(payload) for i, payload in enumerate(payloads) if isinstance(q, Arraywise) and q.is_own(payload)}
-        rows = iter(_dense(q, [payload for i, payload in enumerate(payloads) if i not in parsed]))
-        return form, [parsed.get(i) or form.encode(next(rows), range(len(self.shapes))) for i in range(len(payloads))]
+        if not isinstance(q, Arraywise):
+            return DecodedWindows(blocks_of(self.shapes), _readers(q, payloads), factors, dtype)
+        others = [i for i, payload in enumerate(payloads) if not q.is_own(payload)]
+        readers = dict(zip(others, _readers(q, [payloads[i] for i in others]), strict=True))
+        vectors = [
+            replace(q.coded(payload), exact={}) if i in readers else q.coded(payload) for i, payload in enumerate(payloads)
+        ]
+        return Windows(q.form(payloads[0]), vectors, readers, factors, dtype)
 
 
 def _write_array(
-    total: Floats, terms: Floats | None, windows: Windows, weights: Floats, spared: Mask, clipping: Clipping, array: int
+    total: Floats,
+    terms: Floats | None,
+    windows: Windows | DecodedWindows,
+    weights: Floats,
+    spared: Mask,
+    clipping: Clipping,
+    array: int,
 ) -> Doubles:
     """Write one array at the first margin that leaves enough of it, and return the shares that are left, shape (m,)."""
     *narrow, widest = (clipping.margin * 2.0**doubling for doubling in range(DOUBLINGS + 1))
@@ -127,21 +162,31 @@ def _write_array(
     return shares
 
 
-def _is_plain(compressor: Compressor, payload: Payload) -> bool:
-    return type(compressor) is Identity and payload.dtype.itemsize >= 4
-
-
 def _values(compressor: Compressor, payload: Payload) -> Floats:
     """Return a decoded vector in working precision; a view, if the payload holds it as it is."""
-    if _is_plain(compressor, payload):
-        return values_view(payload.body, payload.dtype)
+    if type(compressor) is Identity:
+        return compressor.reader(payload)(0, payload.size)
     return as_numpy(compressor.decode(payload))
 
 
-def _dense(compressor: Compressor, payloads: Sequence[Payload]) -> Sequence[Floats]:
-    if all(_is_plain(compressor, payload) for payload in payloads):
-        return [_values(compressor, payload) for payload in payloads]
-    return decoded_rows(compressor.decode, payloads)
+def _readers(compressor: Compressor, payloads: Sequence[Payload]) -> list[Reader]:
+    """Return a reader of each vector. Those that are small together, or have no reader, are decoded at once."""
+    at_once = fits_a_block(payloads) and type(compressor) is not Identity
+    readers = [None if at_once else compressor.reader(payload) for payload in payloads]
+    rows = iter(decoded_rows(compressor.decode, [p for p, read in zip(payloads, readers, strict=True) if read is None]))
+    return [
+        partial(_sliced, next(rows)) if read is None else partial(_rounded, read, payload.dtype)
+        for read, payload in zip(readers, payloads, strict=True)
+    ]
+
+
+def _sliced(row: Floats, start: int, stop: int) -> Floats:
+    return row[start:stop]
+
+
+def _rounded(read: Reader, dtype: torch.dtype, start: int, stop: int) -> Floats:
+    values = read(start, stop)
+    return values if dtype.itemsize >= 4 else as_numpy(torch.tensor(values, dtype=dtype))
 
 
 def _arrays(flat: Floats, shapes: Shapes) -> list[Floats]:

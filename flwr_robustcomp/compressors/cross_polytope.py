@@ -14,6 +14,7 @@ from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.base import Compressor, Scalars
 from flwr_robustcomp.compressors.coding.bits import pack_uints, packed_size, padding_is_zero, unpack_uints
 from flwr_robustcomp.compressors.coding.values import as_numpy
+from flwr_robustcomp.compressors.ops.columns import Reader, entries_reader
 from flwr_robustcomp.compressors.payload import Payload
 from flwr_robustcomp.errors import WireError, require
 
@@ -145,6 +146,11 @@ class CrossPolytope(Compressor):
         positions = np.minimum(np.searchsorted(upto, draws, side="right"), np.searchsorted(upto, upto[-1]))
         codes = np.sort(2 * positions + (x[positions] < 0))
         return (self._word, peak * float(upto[-1])), pack_uints(codes.astype(np.uint32), _width(x.size))
+
+    def reader(self, payload: Payload) -> Reader:
+        """Hold the drawn entries, and look up those of a range."""
+        positions, values = self._entries(payload)
+        return entries_reader(positions.numpy(), as_numpy(values))
 
     def decode(self, payload: Payload) -> Tensor:
         """Return, at each drawn coordinate, the unit times the number of its draws."""

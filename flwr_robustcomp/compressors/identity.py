@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING, ClassVar, cast
 
 import numpy as np
 
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.base import Compressor, Scalars
-from flwr_robustcomp.compressors.coding.values import check_finite, values_from_bytes, values_to_bytes
+from flwr_robustcomp.compressors.coding.values import as_numpy, check_finite, values_from_bytes, values_to_bytes, values_view
+from flwr_robustcomp.compressors.ops.columns import Reader
 from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.compressors.payload import Payload
 
@@ -70,6 +71,13 @@ class Identity(Compressor):
     def encode(self, flat: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
         """Pack the values as they are."""
         return (), values_to_bytes(flat)
+
+    def reader(self, payload: Payload) -> Reader:
+        """Return views of the values; half types are widened."""
+        body, dtype, width = cast("bytes", memoryview(payload.body)), payload.dtype, payload.dtype.itemsize
+        if width < 4:
+            return lambda start, stop: as_numpy(values_from_bytes(body[start * width : stop * width], dtype))
+        return lambda start, stop: values_view(body[start * width : stop * width], dtype)
 
     def decode(self, payload: Payload) -> Tensor:
         """Return the values."""

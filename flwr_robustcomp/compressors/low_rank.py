@@ -15,7 +15,8 @@ from flwr_robustcomp._compat.deprecation import warn
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.base import Compressor, Scalars
 from flwr_robustcomp.compressors.choice import is_matrix
-from flwr_robustcomp.compressors.coding.values import values_from_bytes, values_to_bytes
+from flwr_robustcomp.compressors.coding.values import as_numpy, values_from_bytes, values_to_bytes
+from flwr_robustcomp.compressors.ops.columns import Reader, aligned
 from flwr_robustcomp.compressors.ops.norms import in_units
 from flwr_robustcomp.compressors.payload import Payload, working_dtype
 from flwr_robustcomp.errors import WireError, require
@@ -320,13 +321,15 @@ class LowRank(Compressor):
         return self.encode_array(flat, rng)
 
     def decode(self, payload: Payload) -> Tensor:
-        """Multiply the factors, column by column: a library's product adds in an order of its own."""
-        p, q = (factor.to(working_dtype(payload.dtype)) for factor in self._factors(payload))
-        columns, rows = p.T.contiguous()[:, :, None], q.T.contiguous()  # (r, n, 1) and (r, c)
-        x = columns[0] * rows[0]
-        for column, row in zip(columns[1:], rows[1:], strict=True):
-            x.add_(column * row)
-        return x.to(payload.dtype).reshape(-1)
+        """Multiply the factors."""
+        return _product(*self._factors(payload))
+
+    def reader(self, payload: Payload) -> Reader | None:
+        """Multiply the rows of a range."""
+        if not is_matrix(payload.shape):
+            return None
+        p, q = self._factors(payload)
+        return aligned(lambda start, stop: as_numpy(_product(p[start // len(q) : stop // len(q)], q)), len(q), payload.size)
 
     def _factors(self, payload: Payload) -> tuple[Tensor, Tensor]:
         """Return P and Q, shapes (n, r) and (c, r), in the payload's dtype."""
@@ -375,6 +378,16 @@ class LowRank(Compressor):
             left = torch.cat([p.to(out.dtype) for p, _ in factors], dim=1)  # (n, group * r)
             right = [q.to(out.dtype) * w for (_, q), w in zip(factors, weights[start : start + group], strict=True)]
             out.view(_sides(shape)).addmm_(left, torch.cat(right, dim=1).T)
+
+
+def _product(p: Tensor, q: Tensor) -> Tensor:
+    """Return P Q^T, flat and in their dtype. It goes column by column: a library's product adds in an order of its own."""
+    work = working_dtype(p.dtype)
+    columns, rows = p.to(work).T.contiguous()[:, :, None], q.to(work).T.contiguous()  # (r, n, 1) and (r, c)
+    x = columns[0] * rows[0]
+    for column, row in zip(columns[1:], rows[1:], strict=True):
+        x.add_(column * row)
+    return x.to(p.dtype).reshape(-1)
 
 
 def _sides(shape: Sequence[int]) -> tuple[int, int]:

@@ -21,7 +21,7 @@ from flwr_robustcomp.compressors.coding.values import as_numpy, values_in_bytes
 from flwr_robustcomp.compressors.drive import Drive
 from flwr_robustcomp.compressors.eden import Eden
 from flwr_robustcomp.compressors.non_zeros import AsValues, NonZeros, mixed_products
-from flwr_robustcomp.compressors.ops.columns import Columns
+from flwr_robustcomp.compressors.ops.columns import Columns, Reader, aligned
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, block_sizes, pack_blocks
 from flwr_robustcomp.compressors.ops.norms import array_norm, squares
 from flwr_robustcomp.compressors.payload import Payload, working_dtype
@@ -331,6 +331,20 @@ class MaskedDrive(AsValues):
             return self._non_zeros.decode(payload)
         u = self.values.decode(self._shared(payload))
         return self._masked(u.to(working_dtype(u.dtype)), [payload]).to(u.dtype)
+
+    def reader(self, payload: Payload) -> Reader | None:
+        """Read M u, a few chunks at a time."""
+        if len(payload.scalars) == _NON_ZEROS:
+            return self._non_zeros.reader(payload)
+        unmasked, untouched = self.values.reader(self._shared(payload)), self._untouched([payload])
+        if unmasked is None or untouched is None:
+            return unmasked
+
+        def read(start: int, stop: int) -> Floats:
+            self._segments(payload.shape).runs(untouched, slice(start, stop)).clear(u := unmasked(start, stop).copy())
+            return u
+
+        return aligned(read, MAX_BLOCK, payload.size)
 
     def unmasked(self, payload: Payload) -> Floats:
         """Return u, the vector that norms and inner products are of."""

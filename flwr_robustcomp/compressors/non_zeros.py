@@ -20,7 +20,7 @@ from flwr_robustcomp.compressors.coding.bits import pack_bits, packed_size, unpa
 from flwr_robustcomp.compressors.coding.nested import Unspoken, check_length, no_scalars, upgraded_with
 from flwr_robustcomp.compressors.coding.support import Shape, largest_support, read_older_support, read_support, write_support
 from flwr_robustcomp.compressors.coding.values import as_numpy
-from flwr_robustcomp.compressors.ops.columns import Columns, Signs
+from flwr_robustcomp.compressors.ops.columns import Columns, Reader, Signs, aligned, entries_reader
 from flwr_robustcomp.compressors.ops.products import decoded_products, dense_products
 from flwr_robustcomp.compressors.ops.signs import SignCounts, among_zeros, sign_products
 from flwr_robustcomp.compressors.ops.sparse import Entries, sparse_products
@@ -168,6 +168,9 @@ def _spread(bitmap: bytes, places: npt.NDArray[np.intp] | None, d: int) -> bytes
 
 
 _LENGTH = "<I"
+_COUNTED = 4096
+"""A reader knows how many entries lie before every so many coordinates."""
+
 _Group = tuple[list[int], npt.NDArray[np.bool_] | None, Compressor, list[Payload]]
 
 
@@ -396,6 +399,27 @@ class NonZeros(AsValues):
     def columns(self, payloads: Sequence[Payload]) -> Columns:
         """Return those of ``values``; where supports differ, among zeros."""
         return joined(payloads, self.decompress_rows, self._columns(payloads))
+
+    def reader(self, payload: Payload) -> Reader | None:
+        """Put a range of ``values`` on its part of the support, which is held as a bitmap."""
+        inner, d = self._inner(payload), payload.size
+        if not inner.size or isinstance(self.values, Sparsified):
+            return entries_reader(*self._entries(payload))
+        entries, mask = self._fitted(inner.size, d).reader(inner), self._mask(payload)
+        if entries is None or mask is None:
+            return entries
+        bitmap = pack_bits(mask)
+        counts = np.add.reduceat(np.bitwise_count(view_bytes(bitmap)), np.arange(0, len(bitmap), _COUNTED // 8), dtype=np.int64)
+        before = np.append(0, np.cumsum(counts))
+
+        def read(start: int, stop: int) -> npt.NDArray[np.floating]:
+            first, last = int(before[start // _COUNTED]), int(before[-(-stop // _COUNTED)])
+            out = np.zeros(stop - start, np.float64 if payload.dtype == torch.float64 else np.float32)
+            if first < last:
+                out[unpack_bits(bitmap[start // 8 : packed_size(stop)], out.size).view(np.bool_)] = entries(first, last)
+            return out
+
+        return aligned(read, _COUNTED, d)
 
     def _columns(self, payloads: Sequence[Payload]) -> Iterator[OneSupport]:
         return (OneSupport(chosen, mask, q.columns(inner)) for chosen, mask, q, inner in self._groups(payloads))

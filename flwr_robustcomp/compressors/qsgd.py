@@ -29,6 +29,7 @@ from flwr_robustcomp.compressors.ops.buckets import (
     levels_at_random,
     values_size,
 )
+from flwr_robustcomp.compressors.ops.columns import Reader
 from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.compressors.payload import Payload, working_dtype
 from flwr_robustcomp.errors import WireError, require
@@ -215,6 +216,12 @@ class QSGD(Compressor):
         units = self._units(self._norms(payload), payload.size)
         self._form.add(out.numpy(), [self._levels_of(payload)], units[None], self.bucket)
         return out.to(payload.dtype)
+
+    def reader(self, payload: Payload) -> Reader | None:
+        """Read the levels of a range."""
+        d, dtype = payload.size, payload.dtype
+        units = self._units(self._norms(payload), d).astype(np.float64 if dtype == torch.float64 else np.float32)
+        return self._form.reader(payload.body, self._norms_size(d, dtype), d, units, self.bucket)
 
     def _units(self, norms: npt.NDArray[np.float64], d: int) -> npt.NDArray[np.float64]:
         """Return the value of one level of each bucket, shape (n,)."""

@@ -15,7 +15,8 @@ from flwr_robustcomp.compressors._rotated import Rotated
 from flwr_robustcomp.compressors.base import Scalars
 from flwr_robustcomp.compressors.coding.bits import pack_uints, packed_size, padding_is_zero, unpack_uints
 from flwr_robustcomp.compressors.coding.values import values_from_bytes, values_to_bytes
-from flwr_robustcomp.compressors.ops.hadamard import largest_block
+from flwr_robustcomp.compressors.ops.columns import Reader, aligned
+from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, largest_block, unrotate
 from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.compressors.payload import Payload, working_dtype
 from flwr_robustcomp.errors import WireError, require
@@ -172,14 +173,35 @@ class RotatedQuantizer(Rotated):
         body = values_to_bytes(extremes.reshape(-1)) + pack_uints(codes, self._width)
         return (self.seed, self.round_, self._word), body
 
+    def reader(self, payload: Payload) -> Reader:
+        """Rotate back the blocks of a range."""
+        rotated = self._rotated_reader(payload)
+
+        def read(start: int, stop: int) -> npt.NDArray[np.floating]:
+            return unrotate(rotated(start, stop), self.seed, self.round_, first=start)
+
+        return aligned(read, MAX_BLOCK, payload.size)
+
     def _rotated(self, payload: Payload) -> npt.NDArray[np.floating]:
+        return self._rotated_reader(payload)(0, payload.size)
+
+    def _rotated_reader(self, payload: Payload) -> Reader:
+        """Return a reader of R Q(x), for ranges that begin at a multiple of `MAX_BLOCK` and end with a block."""
         sizes = self._sizes(payload.size)
         shrink = np.array([1.0 + self._omega(size) for size in sizes]) if self.contraction else np.ones(len(sizes))
         low, step = self._ladder(payload)
-        y: npt.NDArray[np.floating] = self._codes(payload).astype(low.dtype)
-        y *= np.repeat((step / shrink).astype(low.dtype), sizes)
-        y += np.repeat((low / shrink).astype(low.dtype), sizes)
-        return y
+        lows, steps = (low / shrink).astype(low.dtype), (step / shrink).astype(low.dtype)
+        offset, width = self._extremes_size(payload.size, payload.dtype), self._width
+
+        def read(start: int, stop: int) -> npt.NDArray[np.floating]:
+            codes = payload.body[offset + start * width // 8 : offset + packed_size(stop, width)]
+            y, lengths = unpack_uints(codes, stop - start, width).astype(lows.dtype), self._sizes(stop - start)
+            blocks = slice(start // MAX_BLOCK, start // MAX_BLOCK + len(lengths))
+            y *= np.repeat(steps[blocks], lengths)
+            y += np.repeat(lows[blocks], lengths)
+            return y
+
+        return read
 
     def _ladder(self, payload: Payload) -> tuple[npt.NDArray[np.floating], npt.NDArray[np.float64]]:
         """Return the lowest level of each block and the distance of two, each of shape (blocks,)."""

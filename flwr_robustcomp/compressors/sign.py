@@ -13,12 +13,13 @@ import numpy.typing as npt
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.base import Compressor, Scalars
 from flwr_robustcomp.compressors.coding.bits import choose_by_bits, pack_bits, packed_size, padding_is_zero
+from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.coding.values import as_numpy, check_scale, is_finite, round_to
-from flwr_robustcomp.compressors.ops.columns import Columns, Signs
+from flwr_robustcomp.compressors.ops.columns import Columns, Reader, Signs, aligned
 from flwr_robustcomp.compressors.ops.norms import magnitudes
 from flwr_robustcomp.compressors.ops.products import widened
 from flwr_robustcomp.compressors.ops.signs import SignCounts, accumulate_signs, bitmap_counts, sign_dots, sign_products
-from flwr_robustcomp.compressors.payload import DTYPE_NAMES, Payload, dtype_name, torch_dtype
+from flwr_robustcomp.compressors.payload import DTYPE_NAMES, Payload, dtype_name, torch_dtype, working_name
 from flwr_robustcomp.errors import WireError
 
 if TYPE_CHECKING:
@@ -82,6 +83,16 @@ def sign_rows(payloads: Sequence[Payload], scales: Sequence[float]) -> Tensor:
     for row, payload, pair in zip(rows.view(same_size).numpy(), payloads, pairs, strict=True):
         choose_by_bits(row, payload.body, pair)
     return rows
+
+
+def _reader(payload: Payload, scale: float) -> Reader:
+    pair = np.array([-scale, scale], working_name(dtype_name(payload.dtype)))
+
+    def read(start: int, stop: int) -> Floats:
+        choose_by_bits(out := np.empty(stop - start, pair.dtype), payload.body[start // 8 : packed_size(stop)], pair)
+        return out
+
+    return aligned(read, 8, payload.size)
 
 
 @dataclass(frozen=True)
@@ -154,6 +165,10 @@ class Sign(Compressor):
     def columns(self, payloads: Sequence[Payload]) -> Columns:
         """Return the signs."""
         return replace(super().columns(payloads), signs=packed_signs(payloads, np.ones(len(payloads))))
+
+    def reader(self, payload: Payload) -> Reader:
+        """Read the bytes of a range."""
+        return _reader(payload, 1.0)
 
     def dot(self, payloads: Sequence[Payload], x: Tensor) -> npt.NDArray[np.float64]:
         """Return <s_i, x>, straight from the bits."""
@@ -271,6 +286,10 @@ class L1Sign(Compressor):
     def columns(self, payloads: Sequence[Payload]) -> Columns:
         """Return the signs and scales."""
         return replace(super().columns(payloads), signs=packed_signs(payloads, self._scales(payloads)))
+
+    def reader(self, payload: Payload) -> Reader:
+        """Read the bytes of a range."""
+        return _reader(payload, payload.scalars[0])
 
     def dot(self, payloads: Sequence[Payload], x: Tensor) -> npt.NDArray[np.float64]:
         """Return s_i <sign_i, x>, straight from the bits."""

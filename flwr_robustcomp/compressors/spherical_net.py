@@ -15,6 +15,7 @@ from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.base import Compressor, Scalars
 from flwr_robustcomp.compressors.coding.bits import pack_uints, packed_size, padding_is_zero, unpack_uints
 from flwr_robustcomp.compressors.coding.values import as_numpy, check_scale, round_to
+from flwr_robustcomp.compressors.ops.columns import Reader, aligned
 from flwr_robustcomp.compressors.payload import Payload, working_dtype
 from flwr_robustcomp.errors import WireError, require
 from flwr_robustcomp.randomness import integer_gaussians
@@ -198,6 +199,15 @@ class SphericalNet(Compressor):
         scale = round_to(unit * (total / len(codes)), flat.dtype)
         # A scale that rounds to zero in the dtype sends nothing; error feedback, where on, keeps it all.
         return (self.block, self.bits, self.seed, scale), pack_uints(codes if scale > 0 else np.zeros_like(codes), self.bits)
+
+    def reader(self, payload: Payload) -> Reader:
+        """Decode the blocks of a range, whose codes begin with a byte every eight blocks."""
+
+        def read(start: int, stop: int) -> _Floats:
+            codes = payload.body[packed_size(start // self.block, self.bits) : packed_size(self._blocks(stop), self.bits)]
+            return as_numpy(self.decode(Payload((stop - start,), payload.dtype, payload.scalars, codes)))
+
+        return aligned(read, 8 * self.block, payload.size)
 
     def decode(self, payload: Payload) -> Tensor:
         """Return each block's member of the net times the scale."""

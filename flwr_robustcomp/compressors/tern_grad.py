@@ -31,7 +31,7 @@ from flwr_robustcomp.compressors.ops.buckets import (
     spread,
     values_size,
 )
-from flwr_robustcomp.compressors.ops.columns import Columns, Signs
+from flwr_robustcomp.compressors.ops.columns import Columns, Reader, Signs
 from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.compressors.ops.signs import SignCounts, bitmap_counts, dense_counts, sign_products
 from flwr_robustcomp.compressors.payload import Payload, working_dtype
@@ -239,6 +239,12 @@ class TernGrad(Compressor):
             levels = signs_at_random(x, np.where(scales > 0, peaks, 0.0), self.bucket, cast(np.random.Generator, rng))
         others = values_to_bytes(torch.from_numpy(scales[1:]).to(flat.dtype))
         return (*self._words, float(scales[0])), others + self._form.write(levels)
+
+    def reader(self, payload: Payload) -> Reader | None:
+        """Read the symbols of a range."""
+        d, dtype = payload.size, payload.dtype
+        scales = self._scales(payload).astype(np.float64 if dtype == torch.float64 else np.float32)
+        return self._form.reader(payload.body, self._scales_size(d, dtype), d, scales, self.bucket)
 
     def decode(self, payload: Payload) -> Tensor:
         """Return the signs times their bucket's scale."""

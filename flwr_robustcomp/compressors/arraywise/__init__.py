@@ -23,6 +23,7 @@ from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.coding.values import as_numpy
 from flwr_robustcomp.compressors.drive import Drive
 from flwr_robustcomp.compressors.masked_drive import MaskedDrive
+from flwr_robustcomp.compressors.ops.columns import Reader
 from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.compressors.payload import Payload, dtype_name
 from flwr_robustcomp.errors import WireError, require
@@ -191,6 +192,10 @@ class Arraywise(Compressor):
         if _is_drive(payload):
             return self._drive.decode(payload)
         return torch.from_numpy(queries.decode(self.form(payload), self.coded(payload))).to(payload.dtype)
+
+    def reader(self, payload: Payload) -> Reader | None:
+        """Return a reader of a reply of `Drive`. Its own form is read by `Windows`, all replies at once."""
+        return self._drive.reader(payload) if _is_drive(payload) else None
 
     def exact_entries(self, payload: Payload, array: int) -> Floats | None:
         """Return the entries of the array with this number, unless it was quantised."""

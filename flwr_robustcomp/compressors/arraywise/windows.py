@@ -1,27 +1,34 @@
-"""Many `Coded` vectors on the model's own coordinates, a few blocks at a time, so that none of them becomes dense."""
+"""Many packed vectors on the model's own coordinates, a few blocks at a time, so that none of them becomes dense."""
 
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Callable, Iterator, Sequence
-from itertools import groupby
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import groupby, pairwise
 from operator import attrgetter
 from typing import NamedTuple
 
 import numpy as np
 
 from flwr_robustcomp import kernels
-from flwr_robustcomp.compressors.arraywise.blocks import WORD, Piece
+from flwr_robustcomp.compressors.arraywise.blocks import WORD, Blocks, Piece
 from flwr_robustcomp.compressors.arraywise.form import Coded, Form
 from flwr_robustcomp.compressors.arraywise.planes import Doubles, Planes
 from flwr_robustcomp.compressors.coding.masks import Floats, Mask
+from flwr_robustcomp.compressors.ops.columns import Reader
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, unrotate
 from flwr_robustcomp.randomness import signs_seed
 
-__all__ = ["Window", "Windows"]
+__all__ = ["DecodedWindows", "Window", "Windows"]
 
 _ENTRIES = 1 << 18
 """Of a window: 1 MiB in single precision, which stays in a core's cache."""
+
+_DECODED = 1 << 20
+"""Entries of a window whose rows are decoded one by one: each costs a call."""
+
+_NARROWEST = 4 * MAX_BLOCK
+"""Such windows end at multiples of this, as segments of entropy-coded levels do."""
 
 _SAMPLED = 16
 """A sample takes one block in so many, from every second piece."""
@@ -51,10 +58,20 @@ class Window(NamedTuple):
 
 
 class Windows:
-    """The arrays of m vectors, times factors of shape (m, arrays). Several threads may read at once."""
+    """The arrays of m `Coded` vectors, times factors of shape (m, arrays). Several threads may read at once.
 
-    def __init__(self, form: Form, vectors: Sequence[Coded], factors: Doubles, dtype: np.dtype[np.floating]) -> None:
-        self._form, self._vectors, self._factors, self._dtype = form, vectors, factors, dtype
+    ``readers`` give the blocks of the vectors that came in another form; their `Coded` holds rows and tails alone.
+    """
+
+    def __init__(
+        self,
+        form: Form,
+        vectors: Sequence[Coded],
+        readers: Mapping[int, Reader],
+        factors: Doubles,
+        dtype: np.dtype[np.floating],
+    ) -> None:
+        self._form, self._vectors, self._readers, self._factors, self._dtype = form, vectors, readers, factors, dtype
         blocks, touches = form.blocks, np.zeros(len(form.blocks.rows), np.int64)
         for vector in vectors:
             touches += 1 if vector.rows is None else vector.rows
@@ -85,7 +102,7 @@ class Windows:
         (m, width), first, factors = room.shape, piece.coordinates.start, self._factors[:, piece.array]
         quantised = [vector.quantised(piece) for vector in self._vectors]
         exact = {i: entries for i, vector in enumerate(self._vectors) if (entries := vector.values(piece)) is not None}
-        silent = [i for i in range(m) if quantised[i] is None and i not in exact]
+        silent = [i for i in range(m) if quantised[i] is None and i not in exact and i not in self._readers]
         unpack = _unpacker(self._form, piece, quantised, factors, room.dtype)
         touched, rare = _inside(self._form, piece, self._touched), ~_inside(self._form, piece, self._common)
         whole = touched.all()
@@ -97,11 +114,43 @@ class Windows:
             unpack(values, start)
             for i, entries in exact.items():
                 np.multiply(entries[part], room.dtype.type(factors[i]), out=values[i])
+            for i, read in self._readers.items():
+                np.multiply(read(first + start, first + part.stop), room.dtype.type(factors[i]), out=values[i])
             if silent:
                 values[silent] = 0
             if not (whole or touched[part].all()):
                 values *= touched[part]
             yield Window(slice(first + start, first + part.stop), values, rare[part])
+
+
+class DecodedWindows:
+    """The same as `Windows`, for m vectors of any compressor. They are exact, so that their zeros show what is rare."""
+
+    def __init__(self, blocks: Blocks, readers: Sequence[Reader], factors: Doubles, dtype: np.dtype[np.floating]) -> None:
+        self._blocks, self._readers, self._factors = blocks, readers, factors.astype(dtype)
+
+    def of(self, array: int) -> Iterator[Window]:
+        """Yield an array in order."""
+        start, stop = self._blocks.edges[array : array + 2].tolist()
+        width = max(1, _DECODED // (len(self._readers) * _NARROWEST)) * _NARROWEST
+        edges = [start, *range(start - start % width + width, stop, width), stop]
+        return self._windows(array, list(pairwise(edges)), min(width, stop - start))
+
+    def sample(self, array: int) -> Iterator[Window]:
+        """Yield the blocks that `Windows.sample` does."""
+        pieces = [piece.coordinates for piece in self._blocks.pieces if piece.array == array]
+        step = _SAMPLED * MAX_BLOCK
+        ranges = [(a, min(a + MAX_BLOCK, piece.stop)) for piece in pieces[::2] for a in range(piece.start, piece.stop, step)]
+        return self._windows(array, ranges if len(pieces) > 1 else [], MAX_BLOCK)
+
+    def _windows(self, array: int, ranges: Sequence[tuple[int, int]], width: int) -> Iterator[Window]:
+        m = len(self._readers)
+        room, rare = np.empty(m * width, self._factors.dtype), np.zeros(width, np.bool_)
+        for start, stop in ranges:
+            values = room[: m * (stop - start)].reshape(m, -1)
+            for row, read, factor in zip(values, self._readers, self._factors[:, array], strict=True):
+                np.multiply(read(start, stop), factor, out=row)
+            yield Window(slice(start, stop), values, rare[: stop - start])
 
 
 def _inside(form: Form, piece: Piece, rows: Mask) -> Mask:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import Protocol
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import Protocol, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -34,7 +34,8 @@ from flwr_robustcomp.compressors.coding.rans import (
     write_segments,
 )
 from flwr_robustcomp.compressors.coding.ternary import Planes, check_planes
-from flwr_robustcomp.compressors.ops.buckets import Magnitudes, add_levels, magnitudes_of
+from flwr_robustcomp.compressors.ops.buckets import Magnitudes, add_levels, magnitudes_of, spread
+from flwr_robustcomp.compressors.ops.columns import Reader, aligned, entries_reader
 from flwr_robustcomp.errors import WireError
 
 __all__ = [
@@ -68,6 +69,9 @@ class FixedLevels(Protocol):
     def unpack(self, body: bytes, d: int) -> Levels:
         """Read d levels; raises `WireError` unless the bytes are what `pack` makes of them."""
 
+    def part(self, body: bytes, d: int, start: int, stop: int) -> bytes:
+        """Return the bytes of a range of d levels, which begins at a multiple of 8 and ends at one or at d."""
+
 
 @dataclass(frozen=True)
 class Integers:
@@ -97,6 +101,10 @@ class Integers:
             raise WireError(f"levels must lie in [-{self.s}, {self.s}]")
         return (symbols.astype(np.int32) - self.s).astype(np.int16)
 
+    def part(self, body: bytes, d: int, start: int, stop: int) -> bytes:
+        """Return the bytes of a range."""
+        return body[self.size(start) : self.size(stop)]
+
 
 @dataclass(frozen=True)
 class Bitmaps:
@@ -117,6 +125,10 @@ class Bitmaps:
         plus, minus = planes = self.planes(body, d)
         check_planes(planes, d)
         return unpack_bits(plus, d).astype(np.int16) - unpack_bits(minus, d)
+
+    def part(self, body: bytes, d: int, start: int, stop: int) -> bytes:
+        """Return the bitmaps of a range."""
+        return b"".join(plane[start // 8 : packed_size(stop)] for plane in self.planes(body, d))
 
     def planes(self, body: bytes, d: int) -> Planes:
         """Return the two bitmaps."""
@@ -217,6 +229,12 @@ class CodedLevels:
         if levels is None:
             raise WireError("the segments are not an encoding of levels")
         return levels
+
+    def part(self, start: int, stop: int) -> Levels:
+        """Return the levels of whole segments."""
+        first, last = start // SEGMENT, -(-stop // SEGMENT)
+        offset, ends = int(self.ends[first - 1]) if first else 0, self.ends[first:last]
+        return replace(self, d=stop - start, segments=self.segments[offset : ends[-1]], ends=ends - offset).levels()
 
     def measured(self, s: int, bucket: int | None) -> Magnitudes:
         """Return the magnitudes in each bucket; raises `WireError` unless all is what a writer makes of these levels."""
@@ -458,6 +476,25 @@ class LevelForm:
                 vector.add_to(out, row, bucket)
             elif isinstance(vector, np.ndarray):
                 add_levels(out, vector, row, bucket)
+
+    def reader(self, body: bytes, start: int, d: int, steps: npt.NDArray[np.floating], bucket: int | None) -> Reader | None:
+        """Return a reader of checked levels times their steps, shape (n,); None for the wide form, which is one stream."""
+
+        def scaled(levels: Callable[[int, int], Levels], unit: int) -> Reader:
+            return aligned(lambda a, b: levels(a, b).astype(steps.dtype) * spread(steps, bucket, a, b), unit, d)
+
+        if self.coding == "fixed" or body[start] == _FIXED:
+            fixed, data = self.fixed, cast("bytes", memoryview(body)[start + (self.coding == "entropy") :])
+            return scaled(lambda a, b: fixed.unpack(fixed.part(data, d, a, b), b - a), 8)
+        if body[start] == _WIDE:
+            return None
+        packed = self.read(body, start, d)
+        if isinstance(packed, LevelEntries):
+            return entries_reader(packed.index, packed.values.astype(steps.dtype) * steps[packed.index // (bucket or d)])
+        if isinstance(packed, CodedLevels):
+            return scaled(packed.part, SEGMENT)
+        level = packed[0]  # all are the same
+        return scaled(lambda a, b: np.full(b - a, level), 1)
 
     def _read_entries(self, body: bytes, start: int, d: int) -> LevelEntries:
         if len(body) < start + _SIZES.size:

@@ -15,17 +15,20 @@ import numpy as np
 import numpy.typing as npt
 
 from flwr_robustcomp._internal.lazy import torch
-from flwr_robustcomp.compressors.coding.values import values_in_bytes, values_view
+from flwr_robustcomp.compressors.coding.values import as_numpy, values_in_bytes, values_view
 from flwr_robustcomp.compressors.payload import Payload, working_dtype
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["Columns", "Signs", "column_blocks", "decoded_rows"]
+__all__ = ["Columns", "Reader", "Signs", "aligned", "column_blocks", "decoded_rows", "entries_reader", "fits_a_block"]
 
 _BLOCK_BYTES = 32 << 20  # of a block of columns, of which a rule makes another of the same size
 
 Bytes = npt.NDArray[np.uint8]
+
+Reader = Callable[[int, int], npt.NDArray[np.floating]]
+"""(start, stop) -> these entries of one vector, in working precision; not to be written to. Threads may share it."""
 
 
 @dataclass(frozen=True)
@@ -136,16 +139,42 @@ def column_blocks(
             yield start, block
 
 
+def aligned(read: Reader, unit: int, d: int) -> Reader:
+    """Return a reader of any range, given one whose ranges begin at a multiple of ``unit``, and end at one or at d."""
+
+    def widened(start: int, stop: int) -> npt.NDArray[np.floating]:
+        first = start - start % unit
+        return read(first, min(d, stop + -stop % unit))[start - first : stop - first]
+
+    return widened
+
+
+def entries_reader(positions: npt.NDArray[np.int64], values: npt.NDArray[np.floating]) -> Reader:
+    """Return a reader of the vector with these values at ascending positions, and zeros elsewhere."""
+
+    def read(start: int, stop: int) -> npt.NDArray[np.floating]:
+        out, inside = np.zeros(stop - start, values.dtype), slice(*positions.searchsorted([start, stop]))
+        out[positions[inside] - start] = values[inside]
+        return out
+
+    return read
+
+
+def fits_a_block(payloads: Sequence[Payload]) -> bool:
+    """Whether all of these vectors together take at most 32 MiB when they are decoded."""
+    return sum(payload.size * max(4, payload.dtype.itemsize) for payload in payloads) <= _BLOCK_BYTES
+
+
 def decoded_rows(decode: Callable[[Payload], Tensor], payloads: Sequence[Payload]) -> list[npt.NDArray[np.floating]]:
     """Return m decoded vectors in working precision. Beyond 32 MiB they are views of a temporary file, if it has room."""
-    dtype = working_dtype(payloads[0].dtype)
-    size = len(payloads) * payloads[0].size * dtype.itemsize
-    if size > _BLOCK_BYTES:
+    if not fits_a_block(payloads):
+        dtype = working_dtype(payloads[0].dtype)
+        size = len(payloads) * payloads[0].size * dtype.itemsize
         with _spooled((decode(payload).to(dtype) for payload in payloads), size) as file:
             if file is not None:
                 mapped = mmap.mmap(file.fileno(), size, access=mmap.ACCESS_READ)
                 return list(values_view(cast("bytes", mapped), dtype).reshape(len(payloads), -1))
-    return [decode(payload).to(dtype).numpy() for payload in payloads]
+    return [as_numpy(decode(payload)) for payload in payloads]
 
 
 @contextlib.contextmanager

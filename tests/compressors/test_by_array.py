@@ -1,0 +1,139 @@
+"""Every compressor answers the queries by array and by coordinate as its decoded vectors do, without keeping them."""
+
+import math
+import tracemalloc
+from dataclasses import dataclass
+
+import numpy as np
+import pytest
+import torch
+
+from flwr_robustcomp import QSGD, Arraywise, Drive, Identity, L1Sign, NonZeros, TernGrad, kernels
+from flwr_robustcomp.compressors import COMPRESSORS, by_array, keeping_zeros
+from flwr_robustcomp.compressors.by_array import Clipping, PackedArrays, array_norms
+from flwr_robustcomp.compressors.ops import columns
+from flwr_robustcomp.packing import Packing
+from tests.compressors.samples import ALL, rng
+from tests.support.parts.compressors import SAMPLES
+
+SHAPES = ((90, 401), (7,), (50, 30))
+"""The first array is longer than two segments of entropy-coded levels, and no array ends with a block or a byte."""
+
+SIZES = [math.prod(shape) for shape in SHAPES]
+OTHERS = [q for q in ALL if not isinstance(q, Arraywise)]
+ONE_OF_EACH = [SAMPLES[name][0] for name in sorted(COMPRESSORS.keys() - {"arraywise"})]
+
+
+def update(seed, dtype=torch.float32, *, zeros=True):
+    """Return a vector of `SHAPES`, in which some rows and some single entries are zero."""
+    x = rng(seed).standard_t(5, sum(SIZES))
+    if zeros:
+        x[401 * seed : 401 * (seed + 25)] = x[::97] = 0
+    return torch.from_numpy(x).to(dtype)
+
+
+def assert_reads(q, payload):
+    d, decoded, read = payload.size, q.decode(payload), q.reader(payload)
+    for start, stop in [(0, d), (0, 1), (d - 1, d), (4096, 8192), (16_383, 32_769), (33_001, d)]:
+        assert torch.equal(torch.tensor(read(start, stop), dtype=payload.dtype), decoded[start:stop])
+
+
+@pytest.fixture
+def large(monkeypatch):
+    """Treat every model as one that does not fit into memory m times."""
+    monkeypatch.setattr(columns, "_BLOCK_BYTES", 0)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16], ids=str)
+@pytest.mark.parametrize("compressor", OTHERS, ids=str)
+def test_a_range_has_the_bits_of_the_whole_vector(compressor, dtype):
+    q = keeping_zeros(compressor, SHAPES)
+    for zeros in (False, True):
+        x = update(1, dtype, zeros=zeros)
+        payload = q.compress(x[: SIZES[0]].view(SHAPES[0]) if q.wants_matrices else x, rng())
+        if q == QSGD(levels=300):  # so many levels are coded as one stream
+            assert q.reader(payload) is None
+        else:
+            assert_reads(q, payload)
+
+
+@pytest.mark.parametrize("q", [QSGD(), TernGrad(), NonZeros(), keeping_zeros(Drive(), SHAPES)], ids=str)
+@pytest.mark.parametrize("step", [1, 1000, None])
+@pytest.mark.parametrize("target", kernels.available())
+def test_constant_sparse_and_zero_vectors_are_read_by_every_kernel(q, step, target):
+    x = torch.zeros(sum(SIZES))
+    x[::step] = step is not None
+    with kernels.using(target):
+        assert_reads(q, q.compress(x, rng()))
+
+
+@pytest.mark.parametrize("in_windows", [False, True])
+@pytest.mark.parametrize("granularity", ["model", "array"])
+@pytest.mark.parametrize("compressor", ONE_OF_EACH, ids=str)
+def test_norms_sums_and_clipped_sums_are_those_of_the_dense_vectors(compressor, granularity, in_windows, request):
+    if in_windows:
+        request.getfixturevalue("large")
+    packing = Packing(compressor, "array" if compressor.wants_matrices else granularity)
+    layout = packing.layout({str(i): torch.zeros(shape) for i, shape in enumerate(SHAPES)})
+    for span in packing.spans(layout, 3):
+        shapes, q = SHAPES if span.name is None else (span.shape,), span.compressor
+        sizes = [math.prod(shape) for shape in shapes]
+        payloads = [q.compress(update(i)[span.start : span.stop].view(span.shape), rng(i)) for i in range(5)]
+        rows, packed = np.array([q.decode(payload).double() for payload in payloads]), PackedArrays(q, payloads, shapes)
+        norms = [np.linalg.norm(array) for array in np.split(rows[0], np.cumsum(sizes)[:-1])]
+        np.testing.assert_allclose(array_norms(q, payloads[0], shapes), norms, rtol=1e-5)
+
+        factors, weights = rng().uniform(0.5, 1, (5, len(shapes))), rng().uniform(0, 1, 5)
+        factors[:2] = 1
+        rows *= np.repeat(factors, sizes, axis=1)
+        out, tolerance = torch.zeros(2, sum(sizes)), 1e-5 * abs(rows).max()
+        packed.add(out[0], factors)
+        np.testing.assert_allclose(out[0], rows.sum(axis=0), atol=tolerance)
+
+        packed.write_clipped(out[1], factors, weights, np.zeros(5, bool), Clipping(1, 1.0, tolerance=1.0))
+        low, high = np.sort(rows, axis=0)[[1, -2]]
+        clipped = np.where(np.count_nonzero(rows, axis=0) > 2, np.clip(rows, np.minimum(low, 0), np.maximum(high, 0)), rows)
+        np.testing.assert_allclose(out[1], weights @ clipped, atol=tolerance)
+
+
+@pytest.mark.usefixtures("large")
+@pytest.mark.parametrize(("reader", "writer"), [*((q, q) for q in ONE_OF_EACH), (Arraywise(), Drive())], ids=lambda q: q.name)
+def test_clipping_coordinates_keeps_no_dense_vector(reader, writer, monkeypatch):
+    shape, m = (300, 1000), 48
+    x = torch.from_numpy(rng().standard_normal(shape)).float()
+    x[:20] = 0
+    q, payload = keeping_zeros(reader, [shape]), keeping_zeros(writer, [shape]).compress(x, rng())
+    monkeypatch.setattr(by_array, "decoded_rows", lambda decode, payloads: [*map(pytest.fail, map(str, payloads))])
+    packed, out = PackedArrays(q, [payload] * m, (shape,)), torch.zeros(x.numel())
+    tracemalloc.start()
+    try:
+        packed.write_clipped(out, np.ones((m, 1)), np.ones(m), np.zeros(m, bool), Clipping(1, 1.0))
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert out.any() and peak < m * x.nbytes / 4
+
+
+@pytest.mark.usefixtures("large")
+def test_a_subclass_with_its_own_decoding_is_decoded_once_for_all_margins():
+    calls = []
+
+    @dataclass(frozen=True)
+    class Halved(L1Sign):
+        def decode(self, payload):
+            calls.append(payload)
+            return super().decode(payload) / 2
+
+    payloads, outs = [L1Sign().compress(update(i)) for i in range(5)], torch.zeros(2, sum(SIZES))
+    for q, out in zip((L1Sign(), Halved()), outs, strict=True):
+        PackedArrays(q, payloads, SHAPES).write_clipped(out, np.ones((5, 3)), np.ones(5), np.zeros(5, bool), Clipping(1, 1, 0))
+    assert len(calls) == 5 and torch.equal(outs[0], 2 * outs[1])
+
+
+def test_exact_vectors_are_clipped_alike_in_both_forms():
+    shapes, rows = ((600, 1000), (9,)), torch.from_numpy(rng().standard_t(2, (7, 600_009))).float()
+    outs = torch.zeros(2, 600_009)
+    for q, out in zip((Identity(), Arraywise().for_shapes(shapes).sparing([0])), outs, strict=True):
+        packed = PackedArrays(q, [q.compress(x) for x in rows], shapes)
+        packed.write_clipped(out, np.ones((7, 2)), np.ones(7), np.zeros(7, bool), Clipping(2, 2.0))
+    assert torch.equal(*outs)
