@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp.component import resolve
-from flwr_robustcomp.compressors.by_array import Clipping, PackedArrays
+from flwr_robustcomp.compressors.by_array import Clipping, PackedArrays, sums_as_decoded
 from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters import FILTERS, Filter, Matrix, Vectors
@@ -69,7 +69,9 @@ class ArrayClipping:
         radii = rank * (self.widest if _is_small(survivors) else np.clip(np.square(spread), *self.margins))
         radii[np.count_nonzero(norms, axis=0) <= most] = 0  # even if a screen has spent the trim on a long honest update
         factors = np.divide(radii, norms, out=np.ones_like(norms), where=(norms > radii) & ~_spared(survivors)[:, None])
-        return replace(survivors, array_factors=factors) if (factors < 1).any() else survivors
+        spans = list(enumerate(survivors.round_.spans))
+        plain = all(sums_as_decoded(s.compressor, update.payloads[i]) for update in survivors.round_.updates for i, s in spans)
+        return survivors if plain and (factors == 1).all() else replace(survivors, array_factors=factors)
 
 
 @dataclass(frozen=True)
