@@ -14,7 +14,7 @@ from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.filters import Matrix, Opposition, Vectors
 from flwr_robustcomp.filters.vectors import agreement_of
 
-__all__ = ["RECORD", "Agreement"]
+__all__ = ["RECORD", "SUDDEN", "Agreement"]
 
 RECORD = "robustcomp.agreement"
 """Name of the record in a checkpoint."""
@@ -25,7 +25,7 @@ _KEEP = 0.9
 _DISCOUNT = 1 / 3
 """Of the opposition of a node that once agreed. An unusual site agrees at first, and opposes the others near the optimum."""
 
-_SUDDEN = 5.0
+SUDDEN = 5.0
 """Standard deviations by which a single round must stand out."""
 
 _UNKNOWN = (0.0, 0.0, False)
@@ -48,7 +48,7 @@ class Agreement(BaseModel, frozen=True):
         past = self.nodes if round_ > self.last_round else {}
         faded = {node: (mean, _KEEP * weight, agreed) for node, (mean, weight, agreed) in past.items() if weight > _NEGLIGIBLE}
         cosines = np.clip(agreement_of(vectors.cosines, trim), -1, 1)
-        opposing = Opposition(deviations=_SUDDEN).excess(cosines, trim, dimension) > 0
+        opposing = Opposition(deviations=SUDDEN).excess(cosines, trim, dimension) > 0
         typical = statistics.median([faded[node][0] for node in nodes if node in faded] or [0.0])
         for node, cosine, opposes in zip(nodes, cosines.tolist(), opposing, strict=True):
             mean, weight, agreed = faded.get(node, _UNKNOWN)

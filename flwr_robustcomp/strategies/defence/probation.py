@@ -1,0 +1,69 @@
+"""The agreement of nodes whose updates are too noisy, or too delayed by error feedback, for `Agreement` alone."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Self
+
+import numpy as np
+from pydantic import Field
+
+from flwr_robustcomp.filters import Matrix, Opposition, Vectors
+from flwr_robustcomp.filters.vectors import agreement_of
+from flwr_robustcomp.strategies.defence.agreement import SUDDEN, Agreement
+
+__all__ = ["Probation"]
+
+_RECENT = 3
+"""Rounds over which a residual can spread a node's change of direction."""
+
+_FADING = 0.98
+"""Of a node's lowest agreement, in each round, so that an honest node is not shut out for good."""
+
+
+class Probation(Agreement, frozen=True):
+    """`Agreement` that sees a gradual turn, and does not forget an opponent for want of new evidence.
+
+    Error feedback mixes a node's honest past into its attack, so that no single round is sudden. A node therefore loses its
+    past if it opposes strongly within `_RECENT` rounds of agreeing like the others.
+
+    Once attackers are dropped, the honest updates soon cancel, and every agreement fades into the compressor's noise. Let in
+    again, attackers undo many rounds in a few. So a node that opposed in two rounds keeps its lowest agreement, which fades
+    slowly, until its mean is as far above zero. Reaching the median is no evidence: among updates that cancel, an outsider
+    agrees better than they do.
+
+    Attributes
+    ----------
+    agreed_in : dict
+        By node id, the last round in which it agreed at least half as much as the median node.
+    opposed : dict
+        By node id, its lowest mean, without a discount, and whether it has opposed more than once.
+    """
+
+    agreed_in: dict[int, int] = Field(default_factory=dict)
+    opposed: dict[int, tuple[Annotated[float, Field(ge=-2, le=0)], bool]] = Field(default_factory=dict)
+
+    def after(self, round_: int, nodes: Sequence[int], vectors: Vectors, trim: int, dimension: int) -> Self:
+        """Return the history with a round's updates. A round that does not follow the last begins anew."""
+        past = self if round_ > self.last_round else type(self)()
+        ids, cosines = np.array(nodes, object), np.clip(agreement_of(vectors.cosines, trim), -1, 1)
+        agreed_in = {node: last for node, last in past.agreed_in.items() if round_ - last <= _RECENT}
+        turned = agreed_in.keys() & set(ids[Opposition(deviations=SUDDEN).excess(cosines, trim, dimension) > 0])
+        agreed_in = {node: last for node, last in agreed_in.items() if node not in turned}
+        agreed_in |= dict.fromkeys(ids[2 * cosines > np.median(cosines)] if np.median(cosines) > 0 else (), round_)
+        kept = {node: entry for node, entry in past.nodes.items() if node not in turned}
+        history = Agreement.after(past.model_copy(update={"nodes": kept}), round_, nodes, vectors, trim, dimension)
+
+        opposed = {
+            node: (_FADING * lowest, repeatedly)
+            for node, (lowest, repeatedly) in past.opposed.items()
+            if node in history.nodes and history.nodes[node][0] < -lowest
+        }
+        for node in ids[Opposition().excess(history.of(nodes), trim, dimension) > 0]:
+            opposed[node] = min(history.nodes[node][0], opposed.get(node, (0.0,))[0]), node in opposed
+        return history.model_copy(update={"agreed_in": agreed_in, "opposed": opposed})
+
+    def of(self, nodes: Sequence[int]) -> Matrix:
+        """Return the discounted means, shape (m,), or the lowest so far for the nodes on probation."""
+        lowest = {node: agreement for node, (agreement, repeatedly) in self.opposed.items() if repeatedly}
+        return np.minimum(super().of(nodes), [lowest.get(node, np.inf) for node in nodes])
