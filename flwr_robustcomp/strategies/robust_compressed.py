@@ -19,7 +19,8 @@ from flwr_robustcomp import wire
 from flwr_robustcomp._compat.renamed import renamed_method
 from flwr_robustcomp._compat.strategies import robust_aliases
 from flwr_robustcomp.component import resolve
-from flwr_robustcomp.compressors import Arraywise, Identity
+from flwr_robustcomp.compressors import Arraywise, Compressor, Identity
+from flwr_robustcomp.compressors.by_array import has_ranges
 from flwr_robustcomp.compressors.ops.products import RUN
 from flwr_robustcomp.errors import ConfigurationError, require, require_one_of
 from flwr_robustcomp.filters import Beside, Bounds, Filter, Matrix, Norm, Vectors, bounds_of, chain_rows, fitted, spread_seen
@@ -63,6 +64,7 @@ from flwr_robustcomp.strategies.defence.clipping import (
     silenced_arrays,
     without_clipping,
 )
+from flwr_robustcomp.strategies.defence.probation import Probation
 from flwr_robustcomp.strategies.defence.stages import FilterChain, LengthScreen, Sketch, Stage
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 from flwr_robustcomp.strategies.nodes.diagnostics import uncovered_warning
@@ -73,13 +75,13 @@ from flwr_robustcomp.strategies.server_step import Plain, ServerStep, StepState
 from flwr_robustcomp.strategies.trusted_root import RootFunction, TrustedRoot, checked_root
 from flwr_robustcomp.theory import Adversary
 
-__all__ = ["DEFENCE", "RECIPE", "RobustCompressed"]
+__all__ = ["DEFENCE", "RECIPE", "RobustCompressed", "default_filters"]
 
 RECIPE = "loose-clipping+directions+spectral"
-"""The default filters where updates cannot be read array by array, or the rule is not the mean."""
+"""The default filters where the rule is not the mean, and of the strategies that see dense vectors."""
 
 DEFENCE = "loose-clipping+profile+opposition+groups+array-clipping+coordinate-clipping"
-"""The default filters under `Arraywise` and `Identity`."""
+"""The default filters. Sparse updates get all but the last (`default_filters`)."""
 
 _SCREEN = 5.0
 """The default length screen, in median norms."""
@@ -107,6 +109,11 @@ _MANY = 1000
 """So many vectors tell whether a filter with a share for a trim drops any: one that shortens takes nothing off the others."""
 
 
+def default_filters(compressors: Iterable[Compressor]) -> str:
+    """Return the defence of a mean of updates that went through these compressors."""
+    return DEFENCE if any(map(has_ranges, compressors)) else DEFENCE.removesuffix(f"+{CoordinateClipping.name}")
+
+
 @renamed_method("reach", "norm_bound")
 @robust_aliases
 class RobustCompressed(CompressedStrategy):
@@ -127,9 +134,9 @@ class RobustCompressed(CompressedStrategy):
         "examples" uses reported sizes where the roster declares none. A Byzantine node can then take all the weight.
     filters : str or Filter or sequence of them
         Names or import paths joined by "+", or `Filter` objects, applied in order. They inherit ``trim`` unless they set it.
-        "array-clipping" and "coordinate-clipping" may end the chain. Empty for none. With another compressor than
-        ``arraywise`` or ``identity``, or another rule, the default is "loose-clipping+directions+spectral", and with a
-        ``root`` it is "fl-trust".
+        "array-clipping" and "coordinate-clipping" may end the chain. Empty for none. For sparse updates the default
+        leaves out "coordinate-clipping". With another rule it is "loose-clipping+directions+spectral", and with a ``root``
+        it is "fl-trust".
     rule : str or Rule
         How the kept updates are combined: "mean", "trimmed-mean", "median", an import path or a `Rule`.
     root : callable or TrustedRoot, optional
@@ -180,7 +187,7 @@ class RobustCompressed(CompressedStrategy):
     >>> from flwr_robustcomp import Drive, RobustCompressed
     >>> strategy = RobustCompressed(compressor=Drive())
     >>> [one.name for one in strategy.filters], strategy.norm_bound(20)
-    (['loose-clipping', 'directions', 'spectral'], 1.5)
+    (['loose-clipping', 'profile', 'opposition', 'groups'], 1.5)
     """
 
     seed: int
@@ -225,6 +232,8 @@ class RobustCompressed(CompressedStrategy):
         self.rule = rule if isinstance(rule, Rule) else resolve("rule", RULES, rule, base=Rule)()
         self._default_filters = filters is None and root is None
         self._use(filters if filters is not None else self._defaults() if root is None else "fl-trust")
+        if not all(isinstance(compressor, Arraywise | Identity) for compressor in self.packing.compressors):
+            self._agreement = Probation()
         self.root = checked_root(root, self.filters)
         self.memory = checked_memory(memory, self.filters)
         check_served(self.rule, self.packing, trim, dense=self.sees_dense)
@@ -255,8 +264,7 @@ class RobustCompressed(CompressedStrategy):
         self.seed = secret_seed() if seed is None else seed
 
     def _defaults(self) -> str:
-        by_array = all(isinstance(compressor, Arraywise | Identity) for compressor in self.packing.compressors)
-        return DEFENCE if by_array and type(self.rule) is Mean and not self.sees_dense else RECIPE
+        return default_filters(self.packing.compressors) if type(self.rule) is Mean and not self.sees_dense else RECIPE
 
     def _use(self, filters: str | Filter | Sequence[Filter | str]) -> None:
         """Set the filters, and the clipping that ends their chain."""
@@ -336,6 +344,8 @@ class RobustCompressed(CompressedStrategy):
             ", then ".join(map(str, (*self.filters, *self.clipping))) or "none",
             self.rule.name,
         )
+        if self._default_filters and len(self.clipping) == 1:
+            LOG.info("\t│\t├── Left out: coordinate-clipping, because sparse updates give most coordinates no range")
         screen = "none" if self.length_screen is None else f"{self.length_screen:g} times the median norm"
         kept = "none" if self.memory is None else f"{self.memory.keep:g}"
         LOG.info("\t│\t├── Length screen: %s | sketch: %s | memory: %s", screen, self.sketch or "none", kept)
@@ -501,18 +511,18 @@ class RobustCompressed(CompressedStrategy):
 
     def restore(self, state: RecordDict) -> None:
         """Resume from `state`; a checkpoint without a memory gives an empty one. A run keeps the default that it began with."""
-        memory, agreement = memory_in(state, self.memory_record, self.seed_record, self.memory), Agreement.restored(state)
+        memory, agreement = memory_in(state, self.memory_record, self.seed_record, self.memory), self._agreement.restored(state)
         super().restore(state)
         self.memory, self._agreement = memory, agreement
         began_with = self._defaults() if AGREEMENT_RECORD in state else RECIPE
-        if self._default_filters and bool(self.clipping) != (began_with == DEFENCE):
+        if self._default_filters and bool(self.clipping) != (began_with != RECIPE):
             LOG.warning("The checkpoint's run began with the filters %s, and goes on with them", began_with)
             self._use(began_with)
 
     def check_state(self, state: RecordDict, model: ArrayRecord) -> None:
         """Raise `ConfigurationError` unless this is the state of a run of this model."""
         super().check_state(state, model)
-        Agreement.restored(state)
+        self._agreement.restored(state)
         memory_in(state, self.memory_record, self.seed_record, self.memory, self.packing.layout(wire.from_arrays(model)).dim)
 
     def check_carried(self, state: Mapping[str, Tensor], d: int | None = None, dtype: torch.dtype | None = None) -> None:

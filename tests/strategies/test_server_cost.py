@@ -14,6 +14,7 @@ from flwr_robustcomp.compressors import COMPRESSORS
 from flwr_robustcomp.filters import FILTERS
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import Arrivals
+from flwr_robustcomp.strategies.robust_compressed import RECIPE
 from flwr_robustcomp.theory.catalogue import CATALOGUE
 
 SHAPE, NODES = (130, 64), 15
@@ -66,14 +67,14 @@ def play(strategy, counts, odd=0, zeros=(0, 0), earlier=False):
 
 @pytest.mark.parametrize("rule", ["mean", "trimmed-mean", "median"])
 @pytest.mark.parametrize("zeros", ODD)
-def test_the_default_decodes_no_reply_whatever_its_zeros(decoded, rule, zeros):
-    models, _ = play(RobustCompressed(compressor=Drive(), rule=rule), decoded, NODES, ODD[zeros])
+def test_filters_on_inner_products_decode_no_reply_whatever_its_zeros(decoded, rule, zeros):
+    models, _ = play(RobustCompressed(compressor=Drive(), filters=RECIPE, rule=rule), decoded, NODES, ODD[zeros])
     assert models <= (NODES * 8 / 130 if zeros == "most rows" else 0)  # the entries of sparse chunks, once
 
 
 CASES = [
     *(
-        {"compressor": q, "granularity": "array", "rule": rule}
+        {"compressor": q, "granularity": "array", "filters": RECIPE, "rule": rule}
         for q in [*(entry.configurations[0] for entry in CATALOGUE.values()), TopK(ratio=0.1, values=L1Sign())]
         for rule in (["mean"] if q.sparse else ["mean", "median"])
     ),
@@ -86,7 +87,7 @@ CASES = [
 
 
 @pytest.mark.parametrize(
-    "options", CASES, ids=lambda case: f"{case['compressor'].name}-{case.get('filters', case.get('rule'))}"
+    "options", CASES, ids=lambda case: f"{case['compressor'].name}-{case.get('rule', case.get('filters'))}"
 )
 def test_an_odd_reply_costs_its_own_decoding_and_no_more(decoded, options):
     clean, _ = play(RobustCompressed(**options), decoded)
@@ -94,6 +95,14 @@ def test_an_odd_reply_costs_its_own_decoding_and_no_more(decoded, options):
     for earlier in {False, options["compressor"] == Drive()}:
         for odd, zeros in [(1, "one zero"), (3, "most rows")]:
             assert play(RobustCompressed(**options), decoded, odd, ODD[zeros], earlier)[0] <= clean + 4 * odd
+
+
+@pytest.mark.parametrize("q", [entry.configurations[0] for entry in CATALOGUE.values()], ids=lambda q: q.name)
+def test_the_stages_by_array_decode_a_whole_reply_twice_at_most(decoded, q):
+    options = {"compressor": q, "granularity": "array"}
+    for odd, zeros in [(0, "one zero"), (3, "most rows")]:
+        filtering, _ = play(RobustCompressed(**options, filters=RECIPE), decoded, odd, ODD[zeros])
+        assert play(RobustCompressed(**options), decoded, odd, ODD[zeros])[0] <= filtering + 2 * NODES
 
 
 @pytest.mark.parametrize("values", [L1Sign(), Sign(), Eden(), Drive(), Drive(rotate=False), SparseTernary(ratio=0.2)], ids=repr)

@@ -1,0 +1,114 @@
+"""The default defence under the other compressors: its stages, its bounds, and its memory of opponents."""
+
+import logging
+
+import numpy as np
+import pytest
+import torch
+
+from flwr_robustcomp import Arraywise, ByShape, Checkpointed, Drive, NonZeros, RandomK, RobustCompressed, TopK
+from flwr_robustcomp.compressors import COMPRESSORS
+from flwr_robustcomp.compressors.masked_drive import MaskedDrive
+from flwr_robustcomp.strategies.defence.clipping import ArrayClipping
+from flwr_robustcomp.strategies.robust_compressed import DEFENCE, RECIPE
+from tests.integration.test_defence import drifting, dropped
+from tests.strategies.defence.test_clipping import MODEL, PLACES, honest
+from tests.strategies.rounds import SAMPLING, answer, ask, moved
+from tests.support.federation import Federation
+from tests.support.parts.compressors import TRAINING
+
+
+def stages(strategy):
+    return "+".join(stage.name for stage in (*strategy.filters, *strategy.clipping))
+
+
+@pytest.mark.parametrize(
+    ("compressor", "sparse"),
+    [
+        (Drive(), False),
+        (TopK(ratio=0.05), True),
+        (TopK(ratio=0.9), False),
+        (NonZeros(TopK(ratio=0.05)), True),
+        (RandomK(ratio=0.05, shared=True), False),
+        (ByShape(matrices=TopK(ratio=0.05), vectors=Drive()), False),
+    ],
+    ids=str,
+)
+def test_only_sparse_updates_leave_out_a_stage_and_the_log_says_so(compressor, sparse, caplog):
+    strategy = RobustCompressed(compressor=compressor, granularity="array")
+    with caplog.at_level(logging.INFO, "flwr"):
+        strategy.summary()
+    assert stages(strategy) == DEFENCE.removesuffix("+coordinate-clipping" * sparse)
+    assert ("Left out: coordinate-clipping" in caplog.text) == sparse
+
+
+@pytest.mark.parametrize("granularity", ["model", "array"])
+@pytest.mark.parametrize("name", sorted(COMPRESSORS.keys() - {"arraywise"}))
+def test_no_array_moves_much_further_than_an_honest_node_moves_it(name, granularity):
+    q = TRAINING[name]
+    granularity = "array" if q.wants_matrices else granularity
+    rng, strategy = np.random.default_rng(0), RobustCompressed(compressor=q, granularity=granularity, **SAMPLING)
+    rows = [honest(rng) for _ in range(5)]
+    rows[0][PLACES["head"]] = 0.6 * np.linalg.norm(rows[0]) / np.sqrt(rows[0][PLACES["head"]].size)
+    messages = ask(strategy, 5, MODEL)
+    replies = [
+        answer(m, torch.tensor(x).float(), q, model=MODEL, granularity=granularity) for m, x in zip(messages, rows, strict=True)
+    ]
+    seen, aggregate = [], strategy.aggregate
+    strategy.aggregate = lambda round_, state: seen.append(round_.without([1000]).rows().numpy()) or aggregate(round_, state)
+    step = moved(strategy, replies, MODEL).numpy()
+    assert len(seen[0]) == 4 and not strategy.reports[-1].rejected
+    for place in PLACES.values():
+        assert np.linalg.norm(step[place]) <= ArrayClipping.margins[1] * np.linalg.norm(seen[0][:, place], axis=1).max()
+
+
+@pytest.mark.parametrize("compressor", [Drive(), Arraywise()], ids=str)
+def test_what_lies_under_a_mask_does_not_reach_the_model(compressor, monkeypatch):
+    """An attacker fills the head, and masks it so that its norm is zero. The honest replies touch those rows."""
+    rng, strategy = np.random.default_rng(0), RobustCompressed(compressor=compressor, filters="array-clipping", **SAMPLING)
+    messages, x = ask(strategy, 5, MODEL), torch.tensor(honest(rng) / 100).float()
+    x[: PLACES["bias"].stop] = 0
+    x[PLACES["conv"]][:200] = 1
+    x[PLACES["mask"]] = 1
+    replies = [answer(message, x, Drive(), model=MODEL) for message in messages[1:]]
+    hidden = x.clone()
+    hidden[PLACES["head"]] = 0.5
+
+    def encode_array(self, array, rng):
+        full, shown = self.values.compress(array), array.numpy().copy()
+        shown[PLACES["head"]] = 0
+        return self._form(full).write(shown, self._segments(full.shape).touched(shown), full)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(MaskedDrive, "encode_array", encode_array)
+        replies.append(answer(messages[0], hidden, Drive(), model=MODEL))
+    step = moved(strategy, replies, MODEL)
+    assert not strategy.reports[-1].rejected and abs(step[PLACES["head"]].mean()) < 0.03
+
+
+def turning(signals):
+    """Node 0 has these multiples of the others' common part, round by round."""
+    return lambda model, node, round_: drifting(0, signal=0.4 * (1 if node else signals[round_ - 1]))(model, node, round_)
+
+
+def test_a_node_that_turns_over_a_few_rounds_is_dropped_at_once():
+    (federation := Federation(turning([1, -0.1, -0.1, -0.5]), compressor="qsgd")).run()
+    assert dropped(federation) == [[], [], [], [0]]
+
+
+@pytest.mark.parametrize(("opposed", "stays_out"), [(1, False), (2, True)])
+def test_a_repeated_opponent_stays_out_until_it_has_made_up_for_it(opposed, stays_out):
+    signals = [-0.3] * opposed + [0.3] * 4 + [1] * 4
+    (federation := Federation(turning(signals), compressor="qsgd")).run(rounds=len(signals))
+    assert dropped(federation)[opposed + 3] == [0] * stays_out and not dropped(federation)[-1]
+
+
+@pytest.mark.parametrize("compressor", ["qsgd", {"name": "random-k", "ratio": 0.4, "unbiased": True}], ids=["dense", "sparse"])
+@pytest.mark.parametrize("began_with", [{}, {"strategy.filters": RECIPE}], ids=["default", "former default"])
+def test_a_checkpoint_goes_on_with_its_filters_and_its_opponents(compressor, began_with, tmp_path):
+    fit, table = turning([-0.3, -0.3, 0.3, 0.3, 0.3, 0.3]), {"compressor": compressor}
+    for rounds, filters in ((2, began_with), (6, {})):
+        resumed = Federation(fit, **table, **filters)
+        resumed.run(rounds=rounds, wrap=lambda strategy: Checkpointed(strategy, tmp_path))
+    (whole := Federation(fit, **table, **began_with)).run(rounds=6)
+    assert stages(resumed.strategy) == stages(whole.strategy) and dropped(resumed)[-4:] == dropped(whole)[-4:]
