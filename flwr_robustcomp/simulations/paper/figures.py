@@ -17,6 +17,7 @@ from flwr_robustcomp.simulations.comparison.plots import Panel, draw
 from flwr_robustcomp.simulations.paper.step_size import best_step, inverse_smoothness
 from flwr_robustcomp.simulations.runs.sweep import Finished, run_cells
 from flwr_robustcomp.simulations.scenario import Scenario
+from flwr_robustcomp.strategies.robust_compressed import RECIPE
 
 __all__ = ["FIGURES", "Curve", "Figure", "recommended_strategy", "reproduce"]
 
@@ -74,8 +75,8 @@ def _gradient(error_feedback: bool) -> tuple[Curve, ...]:
 
 
 def recommended_strategy(trim: int, step_size: float) -> dict[str, Any]:
-    """Return the server's part of the default recipe as a scenario has it, for a known number of Byzantine nodes."""
-    return {"name": RECOMMENDED, "trim": trim, "step_size": step_size}
+    """Return the clipping and spectral filters as a scenario has them, for a known number of Byzantine nodes."""
+    return {"name": RECOMMENDED, "filters": RECIPE, "trim": trim, "step_size": step_size}
 
 
 def _verdict_1(errors: dict[Curve, float]) -> str:
@@ -152,7 +153,7 @@ def reproduce(
     jobs : int
         Cells at a time.
     recommended : bool
-        Whether to add what the paper does not have: the default recipe's filters in the place of the threshold.
+        Whether to add what the paper does not have: the clipping and spectral filters in the place of the threshold.
     advance : callable
         Called with (rounds just finished, rounds in all).
     finished : callable

@@ -19,16 +19,17 @@ from flwr_robustcomp._internal.user_files import user_path
 from flwr_robustcomp.checkpoints.settings import differences
 from flwr_robustcomp.checkpoints.snapshot import CHECKPOINT_FILE, read_settings
 from flwr_robustcomp.component import Component, flatten, with_defaults
-from flwr_robustcomp.compressors import CHOICES, COMPRESSORS
+from flwr_robustcomp.compressors import CHOICES, COMPRESSORS, Compressor
 from flwr_robustcomp.downlink import DOWNLINKS
 from flwr_robustcomp.errors import require
+from flwr_robustcomp.packing import Packing, build_compressor
 from flwr_robustcomp.records.schema import CellLine
 from flwr_robustcomp.simulations.attacks import ATTACKS
 from flwr_robustcomp.simulations.problems import PROBLEMS
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.strategies.flower.builtin import FLOWER_STRATEGIES
 from flwr_robustcomp.strategies.registry import OURS, STEPS, settable
-from flwr_robustcomp.strategies.robust_compressed import DEFENCE, RECIPE
+from flwr_robustcomp.strategies.robust_compressed import DEFENCE, RECIPE, default_filters
 
 __all__ = ["as_checkpointed", "as_recorded", "resolved"]
 
@@ -43,6 +44,8 @@ _REGISTRIES: dict[str, Mapping[str, Callable[..., Any]]] = {
     "step": STEPS,
 }
 
+_DEFENCES = (DEFENCE, default_filters(()))
+
 Tables = dict[str, dict[str, Any]]
 """Name and parameters of components, by the scenario's field."""
 
@@ -55,12 +58,34 @@ def resolved(scenario: Scenario) -> Tables:
     return tables
 
 
-def _default_filters(tables: Tables) -> str | None:
-    """Return what the strategy will choose; None under a choice of compressors, where that depends on its members."""
-    strategy, compressor = tables["strategy"], tables["compressor"]["name"]
+def _default_filters(tables: Tables) -> str:
+    """Return what the strategy will choose; for a compressor of your own, what it chooses for a dense one."""
+    strategy = tables["strategy"]
     if strategy["name"] != "robust-compressed" or strategy.get("rule") != "mean":
         return RECIPE
-    return None if compressor in CHOICES else DEFENCE if compressor in ("arraywise", "identity") else RECIPE
+    compressors = _compressors(json.dumps(tables["compressor"]))
+    return default_filters(compressors) if compressors else DEFENCE
+
+
+@functools.lru_cache(maxsize=256)
+def _compressors(text: str) -> tuple[Compressor, ...]:
+    """Return those that a compressor's table names; none if it has an import path, which is not followed here."""
+    table = json.loads(text)
+    if any(":" in str(value) for value in flatten(table).values()):
+        return ()
+    return Packing(build_compressor("compressor", Component.model_validate(table)), "array").compressors
+
+
+def _with_filters(stored: Mapping[str, Any], *, rooted: bool) -> Mapping[str, Any]:
+    """Return stored settings with the filters that ran. Under a choice of compressors, they were once left out."""
+    strategy, compressor = stored.get("strategy"), stored.get("compressor")
+    if not isinstance(strategy, dict) or not isinstance(compressor, dict) or compressor.get("name") not in CHOICES:
+        return stored
+    if strategy.get("filters", "") is not None or rooted:
+        return stored
+    names = {q.name for q in _compressors(json.dumps(compressor))}
+    filters = DEFENCE if names and names <= {"arraywise", "identity"} else RECIPE
+    return {**stored, "strategy": strategy | {"filters": filters}}
 
 
 @functools.lru_cache(maxsize=256)
@@ -82,19 +107,25 @@ def as_recorded(cells: Mapping[str, Scenario], lines: Iterable[CellLine], out: P
 
     A cell that has not run yet takes the defaults of the runs that share a component with it, so a table has one behaviour.
     """
-    by_cell: dict[str, Tables] = {}
+    by_cell: dict[str, Mapping[str, Any]] = {}
+    by_pair: dict[tuple[str, str, bool], dict[str, Any]] = {}
     by_component: dict[tuple[str, str, bool], dict[str, Any]] = {}
     for line in {line.cell: line for line in lines}.values():
         stored = line.settings or with_former_defaults(line.scenario, "0.2.0" if "downlink" in line.scenario else "0.1.0")
-        by_cell[line.cell] = stored
+        rooted = bool(line.scenario.get("root_samples"))
+        tables = by_cell[line.cell] = _with_filters(stored, rooted=rooted)
+        by_pair.setdefault(_pair(line.scenario), tables.get("strategy", {}))
         for field, text in _written(line.scenario):
-            by_component.setdefault((field, text, bool(line.scenario.get("root_samples"))), stored.get(field, {}))
+            # The defence has other stages under another compressor, which therefore does not inherit them.
+            table = {key: value for key, value in tables.get(field, {}).items() if key != "filters" or value not in _DEFENCES}
+            by_component.setdefault((field, text, rooted), table)
     if not by_cell:
         return dict(cells)
     resumed, mixed = {}, set[str]()
     for key, cell in cells.items():
         written = _written(cell.model_dump())
         shared = {field: by_component.get((field, text, bool(cell.root_samples)), {}) for field, text in written}
+        shared["strategy"] = by_pair.get(_pair(cell.model_dump()), shared["strategy"])
         resumed[key] = _pinned(cell, by_cell.get(key, shared))
         mixed.update(differences(resolved(_pinned(cell, shared)), resolved(resumed[key])))
     _log_changes(out, zip(resumed.values(), cells.values(), strict=True))
@@ -103,13 +134,19 @@ def as_recorded(cells: Mapping[str, Scenario], lines: Iterable[CellLine], out: P
     return resumed
 
 
+def _pair(fields: Mapping[str, Any]) -> tuple[str, str, bool]:
+    """Return what a scenario's default filters depend on."""
+    written = dict(_written(fields))
+    return written.get("strategy", ""), written.get("compressor", ""), bool(fields.get("root_samples"))
+
+
 def as_checkpointed(scenario: Scenario, folder: str | Path | None, *, log: bool = False) -> Scenario:
     """Return a scenario with the defaults of its checkpoint, if the folder holds one."""
     stored = None if folder is None else read_settings(user_path(folder) / CHECKPOINT_FILE, scenario.key)
     if folder is None or stored is None:
         return scenario
     tables = with_former_defaults(scenario.model_dump(), stored) if isinstance(stored, str) else stored.get("app")
-    resumed = _pinned(scenario, tables if isinstance(tables, dict) else {})
+    resumed = _pinned(scenario, _with_filters(tables, rooted=bool(scenario.root_samples)) if isinstance(tables, dict) else {})
     if log:
         _log_changes(folder, [(resumed, scenario)])
     return resumed
