@@ -19,7 +19,7 @@ from flwr_robustcomp.clients.incoming import with_model
 from flwr_robustcomp.clients.node import array_records, is_training, model_keys
 from flwr_robustcomp.clients.old_api import explain, through_old_api
 from flwr_robustcomp.clients.state.folder import with_vectors
-from flwr_robustcomp.clients.state.training import enter_training
+from flwr_robustcomp.clients.state.training import in_training, remember_model
 from flwr_robustcomp.clients.update import Reply, check_reply, read_exact
 from flwr_robustcomp.downlink.records import has_downlink
 from flwr_robustcomp.errors import ConfigurationError
@@ -143,13 +143,15 @@ class TrainingMod(ABC):
         if has_downlink(message.content):
             return with_model(message, context, lambda dense: self(dense, context, call_next))
         if not self.concerns(message, context):
+            if not is_training(message):
+                remember_model(message.content, context)
             return call_next(message, context)
         received = array_records(message.content)
         if not received or (self.key is not None and self.key not in received):
             model = "the model" if self.key is None else f"the model under {self.key!r}"
             raise ConfigurationError(f"the server's message must hold {model} as an ArrayRecord, got {sorted(message.content)}")
-        enter_training(message.content, context.state)
-        return self.train(message, context, call_next)
+        with in_training(message.content, context):
+            return self.train(message, context, call_next)
 
     def train(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
         """Let the node train, and rewrite its reply; a mod that asks it more than once does so here."""

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 
 from flwr.app import ConfigRecord, RecordDict
 
-__all__ = ["BUNDLES", "KEEP", "READS", "ROUND_RECORD", "TRAINING", "offered", "reads", "with_offer", "withdraw"]
+__all__ = ["BUNDLES", "KEEP", "READS", "RESUMED", "ROUND_RECORD", "TRAINING", "offered", "reads", "with_offer", "withdraw"]
 
 ROUND_RECORD = "robustcomp.round"
 """Name of the ConfigRecord with the offer. It also tells the round, where a strategy's own message does not."""
@@ -20,6 +20,9 @@ READS = "robustcomp.reads"
 
 TRAINING = "robustcomp.training"
 """How many trainings came before this one on the same nodes; left out in the first."""
+
+RESUMED = "robustcomp.resumed"
+"""Present if this run took over an earlier run's training after its first round."""
 
 KEEP = "robustcomp.keep"
 """Says that the dense model in the message is a version of the replica: a downlink header, as JSON."""

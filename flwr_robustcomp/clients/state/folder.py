@@ -309,6 +309,8 @@ class _Files:
     def put(self, state: RecordDict, before: Mapping[str, Filed], unchanged: Mapping[str, Filed]) -> RecordDict:
         """Write what is new into files; return the state that says which ones they are."""
         kept, cleared, folder = RecordDict(), False, self.folder
+        for name in before.keys() - state.keys() if folder is not None else ():
+            self._remove(name, before[name])
         for name, record in state.items():
             kept[name] = record
             if not isinstance(record, ArrayRecord) or not _OURS.fullmatch(name):
@@ -330,6 +332,12 @@ class _Files:
             else:
                 kept[name], kept[name + _FILED] = hollow(record), filed.record()
         return kept
+
+    def _remove(self, name: str, filed: Filed) -> None:
+        """Remove both files of a record that was dropped: no later write need come to clear them."""
+        for version in (filed.version - 1, filed.version):
+            with contextlib.suppress(OSError):
+                (cast("Path", self.folder) / self.name(name, version)).unlink()
 
     def _clear(self, folder: Path, before: Mapping[str, Filed]) -> None:
         """Remove this node's files but those that its state names; those of other runs, too, when a run begins."""

@@ -1,7 +1,7 @@
 """Error feedback: the residual that a node adds to its next update (Algorithm 3; Karimireddy et al. 2019).
 
 A failed training call leaves the residual unchanged. That of a frozen array waits until the array trains again. When ``start``
-is called again with another model than the last one, the nodes drop their residuals and momenta.
+or a new run of a series begins with another model than the last one, the nodes drop their residuals and momenta.
 """
 
 from __future__ import annotations

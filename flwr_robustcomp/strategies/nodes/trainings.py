@@ -19,9 +19,12 @@ class Training:
 
     number: int = 0
     model: ArrayRecord | None = None
+    resumed: bool = False
+    """Whether the Grid's first round was not round 1. Its nodes then keep what they kept for the run before."""
 
     def enter_round(self, server_round: int, model: ArrayRecord) -> int:
         """Return the training's number. A first round begins a new one, unless it goes on from the latest model."""
+        self.resumed |= server_round > 1 and self.model is None
         if server_round == 1 and self.model is not None and not same_model(model, self.model):
             self.number += 1
         self.model = model

@@ -73,9 +73,12 @@ class UpdateReceiver:
         When the round began, by `time.monotonic`.
     training : int
         How many trainings came before this one on the same nodes.
+    resumed : bool
+        Whether this run took over an earlier run's training.
     """
 
     training = 0
+    resumed = False
 
     def __init__(
         self,
@@ -105,6 +108,8 @@ class UpdateReceiver:
     def offer(self) -> dict[str, str | int]:
         """What the nodes are told in each training round (`wire.offer`)."""
         offer: dict[str, str | int] = {wire.offer.TRAINING: self.training} if self.training else {}
+        if self.resumed:
+            offer[wire.offer.RESUMED] = 1
         if isinstance(self.packing.compressor, Arraywise):
             offer[wire.offer.READS] = wire.stype_of(self.packing.compressor)
         return offer
