@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import accumulate, compress, dropwhile
+from typing import TYPE_CHECKING, cast
 
 import numpy as np
 import torch
@@ -29,7 +30,10 @@ from flwr_robustcomp.compressors.ops.columns import Reader, decoded_rows, fits_a
 from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.compressors.payload import Payload
 
-__all__ = ["DOUBLINGS", "Clipping", "PackedArrays", "array_norms", "has_ranges", "sums_as_decoded"]
+if TYPE_CHECKING:
+    from flwr_robustcomp.compressors.masked_drive import MaskedDrive
+
+__all__ = ["DOUBLINGS", "Clipping", "PackedArrays", "array_norms", "has_ranges", "unmasked_norms"]
 
 DOUBLINGS = 3
 
@@ -45,7 +49,7 @@ def array_norms(compressor: Compressor, payload: Payload, shapes: Shapes) -> Dou
     """Return the l2 norm of each array."""
     if isinstance(compressor, Arraywise) and compressor.is_own(payload):
         return compressor.array_norms(payload)
-    if len(shapes) == 1 and sums_as_decoded(compressor, payload):
+    if len(shapes) == 1 and not _is_masked(compressor, payload):
         return np.array([compressor.norm(payload)])
     return np.array([*map(array_norm, _arrays(_values(compressor, payload), shapes))])
 
@@ -59,12 +63,15 @@ def has_ranges(compressor: Compressor) -> bool:
     return not q.sparse or bool(getattr(q, "shared", False)) or (getattr(q, "ratio", None) or 0) > 0.5
 
 
-def sums_as_decoded(compressor: Compressor, payload: Payload) -> bool:
-    """Whether a packed sum adds the vector that `array_norms` measures.
+def unmasked_norms(compressor: Compressor, payload: Payload, shapes: Shapes) -> Doubles:
+    """Return the norms by array of a masked reply of `Drive` without its mask; zeros for any other reply.
 
-    A masked reply of `Drive` also adds what lies under its mask, wherever another reply touches these rows.
+    `array_norms` leaves out what lies under a mask, but a packed sum adds it wherever another reply touches these rows.
     """
-    return compressor.sent_as(payload)[0].name != "masked-drive"
+    if not _is_masked(compressor, payload):
+        return np.zeros(len(shapes))
+    unmasked = cast("MaskedDrive", compressor.sent_as(payload)[0]).unmasked(payload)
+    return np.array([*map(array_norm, _arrays(unmasked, shapes))])
 
 
 @dataclass(frozen=True)
@@ -98,7 +105,7 @@ class PackedArrays:
         if isinstance(self.compressor, Arraywise):
             self.compressor.accumulate(out, self.payloads, weights)
             return
-        uniform = (weights == weights[:, :1]).all(axis=1) & [sums_as_decoded(self.compressor, p) for p in self.payloads]
+        uniform = (weights == weights[:, :1]).all(axis=1) & [not _is_masked(self.compressor, p) for p in self.payloads]
         if uniform.any():  # these need no decoding
             self.compressor.accumulate(out, list(compress(self.payloads, uniform)), weights[uniform, 0].tolist())
         for payload, row in zip(compress(self.payloads, ~uniform), weights[~uniform].tolist(), strict=True):
@@ -160,6 +167,10 @@ def _write_array(
             if clipping.allows(shares := summed.take_shares(), margin):
                 break
     return shares
+
+
+def _is_masked(compressor: Compressor, payload: Payload) -> bool:
+    return compressor.sent_as(payload)[0].name == "masked-drive"
 
 
 def _values(compressor: Compressor, payload: Payload) -> Floats:

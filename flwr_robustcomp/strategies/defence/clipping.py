@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from flwr_robustcomp.component import resolve
-from flwr_robustcomp.compressors.by_array import Clipping, PackedArrays, sums_as_decoded
+from flwr_robustcomp.compressors.by_array import Clipping, PackedArrays, unmasked_norms
 from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters import FILTERS, Filter, Matrix, Vectors
@@ -69,9 +69,9 @@ class ArrayClipping:
         radii = rank * (self.widest if _is_small(survivors) else np.clip(np.square(spread), *self.margins))
         radii[np.count_nonzero(norms, axis=0) <= most] = 0  # even if a screen has spent the trim on a long honest update
         factors = np.divide(radii, norms, out=np.ones_like(norms), where=(norms > radii) & ~_spared(survivors)[:, None])
-        spans = list(enumerate(survivors.round_.spans))
-        plain = all(sums_as_decoded(s.compressor, update.payloads[i]) for update in survivors.round_.updates for i, s in spans)
-        return survivors if plain and (factors == 1).all() else replace(survivors, array_factors=factors)
+        if (factors < 1).any() or (_unmasked(survivors) > radii)[:, norms.any(axis=0)].any():
+            return replace(survivors, array_factors=factors)  # the sum then applies each update's own mask
+        return survivors
 
 
 @dataclass(frozen=True)
@@ -141,6 +141,16 @@ def _widening(cosines: Matrix, trim: int) -> float:
 def _as_judged(survivors: Survivors) -> Matrix:
     """Return the factors that give each update the length that the filters left it, at the median node's size."""
     return np.where(survivors.shares > 0, np.minimum(survivors.shares, 1), 1) / survivors.updates.scales
+
+
+def _unmasked(survivors: Survivors) -> Matrix:
+    """Return the `unmasked_norms` of the updates, as the filters left them; shape (m, arrays)."""
+    round_ = survivors.round_
+    by_span = [
+        [unmasked_norms(span.compressor, update.payloads[i], round_.layout.shapes[arrays]) for update in round_.updates]
+        for i, (span, arrays) in enumerate(zip(round_.spans, round_.arrays_by_span, strict=True))
+    ]
+    return np.asarray(np.concatenate(by_span, axis=1) * _as_judged(survivors)[:, None])
 
 
 def _spared(survivors: Survivors) -> npt.NDArray[np.bool_]:
