@@ -280,7 +280,7 @@ class PackedStrategy(Strategy):
         if self.packing.fallback.unbiased is not None:
             mark_rare_sampling(asked, len(list(grid.get_node_ids())), sampling.configrecord_key)
         self.receiver.training = training_on(grid).enter_round(server_round, arrays)
-        self.receiver.resumed = training_on(grid).resumed
+        self.receiver.resumed = isinstance(grid, Grid) and training_on(grid).resumed  # the old API counts from 1
         self.outgoing.private = any(wire.offer.offered(message.content, "clipping_norm") for message in asked[:1])
         self._asking = "train" if asked else None
         asked = self.receiver.ask(server_round, arrays, asked)

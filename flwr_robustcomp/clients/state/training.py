@@ -15,12 +15,12 @@ from flwr.app import ArrayRecord, ConfigRecord, Context, RecordDict
 
 from flwr_robustcomp.wire.offer import RESUMED, TRAINING, offered
 
-__all__ = ["in_training", "remember_model"]
+__all__ = ["RUN", "in_training", "is_inherited", "note_run", "remember_model"]
 
 _OF_ONE_TRAINING = ("robustcomp.residual", "robustcomp.momentum", "robustcomp.page", "robustcomp.estimate")
 """Replicas are named by digests, and spent privacy stays spent."""
 
-_RUN = "robustcomp.run"
+RUN = "robustcomp.run"
 """The record with the ``id`` of the run that made these vectors, and the checksums of the ``models`` evaluated since."""
 
 
@@ -28,11 +28,11 @@ _RUN = "robustcomp.run"
 def in_training(content: RecordDict, context: Context) -> Iterator[None]:
     """Let a node answer a training message without the vectors of other trainings, and note the run of those it leaves."""
     state = context.state
-    last = state.pop(_RUN, None)
-    if isinstance(last, ConfigRecord) and last.get("id") != str(context.run_id):
+    if is_inherited(context):
         state.pop(TRAINING, None)  # each run counts its trainings from zero
-        if not offered(content, RESUMED) and last.get("models") != _checksums(content):
+        if not offered(content, RESUMED) and state.config_records[RUN].get("models") != _checksums(content):
             _clear(state)
+    state.pop(RUN, None)
     number = offered(content, TRAINING)
     if isinstance(number, int) and number != state.config_records.get(TRAINING, ConfigRecord()).get("number"):
         _clear(state)
@@ -40,15 +40,24 @@ def in_training(content: RecordDict, context: Context) -> Iterator[None]:
     try:
         yield
     finally:
-        if any(name.startswith(_OF_ONE_TRAINING) for name in state):
-            state[_RUN] = ConfigRecord({"id": str(context.run_id)})
+        note_run(context)
+
+
+def is_inherited(context: Context) -> bool:
+    """Whether a node's vectors are those of another run."""
+    return RUN in context.state and context.state[RUN].get("id") != str(context.run_id)
+
+
+def note_run(context: Context) -> None:
+    """Mark the vectors of a node that has trained as this run's."""
+    if any(name.startswith(_OF_ONE_TRAINING) for name in context.state):
+        context.state[RUN] = ConfigRecord({"id": str(context.run_id)})
 
 
 def remember_model(content: RecordDict, context: Context) -> None:
     """Note the model that a node with vectors of this run evaluates, because the next run may go on from it."""
-    run = str(context.run_id)
-    if context.state.config_records.get(_RUN, ConfigRecord()).get("id") == run and content.array_records:
-        context.state[_RUN] = ConfigRecord({"id": run, "models": _checksums(content)})
+    if RUN in context.state and not is_inherited(context) and content.array_records:
+        context.state[RUN] = ConfigRecord({"id": str(context.run_id), "models": _checksums(content)})
 
 
 def _clear(state: RecordDict) -> None:

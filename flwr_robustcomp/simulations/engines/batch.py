@@ -25,6 +25,7 @@ from flwr_robustcomp.clients.incoming import ARRAYS, Received, Unreadable, recei
 from flwr_robustcomp.clients.mods.momentum import MOMENTUM
 from flwr_robustcomp.clients.node import is_training, round_of
 from flwr_robustcomp.clients.state.residual import RESIDUAL, hold_back
+from flwr_robustcomp.clients.state.training import is_inherited, note_run
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.downlink.records import HELD, has_downlink
 from flwr_robustcomp.errors import ConfigurationError
@@ -67,12 +68,12 @@ def train_batch(messages: Sequence[Message], contexts: Sequence[Context]) -> lis
 
     That is: evaluation, replies of weights, an adversary behind the compressor, arrays that travel uncompressed, an update that
     is not finite, a packed model that one of the nodes cannot read, a server that keeps an estimate of each node, a second
-    training, and `Arraywise`, under which each node chooses its exact arrays.
+    training or run, and `Arraywise`, under which each node chooses its exact arrays.
     """
     setup = setup_of(contexts[0].run_config)
     mods = _mods(setup)
     content = messages[0].content
-    if ESTIMATE in content or wire.offer.offered(content, wire.offer.TRAINING):
+    if ESTIMATE in content or wire.offer.offered(content, wire.offer.TRAINING) or any(map(is_inherited, contexts)):
         return None
     arrived = _received(content, contexts)
     if arrived is None:
@@ -100,6 +101,7 @@ def train_batch(messages: Sequence[Message], contexts: Sequence[Context]) -> lis
     # Only now: a batch that raises or gives up is asked again one by one, and no update may count twice.
     for context, kept in zip(contexts, states, strict=True):
         context.state.update(kept)
+        note_run(context)
     return replies
 
 

@@ -14,6 +14,7 @@ from flwr.clientapp import ClientApp
 from flwr_robustcomp import wire
 from flwr_robustcomp.clients.incoming import ARRAYS
 from flwr_robustcomp.clients.mods.compression import RESIDUAL
+from flwr_robustcomp.clients.state.training import RUN
 from flwr_robustcomp.compressors import COMPRESSORS
 from flwr_robustcomp.downlink.records import HELD, RESEND
 from flwr_robustcomp.flower.quick_reply import quick_reply
@@ -59,7 +60,7 @@ def _play(scenario: Scenario, batched: bool, rounds: int = ROUNDS) -> tuple[list
         kept = [
             [(key, [bytes(a.data) for a in record.values()]) for key, record in context.state.array_records.items()]
             for context in grid._shard._contexts.values()
-            if all(isinstance(record, ArrayRecord) for record in context.state.values())
+            if all(isinstance(record, ArrayRecord) for key, record in context.state.items() if key != RUN)
         ]
     return replies, kept, app.calls
 
@@ -271,7 +272,7 @@ def play_packed(scenario: Scenario, batched: bool, robbed: Collection[int] = ())
             list(strategy.outgoing.collect(answered))  # read as it is iterated over
             for partition in robbed if round_ == 1 else ():
                 del contexts[partition].state[HELD]
-    states = [[(key, record_values(record)) for key, record in context.state.items()] for context in contexts]
+    states = [[(key, key == RUN or record_values(record)) for key, record in context.state.items()] for context in contexts]
     return Played(replies, app.calls, [context.state for context in contexts], states)
 
 
