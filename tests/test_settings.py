@@ -318,7 +318,7 @@ def test_the_default_is_the_recipe(config: dict[str, Any]) -> None:
 def test_a_parameter_alone_changes_the_recipe() -> None:
     strategy = read(strategy__name=None, strategy__trim=2).make_strategy()
     assert isinstance(strategy, RobustCompressed)
-    assert (strategy.trim, strategy.length_screen, [one.trim for one in strategy.filters]) == (2, 5.0, [2, 2, 2])
+    assert (strategy.trim, strategy.length_screen, [one.trim for one in strategy.filters]) == (2, 5.0, [2, 2, 2, 2])
 
 
 @pytest.mark.parametrize(
@@ -356,7 +356,7 @@ def test_the_mod_does_what_the_run_config_of_the_message_says() -> None:
         reply = client(request(model), context)
         assert [array.stype for array in replied(reply).values()] == [stype]
         assert MODEL_ARRAY in replied(reply)
-        assert len(context.state) == 1  # the residual
+        assert len(context.state.array_records) == 1  # the residual
     (array,) = replied(client(request(model), node())).values()
     assert array.stype == stype_of(Drive())  # the default, where there is no table
 

@@ -54,8 +54,8 @@ def test_both_directions_are_packed_and_what_is_frozen_arrives_exactly(dtype):
 
 @pytest.mark.parametrize("fraction", [1.0, 0.25])
 def test_without_an_offer_on_either_side_the_run_is_that_of_drive(fraction):
-    expected = Federation(nodes=12, compressor="drive").run(fraction_train=fraction)
-    silent = RobustCompressed(compressor=Drive(), fraction_train=fraction, fraction_evaluate=0.0)
+    expected = Federation(nodes=12, compressor="drive", strategy={"filters": RECIPE}).run(fraction_train=fraction)
+    silent = RobustCompressed(compressor=Drive(), filters=RECIPE, fraction_train=fraction, fraction_evaluate=0.0)
     np.testing.assert_array_equal(Federation(nodes=12).run(strategy=silent)["w"], expected["w"])
     old_clients = Federation(nodes=12, mod=deaf, strategy={"filters": RECIPE})
     np.testing.assert_array_equal(old_clients.run(fraction_train=fraction)["w"], expected["w"])

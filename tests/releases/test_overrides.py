@@ -9,6 +9,7 @@ import pytest
 from flwr_robustcomp import CompressionMod, Drive, Policy, RobustCompressed
 from flwr_robustcomp._compat.overrides import GROWN
 from flwr_robustcomp.filters import Spectral
+from flwr_robustcomp.strategies.robust_compressed import RECIPE
 from tests.releases import objects, surface
 from tests.support.federation import Federation, descend, noise
 
@@ -125,6 +126,9 @@ def test_the_overrides_that_a_release_called_are_still_called(kept):
     for name, called in kept.overrides.items():
         if set(called) - seen:
             table = objects.TABLES[name] or 'compressor = "drive"'  # the default of the releases
+            if "strategy" not in table:
+                table += f'\nstrategy.filters = "{RECIPE}"'
+            table = table.replace('"robust-compressed", trim = 1 }', f'"robust-compressed", trim = 1, filters = "{RECIPE}" }}')
             lost |= set(called) - set(objects.called_overrides(table, only=called))
             seen |= set(called)
     assert sorted(lost) == []

@@ -62,7 +62,7 @@ def test_a_count_is_spent_by_senders_of_garbage_in_quarantine_too(nodes: int, sp
 def test_a_count_is_not_spent_by_nodes_that_fail() -> None:
     strategy = RobustCompressed(compressor=Drive(), trim=2, **SAMPLING)
     strategy.start(InProcessGrid(_app(Drive(), 1, "error"), 7), to_arrays(MODEL), num_rounds=3)
-    assert {report.skipped for report in strategy.reports} == {"'directions' with trim 2 needs at least 7 updates, got 6"}
+    assert {report.skipped for report in strategy.reports} == {"'groups' with trim 2 needs at least 7 updates, got 6"}
 
 
 @pytest.mark.parametrize("nodes", [2, 3, 4])
