@@ -216,7 +216,7 @@ class ScaledBlocks(Rotated):
 
     def reader(self, payload: Payload) -> Reader:
         """Rotate back the blocks of a range."""
-        factors = self._scales(payload).astype(np.float64 if payload.dtype == torch.float64 else np.float32)
+        factors: Floats = self._scales(payload).astype(np.float64 if payload.dtype == torch.float64 else np.float32)
 
         def read(start: int, stop: int) -> Floats:
             first = min(start // MAX_BLOCK, factors.size - 1)  # without a rotation, all share one scale

@@ -17,6 +17,7 @@ from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors._sparse import Sparsified
 from flwr_robustcomp.compressors.base import Compressor, Scalars
 from flwr_robustcomp.compressors.coding.bits import pack_bits, packed_size, unpack_bits, view_bytes
+from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.coding.nested import Unspoken, check_length, no_scalars, upgraded_with
 from flwr_robustcomp.compressors.coding.support import Shape, largest_support, read_older_support, read_support, write_support
 from flwr_robustcomp.compressors.coding.values import as_numpy
@@ -414,7 +415,7 @@ class NonZeros(AsValues):
 
         def read(start: int, stop: int) -> npt.NDArray[np.floating]:
             first, last = int(before[start // _COUNTED]), int(before[-(-stop // _COUNTED)])
-            out = np.zeros(stop - start, np.float64 if payload.dtype == torch.float64 else np.float32)
+            out: Floats = np.zeros(stop - start, np.float64 if payload.dtype == torch.float64 else np.float32)
             if first < last:
                 out[unpack_bits(bitmap[start // 8 : packed_size(stop)], out.size).view(np.bool_)] = entries(first, last)
             return out

@@ -15,6 +15,7 @@ from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.base import Compressor, Scalars
 from flwr_robustcomp.compressors.coding.legacy import read_older_levels
 from flwr_robustcomp.compressors.coding.levels import Integers, LevelForm, PackedLevels
+from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.coding.positions import Coding, check_coding
 from flwr_robustcomp.compressors.coding.values import as_numpy, round_to, values_to_bytes
 from flwr_robustcomp.compressors.ops.buckets import (
@@ -220,7 +221,7 @@ class QSGD(Compressor):
     def reader(self, payload: Payload) -> Reader | None:
         """Read the levels of a range."""
         d, dtype = payload.size, payload.dtype
-        units = self._units(self._norms(payload), d).astype(np.float64 if dtype == torch.float64 else np.float32)
+        units: Floats = self._units(self._norms(payload), d).astype(np.float64 if dtype == torch.float64 else np.float32)
         return self._form.reader(payload.body, self._norms_size(d, dtype), d, units, self.bucket)
 
     def _units(self, norms: npt.NDArray[np.float64], d: int) -> npt.NDArray[np.float64]:

@@ -15,6 +15,7 @@ from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.base import Compressor, Scalars
 from flwr_robustcomp.compressors.coding.legacy import read_older_levels
 from flwr_robustcomp.compressors.coding.levels import Bitmaps, LevelForm, PackedLevels, unpacked
+from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.coding.positions import Coding, check_coding
 from flwr_robustcomp.compressors.coding.ternary import Planes, accumulate_ternary, check_planes, non_zeros_of
 from flwr_robustcomp.compressors.coding.values import as_numpy, check_scale, values_to_bytes
@@ -243,7 +244,7 @@ class TernGrad(Compressor):
     def reader(self, payload: Payload) -> Reader | None:
         """Read the symbols of a range."""
         d, dtype = payload.size, payload.dtype
-        scales = self._scales(payload).astype(np.float64 if dtype == torch.float64 else np.float32)
+        scales: Floats = self._scales(payload).astype(np.float64 if dtype == torch.float64 else np.float32)
         return self._form.reader(payload.body, self._scales_size(d, dtype), d, scales, self.bucket)
 
     def decode(self, payload: Payload) -> Tensor:
