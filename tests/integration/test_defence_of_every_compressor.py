@@ -14,7 +14,7 @@ from flwr_robustcomp.strategies.robust_compressed import DEFENCE, RECIPE
 from tests.integration.test_defence import drifting, dropped
 from tests.strategies.defence.test_clipping import MODEL, PLACES, honest
 from tests.strategies.rounds import SAMPLING, answer, ask, moved
-from tests.support.federation import Federation
+from tests.support.federation import Federation, noise
 from tests.support.parts.compressors import TRAINING
 
 
@@ -64,26 +64,29 @@ def test_no_array_moves_much_further_than_an_honest_node_moves_it(name, granular
 
 @pytest.mark.parametrize("compressor", [Drive(), Arraywise()], ids=str)
 def test_what_lies_under_a_mask_does_not_reach_the_model(compressor, monkeypatch):
-    """An attacker fills the head, and masks it so that its norm is zero. The honest replies touch those rows."""
-    rng, strategy = np.random.default_rng(0), RobustCompressed(compressor=compressor, filters="array-clipping", **SAMPLING)
-    messages, x = ask(strategy, 5, MODEL), torch.tensor(honest(rng) / 100).float()
-    x[: PLACES["bias"].stop] = 0
-    x[PLACES["conv"]][:200] = 1
-    x[PLACES["mask"]] = 1
-    replies = [answer(message, x, Drive(), model=MODEL) for message in messages[1:]]
-    hidden = x.clone()
-    hidden[PLACES["head"]] = 0.5
+    """An attacker fills the head and masks all but its last row, so that its norm is small. The others touch every row."""
+    head, last_row = PLACES["head"], slice(PLACES["head"].stop - MODEL["head"].shape[1], None)
 
     def encode_array(self, array, rng):
-        full, shown = self.values.compress(array), array.numpy().copy()
-        shown[PLACES["head"]] = 0
+        full, shown = self.values.compress(array), np.zeros(array.numel(), np.float32)
+        shown[last_row] = 1
         return self._form(full).write(shown, self._segments(full.shape).touched(shown), full)
 
-    with monkeypatch.context() as patch:
-        patch.setattr(MaskedDrive, "encode_array", encode_array)
-        replies.append(answer(messages[0], hidden, Drive(), model=MODEL))
-    step = moved(strategy, replies, MODEL)
-    assert not strategy.reports[-1].rejected and abs(step[PLACES["head"]].mean()) < 0.03
+    def step(hidden):
+        strategy = RobustCompressed(compressor=compressor, filters="array-clipping", **SAMPLING)
+        first, *others = ask(strategy, 5, MODEL)
+        x = torch.from_numpy(noise(0, shape=head.stop))
+        replies = [answer(message, x, Drive(), model=MODEL) for message in others]
+        x = torch.zeros_like(x)
+        x[head.start : last_row.start] = hidden
+        with monkeypatch.context() as patch:
+            patch.setattr(MaskedDrive, "encode_array", encode_array)
+            replies.append(answer(first, x, Drive(), model=MODEL))
+        moves = moved(strategy, replies, MODEL)
+        assert not strategy.reports[-1].rejected and not strategy.reports[-1].trimmed
+        return moves[: last_row.start]
+
+    np.testing.assert_allclose(step(hidden=3.0), step(hidden=0.0), atol=1e-5)
 
 
 def turning(signals):
