@@ -133,7 +133,9 @@ class PackedArrays:
     def _windows(self, factors: Doubles, dtype: np.dtype[np.floating]) -> Windows | DecodedWindows:
         q, payloads = self.compressor, self.payloads
         if not isinstance(q, Arraywise):
-            return DecodedWindows(blocks_of(self.shapes), _readers(q, payloads), factors, dtype)
+            inner = q.plain or q
+            rounded = inner.randomized and inner.keeps_zeros and not inner.sparse  # zero is one of its levels
+            return DecodedWindows(blocks_of(self.shapes), _readers(q, payloads), factors, dtype, rounded=rounded)
         others = [i for i, payload in enumerate(payloads) if not q.is_own(payload)]
         readers = dict(zip(others, _readers(q, [payloads[i] for i in others]), strict=True))
         vectors = [

@@ -90,7 +90,14 @@ def test_norms_sums_and_clipped_sums_are_those_of_the_dense_vectors(compressor, 
 
         packed.write_clipped(out[1], factors, weights, np.zeros(5, bool), Clipping(1, 1.0, tolerance=1.0))
         low, high = np.sort(rows, axis=0)[[1, -2]]
-        clipped = np.where(np.count_nonzero(rows, axis=0) > 2, np.clip(rows, np.minimum(low, 0), np.maximum(high, 0)), rows)
+        common = np.count_nonzero(rows, axis=0) > 2
+        if q.name == "qsgd":  # its zeros are values, in the rows that most vectors touch
+            for array, ranged, shape in zip(
+                *(np.split(x, np.cumsum(sizes)[:-1], -1) for x in (rows, common)), shapes, strict=True
+            ):
+                by_row = array.reshape(5, -1, shape[-1]).any(axis=2).sum(axis=0) > 2
+                ranged[:] = np.repeat(by_row, shape[-1])
+        clipped = np.where(common, np.clip(rows, np.minimum(low, 0), np.maximum(high, 0)), rows)
         np.testing.assert_allclose(out[1], weights @ clipped, atol=tolerance)
 
 
@@ -126,6 +133,19 @@ def test_a_subclass_with_its_own_decoding_is_decoded_once_for_all_margins():
     for q, out in zip((L1Sign(), Halved()), outs, strict=True):
         PackedArrays(q, payloads, SHAPES).write_clipped(out, np.ones((5, 3)), np.ones(5), np.zeros(5, bool), Clipping(1, 1, 0))
     assert len(calls) == 5 and torch.equal(outs[0], 2 * outs[1])
+
+
+def test_an_attacker_is_not_free_where_honest_entries_are_rounded_to_zero():
+    q, rows = QSGD(), rng().standard_normal((5, 40, 512))
+    rows[1:, :, :8] *= 1e-6
+    rows[0, :, :8] = 10
+    rows[1:, 0] = rows[:, :, 9] = 0  # a rare row, and weights that nobody moves
+    packed, out = (
+        PackedArrays(q, [q.compress(torch.tensor(x).float(), rng()) for x in rows], ((40, 512),)),
+        torch.zeros(40, 512),
+    )
+    packed.write_clipped(out.view(-1), np.ones((5, 1)), np.ones(5), np.zeros(5, bool), Clipping(1, 1.0))
+    assert out[1:, :8].abs().max() < 1e-6 and out[0, :8].min() > 5 and not out[:, 9].any()
 
 
 def test_exact_vectors_are_clipped_alike_in_both_forms():

@@ -14,7 +14,7 @@ from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.arraywise.blocks import WORD, Blocks, Piece
 from flwr_robustcomp.compressors.arraywise.form import Coded, Form
 from flwr_robustcomp.compressors.arraywise.planes import Doubles, Planes
-from flwr_robustcomp.compressors.coding.masks import Floats, Mask
+from flwr_robustcomp.compressors.coding.masks import Floats, Integers, Mask
 from flwr_robustcomp.compressors.ops.columns import Reader
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, unrotate
 from flwr_robustcomp.randomness import signs_seed
@@ -29,6 +29,9 @@ _DECODED = 1 << 20
 
 _NARROWEST = 4 * MAX_BLOCK
 """Such windows end at multiples of this, as segments of entropy-coded levels do."""
+
+_TINY = 1e-30
+"""Counts as a value, and adds nothing to a sum."""
 
 _SAMPLED = 16
 """A sample takes one block in so many, from every second piece."""
@@ -124,10 +127,15 @@ class Windows:
 
 
 class DecodedWindows:
-    """The same as `Windows`, for m vectors of any compressor. They are exact, so that their zeros show what is rare."""
+    """The same as `Windows`, for m vectors of any compressor.
 
-    def __init__(self, blocks: Blocks, readers: Sequence[Reader], factors: Doubles, dtype: np.dtype[np.floating]) -> None:
-        self._blocks, self._readers, self._factors = blocks, readers, factors.astype(dtype)
+    Their zeros show what is rare, and has no range. With ``rounded``, small entries were rounded to zero, and only rows do.
+    """
+
+    def __init__(
+        self, blocks: Blocks, readers: Sequence[Reader], factors: Doubles, dtype: np.dtype[np.floating], *, rounded: bool
+    ) -> None:
+        self._blocks, self._readers, self._factors, self._rounded = blocks, readers, factors.astype(dtype), rounded
 
     def of(self, array: int) -> Iterator[Window]:
         """Yield an array in order."""
@@ -150,7 +158,23 @@ class DecodedWindows:
             values = room[: m * (stop - start)].reshape(m, -1)
             for row, read, factor in zip(values, self._readers, self._factors[:, array], strict=True):
                 np.multiply(read(start, stop), factor, out=row)
+            if self._rounded:
+                rows = self._blocks.rows.edges
+                _fill_zeros(values, np.append(0, rows[slice(*rows.searchsorted([start + 1, stop]))] - start))
             yield Window(slice(start, stop), values, rare[: stop - start])
+
+
+def _fill_zeros(values: Floats, firsts: Integers) -> None:
+    """Give the coordinates of common rows a range, by making their zeros `_TINY`; ``firsts`` are where the rows begin.
+
+    Otherwise an attacker is free wherever most honest entries were small enough to be rounded away. Coordinates that nobody
+    moves stay zero. So does a window that is mostly zeros, as with few levels, where a range would clip most of the signal.
+    """
+    m, moved, lengths = len(values), values != 0, np.diff(firsts, append=values.shape[1])
+    counts = np.add.reduceat(moved, firsts, axis=1, dtype=np.int64)  # (m, rows)
+    common = 2 * np.count_nonzero(counts, axis=0) > m
+    if 2 * np.count_nonzero(2 * counts[:, common].sum(axis=1) > lengths[common].sum()) > m:
+        values += (~moved & (np.repeat(common, lengths) & moved.any(axis=0))) * values.dtype.type(_TINY)
 
 
 def _inside(form: Form, piece: Piece, rows: Mask) -> Mask:
