@@ -9,7 +9,7 @@ from pathlib import Path
 from statistics import fmean
 
 from benchmarks.pretrained.apps import append_run, parse_options, read_runs
-from benchmarks.pretrained.training import FIRST_SEED, LATE, OMNISCIENT, OWN_DATA, measure, prepare_process
+from benchmarks.pretrained.training import COMPRESSORS, FIRST_SEED, LATE, OMNISCIENT, OWN_DATA, measure, prepare_process
 
 SEEDS = {"transformer": 3, "cnn": 5, "resnet18": 3, "minilm": 2}
 SERVERS = ("default", "fed-trimmed-avg", "multi-krum", "norm-threshold")
@@ -21,6 +21,7 @@ CASES = [
         for attack in (*OWN_DATA, *OMNISCIENT)
         if server == "default" or attack not in LATE
     ),
+    *((server, attack) for attack in ("absent", *OWN_DATA) for server in COMPRESSORS),
 ]
 
 
@@ -28,6 +29,17 @@ def accuracies(file: Path, app: str, server: str, attacks: Iterable[str]) -> dic
     """Return the mean final accuracy under each attack that has all of its seeds."""
     runs = {attack: read_runs(file, app=app, server=server, attack=attack) for attack in attacks}
     return {attack: fmean(run["accuracy"][-1] for run in done) for attack, done in runs.items() if len(done) >= SEEDS[app]}
+
+
+def costs(file: Path, app: str, server: str) -> dict[str, tuple[float, int]]:
+    """Return the mean points that each attack costs against the same server and seed without attackers, and the seeds."""
+    absent = {run["seed"]: run["accuracy"][-1] for run in read_runs(file, app=app, server=server, attack="absent")}
+    runs = {attack: read_runs(file, app=app, server=server, attack=attack) for attack in OWN_DATA}
+    gaps = {
+        attack: [absent[run["seed"]] - run["accuracy"][-1] for run in done if run["seed"] in absent]
+        for attack, done in runs.items()
+    }
+    return {attack: (fmean(points), len(points)) for attack, points in gaps.items() if points}
 
 
 def main() -> None:
@@ -44,6 +56,9 @@ def main() -> None:
         for server in ("fedavg", *SERVERS):
             scores = accuracies(options.out, app, server, ("absent", *OWN_DATA, *OMNISCIENT))
             print(f"{app:12}{server:16}", ", ".join(f"{name} {scores[name]:.1f}" for name in sorted(scores, key=scores.get)))
+        for server in COMPRESSORS:
+            worst = sorted(costs(options.out, app, server).items(), key=lambda item: item[1], reverse=True)
+            print(f"{app:12}{server:16}", ", ".join(f"{name} costs {cost:.1f} ({n} seeds)" for name, (cost, n) in worst))
 
 
 if __name__ == "__main__":

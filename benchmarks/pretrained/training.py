@@ -11,7 +11,7 @@ from typing import Any
 from unittest import mock
 
 import torch
-from flwr.app import Context, RecordDict
+from flwr.app import ArrayRecord, Context, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg, FedTrimmedAvg, MultiKrum
 
@@ -30,8 +30,15 @@ APP_NODES = 5
 FIRST_SEED = 100
 """Tuning uses the seeds below."""
 
+COMPRESSORS: dict[str, dict[str, Any]] = {
+    **{name: {"robustcomp.compressor": name} for name in ("l1-sign", "qsgd", "drive")},
+    "sparse-ternary": {"robustcomp.compressor.name": "sparse-ternary", "robustcomp.compressor.ratio": 0.05},
+}
+"""The servers whose only setting is another compressor."""
+
 PLUGIN: dict[str, dict[str, Any]] = {
     "default": {},
+    **COMPRESSORS,
     "norm-threshold": {
         "robustcomp.compressor": "identity",
         "robustcomp.strategy.name": "norm-threshold",
@@ -84,7 +91,7 @@ def _mods(server: str, attack: str, attackers: range) -> list[Any]:
 def measure(data: Path, app: str, server: str, attack: str, seed: int) -> dict[str, Any]:
     """Train; return the accuracies, how many times fewer bytes travelled in both directions, and the dropped updates.
 
-    A fifth of the nodes attack; under "absent" they weigh nothing. The apps test every round only without an attack.
+    A fifth of the nodes attack; under "absent" they weigh nothing. Only a run without an attack tests every round.
     """
     torch.manual_seed(seed)
     task = TASKS[app](data, seed) if app in TASKS else None
@@ -107,7 +114,12 @@ def measure(data: Path, app: str, server: str, attack: str, seed: int) -> dict[s
             with mock.patch.object(server_app, "FedAvg", return_value=recording):
                 server_app.main(grid, Context(grid.run.run_id, 0, {}, RecordDict(), config))
         else:
-            results.append(strategy.start(grid, task.arrays(), len(task.rates), evaluate_fn=task.evaluate))
+            rounds = len(task.rates)
+
+            def evaluate(server_round: int, arrays: ArrayRecord) -> MetricRecord | None:
+                return task.evaluate(server_round, arrays) if attack == "none" or server_round == rounds else None
+
+            results.append(strategy.start(grid, task.arrays(), rounds, evaluate_fn=evaluate))
         reports, tests = getattr(strategy, "reports", []), results[0].evaluate_metrics_serverapp
         trimmed = [honest_grid.partition_of[node] for report in reports for node in report.trimmed]
     return {
