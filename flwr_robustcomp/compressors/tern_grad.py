@@ -15,6 +15,7 @@ from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.base import Compressor, Scalars
 from flwr_robustcomp.compressors.coding.legacy import read_older_levels
 from flwr_robustcomp.compressors.coding.levels import Bitmaps, LevelForm, PackedLevels, unpacked
+from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.coding.positions import Coding, check_coding
 from flwr_robustcomp.compressors.coding.ternary import Planes, accumulate_ternary, check_planes, non_zeros_of
 from flwr_robustcomp.compressors.coding.values import as_numpy, check_scale, values_to_bytes
@@ -31,7 +32,7 @@ from flwr_robustcomp.compressors.ops.buckets import (
     spread,
     values_size,
 )
-from flwr_robustcomp.compressors.ops.columns import Columns, Signs
+from flwr_robustcomp.compressors.ops.columns import Columns, Reader, Signs
 from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.compressors.ops.signs import SignCounts, bitmap_counts, dense_counts, sign_products
 from flwr_robustcomp.compressors.payload import Payload, working_dtype
@@ -239,6 +240,12 @@ class TernGrad(Compressor):
             levels = signs_at_random(x, np.where(scales > 0, peaks, 0.0), self.bucket, cast(np.random.Generator, rng))
         others = values_to_bytes(torch.from_numpy(scales[1:]).to(flat.dtype))
         return (*self._words, float(scales[0])), others + self._form.write(levels)
+
+    def reader(self, payload: Payload) -> Reader | None:
+        """Read the symbols of a range."""
+        d, dtype = payload.size, payload.dtype
+        scales: Floats = self._scales(payload).astype(np.float64 if dtype == torch.float64 else np.float32)
+        return self._form.reader(payload.body, self._scales_size(d, dtype), d, scales, self.bucket)
 
     def decode(self, payload: Payload) -> Tensor:
         """Return the signs times their bucket's scale."""

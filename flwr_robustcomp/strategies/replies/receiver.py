@@ -65,6 +65,7 @@ class UpdateReceiver:
     """
 
     training = 0  # how many trainings came before this one on the same nodes
+    resumed = False  # whether this run took over an earlier run's training
 
     def __init__(
         self,
@@ -94,6 +95,8 @@ class UpdateReceiver:
     def offer(self) -> dict[str, str | int]:
         """What the nodes are told in each training round (`wire.offer`)."""
         offer: dict[str, str | int] = {wire.offer.TRAINING: self.training} if self.training else {}
+        if self.resumed:
+            offer[wire.offer.RESUMED] = 1
         if isinstance(self.packing.compressor, Arraywise):
             offer[wire.offer.READS] = wire.stype_of(self.packing.compressor)
         return offer
