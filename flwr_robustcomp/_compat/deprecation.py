@@ -87,10 +87,16 @@ REMOVED_NAMES = {
         "check_granularity": "_compat.helpers:check_granularity Packing",
     },
     "simulations.setup": {"make_compressor": "_compat.helpers:make_compressor make_packing"},
-    "strategies.aggregation": {"weighted_sum": "_compat.strategies:weighted_sum Round.sum"},
+    "strategies.aggregation": {
+        "median_aside": "_compat.strategies:median_aside Outcome.buffers",
+        "weighted_sum": "_compat.strategies:weighted_sum Round.sum",
+    },
     "strategies.downlink.negotiated": {"NegotiatedContents": "strategies.downlink.contents:Contents"},
     "strategies.evaluation": {"median_metrics": "strategies.replies.metrics:median_metrics"},
+    "strategies.hosting": {"WayLog": "_compat.pickles:Discarded Host"},
     "strategies.norm_threshold": {"Norm": "strategies.norm_threshold:NormSource"},
+    "strategies.old_api.protected_fit": {"_Host": "_compat.pickles:Account OldHost"},
+    "strategies.protected": {"_Host": "_compat.pickles:Account Host"},
     "strategies.replies": {
         "Metrics": "strategies.replies.common:Metrics",
         "Rejected": "strategies.replies.common:Rejected",

@@ -9,7 +9,7 @@ import dataclasses
 import pkgutil
 from collections import Counter
 from collections.abc import Callable
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 __all__ = ["UPGRADES", "Account", "Discarded", "prepare"]
@@ -19,7 +19,7 @@ _Upgrade = Callable[[Any], None]
 
 
 class Account:
-    """What a strategy of 0.1.0 kept in the place of its history."""
+    """Holds the attributes of a class that is gone, such as what a strategy of 0.1.0 kept in the place of its history."""
 
 
 class Discarded:
@@ -100,25 +100,40 @@ def _history(history: Any) -> None:
         _add(history, _roster_watch=_ours("strategies.nodes.diagnostics:RosterWatch")())
 
 
-def _packed_strategy(strategy: Any) -> None:
-    state = vars(strategy)
+def _transport(state: dict[str, Any]) -> Any:
+    """Take what is now a `Transport` out of a strategy's attributes."""
     if isinstance(state.get("account"), Account):
-        account, receiver = vars(state.pop("account")), vars(state["receiver"])
-        strategy._set_up(
-            _packing_of(receiver),
-            state.get("strategy", strategy),
-            on_round=account["on_round"],
-            policy=account["policy"],
-            downlink=None,
-            arrivals=None,
-            norm_order=receiver["norm_order"],
-            weight_required=receiver["weight_required"],
-            evaluation_weight_required=True,
+        account, former = vars(state.pop("account")), vars(state.pop("receiver"))
+        sampling = state["strategy"] if "strategy" in state else SimpleNamespace(**state)
+        keys = {"weight_key": sampling.weighted_by_key, "arrays_key": sampling.arrayrecord_key}
+        keys |= {name: former[name] for name in ("norm_order", "weight_required")}
+        receiver = _ours("strategies.replies.receiver:UpdateReceiver")(_packing_of(former), **keys)
+        options = {"on_round": account["on_round"], "policy": account["policy"], "downlink": None, "arrivals": None}
+        transport = _ours("strategies.transport:Transport")(receiver, **options)
+        transport.evaluation.weight_required = True
+        vars(transport.history).update({name: account[name] for name in ("ledger", "reports", "_without_quorum")})
+    else:
+        transport = object.__new__(_ours("strategies.transport:Transport"))
+        history, arrivals = state["history"], state.pop("arrivals", None) or _ours("strategies:Arrivals")()
+        outgoing = state.pop("outgoing", None) or _ours("strategies.downlink.outgoing:Outgoing")(None, "arrays", history)
+        vars(transport).update(
+            {name: state.pop(name) for name in ("packing", "receiver", "history", "_configured") if name in state}
         )
-        kept = {name: account[name] for name in ("ledger", "reports")}
-        state.update(kept)
-        vars(strategy.history).update(kept, _without_quorum=account["_without_quorum"])
-    _add(strategy, _asking=None, _stream=None, _listed=False)
+        _add(
+            transport,
+            arrivals=arrivals,
+            outgoing=outgoing,
+            evaluation=state["_evaluation"],
+            policy=state.get("policy", history.policy),
+        )
+    for name in ("policy", "_evaluation", "_overdue", "_asking", "_stream", "_listed", "_host"):
+        state.pop(name, None)
+    return transport
+
+
+def _packed_strategy(strategy: Any) -> None:
+    if "_server" not in vars(strategy):
+        strategy._serve(_transport(vars(strategy)))
 
 
 def _robust_compressed(strategy: Any) -> None:
@@ -126,13 +141,27 @@ def _robust_compressed(strategy: Any) -> None:
         _add(strategy, carried=state.pop("step_state"), rule=_ours("rules:Mean")(), root=None, length_screen=None)
     if "roster" not in state:
         strategy.roster = strategy.history.roster = _ours("roster:load_roster")(None)
-    _add(strategy, weighting="equal", _warned=set(), _connected=[], _asked=0, _auto_screen=False)
+    _add(strategy, weighting="equal", _warned=set(), _connected=[], _auto_screen=False)
+    if "_agreement" in state:
+        strategy._states = {"filters": state.pop("_agreement")}
 
 
 def _decompressed(wrapper: Any) -> None:
-    if "_core" not in vars(wrapper):
-        _add(wrapper, _core=_ours("strategies.flower.builtin:core_of")(wrapper.strategy))
-    _add(wrapper, _reply="weights", _evaluated=False, _theirs={})
+    if "_host" not in (state := vars(wrapper)):
+        host = _ours("strategies.hosting:Host")(state.pop("strategy"), wrapper.ledger, wrapper="Decompressed")
+        wrapper._host_in(wrapper._server.transport, host, wrapper.step_size, state.pop("_reply", "weights"))
+
+
+def _decompressed_fit(wrapper: Any) -> None:
+    if "_decompressed" not in (state := vars(wrapper)):
+        wrapper._host_in(_transport(state), wrapper.strategy, state.pop("step_size"), state.pop("_reply", "weights"))
+
+
+def _protected(protected: Any) -> None:
+    if isinstance(host := (state := vars(protected))["_host"], Account):
+        strategy, defence = state["strategy"], state["defence"]
+        state.clear()
+        type(protected).__init__(protected, strategy, defence, differences=vars(host)["_differences"])
 
 
 def _checkpointed(wrapper: Any) -> None:
@@ -164,8 +193,10 @@ UPGRADES: dict[str, dict[str, _Upgrade]] = {
     "strategies.downlink.outgoing": {"Outgoing": _adding(paused=False)},
     "strategies.nodes.history": {"RunHistory": _history},
     "strategies.nodes.ledger": {"Ledger": lambda ledger: _add(ledger, names={})},
-    "strategies.old_api.decompressed_fit": {"DecompressedFit": _adding(_reply="weights")},
+    "strategies.old_api.decompressed_fit": {"DecompressedFit": _decompressed_fit},
+    "strategies.old_api.protected_fit": {"ProtectedFit": _protected},
     "strategies.packed_strategy": {"PackedStrategy": _packed_strategy},
+    "strategies.protected": {"Protected": _protected},
     "strategies.replies.evaluation": {"EvaluationReceiver": lambda receiver: _add(receiver, _limits={})},
     "strategies.replies.receiver": {"UpdateReceiver": _adding(_checked=None, _round=None, _statistics_checked=False)},
     "strategies.report": dict.fromkeys(("Rejection", "RoundReport", "Verdict"), _default_fields),

@@ -24,6 +24,7 @@ __all__ = [
     "adapt_aggregate_train",
     "byzfl_aliases",
     "decompressed_aliases",
+    "median_aside",
     "own_ending",
     "receiver_aliases",
     "request_aliases",
@@ -51,6 +52,13 @@ def weighted_sum(
     return total
 
 
+def median_aside(updates: Sequence[Any], layout: Layout) -> dict[str, Tensor]:
+    """Return the elementwise lower median of the arrays that travelled uncompressed."""
+    return cast(
+        "dict[str, Tensor]", _strategies("core.next_model").new_buffers([replace(u, exact={}) for u in updates], layout, {})
+    )
+
+
 def adapt_aggregate_train(cls: Any) -> None:
     """Let a subclass that overrides ``aggregate_train`` do without `aggregate`."""
 
@@ -68,7 +76,7 @@ def _conclude(
     self: Any, report: Any, screened: Any, model: Mapping[str, Tensor], kept: Sequence[Any], weights: Sequence[float]
 ) -> Any:
     warn("CompressedStrategy.conclude", "aggregate, which returns an Outcome")
-    self._close_stream()
+    self._server.transport.close_stream()
     aggregation, request = _strategies("core.next_model"), self.receiver.expected
     if any(update.exact for update in screened.accepted):  # buffers that clients now send beside their update
         buffers = aggregation.new_buffers(screened.accepted, request.layout, request.model)
@@ -82,7 +90,7 @@ def _conclude(
 
 def _skip(self: Any, report: Any, screened: Any, why: str, *, quorum: bool = False) -> Any:
     warn("CompressedStrategy.skip", "aggregate, which raises SkippedRound")
-    self._close_stream()
+    self._server.transport.close_stream()
     report = replace(self.outgoing.traffic.account(report), kept=(), skipped=why, quorum=quorum)
     return None, self.history.publish(report, screened)
 

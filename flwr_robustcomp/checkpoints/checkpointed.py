@@ -22,10 +22,10 @@ from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.flower import LOG, start_options
 from flwr_robustcomp.flower.grids import grids_in
 from flwr_robustcomp.randomness import Sampler, detach_sampler, restored_sampler, sampler_state, sampling_from
-from flwr_robustcomp.strategies.flower.builtin import layers_of
+from flwr_robustcomp.strategies.flower.builtin import is_user_code, layers_of
 from flwr_robustcomp.strategies.flower.stateful import stateful
 from flwr_robustcomp.strategies.observer import MetricNames
-from flwr_robustcomp.strategies.packed_strategy import PackedStrategy, is_user_code
+from flwr_robustcomp.strategies.packed_strategy import PackedStrategy
 from flwr_robustcomp.strategies.protected import server_of
 
 __all__ = ["Checkpointed", "KeepsNodeStates"]

@@ -12,8 +12,8 @@ from flwr.serverapp.strategy import Strategy
 from flwr_robustcomp._compat.defaults import Release, with_former_defaults
 from flwr_robustcomp.errors import printable
 from flwr_robustcomp.flower import LOG
-from flwr_robustcomp.strategies.flower.builtin import layers_of
-from flwr_robustcomp.strategies.packed_strategy import PackedStrategy, is_user_code
+from flwr_robustcomp.strategies.flower.builtin import is_user_code, layers_of
+from flwr_robustcomp.strategies.packed_strategy import PackedStrategy
 from flwr_robustcomp.strategies.protected import server_of
 from flwr_robustcomp.strategies.registry import OURS
 
@@ -31,7 +31,10 @@ def settings_of(strategy: Strategy) -> dict[str, Any]:
     for layer in map(server_of, layers_of(strategy)):
         classes = [cls for cls in type(layer).__mro__ if "__init__" in vars(cls) and not is_user_code(cls)]
         names = {name for cls in classes for name in inspect.signature(vars(cls)["__init__"]).parameters}
-        options = {name: _as_json(value) for name, value in vars(layer).items() if name in names.difference(_NOT_COMPARED)}
+        held = vars(layer) | (
+            {"arrivals": layer.arrivals, "policy": layer.history.policy} if isinstance(layer, PackedStrategy) else {}
+        )
+        options = {name: _as_json(value) for name, value in held.items() if name in names.difference(_NOT_COMPARED)}
         if registered := [name for cls in classes for name in OURS if OURS[name] is cls]:
             options["name"] = registered[0]
         if "filters" in options:

@@ -100,8 +100,9 @@ def take_rounds(records: dict[str, RecordDict]) -> tuple[Entry, ...]:
 CHECKPOINT_FILE = "checkpoint.npz"
 """Name of the file in a checkpoint's folder."""
 
-_FORMAT = 3
-_READ = (1, 2, 3)  # 1 and 2 also hold the state of NumPy's generator, which is ignored
+_FORMAT = 4
+# 1 and 2 also hold the state of NumPy's generator, which is ignored. Up to 3, `_compat.resuming` finds the former aggregation.
+_READ = (1, 2, 3, 4)
 _MANIFEST = "manifest.json"
 
 

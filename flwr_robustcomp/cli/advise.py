@@ -22,8 +22,7 @@ from flwr_robustcomp.compressors import CHOICES, COMPRESSORS, Compressor
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies import RobustCompressed
-from flwr_robustcomp.strategies.core.filtering import named_filters
-from flwr_robustcomp.strategies.defence.clipping import without_clipping
+from flwr_robustcomp.strategies.defence.default import parse_chain
 from flwr_robustcomp.strategies.trusted_root import TrustedRoot
 from flwr_robustcomp.theory import label, shortfall
 from flwr_robustcomp.theory.advice import Advice, advise
@@ -91,7 +90,7 @@ def _of_filters(advice: Advice, filters: str | None, rule: str) -> str | None:
     allowed = f"at most {_MAX_FILTERED_NODES:,} with --filters or --rule (the nodes of one round)"
     require(advice.nodes <= _MAX_FILTERED_NODES, "nodes", advice.nodes, allowed)
     named = filters or ""
-    asked = {what for one in named_filters(without_clipping(named)[0], advice.trim) for what in one.looks_at}
+    asked = {what for one in parse_chain(named, advice.trim)[0] for what in one.looks_at}
     root = TrustedRoot(lambda server_round, arrays: arrays, lambda server_round, arrays: 0.0)
     strategy = RobustCompressed(
         compressor=advice.compressor,

@@ -64,6 +64,7 @@ __all__ = [
     "ndarrays_to_parameters",
     "parameters_to_ndarrays",
     "private_copy",
+    "reply_to",
     "sent_again",
     "server_context",
     "start_options",
@@ -159,6 +160,11 @@ def envelope(message: Message, message_id: str) -> Metadata:
 def addressed(content: RecordDict, metadata: Metadata) -> Message:
     """Join content and metadata to the message that a node receives."""
     return Message(content=content, metadata=metadata)  # type: ignore[call-overload, no-any-return]  # internal signature
+
+
+def reply_to(request: Metadata, content: RecordDict) -> Message:
+    """Return content as the reply of the node to which a request went."""
+    return Message(content, reply_to=addressed(RecordDict(), request))
 
 
 def error_reply(request: Metadata, error: Error) -> Message:

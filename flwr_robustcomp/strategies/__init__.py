@@ -1,4 +1,4 @@
-"""Server strategies over compressed updates. `RobustCompressed` is the default; `base` has the shared round."""
+"""Server strategies over compressed updates. `RobustCompressed` is the default; `server` has the round that all share."""
 
 from __future__ import annotations
 
@@ -11,6 +11,9 @@ if TYPE_CHECKING:
     from flwr_robustcomp.strategies.byzfl import ByzFL
     from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
     from flwr_robustcomp.strategies.decompressed import Decompressed
+    from flwr_robustcomp.strategies.defence.default import default_defence
+    from flwr_robustcomp.strategies.defence.stage import Stage
+    from flwr_robustcomp.strategies.defence.survivors import Survivors
     from flwr_robustcomp.strategies.majority_vote import SignMajorityVote
     from flwr_robustcomp.strategies.nodes.ledger import Ledger
     from flwr_robustcomp.strategies.norm_threshold import NormThreshold
@@ -56,8 +59,11 @@ __all__ = [
     "ServerStep",
     "SignMajorityVote",
     "SkippedRound",
+    "Stage",
+    "Survivors",
     "TrustedRoot",
     "Verdict",
+    "default_defence",
     "further_arrays",
     "median_metrics",
 ]

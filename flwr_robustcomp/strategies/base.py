@@ -1,4 +1,4 @@
-"""`CompressedStrategy`, the round that our strategies share: sample, screen, aggregate, step, report."""
+"""`CompressedStrategy`, the base of the strategies that aggregate packed updates."""
 
 from __future__ import annotations
 
@@ -25,30 +25,22 @@ from flwr_robustcomp.downlink import Downlink
 from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.packing import Granularity, Packing
-from flwr_robustcomp.strategies.core.next_model import (
-    agreed_ties,
-    is_finite_model,
-    median_delta,
-    new_buffers,
-    next_model,
-    weighted_mean,
-)
-from flwr_robustcomp.strategies.core.ranges import keep_in_range
-from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound, check_outcome
-from flwr_robustcomp.strategies.defended import Defended, Host, sizes_of
+from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.flower.dense_replies import contents_as_sent
 from flwr_robustcomp.strategies.flower.handing_over import aggregate_metrics
 from flwr_robustcomp.strategies.flower.private import check_wrapped
-from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD
 from flwr_robustcomp.strategies.nodes.sampling import Need, gather_nodes
-from flwr_robustcomp.strategies.packed_strategy import PackedStrategy
+from flwr_robustcomp.strategies.packed_strategy import PackedStrategy, of_transport
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 from flwr_robustcomp.strategies.replies.metrics import median_metrics, medians
+from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.replies.screening import Screened
-from flwr_robustcomp.strategies.report import NO_GARBAGE, RoundReport
+from flwr_robustcomp.strategies.report import RoundReport
+from flwr_robustcomp.strategies.server import Defence
 from flwr_robustcomp.strategies.server_step import check_vectors
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
+from flwr_robustcomp.strategies.transport import Transport
 
 __all__ = ["CompressedStrategy", "FedAvgOptions", "RoundOptions", "SharedOptions", "check_options", "kept_seed"]
 
@@ -136,15 +128,14 @@ def _tracking(configure: Callable[..., Iterable[Message]], *, training: bool) ->
         finally:
             self.outgoing.paused = False
         if not training:
-            return self._ask_to_evaluate(lambda *_: messages, server_round, arrays, ConfigRecord(), grid)
+            return self._server.transport.ask_to_evaluate(arrays, grid, lambda: messages)
         if self._sampled:
             messages = self.receiver.ask(server_round, arrays, messages)
             self.history.releases.sent(messages)
             messages = self.outgoing.pack(arrays, messages, grid)
         else:
-            check_wrapped(self)
-            messages = self._ask_to_train(server_round, arrays, grid, self, lambda _: self.told(messages), self._need())
-        self._check_shapes(type(self).__name__)
+            return self._ask_to_train(server_round, arrays, grid, lambda _: messages, self._need())
+        self._check_shapes()
         return messages
 
     return configure_and_track
@@ -155,7 +146,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
     """Base of the strategies that aggregate packed updates; sampling, evaluation and callbacks are `FedAvg`'s.
 
     A strategy of one's own is one method, `aggregate`: from a `Round` to an `Outcome`. Screening, the quorum, the check that
-    the new model is finite, the report, the metrics and what a checkpoint keeps are written here, once, for all of them.
+    the new model is finite, the report, the metrics and what a checkpoint keeps are the same for all of them.
 
     Parameters
     ----------
@@ -219,7 +210,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
     carried: Mapping[str, Tensor] = {}
     seed: int | None = None
     trim: int | float = 0
-    _host: Host | None = None  # the user's strategy, where this one is its defence
+    policy: Policy = of_transport("policy")
     _sampled = False  # whether a subclass's configure_train has called this class's
 
     def __init_subclass__(cls, **options: Any) -> None:
@@ -249,20 +240,15 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         fedavg_options["train_metrics_aggr_fn"] = fedavg_options.get("train_metrics_aggr_fn") or median_metrics
         fedavg_options["evaluate_metrics_aggr_fn"] = fedavg_options.get("evaluate_metrics_aggr_fn") or median_metrics
         super().__init__(**fedavg_options)
-        packing = Packing.of(compressor, granularity, uncompressed)
-        self._set_up(
-            packing,
-            self,
-            on_round=on_round,
-            policy=policy,
-            downlink=downlink.sparing(packing.uncompressed) if isinstance(downlink, Downlink) else downlink,
-            arrivals=arrivals,
+        receiver = UpdateReceiver(
+            Packing.of(compressor, granularity, uncompressed),
             norm_order=norm_order,
+            weight_key=self.weighted_by_key,
             weight_required=weight_required,
-            # A function of the user's own is given the weights; medians use none.
-            evaluation_weight_required=self.evaluate_metrics_aggr_fn is not median_metrics,
+            arrays_key=self.arrayrecord_key,
         )
-        self.policy = self.history.policy
+        self._serve(transport := Transport(receiver, on_round=on_round, policy=policy, downlink=downlink, arrivals=arrivals))
+        transport.evaluation.weight_required = self.evaluate_metrics_aggr_fn is not median_metrics  # medians use no weights
         require(radius is None or radius > 0, "radius", radius, "positive or None")
         self.radius = radius
 
@@ -296,100 +282,20 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         (ArrayRecord or None, MetricRecord)
             The new model, None where the round leaves it as it is; the metrics of all accepted replies and of the report.
         """
-        receiver, screened = self.receiver, self._received(replies)
-        if self._host is not None:
-            self._host.screen(screened)
-        report, accepted = self.outgoing.traffic.account(RoundReport(server_round)), screened.accepted
-        if (why := self.policy.shortfall(len(accepted), screened.voters)) is not None:
-            return self._skip(report, screened, why, quorum=False)
-        layout, spans = receiver.expected.layout, receiver.expected.spans
-        missing = screened.missing if self.arrivals.cuts else 0
-        garbage = {rejection.node_id for rejection in screened.rejected if rejection.reason not in NO_GARBAGE}
-        silent = {*screened.asked, *screened.late} - garbage - {update.node_id for update in accepted}
-        round_ = Round(
-            server_round,
-            self.packing,
-            layout,
-            spans,
-            receiver.model,
-            accepted,
-            screened.rejected,
-            self.policy,
-            left_out=self.history.left_out,
-            missing=missing,
-            absent=max(0, len(silent) - missing) + self.history.resting,
-            known_norms={} if receiver.sort_order is None else {receiver.sort_order: screened.norms},
-        )
-        try:
-            outcome = self.aggregate(round_, self.handed())
-        except SkippedRound as skipped:
-            report = replace(report, trimmed=skipped.trimmed, filtered=skipped.filtered, norms=skipped.norms)
-            return self._skip(report, screened, str(skipped), quorum=False)
-        except ConfigurationError as error:
-            return self._skip(report, screened, str(error), quorum=False)
-
-        if (why := check_outcome(outcome, round_, type(self).__name__)) is not None:
-            return self._skip(report, screened, why)
-        weight_of = dict(zip(round_.nodes, outcome.weights, strict=True))
-        report = replace(
-            report,
-            kept=tuple(node for node, weight in weight_of.items() if weight > 0),
-            trimmed={node: outcome.norms.get(node, 0.0) for node, weight in weight_of.items() if weight <= 0},
-            threshold=outcome.threshold,
-            norms=dict(outcome.norms),
-            delta=median_delta(accepted),
-            weakened="; ".join(filter(None, (outcome.weakened, round_.budget.shortfall(self.trim)))) or None,
-            filtered=dict(outcome.filtered),
-            survived=dict(outcome.survived),
-            spread=outcome.spread,
-        )
-        if not is_finite_model(outcome.state):
-            return self._skip(report, screened, "what the step carries overflows")
-        # Medians are over all accepted replies: where a filter spends its trim on honest ones, Byzantine clients can be most of
-        # the kept.
-        weights = outcome.weights if self._averages_buffers() and report.kept else None
-        start = self._starting_model(weight_of)
-        buffers = new_buffers(accepted, layout, start, weights) if outcome.buffers is None else outcome.buffers
-        moved = next_model(start, layout, spans, outcome.step, outcome.step_size, buffers, self.radius, agreed_ties(accepted))
-        if moved is None:
-            return self._skip(report, screened, "the step overflows the model's dtype")
-        if not receiver.expected.personal and not self.outgoing.private:  # a median has another sensitivity than the mean
-            keep_in_range(moved.arrays, round_, round_.to_trim(self.trim))
-        report = replace(report, step=moved.step)
-        if self._host is not None:
-            believed = accepted if getattr(self, "weighting", None) == "examples" else ()
-            sizes = sizes_of(accepted, believed, self.history.roster)
-            defended = Defended(screened, receiver.expected, outcome, sizes, buffers, moved.arrays, self.radius)
-            return self._hand_over(self._host, defended, report)
-        self.carried = outcome.state  # a step that was not made leaves nothing behind
+        result = self._server.aggregate_train(server_round, replies, self._defence())
+        report, screened = result.report, result.screened
+        if result.arrays is None or result.outcome is None:
+            return self._skip(report, screened, report.skipped or "", quorum=report.quorum)
+        self.carried = result.outcome.state  # a step that was not made leaves nothing behind
+        if result.metrics is not None:
+            return result.arrays, MetricRecord({**result.metrics, **self.history.publish(report, screened)})
         if (conclude := own_ending(self, "conclude")) is not None:
-            kept = [update for update in accepted if weight_of[update.node_id] > 0]
-            return conclude(report, screened, wire.from_arrays(moved.arrays), kept, [weight_of[u.node_id] for u in kept])
-        return moved.arrays, self._publish(report, screened)
+            kept = [(update, w) for update, w in zip(screened.accepted, result.outcome.weights, strict=True) if w > 0]
+            return conclude(report, screened, wire.from_arrays(result.arrays), [u for u, _ in kept], [w for _, w in kept])
+        return result.arrays, self._publish(report, screened)
 
-    def _hand_over(self, host: Host, defended: Defended, report: RoundReport) -> tuple[ArrayRecord | None, MetricRecord]:
-        """Let the user's strategy make the next model of what the defence left, and publish the report."""
-        screened, result = defended.screened, host.combine(report.round_, defended)
-        if result.model is None:
-            return self._skip(replace(report, step=None), screened, result.skipped or "", quorum=result.quorum)
-        self.carried = defended.outcome.state
-        accepted = {update.node_id for update in screened.accepted}
-        report = replace(report, kept=tuple(node for node in report.kept if node in accepted), step=result.step)
-        return wire.to_arrays(result.model), MetricRecord({**result.metrics, **self.history.publish(report, screened)})
-
-    def _starting_model(self, weight_of: Mapping[int, float]) -> Mapping[str, Tensor]:
-        """Return w_t; where nodes were sent different models, the mean of these under the weights of their updates."""
-        expected = self.receiver.expected
-        kept = {node: weight for node, weight in weight_of.items() if weight > 0}
-        if not expected.personal.keys() & kept:
-            return expected.model
-        models = [expected.of(node).model for node in kept]
-        return {name: weighted_mean([model[name] for model in models], list(kept.values())) for name in expected.model}
-
-    def _averages_buffers(self) -> bool:
-        """Whether buffers are averaged as FedAvg does: only where every node is believed, its example count included."""
-        trims = [self.trim, *(stage.trim for stage in getattr(self, "filters", ()))]
-        return getattr(self, "weighting", None) == "examples" and not any(trims)
+    def _defence(self) -> Defence:
+        return Defence(type(self).__name__, lambda round_: self.aggregate(round_, self.handed()), self.trim, radius=self.radius)
 
     def _publish(self, report: RoundReport, screened: Screened) -> MetricRecord:
         """Publish the report of a round that moved the model; return the metrics of its clients and its own."""
@@ -422,25 +328,30 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         QuorumError
             If the policy's patience is at its end.
         """
-        check_wrapped(self)
         config.update(self._train_config)
-        host, need, self._sampled = self._host, self._need(), True
-        configure = super().configure_train if host is None else host.train_messages
-        if host is not None and server_round == 1:
-            gather_nodes(need, grid, self)
-            need = replace(need, wanted=0)
-
-        def sample(view: Grid) -> Iterable[Message]:
-            return self.told(configure(server_round, arrays, config, view))
-
-        messages = self._ask_to_train(server_round, arrays, grid, self, sample, need)
+        host, need, self._sampled = self._server.host, self._need(), True
         if host is not None:
-            self._check_shapes(host.name)
+            vars(self).update(host.sampling())
+            if server_round == 1:
+                gather_nodes(need, grid, self)
+                need = replace(need, wanted=0)
+        configure = super().configure_train if host is None else host.train_messages
+        return self._ask_to_train(server_round, arrays, grid, functools.partial(configure, server_round, arrays, config), need)
+
+    def _ask_to_train(
+        self, server_round: int, arrays: ArrayRecord, grid: Grid, sample: Callable[[Grid], Iterable[Message]], need: Need
+    ) -> list[Message]:
+        check_wrapped(self)
+        transport = self._server.transport
+        transport.check_begun(grid, type(self).__name__)
+        messages = transport.ask_to_train(server_round, arrays, grid, self, lambda view: self.told(sample(view)), need)
+        self._check_shapes()
         return messages
 
-    def _check_shapes(self, sender: str) -> None:
-        expected = self.receiver.expected
+    def _check_shapes(self) -> None:
+        expected, host = self.receiver.expected, self._server.host
         if any(request.layout != expected.layout for request in expected.personal.values()):
+            sender = type(self if host is None else host.strategy).__name__
             raise ConfigurationError(
                 f"{sender} sends models of different shapes, whose updates cannot be compared: "
                 f"derive it from FedAvg and use Decompressed({sender}(), compressor=...)"
@@ -457,7 +368,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
             strategy.check_nodes(nodes)
             if (first := self.arrivals.enough(nodes)) < nodes:
                 # All Byzantine clients can be among the first to reply: the trim is for all nodes, and the replies are fewer.
-                trims = [strategy.trim, *(stage.trim for stage in getattr(strategy, "filters", ()))]
+                trims = [strategy.trim, *strategy._defence().trims]
                 strategy.with_trim(max(trim_of(trim, nodes) for trim in trims)).check_nodes(first)
 
         def largest_trim(nodes: int) -> int | None:
@@ -484,12 +395,10 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         ConfigurationError
             If all nodes that were to train failed for one and the same reason, and no reply was ever accepted.
         """
-        configure = super().configure_evaluate if self._host is None else self._host.evaluate_messages
-        return self._ask_to_evaluate(configure, server_round, arrays, config, grid)
+        configure = super().configure_evaluate if self._server.host is None else self._server.host.evaluate_messages
+        return self._server.transport.ask_to_evaluate(arrays, grid, lambda: configure(server_round, arrays, config, grid))
 
     def _summed_up(self, server_round: int, accepted: Sequence[Evaluation]) -> MetricRecord:
-        if self._host is not None:
-            return self._host.sum_up(server_round, accepted)
         if self.evaluate_metrics_aggr_fn is median_metrics:
             return medians([reply.metrics for reply in accepted], self.weighted_by_key)
         contents = [reply.message.content for reply in accepted]
@@ -503,10 +412,9 @@ class CompressedStrategy(PackedStrategy, FedAvg):
 
     def state(self) -> RecordDict:
         """Return what a checkpoint keeps: the ledger, what is carried from round to round, and the seed of what is drawn."""
-        state = RecordDict({LEDGER_RECORD: self.history.state(), self.state_record: wire.to_arrays(dict(self.carried))})
+        state = RecordDict({**self._server.transport.state(), self.state_record: wire.to_arrays(dict(self.carried))})
         if self.seed is not None:
             state[self.seed_record] = ConfigRecord({"seed": self.seed})
-        state.update(self._forms_state())
         return state
 
     def restore(self, state: RecordDict) -> None:
@@ -515,8 +423,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         self.check_carried(carried)
         if seed is not None:
             seed = kept_seed(state, self.seed_record, seed)
-        self._restore_forms(state)
-        self.history.restore(state.get(LEDGER_RECORD))
+        self._server.transport.restore(state)
         self.carried, self.seed = carried, seed
 
     def check_state(self, state: RecordDict, model: ArrayRecord) -> None:

@@ -1,61 +1,37 @@
-"""A round after the defence, as a user's strategy gets it: the packed mean, or each update as the defence left it."""
+"""A round's updates on their way to be combined: as they were sent, or as the defence left them."""
 
 from __future__ import annotations
 
 import functools
 import statistics
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Protocol
+from typing import ClassVar
 
 import torch
-from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
-from flwr.serverapp import Grid
+from flwr.app import ArrayRecord
 from torch import Tensor
 
-from flwr_robustcomp._internal.one_slot import OneSlot
+from flwr_robustcomp import wire
 from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.packing.spans import decompress_spans
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.core.filtering import federation_sizes
-from flwr_robustcomp.strategies.core.next_model import PackedSum
+from flwr_robustcomp.strategies.core.finish import Finish, NextModel
+from flwr_robustcomp.strategies.core.next_model import PackedSum, agreed_ties, stepped
 from flwr_robustcomp.strategies.core.order import by_content
-from flwr_robustcomp.strategies.core.round import Outcome
-from flwr_robustcomp.strategies.flower.dense_replies import changed_arrays, for_numpy
+from flwr_robustcomp.strategies.core.round import Outcome, SkippedRound
+from flwr_robustcomp.strategies.flower.dense_replies import changed_arrays, for_numpy, local_model
 from flwr_robustcomp.strategies.flower.private import never_zero
 from flwr_robustcomp.strategies.replies.common import Update
-from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened
-from flwr_robustcomp.strategies.running import Combined
 
-__all__ = ["Defended", "Host", "sizes_of"]
+__all__ = ["Decoded", "Defended", "sizes_of"]
 
 _NO_SUM = (
     "your strategy reads the replies' arrays, so robustcomp.strategy must average the updates that it keeps: "
-    "use robust-compressed or norm-threshold, without rule, step, root and radius"
+    "use robust-compressed or norm-threshold, without rule, step and root"
 )
-
-
-class Host(Protocol):
-    """A user's strategy as its defence sees it. It builds the messages, and has the last word on model and metrics."""
-
-    @property
-    def name(self) -> str:
-        """The name of its class."""
-
-    def train_messages(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> Iterable[Message]:
-        """Sample, and build a round's requests with the dense model."""
-
-    def evaluate_messages(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> Iterable[Message]:
-        """Do the same for evaluation."""
-
-    def screen(self, screened: Screened) -> None:
-        """Reject, in place, the replies whose metrics it cannot compute with."""
-
-    def combine(self, server_round: int, defended: Defended) -> Combined:
-        """Make the next model."""
-
-    def sum_up(self, server_round: int, accepted: Sequence[Evaluation]) -> MetricRecord:
-        """Return the metrics of a round of evaluation."""
 
 
 def sizes_of(updates: Sequence[Update], believed: Sequence[Update], roster: Roster | None) -> dict[int, int]:
@@ -69,92 +45,121 @@ def sizes_of(updates: Sequence[Update], believed: Sequence[Update], roster: Rost
 
 
 @dataclass
-class Defended:
-    """The mean of `reply_of` over `updates`, weighted by ``sizes``, is ``mean``. Nothing is decoded until it is asked for.
+class Decoded:
+    """The accepted updates without a defence. Each is decoded when it is first read, and only once.
 
-    Attributes
-    ----------
-    screened, expected, outcome
-        Of the round.
-    sizes : mapping of int to int
-        `sizes_of` the nodes.
-    buffers : mapping of str to Tensor
-        The medians of the arrays that no filter sees. Every reply gets these.
-    mean : ArrayRecord
-        The next model as the defence alone would make it.
-    radius : float or None
-        Of the ball onto which that was projected.
-    private : bool
-        Whether noise is added to the mean. A trimmed update is then replaced by zero, since the noise is meant for a fixed
-        number of replies, and buffers stay as they were sent, since a median has another sensitivity.
-    differences : bool
-        Whether the nodes reply with updates, and not with weights.
-    changed : set of str
-        The arrays in which a decoded reply differs from the model.
-    decoded : bool
-        Whether any reply has been decoded.
+    ``sizes`` are the example counts by node id. ``changed`` collects the arrays in which a decoded reply differs from w_t.
+    With ``differences`` a reply holds the node's step in place of its model. ``clipped`` says that Flower's clipping reads it.
     """
 
     screened: Screened
     expected: RoundRequest
-    outcome: Outcome
+    finish: Finish
     sizes: Mapping[int, int]
-    buffers: Mapping[str, Tensor]
-    mean: ArrayRecord
-    radius: float | None
-    private: bool = False
-    differences: bool = False
-    changed: set[str] = field(default_factory=set)
-    decoded: bool = False
-    _last: OneSlot[dict[str, Tensor]] = field(default_factory=OneSlot)
+    step_size: float
+    differences: bool = field(default=False, init=False)
+    clipped: bool = field(default=False, init=False)
+    changed: set[str] = field(default_factory=set, init=False)
+    models: dict[int, dict[str, Tensor]] = field(default_factory=dict, init=False)
 
-    def __post_init__(self) -> None:
-        weights = zip(self.screened.accepted, self.outcome.weights, strict=True)
-        self._kept = {update.node_id for update, weight in weights if weight > 0}
-
-    @functools.cached_property
-    def updates(self) -> list[Update]:
-        """Those that the strategy gets, in an order that does not depend on node ids."""
-        return by_content([update for update in self.screened.accepted if self.private or update.node_id in self._kept])
+    defended: ClassVar[bool] = False
 
     @property
-    def has_mean(self) -> bool:
-        """Whether ``mean`` is that of the replies."""
-        return not self.private and not self.differences
+    def updates(self) -> list[Update]:
+        """Those that count, in the order in which they are combined."""
+        return self.screened.accepted
 
-    def reply_of(self, update: Update) -> dict[str, Tensor]:
-        """Return a node's arrays after the defence, in dtypes that NumPy has."""
-        return self._last.get([update], None, lambda: for_numpy(self._decode(update)))
+    def mean(self) -> NextModel:
+        """Return the next model, computed from the packed updates."""
+        raise NotImplementedError("without a defence the app's strategy combines the updates")
+
+    def model_of(self, node: int, update: Update | None) -> dict[str, Tensor]:
+        """Return a node's reply in dtypes that NumPy has. Without an update it has changed nothing."""
+        if node not in self.models:
+            request = self.expected.of(node)
+            model = self._decode(update) if update else self._unchanged(request)
+            if self.clipped and torch.equal(w := request.layout.flatten(model), request.layout.flatten(request.model)):
+                model |= request.layout.split(never_zero(w, torch.zeros_like(w)))
+            self.changed |= changed_arrays(model, request.model, self.changed)
+            self.models[node] = for_numpy(model)
+        return self.models[node]
 
     def _decode(self, update: Update) -> dict[str, Tensor]:
-        self.decoded, node = True, update.node_id
-        request, kept = self.expected.of(node), node in self._kept
-        layout = request.layout
-        w = layout.flatten(request.model)
-        step = self._term(node) * self._inverse_share(node) if kept else torch.zeros_like(w)
-        buffers = {slot.name: request.model[slot.name] for slot in layout.uncompressed}
-        if not self.private:
-            buffers = dict(self.buffers)
-        elif kept:
-            buffers = update.buffers | update.exact
-        model = layout.join(step if self.differences else never_zero(w, step) if self.private else w - step, buffers)
-        model |= {name: model[source] for name, source in update.tied.items()}
-        self.changed |= changed_arrays(model, request.model, self.changed)
+        request = self.expected.of(update.node_id)
+        step = decompress_spans(update.payloads, request.spans, request.layout.working_dtype).mul_(self.step_size)
+        return local_model(request, step, update.buffers | update.exact, update.tied, differences=self.differences)
+
+    def _unchanged(self, request: RoundRequest) -> dict[str, Tensor]:
+        steps = {slot.name for slot in request.layout.compressed} if self.differences else ()
+        return {name: torch.zeros_like(array) if name in steps else array for name, array in request.model.items()}
+
+
+@dataclass
+class Defended(Decoded):
+    """The updates that the defence kept, as it clipped them. Their mean, weighted by ``sizes``, is `mean`.
+
+    Every reply gets the ``buffers`` and the ties of the majority. Under differential privacy a node keeps its own buffers,
+    because a median has another sensitivity than the mean; they then count into the norm that it was judged by.
+    """
+
+    outcome: Outcome
+    buffers: Mapping[str, Tensor]
+
+    defended: ClassVar[bool] = True
+
+    def __post_init__(self) -> None:
+        self._kept = {node for node, weight in zip(self.finish.round_.nodes, self.outcome.weights, strict=True) if weight > 0}
+
+    @property
+    def updates(self) -> list[Update]:
+        """Those that were kept, in an order that does not depend on node ids."""
+        return by_content([update for update in self.screened.accepted if update.node_id in self._kept])
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether none of them has been rejected since."""
+        return self._kept <= {update.node_id for update in self.screened.accepted}
+
+    def mean(self) -> NextModel:
+        """Return the next model as the defence alone makes it; `SkippedRound` if that overflows."""
+        round_ = self.finish.round_
+        arrays = stepped(self.finish.start, round_.layout, round_.spans, self.outcome.step, self.step_size)
+        if (model := self.finish(arrays, self.buffers)) is None:
+            raise SkippedRound("the step overflows the model's dtype")
         return model
 
-    def _inverse_share(self, node: int) -> float:
-        return self.outcome.step_size * sum(self.sizes[other] for other in self._kept) / self.sizes[node]
+    def unfinished_mean(self) -> ArrayRecord:
+        """Return that mean in single precision at least, for an optimiser: a small step would be lost in float16."""
+        round_, start = self.finish.round_, self.finish.start
+        arrays = stepped(start, round_.layout, round_.spans, self.outcome.step, self.step_size)
+        moved = {name: wire.to_array(array) for name, array in arrays if name not in self.buffers}
+        return ArrayRecord(
+            {name: moved[name] if name in moved else wire.to_array(_floating(array)) for name, array in start.items()}
+        )
+
+    def _decode(self, update: Update) -> dict[str, Tensor]:
+        total = sum(self.sizes[node] for node in self._kept)
+        step = self._term(update.node_id) * (self.step_size * total / self.sizes[update.node_id])
+        buffers = update.buffers | update.exact if self.finish.round_.private else self.buffers
+        return local_model(self.expected.of(update.node_id), step, buffers, self._ties, differences=self.differences)
 
     def _term(self, node: int) -> Tensor:
         """Return a node's part of the step, shape (d,)."""
-        step = self.outcome.step
-        if self.radius is None and isinstance(step, PackedSum):
-            weights = [weight * (update.node_id == node) for update, weight in zip(step.updates, step.weights, strict=True)]
-            return replace(step, weights=weights).dense()
-        return self._terms[node]
+        if not isinstance(step := self.outcome.step, PackedSum):
+            return self._terms[node]
+        weights = [weight * (update.node_id == node) for update, weight in zip(step.updates, step.weights, strict=True)]
+        return replace(step, weights=weights).dense()
 
     @functools.cached_property
     def _terms(self) -> Mapping[int, Tensor]:
-        if self.radius is not None or self.outcome.terms is None:
+        if self.outcome.terms is None:
             raise ConfigurationError(_NO_SUM)
         return self.outcome.terms()
+
+    @functools.cached_property
+    def _ties(self) -> dict[str, str]:
+        return agreed_ties(self.finish.round_.updates)
+
+
+def _floating(array: Tensor) -> Tensor:
+    return array if array.dtype in (torch.float32, torch.float64) else array.float()

@@ -1,89 +1,421 @@
-"""The parts of `Protected` that are the same in both of Flower's APIs."""
+"""`Host`: runs the app's own strategy inside a `Server`, so that no client's reply ends the run."""
 
 from __future__ import annotations
 
-import contextlib
-import functools
-from collections.abc import Callable, Iterator
-from typing import Any
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, ClassVar, cast
 
-from flwr_robustcomp.flower import LOG
-from flwr_robustcomp.strategies.base import CompressedStrategy
-from flwr_robustcomp.strategies.defended import Defended
+import numpy as np
+from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
+from flwr.serverapp import Grid
+from flwr.serverapp.strategy import FedAvg, QFedAvg
 
-__all__ = ["Facade", "WayLog", "inherited"]
+from flwr_robustcomp import wire
+from flwr_robustcomp.errors import ConfigurationError, in_words, printable, where
+from flwr_robustcomp.flower import LOG, private_copy
+from flwr_robustcomp.strategies.core.finish import NextModel
+from flwr_robustcomp.strategies.core.next_model import is_finite_model
+from flwr_robustcomp.strategies.core.round import SkippedRound
+from flwr_robustcomp.strategies.defence.attachments import Outlier, clip_further_arrays, outliers, rare_texts
+from flwr_robustcomp.strategies.defended import Decoded, Defended
+from flwr_robustcomp.strategies.flower.builtin import (
+    is_finite_state,
+    is_optimiser,
+    is_overridden,
+    is_user_code,
+    layers_of,
+    sampling_of,
+)
+from flwr_robustcomp.strategies.flower.dense_replies import changed_arrays, readable, warn_of_updates, with_content
+from flwr_robustcomp.strategies.flower.handing_over import FLOWERS_MEAN, aggregate_metrics, odd_ones, without_further_arrays
+from flwr_robustcomp.strategies.flower.private import check_model, is_clipped, is_private, leave_out
+from flwr_robustcomp.strategies.flower.twin import flower_class, twin
+from flwr_robustcomp.strategies.handed import Handed
+from flwr_robustcomp.strategies.nodes.ledger import Ledger
+from flwr_robustcomp.strategies.replies.common import RESERVED
+from flwr_robustcomp.strategies.replies.evaluation import Evaluation
+from flwr_robustcomp.strategies.replies.metrics import median_metrics, medians
+from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened
+from flwr_robustcomp.strategies.report import Reason, Rejection, RoundReport, listed
+
+__all__ = ["Aggregate", "Combined", "Host"]
+
+Aggregate = tuple[ArrayRecord | None, Any]
+"""What a strategy returns for a training round: arrays and metrics."""
+
+_RETRIES = 2
+"""One without the replies that lack something usual, and one without those that have more."""
 
 
-class Facade:
-    """Stands for a user's strategy. Attributes are that strategy's, and else those of its defence."""
+@dataclass(frozen=True)
+class Combined:
+    """The next model, or the reason why the round is skipped.
 
-    strategy: Any
-    defence: CompressedStrategy
-
-    def __getattr__(self, name: str) -> Any:
-        """Return an attribute of the strategy, or of the defence."""
-        if name.startswith("__") or "defence" not in vars(self):  # copying and unpickling ask an object that has nothing yet
-            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
-        return getattr(self._owner(name), name)
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        """Set an attribute where it is read."""
-        if name in vars(self) or hasattr(type(self), name):
-            object.__setattr__(self, name, value)
-        else:
-            setattr(self._owner(name), name, value)
-
-    def _owner(self, name: str) -> object:
-        return self.defence if not hasattr(self.strategy, name) and hasattr(self.defence, name) else self.strategy
-
-
-@contextlib.contextmanager
-def inherited(strategy: object, base: type, name: str, method: Callable[..., Any]) -> Iterator[None]:
-    """Let ``super().<name>(...)`` reach ``method`` where it would reach that of ``base``, for this object alone.
-
-    For the time of the block, the object gets a class with one more ancestor, just below ``base``. A strategy that does not
-    derive from ``base`` is left alone.
+    ``quorum`` says whether the policy counts the round as working, and ``counted`` whether the updates were of any use.
     """
-    original: Any = type(strategy)
-    if not isinstance(strategy, base):
-        yield
-        return
-    strategy.__class__ = _intercepting(original, base, name)
-    vars(strategy)[_METHOD] = method
-    try:
-        yield
-    finally:
-        strategy.__class__ = original
-        vars(strategy).pop(_METHOD, None)
+
+    model: NextModel | None = None
+    metrics: Mapping[str, Any] | None = None
+    skipped: str | None = None
+    quorum: bool = True
+    counted: bool = True
 
 
-_METHOD = "_robustcomp_inherited"
+@dataclass(frozen=True)
+class _Attempt:
+    """One call of the strategy. Another may succeed without the ``odd`` replies, or with the ``unbounded`` numbers bounded."""
+
+    combined: Combined
+    error: Exception | None = None
+    unbounded: Sequence[Outlier] = ()
+    odd: Mapping[int, str] = field(default_factory=dict)
 
 
-@functools.lru_cache(maxsize=16)
-def _intercepting(cls: type, base: type, name: str) -> type:
-    def call(self: object, *args: Any, **options: Any) -> Any:
-        method = vars(self).get(_METHOD) or getattr(super(below, self), name)  # a copy may outlive the block
-        return method(*args, **options)
+class Host:
+    """Lets a strategy of the new API sample, build the messages, combine the updates and sum up the metrics.
 
-    below: Any = type(base.__name__, (base,), {name: call})
-    return below if cls is base else type(cls.__name__, (cls, below), {"__module__": cls.__module__})
+    Its ``aggregate_train`` gets `Handed` replies. Where they reach Flower's mean unchanged, that is the defence's packed mean.
+
+    Attributes
+    ----------
+    strategy : Strategy
+        The app's.
+    wrapper : str or None
+        The name of the class that runs it without a defence; None behind one.
+    differences : bool
+        Whether the nodes reply with updates, and not with weights.
+    replaced : bool
+        Whether the defence's own rule or step takes the place of Flower's aggregation.
+    call : dict
+        What the adapter knows about the current call, such as further arguments from the strategy's own ``start``.
+    """
+
+    method: ClassVar[str] = "aggregate_train"
+    base: ClassVar[type] = FedAvg
+
+    def __init__(self, strategy: Any, ledger: Ledger, *, wrapper: str | None = None, differences: bool = False) -> None:
+        self.strategy, self.wrapper, self.differences, self.replaced = strategy, wrapper, differences, False
+        self.call: dict[str, Any] = {}
+        self._ledger = ledger
+        self._evaluated = False  # whether its aggregate_evaluate has ever worked
+        self._weighs = True  # whether it may use metrics as weights; false while it leaves the model to Flower's code
+        self._nodes = 0  # the most that were ever connected
+        self._warned: set[str] = set()
+        self._dense: bool | None = None  # whether it read the arrays in the last round
+        if self.private:  # the noise and the accountant count on a fixed number of sampled nodes
+            ledger.policy = replace(ledger.policy, quarantine_after=None)
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave out the current call, which may hold a Grid."""
+        return {**vars(self), "call": {}}
+
+    @property
+    def core(self) -> Any:
+        """The innermost of the strategy's wrappers."""
+        return layers_of(self.strategy)[-1]
+
+    @property
+    def private(self) -> bool:
+        """Whether the strategy is wrapped for differential privacy."""
+        return is_private(self.strategy)
+
+    @property
+    def has_own_code(self) -> bool:
+        """Whether code of the app's own gets the replies to training."""
+        return any(is_overridden(layer, self.method) for layer in layers_of(self.strategy))
+
+    def sampling(self) -> dict[str, Any]:
+        """Return the strategy's current sampling options and keys, by their names in the new API."""
+        return {"min_train_nodes": 1, "min_available_nodes": 1} | sampling_of(self.core)
+
+    def _run(self, strategy: Any, method: str, *args: Any) -> Any:
+        return getattr(strategy, method)(*args, *self.call.get("args", ()), **self.call.get("options", {}))
+
+    def train_messages(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> list[Message]:
+        """Return the strategy's requests to train."""
+        messages = self._configure_train(server_round, arrays, config, grid)
+        if self.has_own_code:
+            self._nodes = max(self._nodes, len(list(grid.get_node_ids())))
+        return messages
+
+    def _configure_train(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> list[Message]:
+        """Give the strategy a model that NumPy can read, and the nodes the model itself."""
+        check_model(self.strategy, wire.shared_tensors(arrays))
+        given = readable(arrays)
+        if is_optimiser(self.core) and isinstance(self.core.current_arrays, ArrayRecord):
+            self.core.current_arrays = given  # FedAvgM would go on from its own last result, which was not finished
+        messages = list(self._run(self.strategy, "configure_train", server_round, given, config, grid))
+        for message in messages if given is not arrays else ():
+            message.content.update({key: arrays for key, record in message.content.items() if record is given})
+        return messages
+
+    def evaluate_messages(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> list[Message]:
+        """Return the strategy's requests to evaluate."""
+        return list(self._run(self.strategy, "configure_evaluate", server_round, arrays, config, grid))
+
+    def screen(self, screened: Screened, expected: RoundRequest, trim: int, *, warn: bool) -> None:
+        """Reject, in place, the replies that the strategy cannot compute with, and defend their further arrays."""
+        leave_out(screened, self.strategy, None if self.wrapper is None else expected.weight_key)
+        if warn and not self.differences and (self.wrapper or self.has_own_code):
+            warn_of_updates(screened.accepted, expected, self.wrapper)
+        if trim and self.has_own_code and not self.private:
+            contents = [private_copy(update.message.content) for update in screened.accepted]
+            changed, faulty = clip_further_arrays(contents, trim)
+            screened.accepted = [
+                replace(update, message=with_content(update.message, content))
+                for update, content in zip(screened.accepted, contents, strict=True)
+            ]
+            _reject(screened, {screened.accepted[index].node_id: why for index, why in faulty.items()})
+            self._warn_once("further records", changed)
+
+    def combine(self, decoded: Decoded, trim: int, reports: Sequence[RoundReport]) -> Combined:
+        """Let the strategy aggregate, and finish its model.
+
+        If that fails, the replies whose records differ from most are rejected, all numbers are bounded, and it runs again; but
+        not a wrapper for differential privacy, whose noise is drawn once. If it still fails, the round is skipped. Only if no
+        round has succeeded and no reply was rejected, nothing suggests a client's fault, and an exception is passed on.
+        """
+        decoded.differences, decoded.clipped = self._hands_differences(), is_clipped(self.strategy)
+        screened = decoded.screened
+        blameless = not screened.rejected and all(report.skipped is not None for report in reports)
+        attempt = self._attempt(decoded, trim, labels=False)
+        for _ in range(0 if self.private else _RETRIES):
+            if not (attempt.odd or attempt.unbounded) or isinstance(attempt.error, ConfigurationError):
+                break
+            why = attempt.combined.skipped or "the inner strategy's result has another form"
+            _reject(screened, {node: f"its records differ from most, it {how}, and {why}" for node, how in attempt.odd.items()})
+            if (shortfall := decoded.finish.round_.policy.shortfall(len(screened.accepted), screened.voters)) is not None:
+                return Combined(skipped=shortfall, quorum=False, counted=False)
+            self._weighs = True
+            attempt = self._attempt(
+                decoded, trim, labels=attempt.combined.model is None and all(o.label for o in attempt.unbounded)
+            )
+        if attempt.error is not None:
+            if (blameless and not attempt.odd) or isinstance(attempt.error, ConfigurationError):
+                raise attempt.error
+            LOG.warning("Where the inner strategy raised:\n%s", where(attempt.error))
+        elif decoded.defended:
+            self._log_way(decoded)
+        return attempt.combined
+
+    def _attempt(self, decoded: Decoded, trim: int, *, labels: bool) -> _Attempt:
+        """Call the strategy once. Unless that works, its attributes stay as they were.
+
+        Outlying numbers are bounded unless the strategy left the last model to Flower's code: one that only logs metrics sees
+        them as they were sent. Outlying ``labels`` are bounded only if it fails with all other numbers bounded.
+        """
+        before = [(layer, _attributes(layer)) for layer in layers_of(self.strategy)]
+        handed, found = Handed(decoded), self._outliers(decoded, trim)
+        bounded = [outlier for outlier in found if labels or (self._weighs and not outlier.label)]
+        unbounded = [outlier for outlier in found if not labels and (outlier.label or not self._weighs)]
+        handed.correct(bounded)
+        self._warn_once("metrics", {outlier.name for outlier in bounded})
+        try:
+            with np.errstate(over="ignore", invalid="ignore"):  # what overflows is found afterwards
+                arrays, metrics = self._aggregate(decoded.finish.round_.number, handed)
+            combined = self._finished(handed, arrays, metrics or {})
+        except SkippedRound as skipped:
+            attempt = _Attempt(Combined(skipped=str(skipped), counted=False))
+        except Exception as error:  # noqa: BLE001 - the app's code, on what clients chose to send
+            failure = Combined(skipped=f"the inner strategy raised {in_words(error)}", quorum=False, counted=False)
+            attempt = _Attempt(failure, error, unbounded, self._odd_ones(decoded, trim))
+        else:
+            if not arrays:
+                return _Attempt(combined)
+            inherited = handed.untouched and handed.is_inherited(arrays)
+            self._weighs = not inherited or self.private or isinstance(self.core, QFedAvg)
+            exposed = self._weighs and not all(outlier.label for outlier in unbounded)
+            reshaped = combined.model is not None and combined.model.step is None and decoded.defended and not self.private
+            odd = self._odd_ones(decoded) if reshaped else {}  # NumPy may have broadcast the model to a further array's shape
+            if combined.model is not None and not exposed and not odd:
+                return _Attempt(combined)
+            attempt = _Attempt(combined, None, unbounded, odd)
+        for layer, attributes in before:
+            vars(layer).clear()
+            vars(layer).update(attributes)
+        return attempt
+
+    def _odd_ones(self, decoded: Decoded, trim: int = 0) -> dict[int, str]:
+        """Return how the replies that differ from most do so, by node id: those that lack something, if there are any.
+
+        Where all have one form, up to ``trim`` replies are odd for a text that so few send.
+        """
+        replies = Handed(decoded).replies
+        nodes, contents = list(replies), [reply.content for reply in replies.values()]
+        odd = odd_ones(contents) or rare_texts(contents, trim)
+        odd = {index: how for index, how in odd.items() if how.startswith("lacks")} or odd
+        return {nodes[index]: how for index, how in odd.items()} if len(odd) < len(nodes) else {}
+
+    def _hands_differences(self) -> bool:
+        """Whether the strategy gets the updates themselves. Flower's own code compares replies with the model."""
+        if not self.differences or self.wrapper is not None:
+            return self.differences
+        compares = is_optimiser(self.core) or flower_class(type(self.core)).__name__ == "QFedAvg" or is_clipped(self.strategy)
+        return self.has_own_code and not compares
+
+    def _outliers(self, decoded: Decoded, trim: int) -> list[Outlier]:
+        """Return the numbers to bound, if the strategy can use any as weights."""
+        core, accepted = self.core, decoded.screened.accepted
+        # QFedAvg weights by the power q of the loss, and divides by the power q - 1. This factor changes either by 2 at most.
+        weights = {core.train_loss_key: 2 ** (1 / max(1, core.q))} if isinstance(core, QFedAvg) else {}
+        if not trim or not (weights or self.has_own_code):
+            return []
+        contents = [update.message.content for update in accepted]
+        found = outliers(contents, min(trim, (len(accepted) - 1) // 2), self._nodes, weights)
+        theirs = [o for o in found if o.name != decoded.expected.weight_key and not o.name.startswith(RESERVED)]
+        return [outlier for outlier in theirs if self.has_own_code or outlier.name in weights]
+
+    def _aggregate(self, server_round: int, handed: Handed) -> Aggregate:
+        """Call the strategy's ``aggregate_train``."""
+        weight_key = handed.decoded.expected.weight_key
+        averaged: list[RecordDict] = []  # the contents that a single reply with their mean stands for
+
+        def sum_up(contents: Sequence[RecordDict], key: str) -> MetricRecord:
+            function = self.core.train_metrics_aggr_fn
+            if function is FLOWERS_MEAN and self.wrapper is not None:
+                return median_metrics(handed.as_sent(), key)  # of all, not of Krum's choice
+            return aggregate_metrics(function, handed.as_sent(averaged or contents), key, "train_metrics_aggr_fn")
+
+        def inherited(flowers: Callable[..., Aggregate], server_round: int, replies: Iterable[Message]) -> Aggregate:
+            given = list(replies)
+            valid = [reply for reply in given if reply.has_content()]
+            contents, handed.untouched = [reply.content for reply in valid], handed.are_unchanged(valid)
+
+            def run(mean: ArrayRecord | None) -> Aggregate:
+                averaged[:] = contents if mean else ()
+                single = mean and RecordDict({handed.key: mean, "metrics": MetricRecord({weight_key: 1})})
+                return flowers(server_round, [with_content(valid[0], single)] if single else given)
+
+            return self._inherited(handed, run, lambda: sum_up(contents, weight_key))
+
+        replies = [*handed.replies.values(), *(handed.errors() if self.wrapper is None else ())]
+        attributes = {"train_metrics_aggr_fn": sum_up, "_check_and_log_replies": self._check_leniently}
+        result: Aggregate = self._run(self._twin(attributes, {self.method: inherited}), self.method, server_round, replies)
+        return result
+
+    def _twin(self, attributes: Mapping[str, Any], inherited: Mapping[str, Callable[..., Any]]) -> Any:
+        """Return a `twin` of the strategy, whose core has these replacements if it derives from Flower's FedAvg."""
+        *wrappers, core = layers_of(self.strategy)
+        if not isinstance(core, self.base):
+            return self.strategy
+        strategy = twin(core, attributes, inherited)
+        for wrapper in reversed(wrappers):
+            strategy = twin(wrapper, {"strategy": strategy})
+        return strategy
+
+    def _check_leniently(self, replies: Iterable[Message], is_train: bool, validate: bool = True) -> Any:
+        """Stand in for FedAvg's check, which ends the run unless all replies have the same metrics under the same names."""
+        valid, errors = self.core._check_and_log_replies(replies, is_train, validate=False)
+        key = self.core.arrayrecord_key
+        return [without_further_arrays(reply, key) for reply in valid] if is_train and validate else valid, errors
+
+    def _inherited(
+        self, handed: Handed, run: Callable[[ArrayRecord | None], Aggregate], sum_up: Callable[[], Any]
+    ) -> Aggregate:
+        """Stand in for Flower's own aggregation. ``run`` calls that: on the replies, or on one reply that holds their mean."""
+        decoded, ancestors = cast("Defended", handed.decoded), type(self.core).__mro__
+        flowers, defended = flower_class(ancestors[0]), decoded.defended and not self.private
+        mixed_in = any(is_user_code(cls) and self.method in vars(cls) for cls in ancestors[ancestors.index(flowers) :])
+        packed = defended and decoded.is_whole and handed.untouched and not decoded.differences and not mixed_in
+        finished = None
+        if self.replaced or (packed and getattr(flowers, self.method) is getattr(self.base, self.method)):
+            finished, arrays, metrics = decoded.mean(), None, sum_up()
+        elif defended and not decoded.differences:
+            optimises = is_optimiser(self.core)
+            arrays, metrics = run(decoded.unfinished_mean() if packed and optimises else None)
+            # An optimiser's momentum would take a variance below zero, and the old API's mean of integers is 0.
+            buffers = {name: array for name, array in decoded.buffers.items() if optimises or not array.is_floating_point()}
+            finished = self._finish(handed, arrays, buffers) if arrays else None
+        else:
+            arrays, metrics = run(None)
+        if (arrays := arrays if finished is None else readable(finished.arrays).copy()) is not None:
+            handed.note_result(arrays, finished)
+        return arrays, metrics
+
+    def _finished(self, handed: Handed, arrays: ArrayRecord | None, metrics: Mapping[str, Any]) -> Combined:
+        """Judge what the strategy returned."""
+        expected, counted = handed.decoded.expected, self.wrapper is not None
+        if not arrays:  # a strategy with a model for each group of nodes need not return a global one
+            return Combined(None, metrics, "the inner strategy gave no result", bool(expected.personal), counted)
+        model = handed.finished if handed.finished and handed.is_inherited(arrays) else self._finish(handed, arrays)
+        if model is None:
+            return Combined(None, metrics, "the inner strategy's result is not finite", True, counted)
+        if not is_finite_state(self.core, expected.model):
+            return Combined(None, metrics, "what the inner strategy carries to the next round is not finite", True, counted)
+        return Combined(model, metrics)
+
+    def _finish(self, handed: Handed, arrays: ArrayRecord, buffers: Mapping[str, Any] | None = None) -> NextModel | None:
+        """Apply the round's `Finish`. A model of another form is the strategy's decision, and is taken as it is."""
+        decoded, tensors = handed.decoded, wire.from_arrays(arrays)
+        start, layout = decoded.finish.start, decoded.expected.layout
+        if tensors.keys() != start.keys() or any(tensors[name].shape != start[name].shape for name in start):
+            return NextModel(arrays, None) if is_finite_model(tensors, start) else None
+        if decoded.differences and self.wrapper is None and handed.is_inherited(arrays):  # Flower's aggregate of the updates
+            tensors |= {slot.name: start[slot.name] - tensors[slot.name] for slot in layout.compressed}
+        if handed.finished is not None and buffers is None:
+            moved = decoded.changed | changed_arrays(wire.shared_tensors(handed.finished.arrays), start, decoded.changed)
+        else:
+            moved = decoded.changed if decoded.models else set(layout.names)
+        return decoded.finish(tensors.items(), buffers or {}, moved if buffers is None or decoded.models else None)
+
+    def sum_up(self, server_round: int, accepted: Sequence[Evaluation]) -> MetricRecord:
+        """Call the strategy's ``aggregate_evaluate``, and if it raises, again without the replies that differ from most.
+
+        If that does not help, medians stand in, unless it has never worked and all replies are alike.
+        """
+        odd = odd_ones([reply.message.content for reply in accepted])
+        usual = [reply for index, reply in enumerate(accepted) if index not in odd]
+        for replies in filter(None, (accepted, usual if len(accepted) / 2 < len(usual) < len(accepted) else ())):
+            try:
+                summary = self._evaluate(server_round, replies)
+            except Exception as error:
+                if not odd and not self._evaluated:
+                    raise
+                LOG.warning("aggregate_evaluate raised %s on %d of %d replies", in_words(error), len(replies), len(accepted))
+            else:
+                self._evaluated = True
+                return summary
+        if accepted:
+            LOG.warning("The medians stand in for aggregate_evaluate in this round")
+        return medians([reply.metrics for reply in accepted], self.sampling().get("weighted_by_key", "num-examples"))
+
+    def _evaluate(self, server_round: int, accepted: Sequence[Evaluation]) -> MetricRecord:
+        def sum_up(contents: Sequence[RecordDict], weight_key: str) -> MetricRecord:
+            function = self.core.evaluate_metrics_aggr_fn
+            function = median_metrics if function is FLOWERS_MEAN and self.wrapper is not None else function
+            return aggregate_metrics(function, contents, weight_key, "evaluate_metrics_aggr_fn")
+
+        replies = [with_content(reply.message, private_copy(reply.message.content)) for reply in accepted]
+        strategy = self._twin({"evaluate_metrics_aggr_fn": sum_up, "_check_and_log_replies": self._check_leniently}, {})
+        return MetricRecord(dict(self._run(strategy, "aggregate_evaluate", server_round, replies) or {}))
+
+    def _warn_once(self, what: str, names: set[str]) -> None:
+        if names and what not in self._warned:
+            self._warned.add(what)
+            shown = listed([repr(printable(name, 64)) for name in sorted(names)])
+            words = "clipped to what most nodes send, and without what few nodes send"
+            LOG.warning("\t> %s gets these %s %s: %s", type(self.strategy).__name__, what, words, shown)
+
+    def _log_way(self, decoded: Decoded) -> None:
+        """Say whether rounds stay packed: in the first one, and whenever that changes."""
+        name, dense = type(self.strategy).__name__, bool(decoded.models)
+        if self._dense == dense:
+            return
+        if self._dense is None and any(update.weight != decoded.sizes[update.node_id] for update in decoded.updates):
+            LOG.info("\t> %s gets the defence's weights as example counts; a roster declares the true ones", name)
+        if dense:
+            LOG.info("\t> %s reads or changes the replies, so it gets them dense, after the defence", name)
+        else:
+            LOG.info("\t> %s does not read the replies' arrays, so the round stays packed", name)
+        self._dense = dense
 
 
-class WayLog:
-    """Says whether rounds stay packed: in the first one, and whenever that changes."""
+def _attributes(strategy: object) -> dict[str, Any]:
+    """Return a strategy's attributes, with copies of its ArrayRecords: Flower empties some as it reads them."""
+    return {name: value.copy() if isinstance(value, ArrayRecord) else value for name, value in vars(strategy).items()}
 
-    def __init__(self, name: str) -> None:
-        self._name = name
-        self._decoded: bool | None = None
 
-    def note(self, defended: Defended) -> None:
-        """Take a round that the strategy has aggregated."""
-        decoded = defended.decoded
-        if self._decoded is None and any(update.weight != defended.sizes[update.node_id] for update in defended.updates):
-            LOG.info("\t> %s gets the defence's weights as example counts; a roster declares the true ones", self._name)
-        if decoded != self._decoded and decoded:
-            LOG.info("\t> %s reads or changes the replies, so it gets them dense, after the defence", self._name)
-        elif decoded != self._decoded:
-            LOG.info("\t> %s does not read the replies' arrays, so the round stays packed", self._name)
-        self._decoded = decoded
+def _reject(screened: Screened, reasons: Mapping[int, str]) -> None:
+    screened.rejected += [Rejection(node, Reason.RECORDS, why) for node, why in reasons.items()]
+    screened.accepted = [update for update in screened.accepted if update.node_id not in reasons]

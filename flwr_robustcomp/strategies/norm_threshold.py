@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import Literal, Unpack, get_args
 
 import numpy as np
@@ -24,6 +25,7 @@ from flwr_robustcomp.strategies.core.guarantee import guarantee_line
 from flwr_robustcomp.strategies.core.order import in_content_order
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
 from flwr_robustcomp.strategies.replies.common import Update
+from flwr_robustcomp.strategies.server import Defence
 from flwr_robustcomp.strategies.server_step import check_step_size
 from flwr_robustcomp.theory import Adversary, Theorem
 
@@ -106,6 +108,9 @@ class NormThreshold(CompressedStrategy):
         self.step_size = step_size
         self.weighting = weighting
         self._said = False
+
+    def _defence(self) -> Defence:
+        return replace(super()._defence(), believes_sizes=self.weighting == "examples")
 
     def check_nodes(self, nodes: int) -> None:
         """Raise `ConfigurationError` unless so many replies outnumber twice the trim."""

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from logging import INFO
-from typing import ClassVar, Literal, Self, Unpack, cast, get_args
+from typing import Any, ClassVar, Literal, Self, Unpack, cast, get_args
 
 import numpy as np
 import torch
@@ -24,7 +24,7 @@ from flwr_robustcomp.compressors.by_array import has_ranges
 from flwr_robustcomp.compressors.ops.products import RUN
 from flwr_robustcomp.compressors.payload import Adversary
 from flwr_robustcomp.errors import ConfigurationError, require, require_one_of
-from flwr_robustcomp.filters import FILTERS, Beside, Bounds, Filter, Matrix, Vectors, bounds_of, chain_rows, fitted, spread_seen
+from flwr_robustcomp.filters import FILTERS, Bounds, Matrix, Vectors, bounds_of, chain_rows, fitted, spread_seen
 from flwr_robustcomp.filters.base import check_trim, trim_of
 from flwr_robustcomp.filters.chains import own_budgets
 from flwr_robustcomp.filters.vectors import specimen
@@ -46,7 +46,6 @@ from flwr_robustcomp.strategies.core.filtering import (
     distances,
     federation_sizes,
     longest_left,
-    named_filters,
     verdicts,
 )
 from flwr_robustcomp.strategies.core.guarantee import length_line
@@ -56,22 +55,16 @@ from flwr_robustcomp.strategies.core.order import in_content_order
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
 from flwr_robustcomp.strategies.defence.agreement import RECORD as AGREEMENT_RECORD
 from flwr_robustcomp.strategies.defence.agreement import Agreement
-from flwr_robustcomp.strategies.defence.clipping import (
-    CLIPPING,
-    ArrayClipping,
-    CoordinateClipping,
-    clipped_sum,
-    clipped_terms,
-    silenced_arrays,
-    without_clipping,
-)
+from flwr_robustcomp.strategies.defence.clipping import CoordinateClipping, clipped_sum, clipped_terms, silenced_arrays
+from flwr_robustcomp.strategies.defence.default import Chain, default_defence, parse_chain
 from flwr_robustcomp.strategies.defence.probation import Probation
-from flwr_robustcomp.strategies.defence.stages import FilterChain, LengthScreen, Sketch, Stage
+from flwr_robustcomp.strategies.defence.stage import Stage
+from flwr_robustcomp.strategies.defence.stages import FilterChain, LengthScreen, Sketch
 from flwr_robustcomp.strategies.defence.survivors import Survivors
 from flwr_robustcomp.strategies.nodes.diagnostics import uncovered_warning
 from flwr_robustcomp.strategies.nodes.sampling import Need
-from flwr_robustcomp.strategies.replies.screening import Screened
 from flwr_robustcomp.strategies.report import listed, node_label
+from flwr_robustcomp.strategies.server import Defence
 from flwr_robustcomp.strategies.server_step import Plain, ServerStep, StepState
 from flwr_robustcomp.strategies.trusted_root import RootFunction, TrustedRoot, checked_root
 
@@ -80,14 +73,8 @@ __all__ = ["DEFENCE", "RECIPE", "RobustCompressed", "default_filters"]
 RECIPE = "loose-clipping+directions+spectral"
 """The default filters where the rule is not the mean, and of the strategies that see dense vectors."""
 
-DEFENCE = "loose-clipping+profile+opposition+groups+array-clipping+coordinate-clipping"
-"""The default filters. Sparse updates get all but the last (`default_filters`)."""
-
-_SCREEN = 5.0
-"""The default length screen, in median norms."""
-
-_SCREEN_OF_TWO = 100.0
-"""The same for two nodes. Neither outvotes the other, so it only stops an update that has blown up."""
+DEFENCE = "+".join(stage.name for stage in default_defence())
+"""The names of the default filters and stages."""
 
 _MOST_NODES = 30_000
 """Their Gram matrix takes 7 GB."""
@@ -110,7 +97,7 @@ _MANY = 1000
 
 
 def default_filters(compressors: Iterable[Compressor]) -> str:
-    """Return the defence of a mean of updates that went through these compressors."""
+    """Return the defence of a mean of updates that went through these compressors. Sparse ones give coordinates no range."""
     return DEFENCE if any(map(has_ranges, compressors)) else DEFENCE.removesuffix(f"+{CoordinateClipping.name}")
 
 
@@ -132,11 +119,11 @@ class RobustCompressed(CompressedStrategy):
         or clipped.
     weighting : {"equal", "examples"}
         "examples" uses reported sizes where the roster declares none. A Byzantine node can then take all the weight.
-    filters : str or Filter or sequence of them
-        Names or import paths joined by "+", or `Filter` objects, applied in order. They inherit ``trim`` unless they set it.
-        "array-clipping" and "coordinate-clipping" may end the chain. Empty for none. For sparse updates the default
-        leaves out "coordinate-clipping". With another rule it is "loose-clipping+directions+spectral", and with a ``root``
-        it is "fl-trust".
+    filters : str or Filter or Stage or sequence of them
+        Names or import paths joined by "+", or objects, applied in order. They inherit ``trim`` unless they set it.
+        Stages, such as "array-clipping" and "coordinate-clipping", end the chain. Empty for none. The default is
+        `default_defence`, for sparse updates without "coordinate-clipping". With another rule it is
+        "loose-clipping+directions+spectral", and with a ``root`` it is "fl-trust".
     rule : str or Rule
         How the kept updates are combined: "mean", "trimmed-mean", "median", an import path or a `Rule`.
     root : callable or TrustedRoot, optional
@@ -192,8 +179,8 @@ class RobustCompressed(CompressedStrategy):
 
     seed: int
     memory: Memory | None = None
-    clipping: tuple[ArrayClipping | CoordinateClipping, ...] = ()
-    _agreement = Agreement()
+    clipping: tuple[Stage, ...] = ()
+    _states: Mapping[str, Any] = {}  # of the stages, by name
     _default_filters = False
 
     state_record: ClassVar[str] = "robustcomp.step"
@@ -208,7 +195,7 @@ class RobustCompressed(CompressedStrategy):
         trim: int | float = 0.2,
         roster: RosterSource | None = None,
         weighting: Weighting = "equal",
-        filters: str | Filter | Sequence[Filter | str] | None = None,
+        filters: Chain | None = None,
         rule: str | Rule = "mean",
         step: ServerStep | None = None,
         step_size: float = 1.0,
@@ -232,8 +219,6 @@ class RobustCompressed(CompressedStrategy):
         self.rule = rule if isinstance(rule, Rule) else resolve("rule", RULES, rule, base=Rule)()
         self._default_filters = filters is None and root is None
         self._use(filters if filters is not None else self._defaults() if root is None else "fl-trust")
-        if not all(isinstance(compressor, Arraywise | Identity) for compressor in self.packing.compressors):
-            self._agreement = Probation()
         self.root = checked_root(root, self.filters)
         self.memory = checked_memory(memory, self.filters)
         check_served(self.rule, self.packing, trim, dense=self.sees_dense)
@@ -255,23 +240,41 @@ class RobustCompressed(CompressedStrategy):
         require(not unequal or isinstance(self.rule, Mean), "rule", self.rule.name, "mean where nodes are weighted or trusted")
         self._warned: set[str] = set()
         self._connected: list[int] = []
-        self._asked = 0  # nodes of the current round that do not abstain
-        screen = checked_length_screen((_SCREEN if self._trims else None) if length_screen == "auto" else length_screen)
+        screen = checked_length_screen(
+            (LengthScreen.factor if self._trims else None) if length_screen == "auto" else length_screen
+        )
         # The median of the lengths says nothing where most may lie, and a root says it better.
         self.length_screen = None if any(stage.trusts_root for stage in self.filters) else screen
         self._auto_screen = length_screen == "auto"
         self.sketch = sketch
         self.seed = secret_seed() if seed is None else seed
 
-    def _defaults(self) -> str:
-        return default_filters(self.packing.compressors) if type(self.rule) is Mean and not self.sees_dense else RECIPE
+    def _defaults(self) -> Chain:
+        if type(self.rule) is not Mean or self.sees_dense:
+            return RECIPE
+        names = default_filters(self.packing.compressors).split("+")
+        return [stage for stage in default_defence() if stage.name in names]
 
-    def _use(self, filters: str | Filter | Sequence[Filter | str]) -> None:
-        """Set the filters, and the clipping that ends their chain."""
-        first, last = without_clipping(filters)
-        require(not last or type(self.rule) is Mean, "rule", self.rule.name, f"mean with the filters {'+'.join(last)}")
-        self.filters = named_filters(first, self.trim)
-        self.clipping = tuple(CLIPPING[name](self.trim) for name in last)
+    def _use(self, chain: Chain) -> None:
+        """Set the filters, and the stages that end their chain."""
+        self.filters, self.clipping = parse_chain(chain, self.trim)
+        names = "+".join(stage.name for stage in self.clipping)
+        require(not names or type(self.rule) is Mean, "rule", self.rule.name, f"mean with the filters {names}")
+
+    def _stages(self, trim: int = 0) -> list[Stage]:
+        """Return the whole defence of a round with so many Byzantine updates."""
+        faithful = all(isinstance(compressor, Arraywise | Identity) for compressor in self.packing.compressors)
+        chain = FilterChain(trim, self.filters, self.root, self.remember, Agreement if faithful else Probation)
+        return [self._screen(trim), Sketch(trim, self.sketch, self.seed), chain, *self.clipping]
+
+    def _screen(self, trim: int) -> LengthScreen:
+        return LengthScreen(trim, self.length_screen, LengthScreen.factor_of_two if self._auto_screen else None)
+
+    def _state_of(self, stage: Stage) -> Any:
+        return self._states[stage.name] if stage.name in self._states else stage.load(RecordDict())
+
+    def _defence(self) -> Defence:
+        return replace(super()._defence(), trims=self._trims, believes_sizes=self.weighting == "examples")
 
     @property
     def _trims(self) -> list[int | float]:
@@ -322,7 +325,7 @@ class RobustCompressed(CompressedStrategy):
         trim = trim_of(self.trim, nodes)
         bounds = bounds_of(fitted(self.filters, nodes), nodes, yielding=True)
         filter_bound = self.rule.norm_bound(bounds, trim) if self.sketch is None else math.inf
-        screen = self._screen_for(nodes) or math.inf
+        screen = self._screen(trim).factor_for(nodes) or math.inf
         return min(
             filter_bound, self.rule.norm_bound(Bounds(screen, screen, math.inf, min(bounds.count, nodes - trim), nodes), trim)
         )
@@ -371,21 +374,8 @@ class RobustCompressed(CompressedStrategy):
             self._check_coverage(federation_sizes(self._connected, self.roster), len(nodes))
         return messages
 
-    def _screen_for(self, nodes: int) -> float | None:
-        widened = self._auto_screen and self.length_screen is not None and nodes < FEWEST_DEFENDED
-        return _SCREEN_OF_TWO if widened else self.length_screen
-
     def _need(self) -> Need:
         return replace(super()._need(), wanted=_WANTED_NODES if self._trims else 0)
-
-    def _received(self, replies: Iterable[Message]) -> Screened:
-        """Screen the replies; nodes with zero examples in the roster abstain."""
-        screened = super()._received(replies)
-        for update in [update for update in screened.accepted if self.roster[update.node_id].examples == 0]:
-            screened.accepted.remove(update)
-            screened.abstentions.append(update)
-        self._asked = len({*screened.asked, *screened.late}) - len(screened.abstained)
-        return screened
 
     def _check_coverage(self, sizes: Mapping[int, float], m: int) -> None:
         if self._trims and m >= FEWEST_DEFENDED:
@@ -402,11 +392,15 @@ class RobustCompressed(CompressedStrategy):
     def aggregate(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
         """Take the updates through the stages, combine what survives, and step."""
         trim = max((round_.budget.expected(trim) for trim in self._trims), default=0)
-        survivors = Survivors(round_, self._weighted(round_, trim), round_.budget)
+        survivors = Survivors(round_, self._weighted(round_, trim), round_.budget, max(len(round_), round_.asked))
         lengths = survivors.by_node(survivors.updates.lengths)
         try:
-            for stage in self._stages(trim, max(len(round_), self._asked)):
-                survivors = stage(survivors)
+            for stage in self._stages(trim):
+                survivors, remembered = stage(survivors, self._state_of(stage))
+                self._states = {**self._states, stage.name: remembered}
+            require(
+                len(survivors.round_) > 0 and len(survivors.combinations) > 0, "updates left by the stages", 0, "at least 1"
+            )
             check_leaves(self.rule, survivors.budget.left(self.trim), len(survivors.round_))
         except ConfigurationError as error:
             stopped = {node: lengths[node] for node in lengths if node not in survivors.round_.nodes}
@@ -416,15 +410,6 @@ class RobustCompressed(CompressedStrategy):
             ) from error
         return self._outcome(survivors, lengths, trim, dict(state))
 
-    def _stages(self, trim: int, asked: int) -> list[Stage]:
-        """Return the defence of a round of so many nodes, for the largest of the trims."""
-        return [
-            LengthScreen(trim, self._screen_for(asked)),
-            Sketch(self.sketch, self.seed, may_drop=lambda node: bool(trim) and not self.roster[node].trusted),
-            FilterChain(self.filters, self.root, self._histories, asked),
-            *self.clipping,
-        ]
-
     def _weighted(self, round_: Round, trim: int) -> WeightedUpdates:
         believed = round_.updates if self.weighting == "examples" else ()
         sizes = federation_sizes([*self._connected, *round_.nodes], self.roster, believed)
@@ -432,21 +417,13 @@ class RobustCompressed(CompressedStrategy):
             self._check_coverage(sizes, len(round_))
         return WeightedUpdates.of(round_, self.roster, sizes, trim, rescale=self.root is None)
 
-    def _histories(self, survivors: Survivors, vectors: Vectors) -> Beside:
-        """Add the screened updates to the histories that a filter looks at."""
-        round_, trims = survivors.round_, [stage.trim for stage in self.filters if stage.trim and "agreement" in stage.looks_at]
-        if trims:
-            trim = min(survivors.budget.left(trims[0]), (len(round_) - 1) // 2)
-            self._agreement = self._agreement.after(round_.number, round_.nodes, vectors, trim, round_.layout.dim)
-        return Beside(history=self.remember(round_), agreement=lambda: self._agreement.of(round_.nodes))
-
     def _outcome(self, survivors: Survivors, lengths: dict[int, float], trim: int, state: StepState) -> Outcome:
         """Combine the survivors, step, and account for every node."""
         left, root, rows = survivors.round_, survivors.root, survivors.combinations
         total: Tensor | None = None
         terms = None
         uncut, unclipped, causes = np.ones(len(rows)), np.ones(len(left)), survivors.causes
-        if survivors.array_factors is not None or survivors.coordinate_clipping is not None:
+        if survivors.array_factors or survivors.coordinate_clipping is not None:
             clipped = clipped_sum(survivors)
             total, unclipped, causes = clipped.total, clipped.shares, {**causes, **clipped.causes}
             self._warn_of_silenced(silenced_arrays(survivors))
@@ -465,7 +442,7 @@ class RobustCompressed(CompressedStrategy):
         nothing, survived = dict.fromkeys(lengths, 0.0), survivors.by_node(filtered * unclipped)
         stages = {node: cause.stage for node, cause in causes.items()}
         judged = verdicts(stages, lengths, survived, survivors.by_node(distances(vectors, filtered)))
-        undefended = self._trims and max(len(lengths), self._asked) < FEWEST_DEFENDED and root is None
+        undefended = self._trims and survivors.asked < FEWEST_DEFENDED and root is None
         return Outcome(
             step,
             list((nothing | survivors.by_node((rows * uncut[:, None]).mean(axis=0))).values()),
@@ -501,28 +478,32 @@ class RobustCompressed(CompressedStrategy):
     # -- checkpoints -------------------------------------------------------------------------------------------------------
 
     def state(self) -> RecordDict:
-        """Return the state for a checkpoint, the memory included."""
+        """Return the state for a checkpoint, that of the stages and the memory included."""
         state = super().state()
         if self.memory is not None:
             state[self.memory_record] = wire.to_arrays(self.memory.state())
-        if self.clipping or any("agreement" in stage.looks_at for stage in self.filters):
-            state[AGREEMENT_RECORD] = self._agreement.record()
+        for stage in self._stages():
+            state.update(stage.save(self._state_of(stage)))
         return state
 
     def restore(self, state: RecordDict) -> None:
         """Resume from `state`; a checkpoint without a memory gives an empty one. A run keeps the default that it began with."""
-        memory, agreement = memory_in(state, self.memory_record, self.seed_record, self.memory), self._agreement.restored(state)
-        super().restore(state)
-        self.memory, self._agreement = memory, agreement
+        memory = memory_in(state, self.memory_record, self.seed_record, self.memory)
+        for stage in self._stages():
+            stage.load(state)  # a damaged one must change nothing
+        super().restore(state)  # this can change the compressor, and with it the stages
+        self.memory, self._states = memory, {stage.name: stage.load(state) for stage in self._stages()}
         began_with = self._defaults() if AGREEMENT_RECORD in state else RECIPE
         if self._default_filters and bool(self.clipping) != (began_with != RECIPE):
-            LOG.warning("The checkpoint's run began with the filters %s, and goes on with them", began_with)
             self._use(began_with)
+            names = "+".join([stage.name for stage in self.filters] + [stage.name for stage in self.clipping])
+            LOG.warning("The checkpoint's run began with the filters %s, and goes on with them", names)
 
     def check_state(self, state: RecordDict, model: ArrayRecord) -> None:
         """Raise `ConfigurationError` unless this is the state of a run of this model."""
         super().check_state(state, model)
-        self._agreement.restored(state)
+        for stage in self._stages():
+            stage.load(state)
         memory_in(state, self.memory_record, self.seed_record, self.memory, self.packing.layout(wire.from_arrays(model)).dim)
 
     def check_carried(self, state: Mapping[str, Tensor], d: int | None = None, dtype: torch.dtype | None = None) -> None:

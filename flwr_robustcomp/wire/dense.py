@@ -27,6 +27,7 @@ __all__ = [
     "read_dense",
     "same_bytes",
     "shared_tensors",
+    "stored_bytes",
     "to_array",
     "to_arrays",
     "view_dense",
@@ -57,6 +58,11 @@ class LazyTensors(Mapping[str, "Tensor"]):
 
     def __len__(self) -> int:
         return len(self.model)
+
+
+def stored_bytes(record: ArrayRecord) -> dict[str, bytes]:
+    """Return each array's data. Bytes cannot change, so the same object means the same values."""
+    return {name: array.data for name, array in record.items()}
 
 
 def for_numpy(tensors: Mapping[str, Tensor]) -> npy.DenseModel:

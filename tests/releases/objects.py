@@ -142,7 +142,9 @@ def called_overrides(table, only=None):
         return type(cls)(cls.__name__, (cls,), {"__module__": __name__, **{name: override(cls, name) for name in names}})
 
     strategy = pair[0]
-    given = [vars(strategy).get(name) for name in ("policy", "rule", "step", "arrivals")] + [*vars(strategy).get("filters", ())]
+    given = [getattr(strategy, name, None) for name in ("policy", "rule", "step", "arrivals")] + [
+        *getattr(strategy, "filters", ())
+    ]
     compressors = [part for part in parts(pair) if type(part) in COMPRESSORS.values()]
     for part in filter(lambda part: part is not None, (*pair, *given, *compressors)):
         object.__setattr__(part, "__class__", subclass(type(part)))

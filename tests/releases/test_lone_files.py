@@ -40,7 +40,8 @@ def test_a_released_record_is_extended_by_lines_with_a_format(kept, tmp_path):
     stored.record_alone(path)
     records = list(read_records(path))
     assert records[:2] == before
-    assert [(record["round"], record.get("format")) for record in records] == [(0, None), (1, None), (0, 1), (1, 1)]
+    assert [record["round"] for record in before] == [0, 1]
+    assert [(record["round"], record["format"]) for record in records[2:]] == [(0, 1), (1, 1)]
 
 
 def test_a_newer_record_is_refused_and_left_alone(tmp_path):

@@ -1,4 +1,4 @@
-"""The code of 275e683, in a process of its own, trains with the current code, with either as the server."""
+"""The code of a release, in a process of its own, trains with the current code, with either as the server."""
 
 import os
 import subprocess
@@ -20,10 +20,10 @@ TABLES = {
 }
 
 
-@pytest.fixture(scope="module")
-def current(tmp_path_factory):
+@pytest.fixture(scope="module", params=["275e683", "3df44318"])
+def current(request, tmp_path_factory):
     """Return this side of a pipe to the release."""
-    unpack("275e683", "package", folder := tmp_path_factory.mktemp("release"))
+    unpack(request.param, "package", folder := tmp_path_factory.mktemp("release"))
     environment = {"PYTHONPATH": str(folder), "HOME": str(folder), "FLWR_HOME": str(folder), "FLWR_TELEMETRY_ENABLED": "0"}
     environment |= {"FLWR_LOG_LEVEL": "ERROR", "ROBUSTCOMP_KERNELS": "numpy", "OMP_NUM_THREADS": "1"}
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
@@ -31,6 +31,7 @@ def current(tmp_path_factory):
         try:
             side = peer.Peer(process.stdout, process.stdin)
             assert Path(side.call("package")).is_relative_to(folder)
+            side.is_older = request.param == "275e683" or __version__ != "0.3.0"
             yield side
         finally:
             process.kill()
@@ -46,5 +47,7 @@ def test_the_federation_trains_and_every_node_gets_the_model(current, name, serv
     assert run["server"] < 0.4
     assert run["nodes"] == pytest.approx([run["server"]] * peer.NODES, abs=0.1)
     if server == "new server":
-        (line,) = [message for message in caplog.messages if __version__ in message]
-        assert [node for node in run["ids"] if str(node) in line] == run["ids"][:remote]
+        lines = [message for message in caplog.messages if __version__ in message]
+        assert [[node for node in run["ids"] if str(node) in line] for line in lines] == [
+            run["ids"][:remote]
+        ] * current.is_older

@@ -125,9 +125,9 @@ def test_the_overrides_that_a_release_called_are_still_called(kept):
     lost, seen = set(), set()
     for name, called in kept.overrides.items():
         if set(called) - seen:
-            table = objects.TABLES[name] or 'compressor = "drive"'  # the default of the releases
-            if "strategy" not in table:
-                table += f'\nstrategy.filters = "{RECIPE}"'
+            table = objects.TABLES[name]
+            if not table and "Arraywise.compress" not in called:  # the default of the earlier releases
+                table = f'compressor = "drive"\nstrategy.filters = "{RECIPE}"'
             table = table.replace('"robust-compressed", trim = 1 }', f'"robust-compressed", trim = 1, filters = "{RECIPE}" }}')
             lost |= set(called) - set(objects.called_overrides(table, only=called))
             seen |= set(called)

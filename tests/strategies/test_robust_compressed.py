@@ -31,7 +31,7 @@ XS[4] = 3 * XS[4]
 @pytest.mark.parametrize("name", FILTERS)
 def test_each_filter_is_the_dense_one(name: str, granularity: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     if name == "bucketing":  # buckets are drawn by place
-        monkeypatch.setattr("flwr_robustcomp.strategies.core.order.by_content", list)
+        monkeypatch.setattr("flwr_robustcomp.strategies.core.order.by_content", lambda updates, private: list(updates))
     compressor, rule = L1Sign(), FILTERS[name](2)
     rooted = {"root": root_of(XS[0])} if rule.trusts_root else {}
     options = {"step_size": 0.5, **SAMPLING, **options_of([rule]), **rooted}
@@ -145,7 +145,7 @@ def test_momentum_runs_over_the_rounds() -> None:
     ("options", "named"),
     [
         ({"filters": "spectra"}, "filters must be one of adaptive-clipping, .*, got 'spectra'"),
-        ({"filters": 1}, "filters must be Filters, or names of them, got 1"),
+        ({"filters": 1}, "filters must be Filters, Stages, or names of them, got 1"),
         ({"trim": 0.5}, r"trim must be a count \(integer >= 0\) or a fraction in \[0, 0.5\), got 0.5"),
         ({"trim": 0.3, "filters": "norm+spectral"}, "filters must be trimming less than half together"),
         ({"step": Momentum(), "step_size": 0.1}, "step_size must be set in the step"),

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 
 from flwr.app import ArrayRecord, ConfigRecord, Context, RecordDict
 
+from flwr_robustcomp.wire.dense import stored_bytes
 from flwr_robustcomp.wire.offer import RESUMED, TRAINING, offered
 
 __all__ = ["RUN", "in_training", "is_inherited", "note_run", "remember_model"]
@@ -67,6 +68,6 @@ def _clear(state: RecordDict) -> None:
 
 def _checksums(content: RecordDict) -> list[int]:
     def checksum(record: ArrayRecord) -> int:
-        return functools.reduce(lambda crc, name: zlib.crc32(record[name].data, crc), sorted(record), 0)
+        return functools.reduce(lambda crc, item: zlib.crc32(item[1], crc), sorted(stored_bytes(record).items()), 0)
 
     return sorted(map(checksum, content.array_records.values()))

@@ -52,8 +52,8 @@ from flwr_robustcomp.simulations.scenario.setup import (
 from flwr_robustcomp.stock import check_stock, configured_strategy
 from flwr_robustcomp.strategies import OldStrategy
 from flwr_robustcomp.strategies.flower.builtin import layers_of, start_arguments
-from flwr_robustcomp.strategies.hosting import Facade
-from flwr_robustcomp.strategies.old_api.replies import OTHER_METRICS, model_of, parameters_of, request_to
+from flwr_robustcomp.strategies.old_api.replies import OTHER_METRICS, model_of, parameters_in, request_to
+from flwr_robustcomp.strategies.protected import Facade
 
 __all__ = ["AppError", "Session", "Stop"]
 
@@ -191,7 +191,7 @@ class Session:
             return stock
         self.plugin = configured_strategy(stock, self.grid.run_config, **self._options)
         inner = self.plugin.strategy if isinstance(self.plugin, OldStrategy) else self.plugin
-        self.server = inner.defence if isinstance(inner, Facade) else inner
+        self.server = self.plugin.defence if isinstance(self.plugin, Facade) else inner
         if "seed" not in self.scenario.strategy.params:
             self.server.draw_from(self.scenario.seed)
         return self.plugin
@@ -321,7 +321,7 @@ class Session:
                 replies = [_as_message(proxy.node_id, result.parameters) for proxy, result in results]
                 replies = collude(server_round, replies) if adversary else replies
                 for (_, result), reply in zip(results, with_trimmed_mean(replies) if self._is_peer else replies, strict=True):
-                    result.parameters = parameters_of(wire.from_arrays(reply.content.array_records["arrays"]).values())
+                    result.parameters = parameters_in(reply.content.array_records["arrays"])
             return aggregate(server_round, results, failures)
 
         def collude(server_round: int, replies: list[Message]) -> list[Message]:

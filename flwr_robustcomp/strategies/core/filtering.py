@@ -1,4 +1,4 @@
-"""What the stages are built from: weights, lengths, the chain of filters, and the rule's preconditions."""
+"""What the stages are built from: weights, lengths, the walk through the filters, and the rule's preconditions."""
 
 from __future__ import annotations
 
@@ -11,10 +11,8 @@ from typing import Literal
 
 import numpy as np
 
-from flwr_robustcomp._internal.user_files import MAX_NESTING
-from flwr_robustcomp.component import resolve
-from flwr_robustcomp.errors import ConfigurationError, printable, require
-from flwr_robustcomp.filters import FILTERS, Filter, Matrix, Vectors
+from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.filters import Filter, Matrix, Vectors
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.filters.chains import Walk, walk
 from flwr_robustcomp.filters.length import length_limit, overlong
@@ -34,17 +32,13 @@ __all__ = [
     "LONGEST",
     "WeightedUpdates",
     "Weighting",
-    "apply_filters",
     "check_leaves",
     "check_served",
     "checked_length_screen",
     "distances",
     "federation_sizes",
-    "filtered",
     "longest_left",
-    "named_filters",
     "run_filters",
-    "split_filters",
     "stopped_by_length",
     "verdicts",
 ]
@@ -217,19 +211,6 @@ def _are_enough(m: int, filters: Sequence[Filter]) -> bool:
     return not walk(filters, specimen(m), [True] * len(filters)).needs
 
 
-def apply_filters(
-    filters: Sequence[Filter], vectors: Vectors, round_: Round, stopped: int, asked: int
-) -> tuple[Walk, str | None]:
-    """Return `run_filters` for a round of which a screen has ``stopped`` some updates."""
-    return run_filters(filters, vectors, round_.budget.charged(stopped), asked)
-
-
-def filtered(filters: Sequence[Filter], vectors: Vectors, round_: Round, stopped: int) -> tuple[Matrix, str | None]:
-    """Return what `apply_filters` does, with the coefficients alone, shape (k, m)."""
-    result, weakened = apply_filters(filters, vectors, round_, stopped, len(round_) + round_.missing + len(round_.rejected))
-    return result.rows, weakened
-
-
 def distances(vectors: Vectors, survived: Matrix) -> Matrix | None:
     """Return each vector's distance from the mean of what survived, over the median distance; None without a Gram matrix."""
     if not vectors.has_gram or not survived.any():
@@ -249,34 +230,6 @@ def verdicts(
         for node, cause in sorted(causes.items())
         if survived.get(node, 0.0) < 1 - 1e-9
     }
-
-
-def named_filters(filters: str | Filter | Sequence[Filter | str], trim: int | float) -> tuple[Filter, ...]:
-    """Return the filters that a configuration names, joined by ``+`` or one by one; those without a trim get this one."""
-    return tuple(_filter(stage, trim) for stage in split_filters(filters))
-
-
-def split_filters(filters: str | Filter | Sequence[Filter | str]) -> Sequence[Filter | str]:
-    """Return the members of a configured chain."""
-    if isinstance(filters, str):
-        return [name.strip() for name in filters.split("+")] if filters else []
-    if isinstance(filters, Filter):
-        return [filters]
-    require(isinstance(filters, Sequence), "filters", filters, "Filters, or names of them")
-    return filters
-
-
-def _filter(stage: Filter | str, trim: int | float) -> Filter:
-    if isinstance(stage, Filter):
-        return stage if stage.trim else replace(stage, trim=trim)
-    require(isinstance(stage, str), "filters", stage, "Filters, or names of them")
-    require(stage.count(":") <= MAX_NESTING, "filters", printable(stage, 40), f"nested at most {MAX_NESTING} deep")
-    over_time, colon, name = stage.partition(":")
-    if colon and over_time == "over-time":
-        from flwr_robustcomp.filters import OverTime  # noqa: PLC0415 - no default filter
-
-        return OverTime(trim, _filter(name, 0))
-    return resolve("filters", FILTERS, stage, base=Filter)(trim)
 
 
 _MANY = 1000

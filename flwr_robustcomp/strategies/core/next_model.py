@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import copy
 import math
 import statistics
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
 import torch
-from flwr.app import Array, ArrayRecord
 from torch import Tensor
 
-from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import vector_norm
 from flwr_robustcomp.compressors.coding.values import is_finite
 from flwr_robustcomp.packing.buffers import keeps_non_finite
@@ -23,17 +20,14 @@ from flwr_robustcomp.packing.spans import Part, Span, parts_of
 from flwr_robustcomp.strategies.replies.common import Update, common_to_most
 
 __all__ = [
-    "NextModel",
     "PackedSum",
     "agreed_ties",
     "finite_norm",
     "is_finite_model",
-    "median_aside",
     "median_delta",
     "new_buffers",
-    "next_model",
     "project",
-    "step_length",
+    "stepped",
     "weighted_mean",
 ]
 
@@ -78,32 +72,14 @@ class PackedSum:
         return self.part(whole)
 
 
-def median_aside(updates: Sequence[Update], layout: Layout) -> dict[str, Tensor]:
-    """Return the elementwise lower median of the arrays that travelled uncompressed.
-
-    Parameters
-    ----------
-    updates : sequence of Update
-        All that were accepted, and not what a filter kept: filters do not look at these arrays, and where one spends its budget
-        on honest updates, Byzantine clients can be the majority of the kept.
-    layout : Layout
-        Of the model.
-
-    Notes
-    -----
-    A median keeps the dtype, is a value that some node sent, and lies within the range of the honest nodes' values while
-    they are the majority; a mean of counters is none of these.
-    """
-    return {slot.name: _median([update.buffers[slot.name] for update in updates]) for slot in layout.uncompressed}
-
-
 def new_buffers(
     updates: Sequence[Update], layout: Layout, model: Mapping[str, Tensor], weights: Sequence[float] | None = None
 ) -> dict[str, Tensor]:
     """Return the new values of the uncompressed arrays, and of those that most nodes sent exactly.
 
-    They are medians (`median_aside`), or with ``weights`` FedAvg's means. A node that did not send an array exactly counts as
-    having left it unchanged, so Byzantine clients are a minority here whenever they are one of the round.
+    They are lower medians, or with ``weights`` FedAvg's means. A median keeps the dtype, and lies within the honest range. It
+    is taken over all accepted updates: where a filter spends its trim on honest ones, Byzantine clients can be most of the
+    kept. A node that did not send an array exactly counts as having left it unchanged, for the same reason.
     """
     columns = {slot.name: [update.buffers[slot.name] for update in updates] for slot in layout.uncompressed}
     for name, senders in Counter(name for update in updates for name in update.exact).items():
@@ -159,11 +135,6 @@ def finite_norm(x: Tensor) -> float:
     return norm if math.isfinite(norm) else vector_norm(x.nan_to_num(0.0, 0.0, 0.0), 2)
 
 
-def step_length(before: Mapping[str, Tensor], after: Mapping[str, Tensor], layout: Layout) -> float:
-    """Return the l2 distance between two models, over the arrays that are compressed: batch statistics always move."""
-    return math.hypot(*(finite_norm(after[slot.name] - before[slot.name]) for slot in layout.compressed))
-
-
 # Types whose median torch lacks. A uint64 above 2**63 turns negative, which can only make it another outlier.
 _SORTABLE = {torch.bool: torch.uint8, torch.uint16: torch.int32, torch.uint32: torch.int64, torch.uint64: torch.int64}
 
@@ -176,57 +147,12 @@ def project(w: Tensor, radius: float | None) -> Tensor:
     return w if norm <= radius else w * (radius / norm)
 
 
-@dataclass(frozen=True)
-class NextModel:
-    """w_{t+1}.
-
-    Attributes
-    ----------
-    arrays : ArrayRecord
-        All arrays of the model, in its order.
-    step : float
-        The l2 distance from w_t, over the arrays that are compressed: batch statistics always move.
-    """
-
-    arrays: ArrayRecord
-    step: float
-
-
-def next_model(
-    model: Mapping[str, Tensor],
-    layout: Layout,
-    spans: Sequence[Span],
-    step: Tensor | PackedSum,
-    step_size: float,
-    aside: Mapping[str, Tensor],
-    radius: float | None = None,
-    tied: Mapping[str, str] | None = None,
-) -> NextModel | None:
-    """Return Pi_W(w_t - gamma step); None where an entry overflows the model's dtype.
-
-    Parameters
-    ----------
-    model : mapping of str to Tensor
-        w_t.
-    layout, spans
-        Of the model.
-    step : Tensor, shape (d,), or PackedSum
-        Of a sum, one part at a time is in memory.
-    step_size : float
-        gamma.
-    aside : mapping of str to Tensor
-        The new values of the arrays that travel uncompressed or exactly; the step does not move them.
-    radius : float, optional
-        Of W, an l2 ball about the origin. Projecting needs the whole vector.
-    tied : mapping of str to str, optional
-        For each tied array, the one that it copies.
-    """
-    if not is_finite_model(aside, model):
-        return None
-    arrays: dict[str, Array] = {name: wire.to_array(tensor) for name, tensor in aside.items()}
-    distances: list[float] = []
-    parts = parts_of(spans, layout.compressed, whole=radius is not None)
-    if radius is None and not isinstance(step, PackedSum):  # no need for a second whole vector
+def stepped(
+    model: Mapping[str, Tensor], layout: Layout, spans: Sequence[Span], step: Tensor | PackedSum, step_size: float
+) -> Iterator[tuple[str, Tensor]]:
+    """Yield the compressed arrays of w_t - gamma step in working precision. Each is valid until the next is read."""
+    parts = parts_of(spans, layout.compressed, whole=False)
+    if not isinstance(step, PackedSum):  # no need for a second whole vector
         parts = [Part(0, slot.start, slot.stop, (), (slot,)) for slot in layout.compressed]
     # Memory from numpy, which asks the system for huge pages: faults of small ones would take longer than the sum.
     size = max(part.stop - part.start for part in parts)
@@ -237,14 +163,4 @@ def next_model(
         for slot in part.slots:
             place = slice(slot.start - part.start, slot.stop - part.start)
             torch.sub(model[slot.name].reshape(-1).to(w.dtype), moves[place], alpha=step_size, out=w[place])
-        moved = {name: tensor for name, tensor in layout.split(project(w, radius), part.slots).items() if name not in aside}
-        if not is_finite_model(moved, model):
-            return None
-        for name, tensor in moved.items():
-            arrays[name] = wire.to_array(tensor)
-            distances.append(finite_norm(tensor.sub_(model[name])))  # in its place: the Array has its own bytes
-    arrays |= {name: copy.copy(arrays[source]) for name, source in (tied or {}).items()}
-    record = ArrayRecord()
-    for name in layout.order:
-        record[name] = arrays[name]
-    return NextModel(record, math.hypot(*distances))
+            yield slot.name, w[place].reshape(slot.shape)

@@ -26,11 +26,14 @@ _SAMPLE = 256
 """Bytes of a payload that are hashed. The rest is read only to tell updates apart that agree in these."""
 
 
-def by_content(updates: Sequence[Update]) -> list[Update]:
+def by_content(updates: Sequence[Update], *, private: bool = False) -> list[Update]:
     """Return the updates in an order that does not depend on their senders.
 
     Each place depends on all updates. So a client cannot choose its place, and win the ties of a filter, by trying out replies.
+    In a ``private`` round each place depends on its update alone, or one client would decide the ties among all others.
     """
+    if private:
+        return sorted(updates, key=functools.partial(_digest, sampled=False))
     digests = [_digest(update, sampled=True) for update in updates]
     counts = Counter(digests)
     digests = [_digest(update, sampled=False) if counts[key] > 1 else key for key, update in zip(digests, updates, strict=True)]
@@ -53,7 +56,7 @@ def in_content_order(
 
     @functools.wraps(aggregate)
     def reordered(self: S, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
-        ordered = replace(round_, updates=by_content(round_.updates))
+        ordered = replace(round_, updates=by_content(round_.updates, private=round_.private))
         outcome = aggregate(self, ordered, state)
         weights = dict(zip(ordered.nodes, outcome.weights, strict=True))
         return replace(

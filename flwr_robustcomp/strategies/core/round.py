@@ -62,6 +62,10 @@ class Round:
         Norms that were computed as the updates came: by order, then by node id.
     absent : int
         How many other nodes sent no update and no garbage: they abstained, failed, or were given up on.
+    asked : int
+        How many nodes were asked and did not abstain.
+    private : bool
+        Whether a wrapper for differential privacy adds noise to the mean.
 
     Examples
     --------
@@ -87,6 +91,8 @@ class Round:
     missing: int = 0
     known_norms: Mapping[float, Mapping[int, float]] = field(default_factory=dict)
     absent: int = 0
+    asked: int = 0
+    private: bool = False
 
     def __len__(self) -> int:
         return len(self.updates)

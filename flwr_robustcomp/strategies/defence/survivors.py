@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 import numpy as np
+import numpy.typing as npt
 
 from flwr_robustcomp.compressors.by_array import Clipping
+from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters import Matrix, Vectors
 from flwr_robustcomp.rules.base import surviving_shares
 from flwr_robustcomp.strategies.core.budget import Budget
@@ -30,51 +32,96 @@ class Cause:
 
 @dataclass(frozen=True)
 class Survivors:
-    """The input and the output of every stage.
+    """The m updates of a round, as the earlier stages left them. It is the input and the output of every `Stage`.
+
+    A stage reads `array_names`, `array_norms`, `attackers` and ``round_``, and returns the result of `scaled` or `without`.
 
     Attributes
     ----------
-    round_, updates
-        The m updates that no screen has dropped, and their norms and weights.
-    budget : Budget
-        What the screens have left of it.
-    causes : mapping of int to Cause
-        By node id.
-    runs : list or None
-        The sketch that inner products come from, if any.
-    root, vectors
-        The server's own update, if any, and the updates as the filters saw them.
-    rows : numpy.ndarray, shape (k, m), or None
-        The combinations of the updates that the filters left.
-    weakened : str or None
-        The trims that had to be reduced, in words.
-    array_factors : numpy.ndarray, shape (m, arrays), or None
-        What each array of each update is multiplied by.
-    coordinate_clipping : Clipping or None
-        How the sum clips each coordinate.
+    round_ : Round
+        With the m updates. Those that a filter dropped are still among them, and have no `weights`.
+
+    Examples
+    --------
+    >>> from flwr_robustcomp.strategies import Survivors
+    >>> def longest_in_last_array(survivors: Survivors) -> int:
+    ...     return survivors.round_.nodes[survivors.array_norms[:, -1].argmax()]
     """
 
     round_: Round
-    updates: WeightedUpdates
-    budget: Budget
-    causes: Mapping[int, Cause] = field(default_factory=dict)
-    runs: Sequence[Runs | None] | None = None
-    root: AskedRoot | None = None
-    vectors: Vectors | None = None
-    rows: Matrix | None = None
-    weakened: str | None = None
-    array_factors: Matrix | None = None
-    coordinate_clipping: Clipping | None = None
+    updates: WeightedUpdates  # their norms and weights
+    budget: Budget  # what the screens have left of it
+    asked: int  # nodes that were asked, and did not abstain
+    causes: Mapping[int, Cause] = field(default_factory=dict)  # by node id
+    runs: Sequence[Runs | None] | None = None  # the sketch that inner products come from
+    root: AskedRoot | None = None  # the server's own update
+    vectors: Vectors | None = None  # the updates as the filters saw them
+    rows: Matrix | None = None  # (k, m): the combinations of the updates that the filters left
+    weakened: str | None = None  # the trims that had to be reduced, in words
+    array_factors: Mapping[str, Matrix] = field(default_factory=dict)  # by stage, (m, arrays)
+    coordinate_clipping: Clipping | None = None  # how the sum clips each coordinate
+    shortest: float = 1.0  # the smallest factor by which that sum is then shortened
 
-    def without(self, nodes: list[int], stage: str) -> Survivors:
-        """Drop updates in a screen, and charge them to the budget."""
+    @property
+    def array_names(self) -> list[str]:
+        """The names of the compressed arrays, in the order of the columns of `array_norms`."""
+        return [slot.name for slot in self.round_.layout.compressed]
+
+    @property
+    def array_norms(self) -> Matrix:
+        """The l2 norm of each array of each update, shape (m, arrays), as clipped so far and at the median node's size."""
+        return self.round_.array_norms() * self.length_factors[:, None] * self.factors
+
+    def attackers(self, trim: int | float, among: int | None = None) -> int:
+        """Return how many of the m updates, or ``among`` so many, a trim stands for; always fewer than half.
+
+        The filters may have dropped honest updates, so their drops do not lower it.
+        """
+        return max(0, min(self.budget.left(trim), ((len(self.round_) if among is None else among) - 1) // 2))
+
+    def scaled(self, factors: Matrix, stage: str) -> Survivors:
+        """Multiply each array of each update by a factor in [0, 1], shape (m, arrays), in the name of a stage.
+
+        Nodes that are trusted, or too heavy to be Byzantine, are left alone.
+        """
+        shape = (len(self.round_), len(self.round_.layout.compressed))
+        require(np.shape(factors) == shape, f"shape of the factors of {stage!r}", np.shape(factors), str(shape))
+        wrong = np.asarray(factors)[~((factors >= 0) & (factors <= 1))]
+        require(not wrong.size, f"factors of {stage!r}", wrong[:1].tolist(), "in [0, 1]")
+        if not ((factors := np.where(self.spared[:, None], 1.0, factors)) < 1).any():
+            return self
+        return replace(self, array_factors={**self.array_factors, stage: factors * self.array_factors.get(stage, 1)})
+
+    def without(self, nodes: Collection[int], stage: str) -> Survivors:
+        """Drop the updates of some nodes, in the name of a stage. They count as Byzantine, which lowers later trims."""
+        kept = np.flatnonzero([node not in nodes for node in self.round_.nodes])
+        rows = None if self.rows is None else self.rows[:, kept]
         return replace(
             self,
             round_=self.round_.without(nodes),
             updates=self.updates.without(nodes),
-            budget=self.budget.charged(len(nodes)),
+            budget=self.budget.charged(len(self.round_) - kept.size),
             causes={**self.causes, **dict.fromkeys(nodes, Cause(stage))},
+            vectors=self.vectors and self.vectors.subset(kept),
+            rows=None if rows is None else rows[rows.any(axis=1)],
+            array_factors={name: factors[kept] for name, factors in self.array_factors.items()},
         )
+
+    @property
+    def factors(self) -> Matrix:
+        """The product of what all stages gave to `scaled`, shape (m, arrays)."""
+        return functools.reduce(np.multiply, self.array_factors.values(), np.ones((len(self.round_), len(self.array_names))))
+
+    @property
+    def length_factors(self) -> Matrix:
+        """The factors that give each update the length that the filters left it, at the median node's size, shape (m,)."""
+        return np.where(self.shares > 0, np.minimum(self.shares, 1), 1) / self.updates.scales
+
+    @property
+    def spared(self) -> npt.NDArray[np.bool_]:
+        """Which updates cannot be Byzantine, because they are trusted or heavier than the budget, shape (m,)."""
+        weights = self.updates.weights
+        return np.array([weights is not None and not weights.may_drop([i]) for i in range(len(self.round_))])
 
     @functools.cached_property
     def combinations(self) -> Matrix:

@@ -1,12 +1,11 @@
-"""Flower's own strategies and wrappers, as they run inside `Decompressed`."""
+"""Flower's own strategies and wrappers, as they run inside a `Host`."""
 
 from __future__ import annotations
 
-import contextlib
 import inspect
 import itertools
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar, cast
 
 import numpy as np
@@ -37,11 +36,12 @@ from flwr_robustcomp.flower import OldApiStrategy
 
 __all__ = [
     "FLOWER_STRATEGIES",
+    "KEYS",
     "NEED_CLIENTS",
+    "SAMPLING",
     "STATEFUL",
     "TREES_REFUSED",
     "TREE_NAMES",
-    "attributes",
     "carried_by",
     "check_carried",
     "check_inner",
@@ -49,10 +49,14 @@ __all__ = [
     "check_nodes",
     "check_parameters",
     "core_of",
+    "flower_ancestors",
     "is_finite_state",
+    "is_optimiser",
+    "is_overridden",
+    "is_user_code",
     "layers_of",
+    "sampling_of",
     "start_arguments",
-    "starts_itself",
 ]
 
 Layer = TypeVar("Layer", Strategy, OldApiStrategy)
@@ -76,6 +80,17 @@ without compression; Krum, MultiKrum's choice, the median and the trimmed mean d
 
 NEED_CLIENTS: dict[str, str] = {"fed-prox": "proximal_mu", "q-fed-avg": "client_learning_rate"}
 """Those that do nothing, or cannot work, without a part in the training function, and the parameter that must be given."""
+
+SAMPLING = {
+    "fraction_train": "fraction_fit",
+    "fraction_evaluate": "fraction_evaluate",
+    "min_train_nodes": "min_fit_clients",
+    "min_evaluate_nodes": "min_evaluate_clients",
+    "min_available_nodes": "min_available_clients",
+}
+"""FedAvg's options of sampling, with their names in the old API."""
+
+KEYS = ("weighted_by_key", "arrayrecord_key", "configrecord_key")
 
 TREE_NAMES = ("fed-xgb-bagging", "fed-xgb-cyclic")
 TREES_REFUSED = "it passes on trees as bytes, which have no update that could be compressed"
@@ -130,22 +145,7 @@ def is_finite_state(strategy: Strategy, model: Mapping[str, Tensor] | None = Non
 
 
 def check_carried(name: str, record: ArrayRecord, model: ArrayRecord) -> None:
-    """Refuse what one of Flower's strategies cannot have carried to the next round of this model.
-
-    Parameters
-    ----------
-    name : str
-        One of those that `carried_by` returns.
-    record : ArrayRecord
-        From a checkpoint.
-    model : ArrayRecord
-        What the next round starts from.
-
-    Raises
-    ------
-    ConfigurationError
-        If its arrays have other names or shapes than the model's, or NaN or infinity, or if a second moment is negative.
-    """
+    """Refuse a checkpoint's record of what `carried_by` names, if it cannot belong to this model."""
     # The vectors of a list have numbers for names; both kinds of FedAvgM's are matched with the model's in their order.
     names = [str(i) for i in range(len(model))] if name == "momentum_vector" else list(model)
     ordered = list(record) if name in ("momentum_vector", "current_arrays") else sorted(record)
@@ -187,21 +187,14 @@ def check_named(field: str, name: str, params: Mapping[str, Any]) -> None:
         raise ConfigurationError(f"{field}.{needed} must be given for {name!r}, got none")
 
 
-def check_nodes(strategy: FedAvg, nodes: int) -> None:
+def check_nodes(strategy: object, nodes: int) -> None:
     """Raise `ConfigurationError` if a round of so many nodes cannot move the model."""
     least = 4 * strategy.num_malicious_nodes + 3 if isinstance(strategy, Bulyan) else 1
     require(nodes >= least, "nodes", nodes, f"at least {least}")
 
 
 def check_parameters(strategy: FedAvg) -> None:
-    """Refuse what Flower's constructors accept and its rounds cannot use, or use to do something else.
-
-    Raises
-    ------
-    ConfigurationError
-        For a negative number of malicious nodes of Krum, MultiKrum or Bulyan, a MultiKrum that selects none, and for learning
-        rates, momenta and other numbers of the optimisers that are not in their range.
-    """
+    """Refuse what Flower's constructors accept and its rounds cannot use, or use to do something else."""
     for kind, name, low, high, open_low in _RANGES:
         if isinstance(strategy, kind):
             value = getattr(strategy, name)
@@ -227,13 +220,7 @@ def layers_of(strategy: Layer) -> list[Layer]:
 
 
 def core_of(strategy: Strategy) -> FedAvg:
-    """Return the innermost of the layers, which samples and averages.
-
-    Raises
-    ------
-    ConfigurationError
-        If it is no FedAvg.
-    """
+    """Return the innermost of the layers, which samples and averages; `ConfigurationError` if it is no FedAvg."""
     core = layers_of(strategy)[-1] if isinstance(strategy, Strategy) else None
     if not isinstance(core, FedAvg):
         raise ConfigurationError(f"strategy must be a FedAvg or a descendant of it, or a wrapper of one, got {strategy!r}")
@@ -241,20 +228,7 @@ def core_of(strategy: Strategy) -> FedAvg:
 
 
 def check_inner(strategy: Strategy, *, packed: tuple[type, ...]) -> None:
-    """Refuse what cannot work on decompressed replies.
-
-    Parameters
-    ----------
-    strategy : Strategy
-        To stand inside.
-    packed : tuple of type
-        Strategies that read packed replies themselves.
-
-    Raises
-    ------
-    ConfigurationError
-        In one line, with the right order where that is what is wrong.
-    """
+    """Refuse what cannot work on decompressed replies, such as the ``packed`` strategies, which read packed ones."""
     core = core_of(strategy)
     for layer in layers_of(strategy):
         name = type(layer).__name__
@@ -278,34 +252,30 @@ def start_arguments(start: Callable[..., Any], args: Sequence[Any], options: Map
     return {**dict(zip(names, args, strict=False)), **options}
 
 
-def starts_itself(strategy: Strategy) -> bool:
-    """Whether a strategy runs its rounds by a ``start`` of its own."""
-    return type(strategy).start is not Strategy.start or "start" in vars(strategy)
+def sampling_of(strategy: Any) -> dict[str, Any]:
+    """Return the sampling options and keys that a strategy has, by their names in the new API."""
+    names = SAMPLING if isinstance(strategy, OldApiStrategy) else {name: name for name in (*SAMPLING, *KEYS)}
+    return {name: getattr(strategy, theirs) for name, theirs in names.items() if hasattr(strategy, theirs)}
 
 
-@contextlib.contextmanager
-def attributes(owner: object, values: dict[str, Any]) -> Iterator[None]:
-    """Set attributes of an object for the time of a ``with`` block.
+def flower_ancestors(strategy: object) -> list[str]:
+    """Return the names of Flower's classes that a strategy derives from, the nearest first."""
+    return [cls.__name__ for cls in type(strategy).__mro__ if cls.__module__.startswith("flwr.")]
 
-    Examples
-    --------
-    >>> class Thing:
-    ...     size = 1
-    >>> thing = Thing()
-    >>> with attributes(thing, {"size": 2}):
-    ...     thing.size
-    2
-    >>> thing.size, vars(thing)
-    (1, {})
-    """
-    before = {name: vars(owner)[name] for name in values if name in vars(owner)}
-    for name, value in values.items():
-        setattr(owner, name, value)
-    try:
-        yield
-    finally:
-        for name in values:
-            if name in before:
-                setattr(owner, name, before[name])
-            else:
-                vars(owner).pop(name, None)
+
+def is_optimiser(strategy: object) -> bool:
+    """Whether a strategy of either API derives from one of Flower's server optimisers."""
+    return not {"FedAvgM", "FedOpt"}.isdisjoint(flower_ancestors(strategy))
+
+
+def is_user_code(definition: object) -> bool:
+    """Whether a class or a function is defined outside Flower and this package."""
+    return str(getattr(definition, "__module__", "")).partition(".")[0] not in ("flwr", "flwr_robustcomp")
+
+
+def is_overridden(strategy: object, *methods: str) -> bool:
+    """Whether a user's subclass, or the object itself, defines one of these methods."""
+    classes = [cls for cls in type(strategy).__mro__ if is_user_code(cls)]
+    patched = [name for name in methods if name in vars(strategy)]
+    theirs = any(not str(getattr(vars(strategy)[name], "__module__", "")).startswith("flwr_robustcomp.") for name in patched)
+    return theirs or any(name in vars(cls) for cls in classes for name in methods)

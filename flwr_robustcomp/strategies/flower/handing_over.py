@@ -1,39 +1,24 @@
-"""Calling an inner strategy with replies that need not be alike, and whose fault it is where it raises."""
+"""Calling the app's code with replies that need not be alike."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import suppress
 from typing import Any
 
-from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
-from flwr.serverapp.strategy import (
-    DifferentialPrivacyServerSideAdaptiveClipping,
-    DifferentialPrivacyServerSideFixedClipping,
-    FedAvg,
-    Strategy,
-)
+from flwr.app import Array, Message, MetricRecord, RecordDict
+from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp.errors import in_words, printable
 from flwr_robustcomp.flower import LOG, private_copy
-from flwr_robustcomp.strategies.flower.builtin import attributes, core_of, layers_of
 from flwr_robustcomp.strategies.flower.dense_replies import with_content
 from flwr_robustcomp.strategies.replies.common import common_to_most, shown
 from flwr_robustcomp.strategies.replies.metrics import all_finite, filled_contents, finite_metrics, median_metrics
-from flwr_robustcomp.strategies.replies.screening import Screened
-from flwr_robustcomp.strategies.report import Reason, Rejection
 
-__all__ = ["aggregate_metrics", "lenient", "odd_ones", "sums_up_itself", "without_odd_ones"]
+__all__ = ["FLOWERS_MEAN", "aggregate_metrics", "odd_ones", "without_further_arrays"]
 
 FLOWERS_MEAN = FedAvg().train_metrics_aggr_fn
 """What Flower sums up metrics by where no function is given: a mean weighted by claimed examples."""
-
-_FLOWERS = (
-    FedAvg.aggregate_evaluate,
-    DifferentialPrivacyServerSideFixedClipping.aggregate_evaluate,
-    DifferentialPrivacyServerSideAdaptiveClipping.aggregate_evaluate,
-)
-"""Those of Flower that do not look into the replies; clipping on the client shares them."""
 
 
 def aggregate_metrics(
@@ -84,92 +69,19 @@ def aggregate_metrics(
     return median_metrics(contents, weight_key)
 
 
-def lenient(
-    core: Strategy,
-    medians: Callable[[], MetricRecord] | None = None,
-    *,
-    training: bool,
-    abstentions: Sequence[RecordDict] = (),
-    means: bool = False,
-) -> AbstractContextManager[None]:
-    """Let a FedAvg take replies that are not alike, for the time of a ``with`` block.
-
-    Parameters
-    ----------
-    core : Strategy
-        Flower's FedAvg, or a descendant. Any other is left alone.
-    medians : callable, optional
-        Returns what replaces Flower's mean of metrics; by default the medians over the replies that it was given.
-    abstentions : sequence of RecordDict
-        Replies that count zero examples: only the metric function sees them.
-    training : bool
-        Whether the replies are to training or to evaluation.
-    means : bool
-        Whether Flower's mean of metrics stays.
-
-    Notes
-    -----
-    Flower's `FedAvg` raises, which ends the run, unless all replies have the same metrics under the same names. Its means of
-    arrays need one ArrayRecord and a weight for each reply, which screening has seen to. So the comparison is left out, and in
-    its place a reply loses what the mean of arrays would take for a model: all ArrayRecords but one.
-    A metric function goes through `aggregate_metrics`. The medians replace Flower's mean of metrics.
-    """
-    if not isinstance(core, FedAvg):
-        return nullcontext()
-    name = "train_metrics_aggr_fn" if training else "evaluate_metrics_aggr_fn"
-    theirs, check = getattr(core, name), core._check_and_log_replies
-    as_sent: list[tuple[RecordDict, RecordDict]] = []  # (without further ArrayRecords, with them)
-
-    def checked(replies: Iterable[Message], is_train: bool, validate: bool = True) -> tuple[list[Message], list[Message]]:
-        valid, errors = check(replies, is_train, validate=False)
-        originals = [reply.content for reply in valid]
-        if is_train and validate:
-            valid = [with_content(reply, _for_mean(reply.content, core)) for reply in valid]
-        as_sent[:] = zip([reply.content for reply in valid], originals, strict=True)
-        return valid, errors
-
-    def summed_up(contents: list[RecordDict], weight_key: str) -> MetricRecord:
-        if theirs is FLOWERS_MEAN and medians is not None:
-            return medians()
-        if theirs is FLOWERS_MEAN and not means:
-            return median_metrics([content for _, content in as_sent] or contents, weight_key)  # of all, not Krum's choice
-        whole = {id(reduced): content for reduced, content in as_sent}
-        return aggregate_metrics(
-            theirs, [*(whole.get(id(content), content) for content in contents), *abstentions], weight_key, name
-        )
-
-    return attributes(core, {name: summed_up, "_check_and_log_replies": checked})
-
-
-def _for_mean(content: RecordDict, core: FedAvg) -> RecordDict:
-    arrays = [key for key, record in content.items() if isinstance(record, ArrayRecord)]
-    if len(arrays) == 1:
-        return content
-    model = core.arrayrecord_key if core.arrayrecord_key in arrays else next(iter(arrays), "")
-    return RecordDict({key: record for key, record in content.items() if key == model or key not in arrays})
-
-
-def sums_up_itself(strategy: Strategy) -> bool:
-    """Whether a strategy sums up evaluations in a way of its own, and not by Flower's mean."""
-    core = core_of(strategy)
-    default = all(type(layer).aggregate_evaluate in _FLOWERS for layer in layers_of(strategy))
-    return not default or core.evaluate_metrics_aggr_fn is not FLOWERS_MEAN
+def without_further_arrays(reply: Message, key: str) -> Message:
+    """Return a reply with only the model's ArrayRecord: Flower's mean would add the others to it."""
+    arrays = list(reply.content.array_records)
+    model = key if key in arrays else next(iter(arrays), "")
+    kept = {name: record for name, record in reply.content.items() if name == model or name not in arrays}
+    return reply if len(arrays) == 1 else with_content(reply, RecordDict(kept))
 
 
 def odd_ones(contents: Sequence[RecordDict]) -> dict[int, str]:
     """Return the places of the contents whose form is not that of the majority, and one thing in which each differs.
 
-    Parameters
-    ----------
-    contents : sequence of RecordDict, m of them
-        Of accepted replies.
-
-    Returns
-    -------
-    dict of int to str
-        The form of a content is the names and kinds of its records, and of MetricRecords and ConfigRecords the names, types and
-        lengths of their entries. What more than half of the contents have is usual. Whoever lacks some of it, or has more, is
-        odd.
+    The form of a content is the names and kinds of its records, and the names, types and lengths of their entries. What more
+    than half of the contents have is usual. Whoever lacks some of it, or has more, is odd.
 
     Examples
     --------
@@ -187,28 +99,6 @@ def odd_ones(contents: Sequence[RecordDict]) -> dict[int, str]:
         elif more := sorted(form - usual):
             odd[i] = f"has {more[0]}"
     return odd
-
-
-def without_odd_ones(screened: Screened, contents: Sequence[RecordDict], error: Exception) -> bool:
-    """Reject, in place, the accepted replies that `odd_ones` names; return whether that leaves some and takes some.
-
-    Parameters
-    ----------
-    screened : Screened
-        The round's replies.
-    contents : sequence of RecordDict
-        Of the accepted ones, in their order, as the inner strategy was given them.
-    error : Exception
-        What the inner strategy raised.
-    """
-    odd = odd_ones(contents)
-    if not 0 < len(odd) < len(contents):
-        return False
-    for i, how in odd.items():
-        why = f"its records differ from most, it {how}, and the inner strategy raised {in_words(error)}"
-        screened.rejected.append(Rejection(screened.accepted[i].node_id, Reason.RECORDS, why))
-    screened.accepted = [update for i, update in enumerate(screened.accepted) if i not in odd]
-    return True
 
 
 def _form(content: RecordDict) -> set[str]:

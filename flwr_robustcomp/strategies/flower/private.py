@@ -23,13 +23,14 @@ from torch import Tensor
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower.callers import callers
 from flwr_robustcomp.flower.old_strategies import OLD_PRIVATE
-from flwr_robustcomp.strategies.flower.builtin import layers_of
+from flwr_robustcomp.strategies.flower.builtin import flower_ancestors, layers_of
 from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.replies.screening import Screened
 from flwr_robustcomp.strategies.report import Reason, Rejection
 
 __all__ = [
     "CLIP_RECORD",
+    "NORM_BIT",
     "PRIVATE",
     "SPENT_RECORD",
     "check_model",
@@ -60,13 +61,7 @@ NORM_BIT = "norm_bit"
 
 
 def check_wrapped(strategy: Strategy) -> None:
-    """Refuse to be wrapped by what reads replies before they are screened; to be called in ``configure_train``.
-
-    Raises
-    ------
-    ConfigurationError
-        In one line, with the right order.
-    """
+    """Refuse to be wrapped by what reads replies before they are screened; to be called in ``configure_train``."""
     for _, owner in callers("flwr", {"configure_train"}):
         if isinstance(owner, _READ_REPLIES):
             wrapper, name = type(owner).__name__, type(strategy).__name__
@@ -83,19 +78,15 @@ def is_private(strategy: Any) -> bool:
     return any(isinstance(layer, (*PRIVATE, *OLD_PRIVATE)) for layer in layers_of(strategy))
 
 
-def is_clipped(strategy: Strategy) -> bool:
-    """Whether one of the layers clips replies on the server."""
-    return any(isinstance(layer, _CLIPS) for layer in layers_of(strategy))
+def is_clipped(strategy: Any) -> bool:
+    """Whether one of the layers clips replies on the server, in either API."""
+    return any("ServerSide" in name for layer in layers_of(strategy) for name in flower_ancestors(layer))
 
 
 def check_model(strategy: Strategy, model: Mapping[str, Tensor]) -> None:
     """Refuse a model that Flower's clipping on the server cannot read, or would not clip.
 
-    Raises
-    ------
-    ConfigurationError
-        If it has arrays that are no float32 or float64, which Flower's clipping multiplies by a fraction in their own type, or
-        scalars, which it silently leaves as long as they are.
+    It multiplies arrays by a fraction in their own type, and silently leaves scalars as long as they are.
     """
     if not is_clipped(strategy):
         return
@@ -120,16 +111,15 @@ def never_zero(w: Tensor, step: Tensor) -> Tensor:
     return moved
 
 
-def leave_out(screened: Screened, strategy: Strategy, weight_key: str) -> None:
+def leave_out(screened: Screened, strategy: Strategy, weight_key: str | None) -> None:
     """Reject, in place, the accepted replies on whose metrics a strategy of Flower's would raise, or compute NaN.
 
-    Notes
-    -----
     These are the metrics that go into arithmetic besides the weight: q-FedAvg's loss, and the bit of adaptive clipping on the
-    client. With an accountant Flower asks for equal weights: those who have another weight than most are left out.
+    client. With an accountant Flower asks for equal weights: where those under ``weight_key`` count, whoever has another
+    weight than most is left out.
     """
     layers, accepted = layers_of(strategy), list(screened.accepted)
-    weight = _usual_weight(accepted) if any(getattr(layer, "accountant", None) for layer in layers) else None
+    weight = _usual_weight(accepted) if weight_key and any(getattr(layer, "accountant", None) for layer in layers) else None
     for update in accepted:
         why = _fault(update, layers)
         if why is None and weight is not None and update.weight != weight:
@@ -158,13 +148,7 @@ def _usual_weight(accepted: Sequence[Update]) -> float | None:
 
 
 def private_state(wrapper: Strategy) -> RecordDict:
-    """Return what one of Flower's wrappers carries to the next round, besides the strategy in it.
-
-    Raises
-    ------
-    ConfigurationError
-        If it has an accountant whose ``state_dict`` is not JSON: a run that goes on would forget what privacy it has spent.
-    """
+    """Return what one of Flower's wrappers carries to the next round, besides the strategy in it."""
     state = RecordDict()
     if isinstance(wrapper, _ADAPTIVE):
         state[CLIP_RECORD] = ConfigRecord({"norm": float(wrapper.clipping_norm)})

@@ -1,214 +1,218 @@
-"""`Protected` for the strategies of Flower's old API."""
+"""`OldHost` runs a strategy of Flower's old API inside a `Server`, and `ProtectedFit` puts it behind a defence."""
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, ClassVar
 
-import numpy as np
-from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
+from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp import Grid
-from torch import Tensor
 
-from flwr_robustcomp import wire
-from flwr_robustcomp.errors import WireError, in_words, where
-from flwr_robustcomp.flower import (
-    LOG,
-    ClientManager,
-    ClientProxy,
-    EvaluateIns,
-    EvaluateRes,
-    FitIns,
-    FitRes,
-    OldApiStrategy,
-    Parameters,
-    Scalar,
-)
+from flwr_robustcomp.errors import WireError
+from flwr_robustcomp.flower import ClientManager, ClientProxy, FitRes, OldApiStrategy, Parameters, Scalar
 from flwr_robustcomp.flower.old_strategies import OldFedAvg
+from flwr_robustcomp.old_api import WEIGHT_KEY, numbers_of
 from flwr_robustcomp.strategies.base import CompressedStrategy
-from flwr_robustcomp.strategies.defended import Defended
-from flwr_robustcomp.strategies.flower.builtin import layers_of
-from flwr_robustcomp.strategies.flower.dense_replies import in_model_dtypes, warn_of_updates
-from flwr_robustcomp.strategies.flower.private import is_private
-from flwr_robustcomp.strategies.hosting import Facade, WayLog, inherited
-from flwr_robustcomp.strategies.old_api.decompressed_fit import DecompressedFit, aggregated, as_sent, attributes_of, restore
-from flwr_robustcomp.strategies.old_api.replies import AvailableClients, model_of, node_of, parameters_of, request_to
+from flwr_robustcomp.strategies.flower.builtin import SAMPLING, is_optimiser
+from flwr_robustcomp.strategies.flower.dense_replies import readable
+from flwr_robustcomp.strategies.flower.handing_over import aggregate_metrics
+from flwr_robustcomp.strategies.handed import Handed
+from flwr_robustcomp.strategies.hosting import Aggregate, Host
+from flwr_robustcomp.strategies.old_api.replies import (
+    AvailableClients,
+    metrics_of,
+    metrics_records,
+    model_of,
+    node_of,
+    parameters_in,
+    request_to,
+)
 from flwr_robustcomp.strategies.old_api.strategy import OldStrategy
+from flwr_robustcomp.strategies.protected import Facade
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
-from flwr_robustcomp.strategies.replies.screening import Screened
-from flwr_robustcomp.strategies.running import Combined, judged
 
-__all__ = ["ProtectedFit"]
+__all__ = ["HostedFit", "OldHost", "ProtectedFit"]
 
 _Results = list[tuple[ClientProxy, FitRes]]
-
-
-class ProtectedFit(Facade, OldApiStrategy):
-    """As `Protected`, for a strategy of ``flwr.server.strategy``. Rejected replies are among its ``failures``."""
-
-    _host: _Host
-    _training: OldStrategy
-    _evaluation: DecompressedFit
-
-    def __init__(self, strategy: OldApiStrategy, defence: CompressedStrategy, *, differences: bool = False) -> None:
-        defence._host = host = _Host(strategy, defence, differences)
-        evaluation = DecompressedFit(strategy, compressor=defence.packing)
-        evaluation.history = defence.history
-        vars(self).update(
-            strategy=strategy, defence=defence, _host=host, _training=OldStrategy(defence), _evaluation=evaluation
-        )
-
-    def initialize_parameters(self, client_manager: ClientManager) -> Parameters | None:
-        """Return the strategy's initial parameters; log the defence's settings."""
-        self.defence.summary()
-        return self._evaluation.initialize_parameters(client_manager)
-
-    def evaluate(self, server_round: int, parameters: Parameters) -> tuple[float, dict[str, Scalar]] | None:
-        """Evaluate on the server as the strategy does."""
-        return self._evaluation.evaluate(server_round, parameters)
-
-    def configure_fit(
-        self, server_round: int, parameters: Parameters, client_manager: ClientManager
-    ) -> list[tuple[ClientProxy, FitIns]]:
-        """Return the strategy's instructions, with the defence's offer in their config."""
-        self._host.parameters, self._host.manager = parameters, client_manager
-        asked = self._training.configure_fit(server_round, parameters, client_manager)
-        instructions = self._host.instructions
-        return [
-            (proxy, replace(instructions[node_of(proxy)], config={**instructions[node_of(proxy)].config, **offer.config}))
-            for proxy, offer in asked
-        ]
-
-    def aggregate_fit(
-        self, server_round: int, results: _Results, failures: list[Any]
-    ) -> tuple[Parameters | None, dict[str, Scalar]]:
-        """Defend, and let the strategy aggregate."""
-        host = self._host
-        host.results, host.failures, host.metrics = results, failures, {}
-        parameters, metrics = self._training.aggregate_fit(server_round, results, failures)
-        host.results = []
-        return parameters, {**host.metrics, **metrics}
-
-    def configure_evaluate(
-        self, server_round: int, parameters: Parameters, client_manager: ClientManager
-    ) -> list[tuple[ClientProxy, EvaluateIns]]:
-        """Return the strategy's instructions."""
-        return self._evaluation.configure_evaluate(server_round, parameters, client_manager)
-
-    def aggregate_evaluate(
-        self, server_round: int, results: list[tuple[ClientProxy, EvaluateRes]], failures: list[Any]
-    ) -> tuple[float | None, dict[str, Scalar]]:
-        """Screen, and let the strategy aggregate."""
-        return self._evaluation.aggregate_evaluate(server_round, results, failures)
+_Pairs = list[tuple[int, dict[str, Scalar]]]
+"""The example counts and metrics that the old API's aggregation functions take."""
 
 
 class _LazyParameters(Parameters):
     """Parameters that are decoded when they are first read."""
 
-    def __init__(self, read: Callable[[], Mapping[str, Tensor]]) -> None:
-        self.tensor_type, self._read = "numpy.ndarray", read
+    def __init__(self, arrays: ArrayRecord) -> None:
+        self.tensor_type, self._arrays = "numpy.ndarray", arrays
 
     @functools.cached_property
     def tensors(self) -> list[bytes]:  # type: ignore[override]
-        return parameters_of(self._read().values()).tensors
+        return parameters_in(self._arrays).tensors
 
     def __reduce__(self) -> Any:
         return Parameters, (self.tensors, self.tensor_type)
 
 
-class _Host:
-    """Implements `Host`. The old API's objects do not pass through the defence, so `ProtectedFit` leaves them here."""
+class OldHost(Host):
+    """Translates between a `Server` and a strategy of ``flwr.server.strategy``.
 
-    parameters: Parameters
-    manager: ClientManager
-    results: _Results
-    failures: list[Any]
-    metrics: dict[str, Scalar]
+    The adapter leaves the client ``manager``, and a round's ``results`` and ``failures``, in `call`. It finds the strategy's
+    own ``metrics`` there afterwards, which need not be numbers.
+    """
 
-    def __init__(self, strategy: OldApiStrategy, defence: CompressedStrategy, differences: bool) -> None:
-        self._strategy, self._core, self._differences = strategy, layers_of(strategy)[-1], differences
-        self._defence = defence
-        self.name = type(strategy).__name__
-        self._ways = WayLog(self.name)
-        self.instructions: dict[int, FitIns] = {}
+    method: ClassVar[str] = "aggregate_fit"
+    base: ClassVar[type] = OldFedAvg
 
-    def train_messages(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> list[Message]:
-        clients = AvailableClients(self.manager, lambda nodes, _: set(nodes).intersection(grid.get_node_ids()))
-        asked = self._strategy.configure_fit(server_round, self.parameters, clients) or ()
-        self.instructions = {node_of(proxy): ins for proxy, ins in asked}
-        distinct = {id(ins.parameters): ins.parameters for ins in self.instructions.values()}
-        models = {identity: model_of(sent) for identity, sent in distinct.items()}
-        messages = [
-            request_to(node, server_round, "train", models[id(ins.parameters)]) for node, ins in self.instructions.items()
-        ]
-        for message in messages:
-            message.content["config"] = config
-        return messages
+    def sampling(self) -> dict[str, Any]:
+        """Return the sampling options. Without a defence nothing is asked of them: the strategy waits for clients itself."""
+        return super().sampling() if self.wrapper is None else dict.fromkeys(SAMPLING, 0)
+
+    def _configure_train(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> list[Message]:
+        core, parameters = self.core, parameters_in(arrays)
+        if is_optimiser(core):  # it would go on from its own last result, which was not finished
+            model = [array.numpy() for array in readable(arrays).values()]
+            vars(core).update(
+                {"current_weights": model} if "current_weights" in vars(core) else {"initial_parameters": parameters}
+            )
+
+        def available(nodes: Iterable[int], needed: int) -> list[int]:
+            return self._ledger.available(server_round, nodes, max(needed, len(list(grid.get_node_ids()))))
+
+        clients = AvailableClients(self.call["manager"], available)
+        return self._messages("train", server_round, self.strategy.configure_fit(server_round, parameters, clients), config)
 
     def evaluate_messages(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> list[Message]:
-        return []  # evaluation does not pass through the defence
+        """Return the strategy's instructions as messages."""
+        asked = self.strategy.configure_evaluate(server_round, parameters_in(arrays), self.call["manager"])
+        return self._messages("evaluate", server_round, asked, config)
 
-    def sum_up(self, server_round: int, accepted: Sequence[Evaluation]) -> MetricRecord:
-        return MetricRecord()
+    def _messages(self, kind: str, server_round: int, asked: Any, config: ConfigRecord) -> list[Message]:
+        self.call["proxies"] = {node_of(proxy): proxy for proxy, _ in asked or ()}
+        distinct = {id(ins.parameters): ins.parameters for _, ins in asked or ()}
+        models = {identity: model_of(parameters) for identity, parameters in distinct.items()}
+        messages = []
+        for proxy, ins in asked or ():
+            messages.append(request_to(node_of(proxy), server_round, kind, models[id(ins.parameters)]))
+            messages[-1].content["config"] = ConfigRecord({**ins.config, **config})
+        return messages
 
-    def screen(self, screened: Screened) -> None:
-        if not self._differences and not self._defence.reports:
-            warn_of_updates(screened.accepted, self._defence.receiver.expected)
-
-    def combine(self, server_round: int, defended: Defended) -> Combined:
-        defended.private, defended.differences = is_private(self._strategy), self._differences
-        results, expected = self._results(defended), defended.expected
-        heard = {node_of(proxy) for proxy, _ in self.results}  # the others are failures already
-        faults = [
-            WireError(f"node {r.node_id} ({r.reason}): {r.detail}") for r in defended.screened.rejected if r.node_id in heard
+    def _aggregate(self, server_round: int, handed: Handed) -> Aggregate:
+        sent = {node_of(proxy): result for proxy, result in self.call["results"]}
+        status, names = next(iter(sent.values())).status, list(handed.decoded.expected.model)
+        lazy = {node: _LazyParameters(reply.content.array_records[handed.key]) for node, reply in handed.replies.items()}
+        sizes = {node: reply.content["metrics"][WEIGHT_KEY] for node, reply in handed.replies.items()}
+        results: _Results = [
+            (self.call["proxies"][node], FitRes(status, lazy[node], sizes[node], metrics_of(reply.content, sent.get(node))))  # type: ignore[arg-type]
+            for node, reply in handed.replies.items()
         ]
-        given = {node_of(proxy): result.parameters for proxy, result in results}
-        before = attributes_of(self._strategy)
-        try:
-            with (
-                inherited(self._core, OldFedAvg, "aggregate_fit", functools.partial(self._mean, defended, given)),
-                np.errstate(over="ignore", invalid="ignore"),  # what overflows is found afterwards
-            ):
-                parameters, metrics = aggregated(
-                    self._strategy, "aggregate_fit", server_round, results, [*self.failures, *faults]
-                )
-        except Exception as error:
-            if not faults and all(report.skipped is not None for report in self._defence.reports):
-                raise  # no round has succeeded: nothing says that it is a client's fault
-            restore(before)
-            LOG.warning("Where the inner strategy raised:\n%s", where(error))
-            return Combined(skipped=f"the inner strategy raised {in_words(error)}")
-        self.metrics = metrics or {}
-        self._ways.note(defended)
-        model = None if parameters is None else in_model_dtypes(model_of(parameters), dict(expected.model), defended.changed)
-        result = judged(model, {}, expected)
-        if model and not result.model:
-            restore(before)
-        return result
+        given = [(result.num_examples, dict(result.metrics)) for _, result in results]
+        faults = [
+            WireError(f"node {r.node_id} ({r.reason}): {r.detail}")
+            for r in handed.decoded.screened.rejected
+            if r.node_id in sent
+        ]
+        averaged: _Pairs = []  # the pairs that a single result with their mean stands for
 
-    def _results(self, defended: Defended) -> _Results:
-        by_node, results = {node_of(proxy): (proxy, result) for proxy, result in self.results}, []
-        for update in defended.updates:
-            proxy, result = by_node[update.node_id]
-            parameters = _LazyParameters(functools.partial(defended.reply_of, update))
-            results.append((proxy, FitRes(result.status, parameters, defended.sizes[update.node_id], as_sent(result.metrics))))
-        return results
+        def record_of(parameters: Parameters | None) -> ArrayRecord | None:
+            model = None if parameters is None else model_of(parameters)
+            return ArrayRecord(dict(zip(names, model.values(), strict=True))) if model and len(model) == len(names) else model
 
-    def _mean(
-        self, defended: Defended, given: Mapping[int, Parameters], server_round: int, results: _Results, failures: list[Any]
-    ) -> tuple[Parameters | None, dict[str, Scalar]]:
-        """Stand in for ``FedAvg.aggregate_fit``."""
-        core: Any = self._core
-        unchanged = sorted(node_of(proxy) for proxy, _ in results) == sorted(given) and all(
-            result.parameters is given[node_of(proxy)]
-            and "tensors" not in vars(result.parameters)
-            and result.num_examples == defended.sizes[node_of(proxy)]
-            for proxy, result in results
-        )
-        if not (unchanged and defended.has_mean and (core.accept_failures or not failures)):
-            return OldFedAvg.aggregate_fit(core, server_round, results, failures)
-        sum_up = core.fit_metrics_aggregation_fn
-        metrics = sum_up([(result.num_examples, result.metrics) for _, result in results]) if sum_up else {}
-        return parameters_of(wire.shared_tensors(defended.mean).values()), metrics
+        def sum_up(pairs: _Pairs) -> dict[str, Scalar]:
+            if (pairs := averaged or pairs) == given:
+                screened = handed.decoded.screened
+                updates = (*screened.accepted, *screened.abstentions)
+                pairs = [(sent[u.node_id].num_examples, metrics_of(u.message.content, sent[u.node_id])) for u in updates]
+            return _summed_up(self.core.fit_metrics_aggregation_fn, pairs, "fit_metrics_aggregation_fn")
+
+        def inherited(flowers: Callable[..., Any], server_round: int, results: _Results, failures: list[Any]) -> Any:
+            if failures and not self.core.accept_failures:
+                return None, {}
+            pairs = [(result.num_examples, result.metrics) for _, result in results]
+            handed.untouched = sorted(node_of(proxy) for proxy, _ in results) == sorted(lazy) and all(
+                result.parameters is lazy[node := node_of(proxy)]
+                and "tensors" not in vars(lazy[node])
+                and result.num_examples == sizes[node]
+                for proxy, result in results
+            )
+
+            def run(mean: ArrayRecord | None) -> Aggregate:
+                averaged[:] = pairs if mean else ()
+                single = mean and [(results[0][0], FitRes(status, parameters_in(mean), 1, {}))]
+                parameters, metrics = flowers(server_round, single or results, failures)
+                return record_of(parameters), metrics
+
+            arrays, metrics = self._inherited(
+                handed, run, lambda: sum_up(pairs) if self.core.fit_metrics_aggregation_fn else {}
+            )
+            return None if arrays is None else parameters_in(arrays), metrics
+
+        has_function = getattr(self.core, "fit_metrics_aggregation_fn", None)
+        strategy = self._twin({"fit_metrics_aggregation_fn": has_function and sum_up}, {self.method: inherited})
+        failures = [] if self.private else [*self.call["failures"], *faults]
+        parameters, self.call["metrics"] = strategy.aggregate_fit(server_round, results, failures)
+        return record_of(parameters), {}
+
+    def _evaluate(self, server_round: int, accepted: Sequence[Evaluation]) -> MetricRecord:
+        contents = {reply.node_id: reply.message.content for reply in accepted if "loss" in reply.metrics}
+        results = [
+            (proxy, replace(result, metrics=metrics_of(contents[node_of(proxy)], result)))
+            for proxy, result in self.call["results"]
+            if node_of(proxy) in contents
+        ]
+        results = results if any(result.num_examples for _, result in results) else []  # their mean would divide by zero
+        lost = [WireError("an evaluation was rejected")] * (len(self.call["results"]) - len(results))
+        function = getattr(self.core, name := "evaluate_metrics_aggregation_fn", None)
+        strategy = self._twin({name: function and functools.partial(_summed_up, function, name=name)}, {})
+        loss, summary = strategy.aggregate_evaluate(server_round, results, [*self.call["failures"], *lost])
+        self.call["metrics"] = {**(summary or {}), "robustcomp.evaluated": len(results)}
+        return numbers_of({**(summary or {}), "loss": None if loss is None else float(loss)})
+
+
+def _summed_up(function: Callable[[_Pairs], Mapping[str, Scalar]], pairs: _Pairs, name: str) -> dict[str, Scalar]:
+    """Call the app's metrics function through `aggregate_metrics`."""
+    returned: dict[str, Scalar] = {}
+
+    def on_contents(contents: list[RecordDict], weight_key: str) -> MetricRecord:
+        given = [(content["metrics"][weight_key], dict(content["sent"])) for content in contents]
+        returned.update(function(given) or {})  # type: ignore[arg-type]
+        return numbers_of(returned)
+
+    contents = [RecordDict({**metrics_records(metrics, size), "sent": ConfigRecord(dict(metrics))}) for size, metrics in pairs]
+    numbers = aggregate_metrics(on_contents, contents, WEIGHT_KEY, name)
+    return returned | {key: value for key, value in numbers.items() if key not in returned and not isinstance(value, list)}
+
+
+class HostedFit(OldStrategy):
+    """Base of the adapters whose `Server` hosts a strategy of the old API, which also builds the configs and evaluates."""
+
+    strategy: Any
+
+    def initialize_parameters(self, client_manager: ClientManager) -> Parameters | None:
+        """Return the strategy's initial parameters."""
+        parameters: Parameters | None = self.strategy.initialize_parameters(client_manager)
+        return parameters
+
+    def _evaluated(self, server_round: int, parameters: Parameters) -> Any:
+        return self.strategy.evaluate(server_round, parameters)
+
+    def _config(self, kind: str, server_round: int) -> dict[str, Scalar]:
+        return {}
+
+
+class ProtectedFit(Facade, HostedFit):
+    """As `Protected`, for a strategy of ``flwr.server.strategy``. Rejected replies are among its ``failures``."""
+
+    def __init__(self, strategy: OldApiStrategy, defence: CompressedStrategy, *, differences: bool = False) -> None:
+        self._stand_for(OldHost(strategy, defence.ledger, differences=differences), defence)
+        defence._server.transport.evaluation.weight_required = True
+        vars(self)["_asked"] = {"train": {}, "evaluate": {}}
+
+    @property
+    def _packed(self) -> CompressedStrategy:
+        return self.defence
+
+    def initialize_parameters(self, client_manager: ClientManager) -> Parameters | None:
+        """Return the strategy's initial parameters; log the defence's settings."""
+        self.defence.summary()
+        return super().initialize_parameters(client_manager)

@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, MetricRecord, RecordDict
-from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import dtype_name
@@ -19,7 +18,6 @@ from flwr_robustcomp.flower import (
     FitRes,
     Parameters,
     Scalar,
-    ndarrays_to_parameters,
 )
 from flwr_robustcomp.flower.callers import callers
 from flwr_robustcomp.old_api import (
@@ -32,6 +30,7 @@ from flwr_robustcomp.old_api import (
     numbers_of,
     stypes_from_text,
 )
+from flwr_robustcomp.strategies.replies.common import RESERVED
 from flwr_robustcomp.strategies.replies.screening import RoundRequest
 
 __all__ = [
@@ -39,9 +38,11 @@ __all__ = [
     "AvailableClients",
     "Failure",
     "evaluations",
+    "metrics_of",
+    "metrics_records",
     "model_of",
     "node_of",
-    "parameters_of",
+    "parameters_in",
     "refuse_secure_aggregation",
     "request_to",
     "scalars_of",
@@ -90,9 +91,9 @@ def model_of(parameters: Parameters) -> ArrayRecord:
     return named(Array("", (), parameters.tensor_type, tensor) for tensor in parameters.tensors)
 
 
-def parameters_of(tensors: Iterable[Tensor]) -> Parameters:
-    """Return a model as the old API has it."""
-    return ndarrays_to_parameters([tensor.numpy() for tensor in tensors])
+def parameters_in(arrays: ArrayRecord) -> Parameters:
+    """Return a dense model as the old API has it; the bytes are shared."""
+    return Parameters([array.data for array in arrays.values()], "numpy.ndarray")
 
 
 def scalars_of(metrics: MetricRecord | None) -> dict[str, Scalar]:
@@ -143,9 +144,7 @@ def evaluations(
     """Return a round's replies to evaluation as the new API has them, the loss among the metrics; errors as in `trained`."""
     replies = []
     for proxy, result in results:
-        metrics = numbers_of(result.metrics)
-        metrics.update({"loss": result.loss, WEIGHT_KEY: result.num_examples})
-        content = RecordDict({"metrics": metrics, **_others(result.metrics, metrics)})
+        content = RecordDict(metrics_records({**result.metrics, "loss": result.loss}, result.num_examples))
         replies.append(Message(content, reply_to=_request(requests, node_of(proxy), "evaluate")))
     return replies + _failed(requests, {node_of(proxy) for proxy, _ in results}, failures)
 
@@ -162,10 +161,7 @@ def _fit_content(result: FitRes, expected: RoundRequest) -> RecordDict:
         for name, x in result.metrics.items()
         if not name.startswith((NORM_METRIC, EXACT_METRIC)) and name != STYPES_METRIC
     }
-    metrics = numbers_of(user_metrics)
-    others = _others(user_metrics, metrics)
-    metrics[WEIGHT_KEY] = result.num_examples
-    content = RecordDict({"arrays": _arrays(result, expected), "metrics": metrics, **others})
+    content = RecordDict({"arrays": _arrays(result, expected), **metrics_records(user_metrics, result.num_examples)})
     if norms:
         content[wire.NORM_RECORD] = ConfigRecord(norms)  # type: ignore[arg-type]
     if exact := {name.removeprefix(EXACT_METRIC): x for name, x in result.metrics.items() if name.startswith(EXACT_METRIC)}:
@@ -173,10 +169,21 @@ def _fit_content(result: FitRes, expected: RoundRequest) -> RecordDict:
     return content
 
 
-def _others(metrics: Mapping[str, Scalar], numbers: Mapping[str, Any]) -> dict[str, ConfigRecord]:
-    """Return the metrics that are no numbers, in a record of their own: they count into a reply's size, which is bounded."""
-    others: dict[str, Any] = {name: value for name, value in metrics.items() if name not in numbers}
-    return {OTHER_METRICS: ConfigRecord(others)} if others else {}
+def metrics_records(metrics: Mapping[str, Any], examples: int) -> dict[str, Any]:
+    """Return a result's metrics as records. Those that are no numbers get their own, and count into the reply's size too."""
+    numbers = numbers_of(metrics)
+    others = {name: value for name, value in metrics.items() if name not in numbers}
+    numbers[WEIGHT_KEY] = examples
+    return {"metrics": numbers, **({OTHER_METRICS: ConfigRecord(others)} if others else {})}
+
+
+def metrics_of(content: RecordDict, result: FitRes | EvaluateRes | None) -> dict[str, Any]:
+    """Return the metrics in a result's records, without those that the mod added."""
+    metrics: dict[str, Any] = {**content.get(OTHER_METRICS, {}), **content["metrics"]}
+    for name in (WEIGHT_KEY, "loss") if isinstance(result, EvaluateRes) else (WEIGHT_KEY,):  # the result's own fields
+        del metrics[name]
+        metrics |= {name: result.metrics[name]} if result is not None and name in result.metrics else {}
+    return {name: value for name, value in metrics.items() if not name.startswith(RESERVED)}
 
 
 def _arrays(result: FitRes, expected: RoundRequest) -> ArrayRecord:

@@ -1,15 +1,14 @@
-"""A strategy of the new API, ours with its filters, as one of Flower's old API."""
+"""`OldStrategy`, the one adapter from Flower's old API to the strategies of this package."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any, cast
 
 from flwr.app import ConfigRecord, Message
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
-from flwr_robustcomp import wire
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.estimates import ESTIMATE
 from flwr_robustcomp.flower import (
@@ -29,12 +28,12 @@ from flwr_robustcomp.strategies.old_api.replies import (
     evaluations,
     model_of,
     node_of,
-    parameters_of,
+    parameters_in,
     refuse_secure_aggregation,
     scalars_of,
     trained,
 )
-from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
+from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver, same_model
 
 __all__ = ["OldStrategy"]
 
@@ -107,6 +106,17 @@ class OldStrategy(OldApiStrategy):
             raise AttributeError(name)
         return getattr(self.strategy, name)
 
+    @property
+    def _packed(self) -> Any:
+        """The `PackedStrategy` that runs the rounds."""
+        return self.strategy
+
+    @property
+    def _call(self) -> dict[str, Any]:
+        """Where a hosted strategy of the old API finds what messages cannot hold (`OldHost`)."""
+        host = getattr(getattr(self._packed, "_server", None), "host", None)
+        return {} if host is None else cast("dict[str, Any]", host.call)
+
     def initialize_parameters(self, client_manager: ClientManager) -> Parameters | None:
         """Return the initial parameters; log the configuration."""
         self.strategy.summary()
@@ -114,58 +124,65 @@ class OldStrategy(OldApiStrategy):
 
     def evaluate(self, server_round: int, parameters: Parameters) -> tuple[float, dict[str, Scalar]] | None:
         """Evaluate on the server, if there is a function for it."""
-        evaluation = (
-            None if self.evaluate_fn is None else self.evaluate_fn(server_round, parameters_to_ndarrays(parameters), {})
-        )
-        self.history.evaluated(server_round, None if evaluation is None else {"loss": evaluation[0], **evaluation[1]})
+        evaluation = self._evaluated(server_round, parameters)
+        self._packed.history.evaluated(server_round, None if evaluation is None else {"loss": evaluation[0], **evaluation[1]})
         return evaluation
+
+    def _evaluated(self, server_round: int, parameters: Parameters) -> tuple[float, dict[str, Scalar]] | None:
+        return None if self.evaluate_fn is None else self.evaluate_fn(server_round, parameters_to_ndarrays(parameters), {})
+
+    def _config(self, kind: str, server_round: int) -> dict[str, Scalar]:
+        function = self.on_fit_config_fn if kind == "train" else self.on_evaluate_config_fn
+        return {} if function is None else function(server_round)
 
     def configure_fit(
         self, server_round: int, parameters: Parameters, client_manager: ClientManager
     ) -> list[tuple[ClientProxy, FitIns]]:
         """Ask as the strategy does."""
         refuse_secure_aggregation()
-        config = {} if self.on_fit_config_fn is None else self.on_fit_config_fn(server_round)
-        asked = self._ask("train", server_round, parameters, config, client_manager)
-        return [(proxy, FitIns(model, node_config)) for proxy, model, node_config in asked]
+        asked = self._ask("train", server_round, parameters, client_manager)
+        return [(proxy, FitIns(model, config)) for proxy, model, config in asked]
 
     def aggregate_fit(
         self, server_round: int, results: list[tuple[ClientProxy, FitRes]], failures: list[Any]
     ) -> tuple[Parameters | None, dict[str, Scalar]]:
         """Let the strategy screen, filter and aggregate."""
-        expected = self.strategy.receiver.expected  # type: ignore[attr-defined]  # checked at construction
-        replies = trained(self._asked["train"], results, failures, expected)
-        arrays, metrics = self.strategy.aggregate_train(server_round, replies)
-        return (None if arrays is None else parameters_of(wire.from_arrays(arrays).values())), scalars_of(metrics)
+        (call := self._call).update(results=results, failures=failures, metrics={})
+        replies = trained(self._asked["train"], results, failures, self._packed.receiver.expected)
+        arrays, metrics = self._packed.aggregate_train(server_round, replies)
+        del call["results"]
+        return (None if arrays is None else parameters_in(arrays)), {**(call["metrics"] or {}), **scalars_of(metrics)}
 
     def configure_evaluate(
         self, server_round: int, parameters: Parameters, client_manager: ClientManager
     ) -> list[tuple[ClientProxy, EvaluateIns]]:
         """Ask as the strategy does."""
-        config = {} if self.on_evaluate_config_fn is None else self.on_evaluate_config_fn(server_round)
-        asked = self._ask("evaluate", server_round, parameters, config, client_manager)
-        return [(proxy, EvaluateIns(model, node_config)) for proxy, model, node_config in asked]
+        asked = self._ask("evaluate", server_round, parameters, client_manager)
+        return [(proxy, EvaluateIns(model, config)) for proxy, model, config in asked]
 
     def aggregate_evaluate(
         self, server_round: int, results: list[tuple[ClientProxy, EvaluateRes]], failures: list[Any]
     ) -> tuple[float | None, dict[str, Scalar]]:
         """Let the strategy sum up; the loss is one of its metrics."""
+        (call := self._call).update(results=results, failures=failures, metrics={})
         replies = evaluations(self._asked["evaluate"], results, failures)
-        metrics = scalars_of(self.strategy.aggregate_evaluate(server_round, replies))
+        metrics = scalars_of(self._packed.aggregate_evaluate(server_round, replies))
         loss = metrics.pop("loss", None)
-        return (loss if isinstance(loss, int | float) else None), metrics
+        return (loss if isinstance(loss, int | float) else None), {**metrics, **(call["metrics"] or {})}
 
     def _ask(
-        self, kind: str, server_round: int, parameters: Parameters, config: Mapping[str, Scalar], manager: ClientManager
+        self, kind: str, server_round: int, parameters: Parameters, manager: ClientManager
     ) -> list[tuple[ClientProxy, Parameters, dict[str, Scalar]]]:
         """Return who is asked, with which model and config; remember the messages that the strategy would send."""
-        model = model_of(parameters)
+        model, config = model_of(parameters), self._config(kind, server_round)
+        (call := self._call).update(manager=manager, proxies=None)
         clients = AvailableClients(manager, lambda nodes, _needed: nodes)
-        configure = self.strategy.configure_train if kind == "train" else self.strategy.configure_evaluate
+        configure = self._packed.configure_train if kind == "train" else self._packed.configure_evaluate
         # Of a Grid strategies use no more than the node ids when they sample.
         messages = list(configure(server_round, model, ConfigRecord(dict(config)), cast(Grid, clients)))
         self._asked[kind] = {message.metadata.dst_node_id: message for message in messages}
-        by_node = {node_of(proxy): proxy for proxy in clients.all().values()}
+        hosted = call["proxies"] is not None
+        by_node = call["proxies"] if hosted else {node_of(proxy): proxy for proxy in clients.all().values()}
         asked = []
         for message in messages:
             if (proxy := by_node.get(message.metadata.dst_node_id)) is not None:  # it may have left meanwhile
@@ -173,8 +190,8 @@ class OldStrategy(OldApiStrategy):
                 # Clients of the old API keep no estimate: they send whole updates.
                 configs = [record for name, record in message.content.config_records.items() if name != ESTIMATE]
                 node_config = {name: x for record in configs for name, x in record.items()}
-                if _ROUND not in config:
+                if _ROUND not in (message.content["config"] if hosted else config):
                     node_config.pop(_ROUND, None)  # the new API's; an old client may take no key that it does not know
-                same = parameters if sent == model else parameters_of(wire.from_arrays(sent).values())
+                same = parameters if same_model(sent, model) else parameters_in(sent)
                 asked.append((proxy, same, cast(dict[str, Scalar], node_config)))
         return asked

@@ -33,7 +33,7 @@ class Arrivals:
         "drop" a late reply, or let it stand in for its node in the "next" round. That needs a compressor that is the same in
         every round.
     memory_limit : float or None
-        Gigabytes of packed replies to keep in memory; the rest wait in a temporary file.
+        Gigabytes of packed replies to keep in memory; the rest wait in temporary files.
 
     Notes
     -----

@@ -231,7 +231,7 @@ def test_clipping_coordinates_makes_no_reply_dense():
     ("options", "field"),
     [
         ({"filters": "array-clipping+spectral"}, "filters"),
-        ({"filters": "coordinate-clipping+array-clipping"}, "filters"),
+        ({"filters": "array-clipping+array-clipping"}, "filters"),
         ({"filters": "array-clipping", "rule": "median"}, "rule"),
     ],
 )
@@ -268,5 +268,5 @@ def test_a_small_model_has_the_wide_bound_for_each_array(seed):
     strategy = RobustCompressed(compressor=Arraywise(), **SAMPLING)
     requests = zip(ask(strategy, 5, model), torch.tensor(rows).float(), strict=True)
     step = moved(strategy, [answer(message, x, Arraywise(), model=model) for message, x in requests], model).numpy()
-    assert np.linalg.norm(step[200:203]) <= ArrayClipping.widest * np.linalg.norm(rows[1:, 200:203], axis=1).max()
+    assert np.linalg.norm(step[200:203]) <= ArrayClipping.small_model_margin * np.linalg.norm(rows[1:, 200:203], axis=1).max()
     assert not step[203:].any()

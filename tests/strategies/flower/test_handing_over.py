@@ -238,12 +238,11 @@ def test_one_client_does_not_end_the_run_by_its_evaluation(caplog: pytest.LogCap
     told = _alike(loss=2.0)
     del told[0]["loss"]
     strategy: Any = Decompressed(Judging(**SAMPLING), compressor=L1Sign())
-    with caplog.at_level("WARNING", logger="flwr"):
-        metrics = _evaluate(strategy, told)
-    assert metrics["loss"] == 2.0 and "aggregate_evaluate raised KeyError: 'loss'" in caplog.text
     with pytest.raises(KeyError):
         _evaluate(strategy, _alike())  # nobody tells it: the strategy asks for what its app does not have
-    _evaluate(strategy, _alike(loss=1.0))
+    with caplog.at_level("WARNING", logger="flwr"):
+        metrics = _evaluate(strategy, told)
+    assert metrics["worst"] == 2.0 and "aggregate_evaluate raised KeyError: 'loss'" in caplog.text
     assert "worst" not in _evaluate(strategy, _alike())
 
 

@@ -17,7 +17,6 @@ from flwr_robustcomp import Checkpointed, CompressionMod, Decompressed, NormThre
 from flwr_robustcomp.compressors import Identity, L1Sign
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import InProcessGrid
-from flwr_robustcomp.strategies.flower.builtin import attributes
 from flwr_robustcomp.strategies.flower.stateful import stateful
 from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD
 from tests.support.apps import app, gaussian_model
@@ -180,16 +179,3 @@ def test_a_checkpoint_keeps_the_ledger_beside_what_the_inner_strategy_says() -> 
 def test_what_cannot_stand_inside_is_refused_with_the_right_order(make: Any, message: str) -> None:
     with pytest.raises(ConfigurationError, match=message):
         Decompressed(make(), compressor=L1Sign())
-
-
-def test_attributes_are_put_back() -> None:
-    class Thing:
-        size = 1
-        name: str
-
-    thing = Thing()
-    thing.name = "a"
-    with pytest.raises(KeyError), attributes(thing, {"size": 2, "name": "b"}):
-        assert (thing.size, thing.name) == (2, "b")
-        raise KeyError
-    assert vars(thing) == {"name": "a"} and thing.size == 1

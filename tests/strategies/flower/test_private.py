@@ -170,7 +170,8 @@ def test_whoever_does_not_tell_whether_it_clipped_is_left_out(bit: Any) -> None:
     assert arrays is not None
     (rejection,) = strategy.reports[-1].rejected
     assert (rejection.reason, "list adaptiveclipping_mod after the compression" in rejection.detail) == (Reason.METRICS, True)
-    assert strategy.clipping_norm == pytest.approx(CLIP * math.exp(-0.2 * 0.5))
+    told_to = (NODES - 1) / NODES  # the rejected node counts with a zero update, which is not clipped
+    assert strategy.clipping_norm == pytest.approx(CLIP * math.exp(-0.2 * (told_to - 0.5)))
 
 
 # -- the order ------------------------------------------------------------------------------------------------------------
@@ -277,10 +278,10 @@ def test_an_accountant_counts_the_rounds_and_an_odd_weight_costs_its_sender() ->
     replies = answers(strategy, XS, L1Sign())
     replies[3].content["metrics"] = MetricRecord({"num-examples": 4})
     arrays, _ = strategy.aggregate_train(1, replies)
-    assert arrays is None and strategy.reports[-1].skipped == "the inner strategy gave no result"  # Flower: all or nothing
+    assert arrays is not None and len(strategy.reports[-1].kept) == NODES - 1
     (rejection,) = strategy.reports[-1].rejected
     assert (rejection.reason, rejection.detail[:46]) == (Reason.METRICS, "metric 'num-examples' must be 3, as of most cl")
-    assert strategy.privacy_spent().num_releases == 1
+    assert strategy.privacy_spent().num_releases == 2
 
 
 def test_a_checkpoint_keeps_what_was_spent() -> None:

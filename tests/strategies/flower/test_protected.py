@@ -137,8 +137,8 @@ def test_a_subclass_that_calls_the_inherited_mean_stays_packed(api, monkeypatch,
     assert_close(model, run(stock, {}, factors={0: -10})[0], 0)
     assert (strategy.history, strategy.nodes, len(strategy.reports)) == ([2], [1, 2, 3, 4], 2)
     assert type(saving) in (Saving, OldSaving)
-    assert not {"aggregate_train", "configure_train", "_robustcomp_inherited"} & vars(saving).keys()
-    assert caplog.text.count("stays packed") == 1
+    assert not {"aggregate_train", "configure_train"} & vars(saving).keys()
+    assert caplog.text.count("Saving does not read the replies' arrays") == 1
 
 
 @pytest.mark.parametrize("base", [new.FedAvg, new.FedProx, new.FedAdam, new.FedAvgM])
@@ -203,7 +203,8 @@ def test_what_a_subclass_does_to_the_replies_counts(change):
             change(replies)
             return super().aggregate_train(server_round, replies)
 
-    assert_close(run(Changing(), LOSSLESS)[0], run(Changing(), None)[0])
+    model, expected = run(Changing(), LOSSLESS)[0], run(Changing(), None)[0]
+    assert_close(model, expected | {"bn.running_var": START["bn.running_var"] + 0.2})  # the optimiser leaves statistics alone
     assert run.result.evaluate_metrics_clientapp[2]["loss"] == pytest.approx(np.average(np.arange(5) ** 2, weights=range(1, 6)))
 
 
@@ -359,8 +360,8 @@ def test_what_cannot_work_gets_one_line(make, table, options, words):
         run(make(), table, **options)
 
 
-def test_a_stock_mean_becomes_the_default_strategy_and_options_take_precedence():
-    assert type(configured_strategy(new.FedProx(proximal_mu=0.1), {})) is RobustCompressed
+def test_a_stock_mean_passes_for_the_default_strategy_and_options_take_precedence():
+    assert isinstance(configured_strategy(new.FedProx(proximal_mu=0.1), {}), RobustCompressed)
     stock = new.FedMedian()
     assert (configured_strategy(stock, {}, fraction_train=0.5).fraction_train, stock.fraction_train) == (0.5, 1.0)
 
@@ -376,3 +377,70 @@ def test_a_stock_rule_of_the_old_api_takes_a_function_for_its_metrics(sampling, 
         strategy = configured_strategy(OldFedMedian(), {}, evaluate_metrics_aggr_fn=mine, **sampling)
     assert strategy.strategy.evaluate_metrics_aggr_fn is mine
     assert "takes the place of FedMedian" in caplog.text
+
+
+def private_mean(sent, table=None, wrapper=new.DifferentialPrivacyClientSideFixedClipping, rounds=1, **options):
+    """Return the flat model after ten nodes have added what ``sent(node)`` returns, unclipped; and the strategy."""
+    start = {"w": np.zeros((2, 10), "f4"), "bn.running_mean": np.zeros(3, "f4")}
+    config = flatten({"robustcomp": {"compressor": "identity", **(table or {})}})
+
+    def unclipped(message, context, call_next):
+        del message.content["config"]["clipping_norm"]
+        return call_next(message, context)
+
+    app = ClientApp(mods=[unclipped, configured_mod] if "Client" in wrapper.__name__ else [configured_mod])
+
+    @app.train()
+    def answer(message, context):
+        message.content["config"] = ConfigRecord({"server-round": 1})
+        moves, model = sent(context.node_config["partition-id"]), values(message.content["arrays"])
+        arrays = record({name: (array + moves.get(name, 0)).astype("f4") for name, array in model.items()})
+        return Message(RecordDict({"arrays": arrays, "metrics": MetricRecord({"num-examples": 8})}), reply_to=message)
+
+    strategy = configured_strategy(wrapper(new.FedAvg(fraction_evaluate=0.0), 0.0, 0.5, 10, **options), config)
+    model = strategy.start(InProcessGrid(app, 10, run_config=config), record(start), num_rounds=rounds).arrays
+    return np.concatenate([array.ravel() for array in values(model).values()]), strategy
+
+
+@pytest.mark.parametrize(
+    "moves",
+    [
+        *({"w": length * np.eye(1, 20).reshape(2, 10)} for length in (0.1, 0.2, 0.3, 0.5, 9)),
+        {"w": np.nan},
+        {"bn.running_mean": 1e30},
+    ],
+)
+def test_one_node_moves_a_private_mean_by_the_clipping_norm_at_most_where_all_norms_tie(moves):
+    def mean(first):
+        return private_mean(lambda node: {"w": 0.5 * np.eye(1, 20, node).reshape(2, 10)} if node else first)[0]
+
+    assert np.linalg.norm(mean(moves) - mean({})) <= 1.001 * 0.5 / 10
+
+
+def test_a_node_that_always_fails_neither_stops_a_private_run_nor_leaves_its_sample():
+    _, strategy = private_mean(lambda node: {"w": 0.01 if node else np.nan}, rounds=6)
+    assert [(report.skipped, len(report.rejected), len(report.kept)) for report in strategy.reports] == [(None, 1, 7)] * 6
+
+
+@pytest.mark.parametrize(
+    ("table", "voids"),
+    [
+        ({"step": "plain"}, None),
+        ({"strategy": {"step_size": 0.5, "trim": 0, "radius": 9.0}}, None),
+        ({"strategy": {"name": "norm-threshold", "trim": 1}}, None),
+        ({"strategy": {"step_size": 2.0}}, "strategy.step_size"),
+        ({"step": {"name": "plain", "step_size": 2.0}}, "step.step_size"),
+        ({"step": "momentum"}, "robustcomp.step"),
+        ({"strategy": {"length_screen": 5}}, "strategy.length_screen"),
+        ({"strategy": {"sketch": 4096}}, "strategy.sketch"),
+        ({"strategy": {"rule": "median"}}, "strategy.rule"),
+        ({"strategy": "byz-ef21", "compressor": "l1-sign"}, "strategy.name"),
+        ({"policy": {"rejected_spend_trim": True}}, "policy.rejected_spend_trim"),
+    ],
+)
+def test_the_log_names_each_setting_that_voids_privacy(table, voids, caplog):
+    private = new.DifferentialPrivacyClientSideFixedClipping(new.FedAvg(), 1.0, 0.5, 10)
+    strategy = configured_strategy(private, flatten({"robustcomp": table}))
+    warnings = [line for line in caplog.messages if "privacy" in line]
+    assert [voids in line for line in warnings] == ([True] if voids else [])
+    assert voids or [stage.name for stage in getattr(strategy, "filters", [])] in (["norm"], [])

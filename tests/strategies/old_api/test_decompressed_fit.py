@@ -93,7 +93,11 @@ def test_metrics_reach_it_as_they_came() -> None:
 
 
 def test_a_fault_of_its_own_is_raised() -> None:
-    strategy = wrapped(FedAvg(**options(fit_metrics_aggregation_fn=average)))
+    class Faulty(FedAvg):
+        def aggregate_fit(self, server_round: int, results: Any, failures: Any) -> Any:
+            return None, average([(result.num_examples, result.metrics) for _, result in results])
+
+    strategy = wrapped(Faulty(**options()))
     proxies = asked(strategy)
     with pytest.raises(KeyError, match="accuracy"):
         strategy.aggregate_fit(1, [(proxy, packed(1.0, loss=1.0)) for proxy in proxies], [])
@@ -200,7 +204,7 @@ def test_a_strategy_that_raises_for_too_few_replies_skips_the_round() -> None:
     asked(strategy, 7, round_=2)
     assert strategy.aggregate_fit(2, [(proxies[0], HOSTILE["short"]), *good[1:]], [])[0] is None
     assert "the inner strategy raised ValueError" in str(strategy.reports[-1].skipped)
-    asked(strategy, 7, round_=3)
-    with pytest.raises(ValueError, match="Bulyan"):  # seven are too few for two liars, whatever the clients do
-        inner.num_malicious_clients = 2
-        strategy.aggregate_fit(3, good, [])
+    inner.num_malicious_clients = 2
+    asked(strategy := wrapped(inner), 7)
+    with pytest.raises(ValueError, match="Bulyan"):  # seven are too few for two attackers, whatever the clients do
+        strategy.aggregate_fit(1, good, [])

@@ -56,7 +56,7 @@ class Party:
         """Play a round without the replies of some nodes; return the others. Those of late nodes come in the next round."""
         self.round += 1
         overdue = [LateReply(reply.metadata.src_node_id, 0.0, reply) for reply in self.late]
-        self.strategy._overdue = SimpleNamespace(came=lambda: overdue)  # type: ignore[assignment]
+        self.strategy._server.transport._overdue = SimpleNamespace(came=lambda: overdue)  # type: ignore[assignment]
         asked = list(self.strategy.configure_train(self.round, to_arrays(self.model), ConfigRecord(), self.grid))
         replies = {r.metadata.src_node_id: r for r in self.grid.send_and_receive(asked)}
         came = {node: r for node, r in replies.items() if self.grid.partition_of[node] not in lost | late}

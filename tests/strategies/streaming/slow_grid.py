@@ -10,7 +10,7 @@ import pytest
 from flwr.app import Message
 
 from flwr_robustcomp.simulations import InProcessGrid
-from flwr_robustcomp.strategies import packed_strategy
+from flwr_robustcomp.strategies import transport
 from flwr_robustcomp.strategies.replies import receiver
 from flwr_robustcomp.strategies.streaming import grid as overdue
 from flwr_robustcomp.strategies.streaming import grid as streaming_grid
@@ -26,7 +26,7 @@ class Clock:
 
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
         self.now = 0.0
-        for module in (overdue, receiver, packed_strategy, streaming_grid):
+        for module in (overdue, receiver, transport, streaming_grid):
             patch.setattr(module, "time", self)
 
     def monotonic(self) -> float:

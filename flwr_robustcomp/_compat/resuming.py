@@ -1,0 +1,82 @@
+"""A checkpoint of an earlier release resumes with the aggregation that its run began with.
+
+Up to 0.3.0, `configured_strategy` replaced Flower's optimisers by its own server step, whose moments are in the checkpoint. In
+0.2.0 it also replaced Flower's robust rules by the filtered mean. Such a run goes on in that way.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import pkgutil
+from collections.abc import Iterator
+from typing import Any
+
+from flwr.app import ConfigRecord, RecordDict
+
+from flwr_robustcomp.flower import LOG
+
+__all__ = ["as_released", "combining_record"]
+
+_RECORD = "robustcomp.combining"
+_CHOSEN = ("trim", "filters", "clipping", "length_screen", "_auto_screen", "step")
+"""The attributes of a defence that depend on the app's strategy."""
+
+
+def _ours(path: str) -> Any:
+    return pkgutil.resolve_name(f"flwr_robustcomp.{path}")
+
+
+def combining_record(protected: Any) -> dict[str, ConfigRecord]:
+    """Return the record that says whether the filtered mean stands in for the strategy's rule."""
+    return {_RECORD: ConfigRecord({"former_mean": bool(vars(protected).get("_former_mean"))})}
+
+
+def _snapshot(protected: Any) -> tuple[dict[str, Any], bool, bool]:
+    chosen = {name: value for name, value in vars(protected.defence).items() if name in _CHOSEN}
+    return chosen, protected._host.replaced, bool(vars(protected).get("_former_mean"))
+
+
+def _put_back(protected: Any, snapshot: tuple[dict[str, Any], bool, bool]) -> None:
+    chosen, protected._host.replaced, vars(protected)["_former_mean"] = snapshot
+    vars(protected.defence).update(chosen)
+
+
+def _had_the_mean(protected: Any, state: RecordDict) -> bool:
+    """Whether a state is of a run in which 0.2.0 replaced the rule. It lacks a record that 0.3.0 would have written."""
+    if isinstance(record := state.get(_RECORD), ConfigRecord):
+        return record.get("former_mean") is True
+    defence = protected.defence
+    lacks_offer = defence.packing.fallback is not defence.packing and "robustcomp.offers" not in state
+    lacks_agreement = "robustcomp.agreement" not in state and (bool(getattr(defence, "clipping", ())) or lacks_offer)
+    return lacks_agreement and _ours("stock:is_stock_rule")(protected.strategy) is True
+
+
+@contextlib.contextmanager
+def as_released(protected: Any, state: RecordDict, *, keep: bool) -> Iterator[None]:
+    """Set a `Protected` up as the run of a state was. Undo that after the block, unless it succeeds and ``keep`` is set."""
+    defence, host, before = protected.defence, protected._host, _snapshot(protected)
+    _put_back(protected, configured := vars(protected).get("_as_configured", before))
+    robust = isinstance(defence, _ours("strategies:RobustCompressed"))
+    optimiser = _ours("stock:optimiser_of")(protected.strategy)
+    if former_step := optimiser and robust and not host.replaced and len(state.get(defence.state_record, ())) > 0:
+        defence.step, host.replaced = optimiser, True
+    if former_mean := not host.replaced and _had_the_mean(protected, state):
+        host.replaced = vars(protected)["_former_mean"] = True
+        if robust:
+            given = {name: value for name, value in vars(protected).get("_params", {}).items() if name in _CHOSEN}
+            options = {"filters": _ours("strategies.robust_compressed:RECIPE")} | given
+            former = _ours("strategies:RobustCompressed")(compressor=defence.packing, **options)
+            vars(defence).update({name: getattr(former, name) for name in _CHOSEN if name != "step"})
+    try:
+        yield
+    except BaseException:
+        _put_back(protected, before)
+        raise
+    if not keep:
+        _put_back(protected, before)
+    elif former_step or former_mean:
+        vars(protected)["_as_configured"] = configured
+        what = "our own server step" if former_step else "the filtered mean"
+        LOG.warning("The checkpoint's run began with %s in place of %s's, and goes on with it", what, type(host.core).__name__)
+    else:
+        vars(protected).pop("_as_configured", None)

@@ -1,0 +1,147 @@
+"""The rules that every next model passes, however the updates were combined: precision, frozen arrays, ranges and ties."""
+
+from __future__ import annotations
+
+import copy
+import math
+from collections.abc import Container, Iterable, Mapping
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+from flwr.app import Array, ArrayRecord
+from torch import Tensor
+
+from flwr_robustcomp import wire
+from flwr_robustcomp.compressors import Arraywise
+from flwr_robustcomp.compressors.coding.values import as_numpy
+from flwr_robustcomp.estimates import ESTIMATE
+from flwr_robustcomp.packing.spared import is_non_negative
+from flwr_robustcomp.strategies.core.next_model import agreed_ties, finite_norm, is_finite_model, project
+from flwr_robustcomp.strategies.core.round import Round
+
+__all__ = ["Finish", "NextModel"]
+
+_ROUNDINGS = 16
+"""Units in the last place by which a mean of equal numbers may miss them."""
+
+
+@dataclass(frozen=True)
+class NextModel:
+    """w_{t+1}, and its l2 distance from w_t. That leaves out the buffers, because batch statistics always move."""
+
+    arrays: ArrayRecord
+    step: float | None
+
+
+@dataclass(frozen=True)
+class Finish:
+    """Turns combined arrays into the next model of a round.
+
+    Attributes
+    ----------
+    round_ : Round
+        With all accepted updates.
+    start : mapping of str to Tensor
+        w_t, or the mean of the models that the nodes were sent.
+    trim : int or None
+        How many nodes may disagree about an array's range. None leaves ranges alone: with a model for each node there is no
+        common one, and under differential privacy a median has another sensitivity than the mean.
+    radius : float or None
+        Of the l2 ball about the origin that the model is projected onto.
+    """
+
+    round_: Round
+    start: Mapping[str, Tensor]
+    trim: int | None
+    radius: float | None = None
+
+    def __call__(
+        self, arrays: Iterable[tuple[str, Tensor]], buffers: Mapping[str, Tensor], moved: Container[str] | None = None
+    ) -> NextModel | None:
+        """Return the next model, or None if it is not finite in the model's dtypes.
+
+        Parameters
+        ----------
+        arrays : iterable of (str, Tensor)
+            The combined arrays, in any precision. Each is overwritten before the next is read.
+        buffers : mapping of str to Tensor
+            Arrays that take the place of the combined ones.
+        moved : container of str, optional
+            Where dense replies were combined, the arrays that some reply changed. The others lose their rounding errors.
+        """
+        layout, distances = self.round_.layout, []
+        compressed = {slot.name: number for number, slot in enumerate(layout.compressed)}
+        finished: dict[str, Array] = {name: wire.to_array(tensor) for name, tensor in buffers.items()}
+        if not is_finite_model(buffers, self.start):
+            return None
+        for name, combined in arrays if self.radius is None else self._projected(arrays):
+            if name in buffers:
+                continue
+            before = self.start[name]
+            frozen = moved is not None and name not in moved and _is_rounding_of(combined, before)
+            after = before.clone() if frozen else _in_dtype_of(before, combined)
+            if not is_finite_model({name: after}, self.start):
+                after = torch.where(before.isinf() & after.isnan(), before, after)  # an optimiser subtracts a mask from itself
+                if not is_finite_model({name: after}, self.start):
+                    return None
+            if self.trim is not None and after.is_floating_point():
+                after = self._in_range(name, compressed.get(name), after, self.trim, strict=moved is not None)
+            finished[name] = wire.to_array(after)
+            if name in compressed:
+                distances.append(finite_norm(after.sub_(before)))  # in place: the Array has its own bytes
+        for name, source in agreed_ties(self.round_.updates).items():
+            if name in finished and source in finished and finished[name].shape == finished[source].shape:
+                finished[name] = copy.copy(finished[source])
+        return NextModel(ArrayRecord({name: finished[name] for name in layout.order}), math.hypot(*distances))
+
+    def _projected(self, arrays: Iterable[tuple[str, Tensor]]) -> Iterable[tuple[str, Tensor]]:
+        layout, model = self.round_.layout, {name: tensor.clone() for name, tensor in arrays}
+        return (model | layout.split(project(layout.flatten(model), self.radius))).items()
+
+    def _in_range(self, name: str, number: int | None, after: Tensor, trim: int, *, strict: bool) -> Tensor:
+        """Keep an array non-negative where the nodes do: rounding, an optimiser or an attacker could take it below zero.
+
+        An array counts if it was non-negative, and all but ``trim`` of the nodes that move it sent it exactly and keep it so.
+        An entry that fell to zero or below gets the median of these nodes' values, or stays if that is larger. So no step
+        grows. With ``strict`` a zero stays, because a strategy that combines the replies itself may prune.
+        """
+        if not is_non_negative(before := as_numpy(self.start[name]).ravel()):
+            return after
+        values = as_numpy(after).ravel()
+        if not (fallen := np.flatnonzero((values < 0) if strict else (values <= 0) & (values < before))).size:
+            return after
+        sent = [self._exact_values(index, name, number, before) for index in range(len(self.round_))]
+        voters = [own for own in sent if own is None or not np.array_equal(own, before)]
+        kept = [own[fallen] for own in voters if own is not None and (own >= 0).all()]
+        if len(kept) < len(voters) - trim or 2 * len(kept) <= len(voters):
+            return after
+        repaired = values.copy()
+        repaired[fallen] = np.minimum(np.sort(kept, axis=0)[(len(kept) - 1) // 2], before[fallen])
+        return torch.from_numpy(repaired).reshape(after.shape).to(after.dtype)
+
+    def _exact_values(self, index: int, name: str, number: int | None, before: np.ndarray) -> np.ndarray | None:
+        """Return a node's values of an array, flat; None unless it sent them exactly."""
+        round_, update = self.round_, self.round_.updates[index]
+        if number is None or name in update.exact:
+            return as_numpy((update.buffers | update.exact)[name]).ravel()
+        span, within = (0, number) if round_.spans[0].name is None else (number, 0)
+        compressor = round_.spans[span].compressor
+        if not isinstance(compressor, Arraywise) or ESTIMATE in update.message.content:  # that is a difference of updates
+            return None
+        with np.errstate(over="ignore"):
+            return None if (x := compressor.exact_entries(update.payloads[span], within)) is None else before - x
+
+
+def _in_dtype_of(before: Tensor, after: Tensor) -> Tensor:
+    """Cast an aggregate back: Flower's means of float16 and of integers are wider than the model."""
+    return (after.round() if after.is_floating_point() and not before.is_floating_point() else after).to(before.dtype)
+
+
+def _is_rounding_of(after: Tensor, before: Tensor) -> bool:
+    """Whether an aggregate of equal arrays differs from them by arithmetic alone, and not by noise or a strategy's decision."""
+    if not after.is_floating_point():
+        return not after.numpy().any()  # the old API's FedAvg casts each weight to the array's dtype, which makes it 0
+    info, before = torch.finfo(after.dtype), before.to(after.dtype)
+    close = torch.isclose(after.clamp(info.min, info.max), before, rtol=_ROUNDINGS * info.eps, atol=0.0)
+    return bool((close | ~before.isfinite()).all())

@@ -1,0 +1,73 @@
+"""The default defence, and how a configured chain becomes filters and stages."""
+
+from __future__ import annotations
+
+from collections import ChainMap
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+from flwr_robustcomp._internal.user_files import MAX_NESTING
+from flwr_robustcomp.component import resolve
+from flwr_robustcomp.errors import printable, require
+from flwr_robustcomp.filters import FILTERS, Filter, Groups, LooseClipping, Opposition, Profile
+from flwr_robustcomp.strategies.defence.clipping import ArrayClipping, CoordinateClipping
+from flwr_robustcomp.strategies.defence.stage import Stage
+from flwr_robustcomp.strategies.defence.stages import LengthScreen
+
+__all__ = ["Chain", "default_defence", "parse_chain"]
+
+Chain = str | Filter | Stage | Sequence[Filter | Stage | str]
+"""Filters and then stages: objects, names or import paths, the latter two also joined by ``+``."""
+
+
+def default_defence() -> tuple[Filter | Stage, ...]:
+    """Return the default filters and stages of `RobustCompressed`, which follow its length screen of five median norms.
+
+    Examples
+    --------
+    >>> from flwr_robustcomp.strategies import default_defence
+    >>> default_defence()[0]
+    LooseClipping(trim=0, margin=1.5)
+    """
+    return (
+        LooseClipping(margin=1.5),
+        Profile(share=0.5),
+        Opposition(deviations=3.0),
+        Groups(slack=3.0, wide_slack=8.0),
+        ArrayClipping(margins=(1.1, 2.0), small_model_margin=20.0),
+        CoordinateClipping(widest=4.0, shortest=0.85),
+    )
+
+
+_STAGES = {stage.name: stage for stage in (ArrayClipping, CoordinateClipping)}
+
+
+def parse_chain(chain: Chain, trim: int | float) -> tuple[tuple[Filter, ...], tuple[Stage, ...]]:
+    """Return the filters of a chain, and the stages that end it. Those without a trim of their own get this one."""
+    if isinstance(chain, str):
+        members: Sequence[Filter | Stage | str] = [name.strip() for name in chain.split("+")] if chain else []
+    else:
+        members = chain if isinstance(chain, Sequence) else [chain]
+    require(LengthScreen.name not in members, "filters", chain, "a chain without length-screen, which length_screen sets")
+    built = [_built(member, trim) for member in members]
+    filters = tuple(member for member in built if isinstance(member, Filter))
+    stages = tuple(member for member in built if isinstance(member, Stage))
+    names = [stage.name for stage in stages]
+    ordered = (*filters, *stages) == tuple(built) and len(set(names)) == len(names)
+    require(ordered, "filters", chain, f"a chain with {'+'.join(dict.fromkeys(names))} at its end")
+    return filters, stages
+
+
+def _built(member: Filter | Stage | str, trim: int | float) -> Filter | Stage:
+    if isinstance(member, Filter | Stage):
+        require(isinstance(getattr(member, "name", None), str), "filters", member, "a class with the attribute name")
+        return member if member.trim else replace(member, trim=trim)
+    require(isinstance(member, str), "filters", member, "Filters, Stages, or names of them")
+    require(member.count(":") <= MAX_NESTING, "filters", printable(member, 40), f"nested at most {MAX_NESTING} deep")
+    over_time, colon, name = member.partition(":")
+    if colon and over_time == "over-time":
+        require(isinstance(inner := _built(name, 0), Filter), "filters", member, "a filter after over-time")
+        return replace(FILTERS[over_time](trim), filter=inner)  # type: ignore[call-arg]
+    built: Filter | Stage = resolve("filters", ChainMap[str, Any](FILTERS, _STAGES), member, base=(Filter, Stage))(trim)
+    return built

@@ -1,0 +1,79 @@
+"""`Stage`, the interface of one step of the defence."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from dataclasses import dataclass
+from typing import Any, ClassVar
+
+import numpy as np
+from flwr.app import Array, ArrayRecord, RecordDict
+
+from flwr_robustcomp import wire
+from flwr_robustcomp.errors import ConfigurationError, WireError, require
+from flwr_robustcomp.filters.base import check_trim
+from flwr_robustcomp.strategies.defence.survivors import Survivors
+
+__all__ = ["Stage"]
+
+
+@dataclass(frozen=True)
+class Stage(ABC):
+    """One step of the defence of `RobustCompressed`: it drops updates, or scales their arrays.
+
+    A stage is immutable, and its constants are its fields. What it remembers is passed in and returned as its state. By default
+    that is a dict of NumPy arrays, which is empty in the first round, and which checkpoints keep. List a stage in ``filters``,
+    after the filters.
+
+    Parameters
+    ----------
+    trim : int or float
+        How many Byzantine nodes to expect, as a count or a fraction. With 0 it is the strategy's.
+
+    Attributes
+    ----------
+    name : str
+        The name in reports and checkpoints.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> from flwr_robustcomp.strategies import Stage
+    >>> class KeepEmbedding(Stage):
+    ...     name = "keep-embedding"
+    ...     def __call__(self, survivors, state):
+    ...         factors = np.ones_like(survivors.array_norms)
+    ...         factors[:, [name.startswith("embedding") for name in survivors.array_names]] = 0
+    ...         return survivors.scaled(factors, self.name), state
+    """
+
+    trim: int | float = 0
+    name: ClassVar[str]
+
+    def __post_init__(self) -> None:
+        check_trim(self.trim)
+
+    @abstractmethod
+    def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
+        """Return what is left of the updates, and the state for the next round."""
+
+    def save(self, state: Any) -> RecordDict:
+        """Return the records in which a checkpoint keeps a state."""
+        arrays = ArrayRecord({key: Array(np.asarray(value)) for key, value in state.items()})
+        return RecordDict({f"robustcomp.stage.{self.name}": arrays} if state else {})
+
+    def load(self, records: RecordDict) -> Any:
+        """Return the state that `save` put among these records; without any, the state of the first round.
+
+        Raises
+        ------
+        ConfigurationError
+            If the records are damaged.
+        """
+        key = f"robustcomp.stage.{self.name}"
+        record: Any = records.get(key, ArrayRecord())
+        require(isinstance(record, ArrayRecord), repr(key), type(record).__name__, "an ArrayRecord")
+        try:
+            return {name: tensor.numpy() for name, tensor in wire.from_arrays(record).items()}
+        except WireError as error:
+            raise ConfigurationError(f"{key!r} must hold arrays that can be read: {error}") from error

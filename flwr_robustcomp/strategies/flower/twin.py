@@ -1,0 +1,74 @@
+"""Runs a strategy's own methods with some attributes replaced, and leaves the strategy itself as it is.
+
+A twin is another object with the same ``__dict__``, of a subclass that has the replacements. Whatever its methods read or write
+is the original's. So the original never changes its class or holds anything of ours, and can be pickled at any time.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable, Mapping
+from typing import Any, TypeVar, cast
+
+__all__ = ["flower_class", "twin"]
+
+T = TypeVar("T")
+
+
+def flower_class(cls: type) -> type:
+    """Return the nearest of Flower's classes that a class derives from, or is."""
+    return next(base for base in cls.__mro__ if base.__module__.startswith("flwr."))
+
+
+def twin(original: T, attributes: Mapping[str, Any], inherited: Mapping[str, Callable[..., Any]] | None = None) -> T:
+    """Return a twin of one of Flower's strategies, or of a descendant.
+
+    Parameters
+    ----------
+    original : Strategy
+        Of either API.
+    attributes : mapping
+        What the twin reads under these names.
+    inherited : mapping of str to callable, optional
+        Where a call of one of these methods reaches Flower's code, the callable runs in its place. It gets Flower's bound
+        method, and then the arguments.
+
+    Examples
+    --------
+    >>> from flwr.serverapp.strategy import FedAvg
+    >>> original = FedAvg()
+    >>> other = twin(original, {"fraction_train": 0.5})
+    >>> other.min_train_nodes = 7
+    >>> other.fraction_train, original.fraction_train, original.min_train_nodes
+    (0.5, 1.0, 7)
+    """
+    other: object = object.__new__(_twin_class(type(original), tuple(attributes), tuple(inherited or ())))  # type: ignore[arg-type]
+    object.__setattr__(other, "__dict__", vars(original))
+    object.__setattr__(other, "_twin", (original, attributes, inherited))
+    return cast("T", other)
+
+
+@functools.lru_cache(maxsize=64)
+def _twin_class(cls: type, attributes: tuple[str, ...], inherited: tuple[str, ...]) -> type:
+    def replaced(name: str) -> property:
+        return property(lambda self: self._twin[1][name], lambda self, value: vars(self).update({name: value}))
+
+    def slot(name: str) -> property:
+        return property(lambda self: getattr(self._twin[0], name), lambda self, value: setattr(self._twin[0], name, value))
+
+    def intercepted(name: str) -> Callable[..., Any]:
+        return lambda self, *args, **options: self._twin[2][name](getattr(super(above, self), name), *args, **options)
+
+    flowers = flower_class(cls)
+    above: Any = type(flowers.__name__, (flowers,), {name: intercepted(name) for name in inherited})
+    namespace = {
+        "__module__": cls.__module__,
+        "__slots__": ("_twin",),
+        "__class__": property(lambda self: cls),
+        "__reduce_ex__": lambda self, protocol: self._twin[0].__reduce_ex__(protocol),
+        "__del__": lambda self: None,
+        **{name: slot(name) for name, _ in inspect.getmembers_static(cls, inspect.ismemberdescriptor)},
+        **{name: replaced(name) for name in attributes},
+    }
+    return type(cls.__name__, (above,) if cls is flowers else (cls, above), namespace)

@@ -1,0 +1,154 @@
+"""`Handed`: a round's updates as the dense replies that the app's strategy gets in one call."""
+
+from __future__ import annotations
+
+import functools
+import statistics
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+from flwr.app import ArrayRecord, Error, Message, MetricRecord, RecordDict
+from torch import Tensor
+
+from flwr_robustcomp import wire
+from flwr_robustcomp.flower import UNKNOWN_ERROR, error_reply, reply_to
+from flwr_robustcomp.strategies.core.finish import NextModel
+from flwr_robustcomp.strategies.defence.attachments import Outlier
+from flwr_robustcomp.strategies.defended import Decoded
+from flwr_robustcomp.strategies.flower.dense_replies import contents_as_sent, model_key, reply_content, with_content
+from flwr_robustcomp.strategies.flower.private import NORM_BIT
+from flwr_robustcomp.strategies.replies.common import RESERVED, Update
+from flwr_robustcomp.strategies.replies.metrics import medians
+from flwr_robustcomp.wire.dense import stored_bytes
+
+__all__ = ["Handed"]
+
+
+class Handed:
+    """The replies, whose arrays are decoded when they are read, and what the strategy's inherited code made of them.
+
+    Under differential privacy every node that was asked has a reply, because the noise is meant for a fixed number of them. A
+    node whose update is trimmed, rejected or missing returns the model unchanged. Medians stand in for missing metrics.
+
+    Attributes
+    ----------
+    replies : dict of int to Message
+        By node id, in the order in which they are combined.
+    untouched : bool
+        Whether Flower's own method got exactly these replies.
+    finished : NextModel or None
+        What that method returned, if it was finished already.
+    """
+
+    def __init__(self, decoded: Decoded) -> None:
+        self.decoded, self.untouched = decoded, False
+        expected, updates = decoded.expected, decoded.updates
+        self.key = model_key(updates, expected.arrays_key)
+        self._arrays: dict[int, dict[str, wire.LazyArray]] = {}
+        self._result: dict[str, bytes] = {}
+        self.finished: NextModel | None = None
+        self.replies = {update.node_id: self._reply(update.node_id, update.message, update) for update in updates}
+        if decoded.finish.round_.private:
+            accepted = {update.node_id: update.message for update in decoded.screened.accepted}
+            for node in sorted(expected.nodes - self.replies.keys()):
+                self.replies[node] = self._reply(
+                    node, accepted.get(node) or reply_to(expected.requests[node], RecordDict()), None
+                )
+        self._metrics = {node: dict(_metrics(reply.content)) for node, reply in self.replies.items()}
+
+    def _reply(self, node: int, message: Message, update: Update | None) -> Message:
+        decoded, expected, sizes = self.decoded, self.decoded.expected, self.decoded.sizes
+
+        def read(name: str) -> Tensor:  # not through self: a cycle would keep the round's updates until a full collection
+            return decoded.model_of(node, update)[name]
+
+        model = expected.of(node).model
+        self._arrays[node] = {name: wire.LazyArray(array, functools.partial(read, name)) for name, array in model.items()}
+        (record := ArrayRecord()).update(self._arrays[node])
+        content = reply_content(message.content, self.key, record, alone=self.decoded.finish.round_.private)
+        if self.decoded.finish.round_.private:  # there is no second attempt without a reply that lacks a metric
+            (key, typical), sent = self._typical, _metrics(content)
+            content.metric_records.clear()
+            content[key] = MetricRecord({**typical, **sent})
+        if not content.metric_records:
+            content["metrics"] = MetricRecord()
+        _metrics(content)[expected.weight_key] = sizes[node] if node in sizes else statistics.median_low(sizes.values())
+        return with_content(message, content)
+
+    @functools.cached_property
+    def _typical(self) -> tuple[str, dict[str, Any]]:
+        """The usual key of the metrics, and their medians."""
+        expected, accepted = self.decoded.expected, self.decoded.screened.accepted
+        typical = medians([update.metrics for update in accepted], expected.weight_key)
+        metrics = {name: 0 if name == NORM_BIT else value for name, value in typical.items() if not name.startswith(RESERVED)}
+        key = statistics.mode(next(iter(update.message.content.metric_records), "metrics") for update in accepted)
+        return key, metrics
+
+    def errors(self) -> list[Message]:
+        """Return an error reply for each rejected node that has no other reply."""
+        requests = self.decoded.expected.requests
+        rejections = {rejection.node_id: rejection for rejection in self.decoded.screened.rejected}
+        return [
+            error_reply(requests[node], Error(UNKNOWN_ERROR, f"rejected ({rejection.reason}): {rejection.detail}"))
+            for node, rejection in rejections.items()
+            if node in requests and node not in self.replies
+        ]
+
+    def correct(self, outliers: Iterable[Outlier]) -> None:
+        """Put the bounded values in the place of outliers, whose indices are those of the accepted updates."""
+        accepted = self.decoded.screened.accepted
+        for outlier in outliers:
+            node = accepted[outlier.index].node_id
+            record: Any = self.replies[node].content.get(outlier.key, {}) if node in self.replies else {}
+            if outlier.name not in record:
+                continue
+            if outlier.value is None:
+                del record[outlier.name]
+            else:
+                record[outlier.name] = outlier.value
+            self._metrics[node] = dict(_metrics(self.replies[node].content))
+
+    def are_unchanged(self, replies: Sequence[Message]) -> bool:
+        """Whether some replies are all of these, with their arrays and weights."""
+        nodes, weight_key = [reply.metadata.src_node_id for reply in replies], self.decoded.expected.weight_key
+        if sorted(nodes) != sorted(self.replies):
+            return False
+        for node, reply in zip(nodes, replies, strict=True):
+            record, given = reply.content.array_records.get(self.key, ArrayRecord()), self._arrays[node]
+            same = all(record.get(name) is array and isinstance(array, wire.LazyArray) for name, array in given.items())
+            if not same or len(record) != len(given) or not self.has_weight(node, _metrics(reply.content).get(weight_key)):
+                return False
+        return True
+
+    def has_weight(self, node: int, weight: object) -> bool:
+        """Whether a node was handed over with this weight."""
+        return bool(self._metrics[node][self.decoded.expected.weight_key] == weight)
+
+    def as_sent(self, contents: Sequence[RecordDict] | None = None) -> list[RecordDict]:
+        """Return what a metrics function gets for some contents, by default for all: the records as the nodes sent them.
+
+        Those of trimmed and abstaining nodes join them, unless the strategy has chosen among the replies. Metrics that it has
+        changed stay as it left them.
+        """
+        screened, expected = self.decoded.screened, self.decoded.expected
+        updates: Sequence[Update] = screened.accepted
+        if contents is not None:
+            node_of = {id(_metrics(reply.content)): node for node, reply in self.replies.items()}
+            given = {node_of.get(id(metrics)): metrics for metrics in map(_metrics, contents)}
+            if any(node is None or dict(metrics) != self._metrics[node] for node, metrics in given.items()):
+                return [*contents, *contents_as_sent(screened.abstentions, expected)]
+            updates = updates if len(given) == len(self.replies) else [update for update in updates if update.node_id in given]
+        return contents_as_sent([*updates, *screened.abstentions], expected)
+
+    def note_result(self, arrays: ArrayRecord, finished: NextModel | None) -> None:
+        """Remember what Flower's own method returned, and the finished model if it is that."""
+        self._result, self.finished = stored_bytes(arrays), finished
+
+    def is_inherited(self, arrays: ArrayRecord) -> bool:
+        """Whether a strategy's result is the very one of Flower's method."""
+        stored = stored_bytes(arrays)
+        return stored.keys() == self._result.keys() and all(data is self._result[name] for name, data in stored.items())
+
+
+def _metrics(content: RecordDict) -> Any:
+    return next(iter(content.metric_records.values()), {})

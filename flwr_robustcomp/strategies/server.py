@@ -1,0 +1,205 @@
+"""`Server`, the one round behind every strategy: receive, defend, combine, finish. It is not a Flower strategy."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from flwr.app import ArrayRecord, Message, MetricRecord
+from torch import Tensor
+
+from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.filters.base import trim_of
+from flwr_robustcomp.strategies.core.finish import Finish
+from flwr_robustcomp.strategies.core.next_model import finite_norm, is_finite_model, median_delta, new_buffers, weighted_mean
+from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound, check_outcome
+from flwr_robustcomp.strategies.defended import Decoded, Defended, sizes_of
+from flwr_robustcomp.strategies.hosting import Combined, Host
+from flwr_robustcomp.strategies.replies.evaluation import Evaluation
+from flwr_robustcomp.strategies.replies.screening import Screened
+from flwr_robustcomp.strategies.report import NO_GARBAGE, RoundReport
+from flwr_robustcomp.strategies.transport import Transport
+
+__all__ = ["Defence", "RoundResult", "Server"]
+
+
+@dataclass(frozen=True)
+class Defence:
+    """What a strategy asks of a round.
+
+    Attributes
+    ----------
+    name : str
+        Of the strategy's class.
+    aggregate : callable or None
+        Runs its stages. Without it the app's strategy gets every accepted update, times ``step_size``.
+    trim, trims
+        The strategy's trim, and all trims of its stages that are not zero.
+    radius : float or None
+        Of the ball that the model is projected onto.
+    believes_sizes : bool
+        Whether the example counts that nodes report are their weights.
+    """
+
+    name: str
+    aggregate: Callable[[Round], Outcome] | None = None
+    trim: int | float = 0
+    trims: Sequence[int | float] = ()
+    radius: float | None = None
+    believes_sizes: bool = False
+    step_size: float = 1.0
+
+
+@dataclass(frozen=True)
+class RoundResult:
+    """A round before its report is published. There are no ``arrays`` if it is skipped, and ``metrics`` only from a host."""
+
+    report: RoundReport
+    screened: Screened
+    arrays: ArrayRecord | None = None
+    metrics: Mapping[str, Any] | None = None
+    outcome: Outcome | None = None
+
+
+@dataclass(eq=False)
+class Server:
+    """Runs rounds over a transport. With a ``host`` the app's own strategy combines the updates, and else the defence does."""
+
+    transport: Transport
+    host: Host | None = None
+
+    def aggregate_train(self, server_round: int, replies: Iterable[Message], defence: Defence) -> RoundResult:
+        """Make the next model of a round's replies. Nothing that a client sends raises."""
+        screened = self.transport.receive(replies)
+        trim = max(0, min(trim_of(defence.trim, screened.voters), (len(screened.accepted) - 1) // 2))
+        if self.host is not None:
+            warn = not self.transport.history.reports and defence.step_size == 1
+            self.host.screen(screened, self.transport.receiver.expected, trim, warn=warn)
+        report = self.transport.outgoing.traffic.account(RoundReport(server_round))
+        if (why := self.transport.policy.shortfall(len(screened.accepted), screened.voters)) is not None:
+            return RoundResult(replace(report, skipped=why, quorum=False), screened)
+        round_, outcome = self._round(server_round, screened), None
+        report = replace(report, kept=tuple(round_.nodes), delta=median_delta(round_.updates))
+        if defence.aggregate is not None:
+            outcome, report = _defend(defence, defence.aggregate, round_, report)
+            if outcome is None:
+                return RoundResult(report, screened)
+        combined = self._combine(self._decoded(round_, screened, defence, outcome), trim)
+        accepted = {update.node_id for update in screened.accepted}  # a host may have rejected some more
+        kept = tuple(node for node in report.kept if node in accepted) if combined.counted else ()
+        report = replace(report, kept=kept, skipped=combined.skipped, quorum=combined.quorum)
+        if combined.model is None:
+            return RoundResult(report, screened, None, combined.metrics)
+        return RoundResult(
+            replace(report, step=combined.model.step), screened, combined.model.arrays, combined.metrics, outcome
+        )
+
+    def _round(self, server_round: int, screened: Screened) -> Round:
+        transport, receiver = self.transport, self.transport.receiver
+        expected, private = receiver.expected, self.host is not None and self.host.private
+        missing = screened.missing if transport.arrivals.cuts else 0
+        garbage = {rejection.node_id for rejection in screened.rejected if rejection.reason not in NO_GARBAGE}
+        asked = {*screened.asked, *screened.late}
+        silent = asked - garbage - {update.node_id for update in screened.accepted}
+        absent, norms = max(0, len(silent) - missing) + transport.history.resting, screened.norms
+        if private:
+            # Every node that was asked counts, if only with a zero update. A kept node's buffers reach the mean as they are.
+            missing, absent = len(asked) - len(screened.accepted), 0
+            norms = {
+                update.node_id: math.hypot(norms[update.node_id], _moved(update.buffers | update.exact, expected.model))
+                for update in screened.accepted
+                if update.node_id in norms
+            }
+        return Round(
+            server_round,
+            transport.packing,
+            expected.layout,
+            expected.spans,
+            receiver.model,
+            screened.accepted,
+            screened.rejected,
+            transport.policy,
+            left_out=transport.history.left_out,
+            missing=missing,
+            absent=absent,
+            known_norms={} if receiver.sort_order is None else {receiver.sort_order: norms},
+            asked=len(asked) - len(screened.abstentions),
+            private=private,
+        )
+
+    def _decoded(self, round_: Round, screened: Screened, defence: Defence, outcome: Outcome | None) -> Decoded:
+        """Return the updates as the defence left them, with the rules that finish the model."""
+        expected, start = self.transport.receiver.expected, round_.model
+        ranged = not (expected.personal or round_.private or self.transport.outgoing.private)
+        trim = round_.to_trim(defence.trim) if ranged else None
+        if outcome is None:
+            sizes: dict[int, Any] = {update.node_id: update.metrics[expected.weight_key] for update in round_.updates}
+            return Decoded(screened, expected, Finish(round_, start, trim), sizes, defence.step_size)
+        kept = {node: weight for node, weight in zip(round_.nodes, outcome.weights, strict=True) if weight > 0}
+        if expected.personal.keys() & kept:  # the step starts from the mean of the models that the nodes were sent
+            models = [expected.of(node).model for node in kept]
+            start = {name: weighted_mean([model[name] for model in models], list(kept.values())) for name in start}
+        if (buffers := outcome.buffers) is None:  # FedAvg's means only where every node is believed, its size included
+            believed = defence.believes_sizes and kept and not defence.trim and not defence.trims
+            buffers = new_buffers(round_.updates, round_.layout, start, outcome.weights if believed else None)
+        sizes = sizes_of(round_.updates, round_.updates if defence.believes_sizes else (), self.transport.history.roster)
+        finish = Finish(round_, start, trim, defence.radius)
+        return Defended(screened, expected, finish, sizes, outcome.step_size, outcome, buffers)
+
+    def _combine(self, decoded: Decoded, trim: int) -> Combined:
+        if self.host is not None:
+            return self.host.combine(decoded, trim, self.transport.history.reports)
+        try:
+            return Combined(decoded.mean())
+        except SkippedRound as skipped:
+            return Combined(skipped=str(skipped), counted=False)
+
+    def aggregate_evaluate(
+        self, server_round: int, replies: Iterable[Message], sum_up: Callable[[int, Sequence[Evaluation]], MetricRecord]
+    ) -> MetricRecord | None:
+        """Sum up the metrics of the replies that pass screening, by the host if there is one; count the rejected ones."""
+        accepted, evaluation = self.transport.receive_evaluations(replies), self.transport.evaluation
+        if not accepted and not evaluation.rejected:
+            return None
+        result = (sum_up if self.host is None else self.host.sum_up)(server_round, accepted)
+        self.transport.history.evaluated(server_round, result, "nodes")
+        result.update(evaluation.counts(len(accepted)))
+        result.update(self.transport.outgoing.traffic.evaluation_metrics())
+        return result
+
+
+def _defend(
+    defence: Defence, aggregate: Callable[[Round], Outcome], round_: Round, report: RoundReport
+) -> tuple[Outcome | None, RoundReport]:
+    """Run the stages; return their outcome, None if they skip the round, and the report with what they found."""
+    try:
+        outcome = aggregate(round_)
+    except SkippedRound as skipped:
+        report = replace(report, trimmed=skipped.trimmed, filtered=skipped.filtered, norms=skipped.norms)
+        return None, replace(report, kept=(), delta=None, skipped=str(skipped), quorum=False)
+    except ConfigurationError as error:
+        return None, replace(report, kept=(), delta=None, skipped=str(error), quorum=False)
+    if (why := check_outcome(outcome, round_, defence.name)) is not None:
+        return None, replace(report, kept=(), delta=None, skipped=why)
+    weight_of = dict(zip(round_.nodes, outcome.weights, strict=True))
+    report = replace(
+        report,
+        kept=tuple(node for node, weight in weight_of.items() if weight > 0),
+        trimmed={node: outcome.norms.get(node, 0.0) for node, weight in weight_of.items() if weight <= 0},
+        threshold=outcome.threshold,
+        norms=dict(outcome.norms),
+        weakened="; ".join(filter(None, (outcome.weakened, round_.budget.shortfall(defence.trim)))) or None,
+        filtered=dict(outcome.filtered),
+        survived=dict(outcome.survived),
+        spread=outcome.spread,
+    )
+    if not is_finite_model(outcome.state):
+        return None, replace(report, kept=(), skipped="what the step carries overflows")
+    return outcome, report
+
+
+def _moved(arrays: Mapping[str, Tensor], model: Mapping[str, Tensor]) -> float:
+    """Return the l2 distance of some arrays from the model's."""
+    return math.hypot(*(finite_norm((array.double() - model[name].double()).reshape(-1)) for name, array in arrays.items()))

@@ -1,0 +1,215 @@
+"""`Transport`: sends a round's messages, and collects and screens the replies."""
+
+from __future__ import annotations
+
+import functools
+import time
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from flwr.app import ArrayRecord, ConfigRecord, Message, RecordDict
+from flwr.serverapp import Grid
+from flwr.serverapp.strategy import FedAvg, Strategy
+
+from flwr_robustcomp import wire
+from flwr_robustcomp.downlink import Downlink
+from flwr_robustcomp.downlink.records import array_bytes
+from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.flower import LOG, check_internals
+from flwr_robustcomp.flower.callers import callers
+from flwr_robustcomp.flower.grids import grids_in, is_simulated
+from flwr_robustcomp.packing import Packing
+from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
+from flwr_robustcomp.strategies.flower.dense_replies import mark_packed
+from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD, RunHistory
+from flwr_robustcomp.strategies.nodes.sampling import Need, mark_rare_sampling
+from flwr_robustcomp.strategies.nodes.trainings import training_on
+from flwr_robustcomp.strategies.policy import Policy
+from flwr_robustcomp.strategies.replies.common import Timing
+from flwr_robustcomp.strategies.replies.evaluation import Evaluation, EvaluationReceiver
+from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
+from flwr_robustcomp.strategies.replies.screening import Screened
+from flwr_robustcomp.strategies.report import RoundReport
+from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
+from flwr_robustcomp.strategies.streaming.grid import GridStream, Overdue, StreamingGrid
+from flwr_robustcomp.strategies.streaming.stream import bursts_of
+
+__all__ = ["Transport"]
+
+_OFFERS = "robustcomp.offers"
+"""Name of the record in the checkpoint of a run that offers `Arraywise`."""
+
+Reader = Callable[[str], str | None]
+"""Given a kind of message, names the user's class that reads its replies before they are screened, if there is one."""
+
+
+class Transport:
+    """All that a server does before it aggregates: it samples, packs the model, waits, and screens each reply."""
+
+    _configured: tuple[Packing, Outgoing] | None = None  # while the forms of a checkpoint stand in their place
+    _overdue: Overdue | None = None
+    _asking: str | None = None  # the kind of the messages that are about to be sent
+    _stream: GridStream | None = None  # of their replies, until they are aggregated
+    _listed = False  # whether those were handed out as a list
+
+    def __init__(
+        self,
+        receiver: UpdateReceiver,
+        *,
+        on_round: Callable[[RoundReport], None] | None,
+        policy: Policy | None,
+        downlink: Downlink | None,
+        arrivals: Arrivals | None,
+    ) -> None:
+        require(arrivals is None or isinstance(arrivals, Arrivals), "arrivals", arrivals, "an Arrivals")
+        self.arrivals = Arrivals() if arrivals is None else arrivals
+        self.receiver, self.packing = receiver, receiver.packing
+        changing = ", ".join(compressor.name for compressor in self.packing.changing)
+        allowed = f"'drop' with the compressor {changing}, which changes in every round"
+        require(self.arrivals.late == "drop" or not changing, "arrivals.late", self.arrivals.late, allowed)
+        self.evaluation = EvaluationReceiver(receiver.weight_key, weight_required=False)
+        self.history = RunHistory(on_round, policy, self.arrivals)
+        self.policy = self.history.policy
+        downlink = downlink.sparing(self.packing.uncompressed) if isinstance(downlink, Downlink) else downlink
+        self.outgoing = Outgoing(downlink, receiver.arrays_key, self.history)
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave out what belongs to the Grid of a run."""
+        return {name: value for name, value in vars(self).items() if name not in ("_overdue", "_asking", "_stream", "_listed")}
+
+    def begin(self, grid: Grid, timeout: float | None, *, whole: bool | None, reader: Reader) -> Grid:
+        """Return a Grid that applies `Arrivals` and the download limits; see `PackedStrategy.begin`."""
+        if any(isinstance(layer, StreamingGrid) and layer.overdue is self._overdue for layer in grids_in(grid)):
+            self.outgoing.timeout = self.arrivals.limit(timeout)
+            return grid
+        check_internals()
+        LOG.info("How long rounds wait: %s", self.arrivals)
+        limited = self.arrivals.memory_limit is not None
+        whole = not limited if whole is None else whole
+        if whole and limited:
+            LOG.warning("arrivals.memory_limit is off: your own start or aggregate_train gets all replies as a list")
+        self.outgoing.begin(self.arrivals.limit(timeout))
+        deliver = functools.partial(self._deliver, whole=whole, reader=reader)
+        streaming = StreamingGrid(grid, self.arrivals, largest=self.receiver.largest_reply, deliver=deliver)
+        self._overdue = streaming.overdue
+        return streaming
+
+    def _deliver(self, stream: GridStream, *, whole: bool, reader: Reader) -> Iterable[Message]:
+        """Return a stream where only this class reads the replies, and otherwise a list, as Flower does."""
+        if (kind := self._asking) is None or kind not in stream.kinds:  # the user's own messages
+            return list(stream)
+        self._asking, self._stream = None, stream
+        self._listed = whole or reader(kind) is not None
+        if not self._listed:
+            return stream
+        replies: list[Message] = []
+        missing = self.arrivals.fewer(stream.asked)
+        for burst in bursts_of(self.outgoing.collect(stream)):
+            replies += burst
+            if missing is not None:  # quick garbage must not end a round
+                good = self.receiver.screen(burst).accepted if kind == "train" else list(filter(Message.has_content, burst))
+                if (missing := missing - len(good)) <= 0:
+                    stream.stop()
+        if kind == "train" and (name := reader(kind)) is not None:
+            mark_packed(replies, name)
+        return replies
+
+    def check_begun(self, grid: Grid, strategy: str) -> None:
+        """Say, in the first round, what is off because `begin` was not called."""
+        if self._overdue is not None or self.history.reports or not isinstance(grid, Grid):
+            return
+        wrapper = next((type(owner).__name__ for _, owner in callers("flwr", {"start"}) if isinstance(owner, Strategy)), None)
+        if wrapper is None and is_simulated(grid) and not self.arrivals.cuts:
+            return
+        remedy = f"{wrapper or 'your loop'} runs the rounds. Give it strategy.begin(grid) in place of grid"
+        remedy += f", where strategy is the {strategy}"
+        if wrapper is not None and self.arrivals.cuts:
+            raise ConfigurationError(f"arrivals.deadline and arrivals.surplus cannot apply, because {remedy}")
+        LOG.warning("Deadlines, the straggler cut-off and download limits are off, because %s", remedy)
+
+    def ask_to_train(
+        self,
+        server_round: int,
+        arrays: ArrayRecord,
+        grid: Grid,
+        sampling: FedAvg,
+        sample: Callable[[Grid], Iterable[Message]],
+        need: Need,
+    ) -> list[Message]:
+        """Sample (`RunHistory.ask`); remember w_t and who was asked; pack the model."""
+        asked = self.history.ask(server_round, grid, sampling, sample, need)
+        if self.packing.may_be_unbiased:
+            mark_rare_sampling(asked, len(list(grid.get_node_ids())), sampling.configrecord_key)
+        self.receiver.training = training_on(grid).enter_round(server_round, arrays)
+        self.receiver.resumed = isinstance(grid, Grid) and training_on(grid).resumed  # the old API counts from 1
+        self.outgoing.private = any(wire.offer.offered(message.content, "clipping_norm") for message in asked[:1])
+        self._asking = "train" if asked else None
+        asked = self.receiver.ask(server_round, arrays, asked)
+        if isinstance(grid, Grid) and not any(map(is_simulated, grids_in(grid))):  # the old API has no Grid
+            self.history.releases.ask(asked, sampling.configrecord_key, first=not self.history.reports)
+        return self.outgoing.pack(arrays, asked, grid)
+
+    def ask_to_evaluate(self, arrays: ArrayRecord, grid: Grid, sample: Callable[[], Iterable[Message]]) -> list[Message]:
+        """Sample and pack, unless no reply to training can ever be accepted (`RunHistory.check`)."""
+        self.history.check()
+        training_on(grid).model = arrays
+        asked = self.evaluation.ask(sample())
+        self._asking = "evaluate" if asked else None
+        return self.outgoing.pack(arrays, asked, grid)
+
+    def receive(self, replies: Iterable[Message]) -> Screened:
+        """Screen the replies of a training round as they come. Nodes with zero examples in the roster abstain."""
+        screened = self.receiver.screen(self._collect(replies), self.arrivals)
+        arrived = self.close_stream()
+        screened.came = {node: arrived.get(node, read_at) for node, read_at in screened.came.items()}
+        screened.timing = timing = Timing(self.receiver.asked_at, time.monotonic(), screened.came)
+        screened.waited = timing.read_at - timing.asked_at if self.arrivals.cuts else None
+        late = [] if self._overdue is None else self._overdue.came()
+        screened.overdue = {reply.node_id: reply.seconds for reply in late}
+        if messages := [reply.message for reply in late if reply.message is not None]:
+            self.receiver.stand_in(screened, self.outgoing.learn(messages))
+        if (roster := self.history.roster) is not None:
+            screened.abstentions += [update for update in screened.accepted if roster[update.node_id].examples == 0]
+            screened.accepted = [update for update in screened.accepted if roster[update.node_id].examples != 0]
+        return screened
+
+    def receive_evaluations(self, replies: Iterable[Message]) -> list[Evaluation]:
+        """Return the replies to evaluation that pass screening."""
+        accepted = self.evaluation.screen(self._collect(replies), self.arrivals)
+        self.close_stream()
+        return accepted
+
+    def _collect(self, replies: Iterable[Message]) -> Iterable[Message]:
+        """Serve the nodes that ask for the model again, unless `_deliver` has."""
+        return replies if self._listed else self.outgoing.collect(replies)
+
+    def close_stream(self) -> dict[int, float]:
+        """Take unsent messages out of the traffic; return when each node replied."""
+        stream, self._stream, self._listed = self._stream, None, False
+        if stream is None:
+            return {}
+        if stream.held:
+            traffic = self.outgoing.traffic
+            traffic.sent -= sum(array_bytes(message.content) for message in stream.held)
+            traffic.dense -= traffic.dense * len(stream.held) // stream.asked
+        return stream.arrived
+
+    def state(self) -> RecordDict:
+        """Return what a checkpoint keeps: the ledger, and how arrays travel."""
+        state = RecordDict({LEDGER_RECORD: self.history.state(), **self.outgoing.state()})
+        if reads := self.receiver.offer.get(wire.offer.READS):
+            state[_OFFERS] = ConfigRecord({"reads": reads})
+        return state
+
+    def restore(self, state: RecordDict) -> None:
+        """Resume that. A run that began without `Arraywise` goes on with `Drive`, and does not begin a negotiated downlink."""
+        packing, outgoing = configured = self._configured or (self.packing, self.outgoing)
+        if packing.fallback is not packing and _OFFERS not in state:
+            LOG.warning("The checkpoint's run began without the compressor arraywise, so it goes on with drive")
+            packing = packing.fallback
+            if outgoing.negotiates:
+                outgoing = Outgoing(None, outgoing.key, self.history)
+        outgoing.restore(state)
+        self.packing = self.receiver.packing = packing
+        self.outgoing, self._configured = outgoing, None if packing is configured[0] else configured
+        self.history.restore(state.get(LEDGER_RECORD))

@@ -1,0 +1,61 @@
+"""Every way to build a server gives the models and reports that a release gave, also from its pickles and checkpoints."""
+
+import json
+import pickle
+import sys
+from pathlib import Path
+
+import pytest
+
+from flwr_robustcomp import Checkpointed
+from tests.releases import entries
+from tests.releases.conftest import unpack
+
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
+
+HERE = Path(__file__).parent
+RELEASES = [name for name in (HERE / "releases.txt").read_text().split() if (HERE / name / "entries.tar.xz").exists()]
+
+ROUNDING = {"rel": 1e-4, "abs": 1e-4}
+"""Single precision, summed in another order."""
+
+COMPRESSION = {"abs": 0.01}
+"""A last bit can flip signs in the next round's two-bit code, which moves a projection of the large model by thousandths."""
+
+
+@pytest.fixture(scope="module", params=RELEASES)
+def release(request, tmp_path_factory):
+    unpack(request.param, "entries", folder := tmp_path_factory.mktemp(request.param))
+    return folder, json.loads((folder / "entries.json").read_text())
+
+
+def noted(release, name, file=""):
+    folder, results = release
+    if name not in results or not (folder / file).exists():
+        pytest.skip("the release could not do this")
+    return results[name]
+
+
+@pytest.mark.parametrize("release", RELEASES[-1:], indirect=True)
+@pytest.mark.parametrize("name", entries.ENTRIES)
+def test_a_new_run_gives_what_the_last_release_gave(release, name):
+    expected, strategy = noted(release, name), entries.build(name, entries.LARGE)
+    assert entries.run(name, strategy, entries.LARGE) == pytest.approx(expected["large"], **COMPRESSION)
+    assert entries.counts(strategy) == expected["counts"]
+    assert entries.run(name, entries.build(name, entries.SMALL), entries.SMALL) == pytest.approx(expected["small"], **ROUNDING)
+
+
+@pytest.mark.parametrize("name", entries.ENTRIES)
+def test_a_pickled_strategy_trains_as_it_did(release, name, monkeypatch):
+    expected = noted(release, name, f"{name}.pickle")
+    monkeypatch.setitem(sys.modules, "entries", entries)
+    strategy = pickle.loads((release[0] / f"{name}.pickle").read_bytes())
+    assert entries.run(name, strategy, entries.SMALL) == pytest.approx(expected["small"], **ROUNDING)
+
+
+@pytest.mark.parametrize("name", [name for name in entries.ENTRIES if not name.startswith("old.")])
+def test_a_checkpoint_ends_where_its_run_would_have_even_if_it_stops_again(release, name):
+    expected = noted(release, name, name)
+    for rounds in (entries.STOPPED + 1, entries.ROUNDS):
+        model = entries.run(name, Checkpointed(entries.build(name, entries.SMALL), release[0] / name), entries.SMALL, rounds)
+    assert model == pytest.approx(expected["small"], **ROUNDING)

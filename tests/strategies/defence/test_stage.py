@@ -1,0 +1,86 @@
+"""A stage of the user's own runs beside the default ones, with its own state."""
+
+from dataclasses import dataclass
+
+import numpy as np
+import pytest
+
+from flwr_robustcomp import Arraywise, Checkpointed, RobustCompressed
+from flwr_robustcomp.strategies import Stage, default_defence
+from flwr_robustcomp.strategies.robust_compressed import DEFENCE
+from tests.support.federation import Federation, noise
+
+MODEL = {"w": noise(0), "head": noise(3, shape=(40, 30))}
+
+
+def fit(model, node, round_):
+    return {name: w + 0.1 * noise(1, round_, shape=w.shape) + 0.02 * noise(2, node, shape=w.shape) for name, w in model.items()}
+
+
+@dataclass(frozen=True)
+class Thaw(Stage):
+    """Freezes an array in the first rounds, which it counts itself."""
+
+    array: str = "head"
+    rounds: int = 2
+    name = "thaw"
+
+    def __call__(self, survivors, state):
+        factors, seen = np.ones_like(survivors.array_norms), state.get("seen", np.array(0))
+        factors[:, survivors.array_names.index(self.array)] = seen >= self.rounds
+        return survivors.scaled(factors, self.name), {"seen": seen + 1}
+
+
+class DropLongestHead(Stage):
+    name = "drop-longest-head"
+
+    def __call__(self, survivors, state):
+        return survivors.without([survivors.round_.nodes[survivors.array_norms[:, 1].argmax()]], self.name), state
+
+
+def strategy_with(*stages, **options):
+    return RobustCompressed(compressor=Arraywise(), filters=[*default_defence(), *stages], fraction_evaluate=0.0, **options)
+
+
+def test_the_default_list_is_what_its_names_give():
+    listed, named = strategy_with(), RobustCompressed(compressor=Arraywise(), filters=DEFENCE)
+    assert (listed.filters, listed.clipping) == (named.filters, named.clipping)
+
+
+def test_a_stage_scales_by_array_is_reported_and_resumes_with_its_state(tmp_path):
+    def run(rounds):
+        return Federation(fit).run(MODEL, rounds, strategy=Checkpointed(strategy := strategy_with(Thaw()), tmp_path)), strategy
+
+    model, strategy = run(2)
+    assert np.array_equal(model["head"], MODEL["head"]) and not np.array_equal(model["w"], MODEL["w"])
+    assert {(verdict.filter, verdict.array) for verdict in strategy.reports[0].filtered.values()} == {("thaw", "head")}
+    assert not np.array_equal(run(3)[0]["head"], MODEL["head"])
+
+
+def test_a_run_config_names_a_stage_by_its_import_path():
+    federation = Federation(fit, strategy={"filters": f"{DEFENCE}+{__name__}:Thaw"})
+    assert np.array_equal(federation.run(MODEL, 1)["head"], MODEL["head"])
+
+
+def test_a_stage_drops_an_update_after_the_filters():
+    def longer(model, node, round_):
+        trained = fit(model, node, round_)
+        return trained | {"head": trained["head"] + 0.03 * (node == 3)}
+
+    federation = Federation(longer, nodes=7)
+    model = federation.run(MODEL, 1, strategy=(strategy := strategy_with(DropLongestHead())))
+    ((node, verdict),) = [item for item in strategy.reports[0].filtered.items() if not item[1].share]
+    assert (federation.grid.partition_of[node], verdict.filter, len(strategy.reports[0].kept)) == (3, "drop-longest-head", 6)
+    assert abs((model["head"] - MODEL["head"] - 0.1 * noise(1, 1, shape=(40, 30))).mean()) < 0.03 / 7 / 2
+
+
+@pytest.mark.parametrize(("factors", "words"), [(np.ones(5), "shape"), (np.full((5, 2), np.nan), "in [0, 1]")])
+def test_wrong_factors_skip_the_round_with_one_line(factors, words):
+    class Wrong(Stage):
+        name = "wrong"
+
+        def __call__(self, survivors, state):
+            return survivors.scaled(factors, self.name), state
+
+    Federation(fit).run(MODEL, 1, strategy=(strategy := strategy_with(Wrong())))
+    assert "'wrong'" in strategy.reports[0].skipped and words in strategy.reports[0].skipped
