@@ -1,10 +1,14 @@
-"""Every kind of hostile reply against every strategy: ``python -m scripts.hostile`` writes each `outcome` as CSV."""
+"""Every kind of hostile reply against every strategy: ``python -m scripts.hostile`` writes each `outcome` as CSV.
+
+The last rows and columns have the attacks on `CHANNELS` against the `PATHS` behind `configured_strategy`.
+"""
 
 from __future__ import annotations
 
 import argparse
 import csv
 import functools
+import gc
 import logging
 import math
 import os
@@ -25,7 +29,10 @@ from flwr_robustcomp.compressors import L1Sign, vector_norm
 from flwr_robustcomp.flower import assume_identity
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies import Decompressed
+from tests.support.hostile_channels import CHANNELS
+from tests.support.hostile_paths import PATHS
 from tests.support.hostile_replies import VECTORS, kinds
+from tests.support.hostile_rounds import trial_of
 from tests.support.parts.strategies import installed
 
 __all__ = ["BUILT_IN", "OURS", "honest_replies", "outcome"]
@@ -128,7 +135,12 @@ def _rows(skip: Sequence[str]) -> list[list[str]]:
             continue
         strategies[name] = make
         strategies[f"Decompressed({name})"] = _wrapped(make)
-    return [["kind", *strategies], *([kind, *(outcome(make, kind) for make in strategies.values())] for kind in kinds())]
+    rows = [["kind", *strategies, *(f"configured_strategy({path})" for path in PATHS)]]
+    rows += [[kind, *(outcome(make, kind) for make in strategies.values()), *[""] * len(PATHS)] for kind in kinds()]
+    for kind in CHANNELS:
+        faults = (trial_of(path).attack(kind) or "survived" for path in PATHS)
+        rows.append([kind, *[""] * len(strategies), *(fault.partition(":")[0] for fault in faults)])
+    return rows
 
 
 def main() -> None:
@@ -141,6 +153,7 @@ def main() -> None:
     warnings.simplefilter("ignore")  # numpy's, from Flower's strategies over NaN
     torch.set_num_threads(1)
     assume_identity(1)
+    gc.freeze()  # Flower collects garbage for every reply that some of its strategies read
     rows = _rows(options.skip)
     with options.out.open("w", encoding="utf-8", newline="") as file:
         csv.writer(file, lineterminator="\n").writerows(rows)

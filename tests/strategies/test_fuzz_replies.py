@@ -5,13 +5,15 @@ from __future__ import annotations
 import functools
 from dataclasses import replace
 
+import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.support.effort import effort
-from tests.support.fuzz_replies import HONEST, HOSTILE, Arena
+from tests.support.fuzz_replies import HONEST, HOSTILE, Arena, PathArena, plans
 from tests.support.fuzz_subjects import SUBJECTS
+from tests.support.hostile_paths import PATHS
 from tests.support.reply_mutations import MUTATIONS
 
 steps = st.tuples(st.sampled_from([*MUTATIONS, "repeat", "vector", "collude"]), st.integers(0, 2**32 - 1))
@@ -31,6 +33,14 @@ def test_no_reply_stops_a_round_or_changes_what_honest_ones_do(name: str) -> Non
         assert arena.play(round_) is None
 
     play()
+
+
+@pytest.mark.filterwarnings("ignore::RuntimeWarning")
+@pytest.mark.parametrize("name", PATHS)
+def test_no_reply_gets_round_the_defence_on_a_path(name: str) -> None:
+    arena = PathArena(name)
+    for seed in range(effort(1, 25)):
+        assert arena.play(plans(np.random.default_rng([seed, *name.encode()]))) is None
 
 
 def test_the_checks_can_fail() -> None:

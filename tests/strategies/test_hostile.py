@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import tracemalloc
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -13,7 +14,11 @@ from flwr_robustcomp import configured_strategy
 from flwr_robustcomp.compressors import L1Sign
 from flwr_robustcomp.strategies import Decompressed, Reason, median_metrics
 from scripts.hostile import BUILT_IN, OURS, honest_replies, outcome
+from tests.support.effort import effort
+from tests.support.hostile_channels import CHANNELS
+from tests.support.hostile_paths import PATHS
 from tests.support.hostile_replies import NORMS, VECTORS, kinds
+from tests.support.hostile_rounds import Trial, trial_of
 from tests.support.parts.strategies import installed
 
 KINDS = kinds()
@@ -46,6 +51,44 @@ def test_no_kind_matters(kind: str, name: str) -> None:
 @pytest.mark.parametrize("kind", VECTORS)
 def test_no_vector_moves_the_model_far(kind: str, name: str) -> None:
     assert outcome(STRATEGIES[name], kind) == "survived"
+
+
+READ = {
+    "FedAvg": ("exact array: huge", "buffer: negative", "tie: of arrays that only begin equal", "size: large"),
+    "FedAvg, qsgd": ("update: partly in frozen",),
+    "FedMedian, updates": ("update: times 1e+30",),
+    "QFedAvg": ("loss: 0", "loss: huge", "records: metrics under the model's key"),
+    "empty FedAdam subclass": ("update: partly in counts",),
+    "aggregate_arrayrecords": ("further record: huge", "size: large, with a harmful update"),
+    "weights from metrics": ("loss: negative", "loss: missing", "config number: NaN", "config number: text"),
+    "FedNova": ("local steps: 0", "local steps: tiny"),
+    "SCAFFOLD": tuple(f"further record: {how}" for how in ("huge", "NaN", "with one more axis", "in another order")),
+    "client-side fixed clipping": ("update: times 4", "buffer: huge", "exact array: slightly off"),
+    "client-side adaptive clipping": ("norm bit: missing", "records: metrics under the model's key"),
+    "old subclass": ("loss: negative", "loss: text"),
+    "old server-side fixed clipping": ("update: times 1e+30",),
+}
+"""Attacks on what a path is known to read. A random sample of the product would seldom meet them."""
+
+
+@pytest.mark.parametrize(("path", "kind"), [(path, kind) for path in PATHS for kind in effort(READ.get(path, ()), CHANNELS)])
+def test_no_channel_gets_round_the_defence(path: str, kind: str) -> None:
+    assert trial_of(path).attack(kind) is None
+
+
+@pytest.mark.parametrize(
+    ("path", "kind", "fault"),
+    [
+        ("FedAvg", "update: times -1000", "far: the weights"),
+        ("FedAvg", "update: partly in frozen", "changed: the frozen array"),
+        ("aggregate_arrayrecords", "further record: huge", "far: the weights"),
+        ("FedNova", "local steps: tiny", "far: the weights"),
+        ("client-side fixed clipping", "update: times 4", "far: the model"),
+    ],
+)
+def test_without_a_trim_the_channels_are_open(path: str, kind: str, fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(PATHS, path, replace(PATHS[path], settings={"strategy.name": "norm-threshold", "strategy.trim": 0}))
+    assert str(Trial(path).attack(kind)).startswith(fault)
 
 
 @pytest.mark.parametrize("kind", NORMS)

@@ -6,12 +6,16 @@ comes, `aggregate_train` must not raise, every honest update must be accepted, e
 and of its own shapes and dtypes, memory bounded, and the step no longer than the strategy promises; and `aggregate_evaluate`
 must not raise, nor report a loss outside of the honest ones'. Anything else is printed with the command that repeats it, and
 the exit status is 1.
+
+The `PATHS` behind `configured_strategy` get rounds too, judged by `Trial`. There attackers also combine the `CHANNELS`.
 """
 
 from __future__ import annotations
 
 import argparse
+import contextlib
 import copy
+import functools
 import gc
 import logging
 import math
@@ -39,9 +43,12 @@ from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.strategies.report import STRANGERS
 from tests.support.colluding_vectors import Matrix, colluding_rows, draw
 from tests.support.fuzz_subjects import NODES, SUBJECTS, TRIM
+from tests.support.hostile_channels import CHANNELS, Knowledge
+from tests.support.hostile_paths import PATHS
+from tests.support.hostile_rounds import trial_of
 from tests.support.reply_mutations import MUTATIONS, Surroundings, spoil
 
-__all__ = ["HONEST", "HOSTILE", "Arena", "Plan", "plans"]
+__all__ = ["HONEST", "HOSTILE", "Arena", "PathArena", "Plan", "plans"]
 
 HOSTILE = TRIM
 HONEST = NODES - HOSTILE
@@ -51,6 +58,12 @@ Plan = Sequence[tuple[str, int]]
 
 _OWN = ("vector", "collude")
 """Steps that put another vector in the place of the honest one."""
+
+_NOT_IN_OLD_API = ("metadata", "error", "repeat", "replace array", "no bytes")
+"""Steps whose result no FitRes can hold."""
+
+_TURNS = 6
+"""Rounds of each strategy for one on each path, which takes that much longer."""
 
 _ROUNDING = 1e-3
 """Of a step in float32, in units of the longest honest update."""
@@ -72,6 +85,7 @@ class Arena:
     """A strategy that has asked once, the honest replies, and rounds against it."""
 
     name: str
+    hostile = HOSTILE
     strategy: Any = field(init=False)
     honest: list[Message] = field(init=False)
     around: Surroundings = field(init=False)
@@ -133,7 +147,7 @@ class Arena:
             return f"did not accept {len(lost)} honest replies: {[r.detail for r in report.rejected if r.node_id in lost][:1]}"
         if accepted & rejected:
             return "accepted and rejected one node"
-        return None if senders <= accepted | rejected else "lost a sender"
+        return None if senders <= {*accepted, *rejected, *report.abstained} else "lost a sender"
 
     def _moved(self, arrays: ArrayRecord | None, report: Any) -> str | None:
         if arrays is None:
@@ -209,6 +223,28 @@ class Arena:
         return sorted(requests, key=lambda message: message.metadata.dst_node_id)
 
 
+class PathArena:
+    """Rounds on one of `PATHS`. The steps ``"vector"`` and ``"collude"`` of a plan draw attacks on `CHANNELS`."""
+
+    def __init__(self, name: str) -> None:
+        self.name, self._trial = name, trial_of(name)
+        self.hostile = self._trial.attackers
+
+    def play(self, round_: Sequence[Plan], *, measured: bool = False) -> str | None:
+        """As `Arena.play`, without measuring memory."""
+        return self._trial.play([functools.partial(self._spoil, plan) for plan in round_[: self.hostile]])
+
+    def _spoil(self, plan: Plan, reply: Message, known: Knowledge) -> list[Message]:
+        for rng in (np.random.default_rng(seed) for name, seed in plan if name in _OWN):
+            for kind in sorted(rng.choice(list(CHANNELS), rng.integers(1, 5)), key=lambda kind: kind.startswith("records")):
+                with contextlib.suppress(KeyError):  # an earlier attack has moved the record
+                    CHANNELS[kind](reply.content, known)
+        skipped = (*_OWN, *(_NOT_IN_OLD_API if self._trial.is_old else ()))
+        donors = tuple(array for content in self._trial.honest[-2:] for array in content["arrays"].values())
+        around = Surroundings((reply.metadata.src_node_id,), donors)
+        return spoil(reply, [step for step in plan if step[0] not in skipped], around)
+
+
 def _named(sender: object) -> int:
     """Return the node that a report can name for a sender: strangers share one number."""
     return sender if isinstance(sender, int) and -(2**63) <= sender < 2**64 else STRANGERS
@@ -251,7 +287,7 @@ def plans(rng: np.random.Generator) -> list[Plan]:
     return drawn
 
 
-def _rounds(arenas: Sequence[Arena], count: int, seed: int, first: int = 0) -> Iterator[tuple[int, Arena, str | None]]:
+def _rounds(arenas: Sequence[Any], count: int, seed: int, first: int = 0) -> Iterator[tuple[int, Any, str | None]]:
     for number in range(first, count):
         arena = arenas[number % len(arenas)]
         round_ = plans(np.random.default_rng([seed, number]))
@@ -261,7 +297,8 @@ def _rounds(arenas: Sequence[Arena], count: int, seed: int, first: int = 0) -> I
 def main() -> None:
     """Fuzz as long as the command line asks for."""
     parser = argparse.ArgumentParser(prog="python -m tests.support.fuzz_replies", description=__doc__.splitlines()[0])
-    parser.add_argument("--replies", type=int, default=1_000_000, help="hostile replies, five a round")
+    parser.add_argument("--replies", type=int, default=1_000_000, help="hostile replies, up to five a round")
+    parser.add_argument("--paths", action="store_true", help="only the paths behind configured_strategy")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--round", type=int, help="play this round only")
     options = parser.parse_args()
@@ -269,17 +306,20 @@ def main() -> None:
     warnings.simplefilter("ignore")  # numpy's, from Flower's strategies on large numbers
     assume_identity(1)
     torch.set_num_threads(1)
-    arenas = [Arena(name) for name in SUBJECTS]
+    arenas = [*([] if options.paths else [Arena(name) for name in SUBJECTS]) * _TURNS, *map(PathArena, PATHS)]
     gc.freeze()  # Flower collects garbage for every reply that its strategies read, which is slow among so many modules
-    count = -(-options.replies // HOSTILE) if options.round is None else options.round + 1
-    started, faults = time.perf_counter(), 0
+    count = options.replies if options.round is None else options.round + 1
+    started, faults, replies = time.perf_counter(), 0, 0
+    command = f"python -m tests.support.fuzz_replies{' --paths' * options.paths} --seed {options.seed}"
     for number, arena, fault in _rounds(arenas, count, options.seed, options.round or 0):
         if fault is not None:
             faults += 1
             print(f"{arena.name}: {fault}")
-            print(f"  python -m tests.support.fuzz_replies --seed {options.seed} --round {number}", flush=True)
-    rate = HOSTILE * (count - (options.round or 0)) / (time.perf_counter() - started)
-    told = f"{HOSTILE * count:,} hostile replies to {len(arenas)} strategies, seed {options.seed}: {faults} faults"
+            print(f"  {command} --round {number}", flush=True)
+        if (replies := replies + arena.hostile) >= options.replies:
+            break
+    rate = replies / (time.perf_counter() - started)
+    told = f"{replies:,} hostile replies to {len(set(map(id, arenas)))} strategies, seed {options.seed}: {faults} faults"
     print(f"{told}, {rate:,.0f} a second")
     sys.exit(min(faults, 1))
 
