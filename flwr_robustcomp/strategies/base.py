@@ -274,13 +274,15 @@ class CompressedStrategy(PackedStrategy, FedAvg):
             If nothing can be decided; so does a `ConfigurationError`, with its own words as the reason.
         """
 
+    def summary(self) -> None:
+        """Log the sampling and the keys, unless they are those of the app's strategy, which logs them."""
+        if self._server.host is None:
+            super().summary()
+
     def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """Screen, ask for the quorum, `aggregate`, step, project; give account of it.
 
-        Returns
-        -------
-        (ArrayRecord or None, MetricRecord)
-            The new model, None where the round leaves it as it is; the metrics of all accepted replies and of the report.
+        Return the new model, or None where the round leaves it as it is, and the metrics of the replies and of the report.
         """
         result = self._server.aggregate_train(server_round, replies, self._defence())
         report, screened = result.report, result.screened

@@ -394,8 +394,7 @@ class Host:
         if names and what not in self._warned:
             self._warned.add(what)
             shown = listed([repr(printable(name, 64)) for name in sorted(names)])
-            words = "clipped to what most nodes send, and without what few nodes send"
-            LOG.warning("\t> %s gets these %s %s: %s", type(self.strategy).__name__, what, words, shown)
+            LOG.warning("\t> outliers in these %s are clipped or removed for %s: %s", what, type(self.strategy).__name__, shown)
 
     def _log_way(self, decoded: Decoded) -> None:
         """Say whether rounds stay packed: in the first one, and whenever that changes."""

@@ -396,7 +396,7 @@ class RobustCompressed(CompressedStrategy):
         lengths = survivors.by_node(survivors.updates.lengths)
         try:
             for stage in self._stages(trim):
-                survivors, remembered = stage(survivors, self._state_of(stage))
+                survivors, remembered = stage.run(survivors, self._state_of(stage))
                 self._states = {**self._states, stage.name: remembered}
             require(
                 len(survivors.round_) > 0 and len(survivors.combinations) > 0, "updates left by the stages", 0, "at least 1"

@@ -145,7 +145,7 @@ def test_momentum_runs_over_the_rounds() -> None:
     ("options", "named"),
     [
         ({"filters": "spectra"}, "filters must be one of adaptive-clipping, .*, got 'spectra'"),
-        ({"filters": 1}, "filters must be Filters, Stages, or names of them, got 1"),
+        ({"filters": 1}, "filters must be instances of Filter or Stage, or their names, got 1"),
         ({"trim": 0.5}, r"trim must be a count \(integer >= 0\) or a fraction in \[0, 0.5\), got 0.5"),
         ({"trim": 0.3, "filters": "norm+spectral"}, "filters must be trimming less than half together"),
         ({"step": Momentum(), "step_size": 0.1}, "step_size must be set in the step"),

@@ -54,8 +54,8 @@ def parse_chain(chain: Chain, trim: int | float) -> tuple[tuple[Filter, ...], tu
     filters = tuple(member for member in built if isinstance(member, Filter))
     stages = tuple(member for member in built if isinstance(member, Stage))
     names = [stage.name for stage in stages]
-    ordered = (*filters, *stages) == tuple(built) and len(set(names)) == len(names)
-    require(ordered, "filters", chain, f"a chain with {'+'.join(dict.fromkeys(names))} at its end")
+    require(len(set(names)) == len(names), "filters", names, "stages with different names")
+    require((*filters, *stages) == tuple(built), "filters", chain, f"a chain with {'+'.join(names)} at its end")
     return filters, stages
 
 
@@ -63,7 +63,7 @@ def _built(member: Filter | Stage | str, trim: int | float) -> Filter | Stage:
     if isinstance(member, Filter | Stage):
         require(isinstance(getattr(member, "name", None), str), "filters", member, "a class with the attribute name")
         return member if member.trim else replace(member, trim=trim)
-    require(isinstance(member, str), "filters", member, "Filters, Stages, or names of them")
+    require(isinstance(member, str), "filters", member, "instances of Filter or Stage, or their names")
     require(member.count(":") <= MAX_NESTING, "filters", printable(member, 40), f"nested at most {MAX_NESTING} deep")
     over_time, colon, name = member.partition(":")
     if colon and over_time == "over-time":

@@ -57,19 +57,23 @@ class Stage(ABC):
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
         """Return what is left of the updates, and the state for the next round."""
 
+    def run(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
+        """Call the stage; `ConfigurationError` if it returns something else, or a state that `save` cannot keep."""
+        result: Any = self(survivors, state)
+        paired = isinstance(result, tuple) and len(result) == 2 and isinstance(result[0], Survivors)
+        kinds = [type(part).__name__ for part in (result if isinstance(result, tuple) else [result])]
+        require(paired, f"result of {self.name!r}", kinds, "a pair of the Survivors and the state")
+        arrays = isinstance(result[1], dict) and all(np.asarray(value).dtype != object for value in result[1].values())
+        require(arrays or type(self).save is not Stage.save, f"state of {self.name!r}", kinds[1], "a dict of NumPy arrays")
+        return result[0], result[1]
+
     def save(self, state: Any) -> RecordDict:
         """Return the records in which a checkpoint keeps a state."""
         arrays = ArrayRecord({key: Array(np.asarray(value)) for key, value in state.items()})
         return RecordDict({f"robustcomp.stage.{self.name}": arrays} if state else {})
 
     def load(self, records: RecordDict) -> Any:
-        """Return the state that `save` put among these records; without any, the state of the first round.
-
-        Raises
-        ------
-        ConfigurationError
-            If the records are damaged.
-        """
+        """Return the state that `save` put among these records; without any, the state of the first round."""
         key = f"robustcomp.stage.{self.name}"
         record: Any = records.get(key, ArrayRecord())
         require(isinstance(record, ArrayRecord), repr(key), type(record).__name__, "an ArrayRecord")

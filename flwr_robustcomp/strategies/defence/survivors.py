@@ -94,6 +94,8 @@ class Survivors:
 
     def without(self, nodes: Collection[int], stage: str) -> Survivors:
         """Drop the updates of some nodes, in the name of a stage. They count as Byzantine, which lowers later trims."""
+        unknown = [node for node in nodes if node not in self.round_.nodes]
+        require(not unknown, f"nodes that {stage!r} drops", unknown[:1], "ids from survivors.round_.nodes")
         kept = np.flatnonzero([node not in nodes for node in self.round_.nodes])
         rows = None if self.rows is None else self.rows[:, kept]
         return replace(

@@ -84,3 +84,19 @@ def test_wrong_factors_skip_the_round_with_one_line(factors, words):
 
     Federation(fit).run(MODEL, 1, strategy=(strategy := strategy_with(Wrong())))
     assert "'wrong'" in strategy.reports[0].skipped and words in strategy.reports[0].skipped
+
+
+@pytest.mark.parametrize(
+    ("call", "words"),
+    [
+        (lambda survivors, state: survivors, "result of 'mine'"),
+        (lambda survivors, state: (survivors, None), "state of 'mine'"),
+        (lambda survivors, state: (survivors, {"by node": {1: 2}}), "state of 'mine'"),
+        (lambda survivors, state: (survivors.without([0], "mine"), state), "survivors.round_.nodes"),
+    ],
+)
+def test_a_wrong_result_skips_the_round_and_names_the_stage(call, words):
+    stage = type("Mine", (Stage,), {"name": "mine", "__call__": staticmethod(call)})()
+    strategy = RobustCompressed(compressor=Arraywise(), filters=[stage], fraction_evaluate=0.0)
+    Federation(fit, nodes=5).run(MODEL, rounds=1, strategy=strategy)
+    assert words in strategy.reports[0].skipped
