@@ -21,7 +21,9 @@ os.environ.update(
     }
 )
 _home = tempfile.TemporaryDirectory(prefix="flwr-home-")
-os.environ["FLWR_HOME"] = _home.name
+os.environ.setdefault("XDG_CACHE_HOME", str(Path.home() / ".cache"))  # fonts and browsers stay where they are
+os.environ["FLWR_HOME"] = os.environ["HOME"] = _home.name
+Path(_home.name, "ray_bootstrap_config.yaml").write_text("{}", "utf-8")  # without it, Ray asks the clouds' metadata servers
 
 import pytest  # noqa: E402
 import torch  # noqa: E402
