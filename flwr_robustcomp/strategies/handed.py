@@ -70,7 +70,7 @@ class Handed:
             (key, typical), sent = self._typical, _metrics(content)
             content.metric_records.clear()
             content[key] = MetricRecord({**typical, **sent})
-        if not content.metric_records:
+        if not isinstance(_metrics(content), MetricRecord):
             content["metrics"] = MetricRecord()
         _metrics(content)[expected.weight_key] = sizes[node] if node in sizes else statistics.median_low(sizes.values())
         return with_content(message, content)
@@ -124,11 +124,11 @@ class Handed:
         """Whether a node was handed over with this weight."""
         return bool(self._metrics[node][self.decoded.expected.weight_key] == weight)
 
-    def as_sent(self, contents: Sequence[RecordDict] | None = None) -> list[RecordDict]:
+    def as_sent(self, contents: Sequence[RecordDict] | None = None, *, bare: bool = False) -> list[RecordDict]:
         """Return what a metrics function gets for some contents, by default for all: the records as the nodes sent them.
 
         Those of trimmed and abstaining nodes join them, unless the strategy has chosen among the replies. Metrics that it has
-        changed stay as it left them.
+        changed stay as it left them. ``bare`` leaves out the models, for a function that is known not to read them.
         """
         screened, expected = self.decoded.screened, self.decoded.expected
         updates: Sequence[Update] = screened.accepted
@@ -138,7 +138,7 @@ class Handed:
             if any(node is None or dict(metrics) != self._metrics[node] for node, metrics in given.items()):
                 return [*contents, *contents_as_sent(screened.abstentions, expected)]
             updates = updates if len(given) == len(self.replies) else [update for update in updates if update.node_id in given]
-        return contents_as_sent([*updates, *screened.abstentions], expected)
+        return contents_as_sent([*updates, *screened.abstentions], expected, bare=bare)
 
     def note_result(self, arrays: ArrayRecord, finished: NextModel | None) -> None:
         """Remember what Flower's own method returned, and the finished model if it is that."""
@@ -151,4 +151,4 @@ class Handed:
 
 
 def _metrics(content: RecordDict) -> Any:
-    return next(iter(content.metric_records.values()), {})
+    return next((record for record in content.values() if isinstance(record, MetricRecord)), {})

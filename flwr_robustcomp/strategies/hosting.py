@@ -274,8 +274,9 @@ class Host:
         def sum_up(contents: Sequence[RecordDict], key: str) -> MetricRecord:
             function = self.core.train_metrics_aggr_fn
             if function is FLOWERS_MEAN and self.wrapper is not None:
-                return median_metrics(handed.as_sent(), key)  # of all, not of Krum's choice
-            return aggregate_metrics(function, handed.as_sent(averaged or contents), key, "train_metrics_aggr_fn")
+                return median_metrics(handed.as_sent(bare=True), key)  # of all, not of Krum's choice
+            sent = handed.as_sent(averaged or contents, bare=function in (FLOWERS_MEAN, median_metrics))
+            return aggregate_metrics(function, sent, key, "train_metrics_aggr_fn")
 
         def inherited(flowers: Callable[..., Aggregate], server_round: int, replies: Iterable[Message]) -> Aggregate:
             given = list(replies)

@@ -45,13 +45,7 @@ __all__ = [
 
 
 def checked_length_screen(factor: float | None) -> float | None:
-    """Return a factor of `filters.Length`, or None for no screen, which 0 stands for too: TOML has no None.
-
-    Raises
-    ------
-    ConfigurationError
-        For anything else.
-    """
+    """Return a checked factor of `filters.Length`, or None for no screen, which 0 stands for too: TOML has no None."""
     number = isinstance(factor, int | float) and not isinstance(factor, bool)
     ok = factor is None or (number and (factor == 0 or 1 < factor < math.inf))
     require(ok, "length_screen", factor, "above 1 and finite, or 0 for none")

@@ -50,8 +50,8 @@ def model_key(updates: Sequence[Update], default: str) -> str:
     return next((name for name, count in keys.items() if 2 * count > len(updates)), default)
 
 
-def contents_as_sent(updates: Sequence[Update], expected: RoundRequest) -> list[RecordDict]:
-    """Return the records that each training function replied with. A model is decompressed only if somebody reads it."""
+def contents_as_sent(updates: Sequence[Update], expected: RoundRequest, *, bare: bool = False) -> list[RecordDict]:
+    """Return the records that each training function replied with. A model is decoded when read, or left out if ``bare``."""
     models: dict[int, dict[str, Tensor]] = {}
 
     def read(update: Update, name: str) -> Tensor:
@@ -64,7 +64,7 @@ def contents_as_sent(updates: Sequence[Update], expected: RoundRequest) -> list[
     contents = []
     for update in updates:
         arrays = ArrayRecord()
-        if ESTIMATE not in update.message.content:  # else the payload is a difference of updates, and gives no model
+        if not bare and ESTIMATE not in update.message.content:  # a difference of updates gives no model
             for name, tensor in expected.of(update.node_id).model.items():
                 arrays[name] = wire.LazyArray(tensor, functools.partial(read, update, name))
         content = reply_content(update.message.content, update.key, arrays, alone=False)

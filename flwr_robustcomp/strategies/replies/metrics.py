@@ -60,7 +60,7 @@ def all_finite(metrics: Mapping[str, Any]) -> bool:
 
 def finite_metrics(content: RecordDict) -> Metrics:
     """Return the metrics in a reply's first MetricRecord that hold neither NaN nor infinity."""
-    record = next(iter(content.metric_records.values()), MetricRecord())
+    record = next((record for record in content.values() if isinstance(record, MetricRecord)), MetricRecord())
     return {name: value for name, value in record.items() if are_finite(value if isinstance(value, list) else [value])}
 
 
