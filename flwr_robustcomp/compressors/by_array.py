@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import accumulate, compress, dropwhile
-from typing import TYPE_CHECKING, cast
+from typing import Any
 
 import numpy as np
 import torch
@@ -29,9 +29,6 @@ from flwr_robustcomp.compressors.ops.clipping import ClippedSum
 from flwr_robustcomp.compressors.ops.columns import Reader, decoded_rows, fits_a_block
 from flwr_robustcomp.compressors.ops.norms import array_norm
 from flwr_robustcomp.compressors.payload import Payload
-
-if TYPE_CHECKING:
-    from flwr_robustcomp.compressors.masked_drive import MaskedDrive
 
 __all__ = ["DOUBLINGS", "Clipping", "PackedArrays", "array_norms", "has_ranges", "unmasked_norms"]
 
@@ -70,8 +67,8 @@ def unmasked_norms(compressor: Compressor, payload: Payload, shapes: Shapes) -> 
     """
     if not _is_masked(compressor, payload):
         return np.zeros(len(shapes))
-    unmasked = cast("MaskedDrive", compressor.sent_as(payload)[0]).unmasked(payload)
-    return np.array([*map(array_norm, _arrays(unmasked, shapes))])
+    masked_drive: Any = compressor.sent_as(payload)[0]
+    return np.array([*map(array_norm, _arrays(masked_drive.unmasked(payload), shapes))])
 
 
 @dataclass(frozen=True)
