@@ -32,6 +32,7 @@ from flwr_robustcomp.old_api import (
 )
 from flwr_robustcomp.strategies.replies.common import RESERVED
 from flwr_robustcomp.strategies.replies.screening import RoundRequest
+from flwr_robustcomp.wire.dense import stored_bytes
 
 __all__ = [
     "OTHER_METRICS",
@@ -93,7 +94,7 @@ def model_of(parameters: Parameters) -> ArrayRecord:
 
 def parameters_in(arrays: ArrayRecord) -> Parameters:
     """Return a dense model as the old API has it; the bytes are shared."""
-    return Parameters([array.data for array in arrays.values()], "numpy.ndarray")
+    return Parameters(list(stored_bytes(arrays).values()), "numpy.ndarray")
 
 
 def scalars_of(metrics: MetricRecord | None) -> dict[str, Scalar]:
