@@ -127,10 +127,16 @@ def test_a_false_loss_neither_stalls_nor_steers_q_fed_avg(q, lie):
     np.testing.assert_allclose(step(lie), step(1.0), rtol=0.15)
 
 
-def test_a_further_array_of_weights_cannot_be_cancelled():
-    contents = [RecordDict({"fisher": record({"w": np.array([1.0, 1.0 if node else -4.0])})}) for node in range(5)]
-    clip_further_arrays(contents, trim=1)
-    assert [content["fisher"]["w"].numpy()[1] for content in contents] == [0, 1, 1, 1, 1]
+PAIR = {"min_size": 2, "max_size": 2}
+
+
+@given(
+    st.lists(st.lists(st.floats(0, 10), **PAIR), min_size=3, max_size=6), st.lists(st.lists(st.floats(-99, 99), **PAIR), **PAIR)
+)
+def test_a_further_array_of_weights_cannot_be_cancelled(honest, hostile):
+    contents = [RecordDict({"fisher": record({"w": np.array(sent)})}) for sent in (*honest, *hostile)]
+    clip_further_arrays(contents, trim=2)
+    assert min(content["fisher"]["w"].numpy().min() for content in contents) >= 0
 
 
 def test_a_text_that_the_strategy_does_not_know_costs_its_sender_alone():
