@@ -9,7 +9,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import accumulate, compress, dropwhile
+from itertools import accumulate, compress
 from typing import Any
 
 import numpy as np
@@ -33,6 +33,9 @@ from flwr_robustcomp.compressors.payload import Payload
 __all__ = ["DOUBLINGS", "Clipping", "PackedArrays", "array_norms", "has_ranges", "unmasked_norms"]
 
 DOUBLINGS = 3
+
+FLOOR = 1 / 3
+"""The narrowest range, in typical entries of the array: about the error of rounding to two bits."""
 
 _SAMPLED_FROM = 2.0
 """From this first margin on, a sample of an array says which margins are too narrow, and saves their passes. Attackers know the
@@ -78,6 +81,9 @@ class Clipping:
     Clipping noise takes up to a third of an honest array at a margin of 1, and far less at 2. Where more than ``trim`` vectors
     lose over ``tolerance`` / margin^2 of an array, its extremes are honest signal, as with classes that few nodes have. That
     array is summed again at twice the margin, up to `DOUBLINGS` times.
+
+    No margin widens a range that is almost a point, as in a row that most nodes move by weight decay alone. So ranges have a
+    `FLOOR`. An array that came unrounded may have tiny entries that matter, and gets it only after its first margin has failed.
     """
 
     trim: int
@@ -151,19 +157,20 @@ def _write_array(
     array: int,
 ) -> Doubles:
     """Write one array at the first margin that leaves enough of it, and return the shares that are left, shape (m,)."""
-    *narrow, widest = (clipping.margin * 2.0**doubling for doubling in range(DOUBLINGS + 1))
-    probes = {margin: ClippedSum(weights, spared, clipping.trim, margin) for margin in narrow}
+    margins = [clipping.margin * 2.0**doubling for doubling in range(DOUBLINGS + 1)]
+    floor = FLOOR * float(np.median(windows.quantised[:, array]))
     with np.errstate(all="ignore"):  # a strategy refuses a step that is not finite
-        for window in windows.sample(array) if clipping.margin >= _SAMPLED_FROM else ():
-            for margin in narrow:
-                probes[margin].write(total[window.coordinates], window.values, window.rare)
-        for margin in [*dropwhile(lambda margin: not clipping.allows(probes[margin].take_shares(), margin), narrow), widest]:
-            summed = ClippedSum(weights, spared, clipping.trim, margin)
-            for window in windows.of(array):
-                summed.write(total[window.coordinates], window.values, window.rare)
-                if terms is not None:
-                    terms[:, window.coordinates] = weights[:, None] * summed.clipped(window.values, window.rare)
-            if clipping.allows(shares := summed.take_shares(), margin):
+        for margin in [*margins, widest := margins[-1]]:
+            for read in (windows.sample, windows.of) if clipping.margin >= _SAMPLED_FROM and margin < widest else (windows.of,):
+                summed = ClippedSum(weights, spared, clipping.trim, margin, floor)
+                for window in read(array):
+                    summed.write(total[window.coordinates], window.values, window.rare)
+                    if terms is not None:
+                        terms[:, window.coordinates] = weights[:, None] * summed.clipped(window.values, window.rare)
+                if not (enough := clipping.allows(shares := summed.shares(), margin)):
+                    break
+            used, floor = floor, max(floor, FLOOR * float(np.median(summed.typical())))
+            if enough or (margin == widest and floor <= 2 * used):  # else the samples have missed the rows that move
                 break
     return shares
 

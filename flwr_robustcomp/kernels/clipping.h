@@ -77,12 +77,13 @@ static inline void NAME(order)(WORD *restrict low, WORD *restrict high) {
   }
 }
 
-/* Writes the clipped sum of a tile, shape (m, TILE), and adds its magnitudes before and after to sums, shape (m, 2, TILE). */
+/* Writes the clipped sum of a tile, shape (m, TILE), and adds to sums, shape (m, 3, TILE), its magnitudes before and after,
+ * and its squares. */
 static inline void NAME(clip_tile)(REAL *restrict out, REAL *restrict sums, const REAL *restrict tile, WORD *restrict sorted,
                                    const REAL *weights, const uint8_t *spared, const uint8_t *exempt, const uint32_t *network,
-                                   size_t comparators, size_t m, size_t trim, REAL widening) {
+                                   size_t comparators, size_t m, size_t trim, REAL widening, REAL floor) {
   WORD moved[TILE] = {0}, unclipped[TILE];
-  REAL above[TILE], below[TILE];
+  REAL above[TILE], below[TILE], widened = floor + widening * floor;
   for (size_t j = 0; j < TILE; j++) unclipped[j] = exempt[j];
   for (size_t i = 0; i < m; i++)
     for (size_t j = 0; j < TILE; j++) {
@@ -92,16 +93,16 @@ static inline void NAME(clip_tile)(REAL *restrict out, REAL *restrict sums, cons
   for (size_t k = 0; k < comparators; k++) NAME(order)(sorted + network[2 * k] * TILE, sorted + network[2 * k + 1] * TILE);
   for (size_t j = 0; j < TILE; j++) {
     const REAL high = NAME(real_of)(sorted[(m - 1 - trim) * TILE + j]), low = NAME(real_of)(sorted[trim * TILE + j]);
-    const REAL room = widening * NAME(larger)(high, -low);
-    const REAL least = (2 * moved[j] > (WORD)m) & !unclipped[j] ? 0 : (REAL)__builtin_inf();
+    const REAL size = NAME(larger)(high, -low), room = widening * size, quiet = size < floor ? widened : 0;
+    const REAL least = (2 * moved[j] > (WORD)m) & !unclipped[j] ? quiet : (REAL)__builtin_inf();
     above[j] = NAME(larger)(high + room, least), below[j] = NAME(larger)(room - low, least), out[j] = 0;
   }
-  for (size_t i = 0; i < m; i++, tile += TILE, sums += 2 * TILE) {
+  for (size_t i = 0; i < m; i++, tile += TILE, sums += 3 * TILE) {
     const REAL least = spared[i] ? (REAL)__builtin_inf() : 0, weight = weights[i];
     for (size_t j = 0; j < TILE; j++) {
       const REAL clipped = NAME(larger)(NAME(smaller)(tile[j], NAME(larger)(above[j], least)), -NAME(larger)(below[j], least));
       out[j] += weight * clipped;
-      sums[j] += NAME(size_of)(tile[j]), sums[TILE + j] += NAME(size_of)(clipped);
+      sums[j] += NAME(size_of)(tile[j]), sums[TILE + j] += NAME(size_of)(clipped), sums[2 * TILE + j] += tile[j] * tile[j];
     }
   }
 }
@@ -109,7 +110,7 @@ static inline void NAME(clip_tile)(REAL *restrict out, REAL *restrict sums, cons
 /* Writes the clipped sum of values, shape (m, count), to out. tile and sorted are room, shape (m, TILE).
  * The network lists pairs of rows which, put in order one after the other, bring the ranks trim and m - 1 - trim into place. */
 RC_EXPORT void RC(NAME(clipped_sum))(REAL *out, const REAL *values, const uint8_t *exempt, size_t count, REAL *sums, REAL *tile,
-                                     WORD *sorted, const REAL *weights, const uint8_t *spared, const REAL *widening,
+                                     WORD *sorted, const REAL *weights, const uint8_t *spared, const REAL *limits,
                                      const uint32_t *network, size_t comparators, size_t m, size_t trim) {
   for (size_t c = 0; c < count; c += TILE) {
     const size_t n = count - c < TILE ? count - c : TILE;
@@ -117,13 +118,13 @@ RC_EXPORT void RC(NAME(clipped_sum))(REAL *out, const REAL *values, const uint8_
     uint8_t unclipped[TILE] = {0};
     if (n == TILE) { /* copies of a constant length are inlined */
       for (size_t i = 0; i < m; i++) memcpy(tile + i * TILE, values + i * count + c, sizeof total);
-      NAME(clip_tile)(out + c, sums, tile, sorted, weights, spared, exempt + c, network, comparators, m, trim, *widening);
+      NAME(clip_tile)(out + c, sums, tile, sorted, weights, spared, exempt + c, network, comparators, m, trim, limits[0], limits[1]);
       continue;
     }
     memset(tile, 0, m * sizeof total);
     for (size_t i = 0; i < m; i++) memcpy(tile + i * TILE, values + i * count + c, n * sizeof(REAL));
     memcpy(unclipped, exempt + c, n);
-    NAME(clip_tile)(total, sums, tile, sorted, weights, spared, unclipped, network, comparators, m, trim, *widening);
+    NAME(clip_tile)(total, sums, tile, sorted, weights, spared, unclipped, network, comparators, m, trim, limits[0], limits[1]);
     memcpy(out + c, total, n * sizeof(REAL));
   }
 }

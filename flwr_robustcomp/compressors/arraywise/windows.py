@@ -64,6 +64,7 @@ class Windows:
     """The arrays of m `Coded` vectors, times factors of shape (m, arrays). Several threads may read at once.
 
     ``readers`` give the blocks of the vectors that came in another form; their `Coded` holds rows and tails alone.
+    ``quantised``, shape (m, arrays), is the root mean square of what came in planes.
     """
 
     def __init__(
@@ -82,6 +83,8 @@ class Windows:
         self._pieces = {array: list(group) for array, group in groupby(blocks.pieces, attrgetter("array"))}
         tails = np.array([vector.tails for vector in vectors], dtype)
         self._tails = np.split(tails, np.cumsum(blocks.tails.lengths)[:-1], axis=1)
+        squares = [np.bincount(blocks.arrays[v.sent], np.square(v.norms, dtype=float), factors.shape[1]) for v in vectors]
+        self.quantised = factors * np.sqrt(squares / np.diff(blocks.edges))
 
     def of(self, array: int) -> Iterator[Window]:
         """Yield an array in order. What no vector touches may be skipped."""
@@ -136,6 +139,7 @@ class DecodedWindows:
         self, blocks: Blocks, readers: Sequence[Reader], factors: Doubles, dtype: np.dtype[np.floating], *, rounded: bool
     ) -> None:
         self._blocks, self._readers, self._factors, self._rounded = blocks, readers, factors.astype(dtype), rounded
+        self.quantised = np.zeros_like(factors)
 
     def of(self, array: int) -> Iterator[Window]:
         """Yield an array in order."""

@@ -34,6 +34,8 @@ class ClippedSum:
         Below m / 2.
     margin : float
         At least 1.
+    floor : float
+        A range that lies within +-``floor`` becomes that, before it is widened.
 
     Examples
     --------
@@ -41,23 +43,27 @@ class ClippedSum:
     >>> from flwr_robustcomp.compressors.ops.clipping import ClippedSum
     >>> total, out = ClippedSum(np.ones(3), np.zeros(3, bool), trim=1, margin=1.0), np.zeros(2)
     >>> total.write(out, np.array([[1.0, 0.0], [2.0, 0.0], [-9.0, 7.0]]), exempt=np.zeros(2, bool))
-    >>> out, total.take_shares().tolist()
+    >>> out, total.shares().tolist()
     (array([2., 7.]), [1.0, 0.5, 0.4375])
     """
 
-    def __init__(self, weights: Floats, spared: Mask, trim: int, margin: float) -> None:
+    def __init__(self, weights: Floats, spared: Mask, trim: int, margin: float, floor: float = 0.0) -> None:
         self._weights, self._spared, self._trim = weights, spared, trim
-        m, self._widening = weights.size, np.array(margin - 1, weights.dtype)
-        self._sums, self._scratch = (_aligned(shape, weights.dtype) for shape in ((m, 2, _TILE), (2, m, _TILE)))
+        m, self._limits = weights.size, np.array([margin - 1, floor], weights.dtype)
+        self._sums, self._scratch = (_aligned(shape, weights.dtype) for shape in ((m, 3, _TILE), (2, m, _TILE)))
         self._kernel, self._network = kernels.kernel(f"clipped_sum_f{8 * weights.itemsize}"), _network(m, trim)
-        fixed = (self._sums, *self._scratch, weights, spared, self._widening, self._network)
+        fixed = (self._sums, *self._scratch, weights, spared, self._limits, self._network)
         self._arguments = (*map(kernels.address, fixed), len(self._network), m, trim)
 
-    def take_shares(self) -> npt.NDArray[np.float64]:
-        """Return how much of each vector's l1 norm clipping has left since the last call, shape (m,)."""
-        before, after = self._sums.sum(axis=2, dtype=np.float64).T
-        self._sums.fill(0)
+    def shares(self) -> npt.NDArray[np.float64]:
+        """Return how much of each vector's l1 norm clipping has left, shape (m,)."""
+        before, after, _ = self._sums.sum(axis=2, dtype=np.float64).T
         return np.asarray(np.divide(after, before, out=np.ones_like(before), where=(before > 0) & (before < np.inf)))
+
+    def typical(self) -> npt.NDArray[np.float64]:
+        """Return each vector's ||x||_2^2 / ||x||_1, shape (m,): the size of the entries that carry it, however few they are."""
+        before, _, squares = self._sums.sum(axis=2, dtype=np.float64).T
+        return np.asarray(np.divide(squares, before, out=np.zeros_like(before), where=(before > 0) & (squares < np.inf)))
 
     def write(self, out: Floats, values: Floats, exempt: Mask) -> None:
         """Write the sum of a window, shape (m, n) and contiguous, to ``out``; ``exempt`` coordinates are not clipped."""
@@ -69,18 +75,19 @@ class ClippedSum:
         clipped = self.clipped(values, exempt)
         for weight, row in zip(self._weights, clipped, strict=True):
             out += weight * row
-        sizes = np.zeros((m, 2, 1 - n // -_TILE, _TILE), values.dtype)
+        sizes = np.zeros((m, 3, 1 - n // -_TILE, _TILE), values.dtype)
         sizes[:, :, 0] = self._sums
-        flat = sizes.reshape(m, 2, -1)[:, :, _TILE : _TILE + n]
-        flat[:, 0], flat[:, 1] = np.abs(values), np.abs(clipped)
+        flat = sizes.reshape(m, 3, -1)[:, :, _TILE : _TILE + n]
+        flat[:, 0], flat[:, 1], flat[:, 2] = np.abs(values), np.abs(clipped), values * values
         self._sums[:] = np.cumsum(sizes, axis=2)[:, :, -1]  # tile by tile, in the kernel's order
 
     def clipped(self, values: Floats, exempt: Mask) -> Floats:
         """Return a window, shape (m, n), as `write` adds it up."""
-        m = len(values)
+        m, (widening, floor) = len(values), self._limits
         low, high = np.sort(values, axis=0)[[self._trim, m - 1 - self._trim]]
-        room = self._widening * np.maximum(high, -low)
-        least = np.where(exempt | (2 * np.count_nonzero(values, axis=0) <= m), np.inf, 0).astype(values.dtype)
+        size = np.maximum(high, -low)
+        room, quiet = widening * size, np.where(size < floor, floor + widening * floor, 0)
+        least = np.where(exempt | (2 * np.count_nonzero(values, axis=0) <= m), np.inf, quiet).astype(values.dtype)
         limited = np.clip(values, -np.fmax(room - low, least), np.fmax(high + room, least))
         return np.where(self._spared[:, None], values, limited)
 

@@ -8,7 +8,7 @@ import torch
 
 from flwr_robustcomp import Arraywise, Drive, Identity, RobustCompressed, kernels, wire
 from flwr_robustcomp.compressors.arraywise.windows import Windows
-from flwr_robustcomp.compressors.by_array import DOUBLINGS, Clipping, PackedArrays
+from flwr_robustcomp.compressors.by_array import DOUBLINGS, FLOOR, Clipping, PackedArrays
 from flwr_robustcomp.compressors.ops.clipping import ClippedSum
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.packing.layout import Layout
@@ -61,7 +61,9 @@ def test_no_array_and_no_coordinate_moves_much_further_than_an_honest_node_moves
     for place in PLACES.values():
         assert np.linalg.norm(step[place]) <= ArrayClipping.margins[1] * np.linalg.norm(decoded[:, place], axis=1).max()
     common = 2 * np.count_nonzero(decoded, axis=0) > m
-    assert (abs(step) <= 1.0001 * CoordinateClipping.widest * 2**DOUBLINGS * abs(decoded).max(axis=0))[common].all()
+    largest = abs(decoded).max(axis=0)
+    floors = np.concatenate([np.full_like(largest[place], FLOOR * largest[place].max()) for place in PLACES.values()])
+    assert (abs(step) <= 1.0001 * CoordinateClipping.widest * 2**DOUBLINGS * np.maximum(largest, floors))[common].all()
 
 
 @pytest.mark.parametrize("form", FORMS)
@@ -190,6 +192,10 @@ def test_every_kernel_gives_the_clipped_sum_of_the_decoded_vectors(bits, dtype):
     factors, weights, spared = rng.uniform(0.5, 1, (7, 3)), rng.uniform(0, 1, 7), np.arange(7) == 2
     rows = np.array([q.decode(payload).double() for payload in payloads]) * np.repeat(factors, [70 * 4001, 5, 1500], axis=1)
     low, high = np.sort(rows, axis=0)[[2, -3]]
+    quantised = np.array([q.array_norms(payload)[0] for payload in payloads]) * factors[:, 0]  # most send the others exactly
+    floor = FLOOR * np.median(quantised) / np.sqrt(70 * 4001) * (np.arange(d) < 70 * 4001)
+    size = np.maximum(high, -low)
+    low, high = np.where(size < floor, [-floor, floor], [low, high])
     room = np.where(spared[:, None], np.inf, 0.5 * np.maximum(abs(low), abs(high)))
     results = []
     for target in kernels.available():
@@ -203,6 +209,7 @@ def test_every_kernel_gives_the_clipped_sum_of_the_decoded_vectors(bits, dtype):
         weights @ np.clip(rows, np.minimum(low - room, 0), np.maximum(high + room, 0)),
         atol=0.2 if dtype == torch.bfloat16 else 1e-4,
     )
+    wrong &= abs(size - floor) > torch.finfo(dtype).eps * floor  # the decoded rows are rounded, and may lie across the floor
     assert wrong.mean() < 1e-4  # a decoded value can be exactly zero, which counts as untouched
 
 
@@ -270,3 +277,14 @@ def test_a_small_model_has_the_wide_bound_for_each_array(seed):
     step = moved(strategy, [answer(message, x, Arraywise(), model=model) for message, x in requests], model).numpy()
     assert np.linalg.norm(step[200:203]) <= ArrayClipping.small_model_margin * np.linalg.norm(rows[1:, 200:203], axis=1).max()
     assert not step[203:].any()
+
+
+def test_rare_rows_count_although_the_sample_sees_only_small_ones():
+    rng, q = np.random.default_rng(0), Identity()
+    rows = 1e-6 * rng.standard_normal((5, 600_000))
+    for node, x in enumerate(rows):
+        x[node:4096:5] = 1e-3 * rng.lognormal(0, 2, x[node:4096:5].size)
+        x[300_000 + 40_000 * node :][:40_000] = rng.standard_normal(40_000)
+    packed, out = PackedArrays(q, [q.compress(torch.tensor(x).float()) for x in rows], ((600_000,),)), torch.zeros(600_000)
+    packed.write_clipped(out, np.ones((5, 1)), np.ones(5), np.zeros(5, bool), Clipping(1, 2.0))
+    assert out.norm() > 0.95 * np.linalg.norm(rows.sum(axis=0))
