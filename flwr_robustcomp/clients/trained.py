@@ -17,7 +17,7 @@ from flwr_robustcomp.compressors.coding.values import Values, as_numpy, rounded
 from flwr_robustcomp.packing.buffers import same_values
 from flwr_robustcomp.packing.layout import Slot
 from flwr_robustcomp.packing.spans import Span
-from flwr_robustcomp.packing.spared import is_fragile, is_non_negative, spared_arrays
+from flwr_robustcomp.packing.spared import is_fragile, is_non_negative, replaced_arrays, spared_arrays
 from flwr_robustcomp.wire import npy
 
 __all__ = ["Trained"]
@@ -63,10 +63,10 @@ class Trained:
 
     def spared(self) -> set[str]:
         """Return the compressed arrays that `Arraywise` is to send exactly."""
-        slots = {slot.name: slot for slot in self.exchange.layout.compressed}
-        shapes = {name: slot.sides for name, slot in slots.items()}
-        moved = [name for name, slot in slots.items() if self._moved(slot)]
-        return spared_arrays(shapes, moved, lambda name: self._is_fragile(slots[name]))
+        slots = self.exchange.layout.compressed
+        moved = {slot.name: slot for slot in slots if slot.name in self.arrays and self._moved(slot)}
+        spared = spared_arrays({s.name: s.sides for s in slots}, moved, lambda name: is_fragile(*self._values(moved[name])))
+        return spared | replaced_arrays((name, *self._values(slot)) for name, slot in moved.items())
 
     def prepare(self, spans: Sequence[Span], *, feedback: bool) -> Sequence[Span]:
         """Return the spans with `Arraywise` told which arrays to send exactly, and whether its errors are fed back."""
@@ -94,18 +94,14 @@ class Trained:
                     _keep_positive(x, before.reshape(-1), after.reshape(-1), slot.dtype_name)
 
     def _moved(self, slot: Slot) -> bool:
-        if slot.name not in self.arrays:
-            return False
-        replied = replied_values(self.arrays[slot.name], slot)
         if self.reply == "update":
-            return bool(replied.any())
-        return not same_values(self.exchange.values[slot.name], replied)
+            return bool(replied_values(self.arrays[slot.name], slot).any())
+        return not same_values(*self._values(slot))
 
-    def _is_fragile(self, slot: Slot) -> bool:
+    def _values(self, slot: Slot) -> tuple[Values, Values]:
+        """Return an array before and after training. After an update it depends on the server's step, and counts as before."""
         before = self.exchange.values[slot.name]
-        if self.reply == "update":  # the node's new values depend on the server's step
-            return is_fragile(before, before)
-        return is_fragile(before, replied_values(self.arrays[slot.name], slot))
+        return before, before if self.reply == "update" else replied_values(self.arrays[slot.name], slot)
 
 
 def _keep_positive(x: Values, before: Values, after: Values, dtype: str) -> None:

@@ -14,7 +14,7 @@ import numpy.typing as npt
 from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY
 from flwr_robustcomp.compressors.ops.norms import array_norm
 
-__all__ = ["SMALL_MODEL", "is_fragile", "is_non_negative", "is_small_model", "spared_arrays"]
+__all__ = ["SMALL_MODEL", "is_fragile", "is_non_negative", "is_replaced", "is_small_model", "replaced_arrays", "spared_arrays"]
 
 SMALL_MODEL = 16_384
 """Entries up to which a whole model travels exactly. In single precision they take 52 ms at 10 Mbit/s."""
@@ -47,6 +47,31 @@ def is_fragile(before: npt.NDArray[Any], after: npt.NDArray[Any]) -> bool:
     with np.errstate(over="ignore", invalid="ignore"):
         drowned = (new != old) & (np.maximum(abs(old), abs(new)) < array_norm(new - old) / math.sqrt(places.size) / 16)
     return bool(4 * np.count_nonzero(drowned) > places.size)
+
+
+def is_replaced(before: npt.NDArray[Any], after: npt.NDArray[Any]) -> bool:
+    """Whether a reply is nearer to zero than to the model's array, and so no trained version of it.
+
+    SCAFFOLD answers a sum with a change. The update is then larger than that change, and the sum keeps every error for good.
+    """
+    places = _SAMPLE[: after.size] % after.size
+    old, new = before.flat[places].astype(np.float64), after.flat[places].astype(np.float64)
+    with np.errstate(over="ignore", invalid="ignore"):
+        return bool((old * (old - 2 * new)).sum() > 0)
+
+
+def replaced_arrays(moved: Iterable[tuple[str, npt.NDArray[Any], npt.NDArray[Any]]]) -> set[str]:
+    """Return the large arrays that a reply replaces, given their names and their values before and after.
+
+    Sums begin at zero, but so do some layers. Only sums have the shapes of all the other arrays.
+    """
+    found = {
+        name: (before.shape, is_replaced(before, after) if before.flat[0] or before.any() else None)
+        for name, before, after in moved
+        if before.size > SMALL_ARRAY
+    }
+    zeros, others = ({shape for shape, replaced in found.values() if (replaced is None) == zero} for zero in (True, False))
+    return {name for name, (_, replaced) in found.items() if (zeros == others if replaced is None else replaced)}
 
 
 def spared_arrays(shapes: Mapping[str, tuple[int, ...]], moved: Collection[str], fragile: Callable[[str], bool]) -> set[str]:

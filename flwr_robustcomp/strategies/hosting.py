@@ -125,6 +125,11 @@ class Host:
         """Whether code of the app's own gets the replies to training."""
         return any(is_overridden(layer, self.method) for layer in layers_of(self.strategy))
 
+    @property
+    def may_sum(self) -> bool:
+        """Whether such code may add up the replies' arrays over the rounds."""
+        return self.has_own_code and not (self.differences or self.replaced or self.private)
+
     def sampling(self) -> dict[str, Any]:
         """Return the strategy's current sampling options and keys, by their names in the new API."""
         return {"min_train_nodes": 1, "min_available_nodes": 1} | sampling_of(self.core)

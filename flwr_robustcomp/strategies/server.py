@@ -77,6 +77,8 @@ class Server:
         if self.host is not None:
             warn = not self.transport.history.reports and defence.step_size == 1
             self.host.screen(screened, self.transport.receiver.expected, trim, warn=warn)
+            if self.host.may_sum and defence.step_size == 1 and not self.transport.outgoing.private:
+                self.transport.receiver.rebase(screened, self.transport.outgoing.model_of)
         report = self.transport.outgoing.traffic.account(RoundReport(server_round))
         if (why := self.transport.policy.shortfall(len(screened.accepted), screened.voters)) is not None:
             return RoundResult(replace(report, skipped=why, quorum=False), screened)

@@ -183,6 +183,10 @@ class Outgoing:
         stream = replies if isinstance(replies, Stream) else Given(replies, self._replies_to)
         return Through(stream, self._answered(stream))
 
+    def model_of(self, node: int) -> ArrayRecord | None:
+        """Return the model that a node trains from, unless the downlink left its message alone."""
+        return self.contents.model_of(self._sent[node].message) if node in self._sent else None
+
     def learn(self, replies: Sequence[Message]) -> Sequence[Message]:
         """Return replies to the last round that came late; remember the versions that they name, where these are news."""
         for reply in replies if self.downlink is not None else ():

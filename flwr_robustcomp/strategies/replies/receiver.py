@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 
+import torch
 from flwr.app import ArrayRecord, ConfigRecord, Message, RecordDict
 from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp._compat.strategies import receiver_aliases
 from flwr_robustcomp.compressors import Arraywise
+from flwr_robustcomp.compressors.coding.values import as_numpy
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower import LOG, Metadata, addressed
 from flwr_robustcomp.flower.announced import Most
 from flwr_robustcomp.packing import Packing
 from flwr_robustcomp.packing.buffers import statistics_of
 from flwr_robustcomp.packing.layout import Layout
+from flwr_robustcomp.packing.spared import is_replaced
 from flwr_robustcomp.strategies.replies.common import MODELS
 from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened, screen
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
@@ -178,6 +181,36 @@ class UpdateReceiver:
         screened = screen(replies, self.expected, arrivals.fewer(len(self.expected.nodes)), arrivals.bytes_in_memory)
         self._warn_of_compressed_statistics(screened)
         return screened
+
+    def rebase(self, screened: Screened, model_of: Callable[[int], ArrayRecord | None]) -> None:
+        """Measure every update from zero, in place, in the arrays that most nodes replace; ``model_of`` is what a node got.
+
+        Otherwise whatever shortens an update adds a share of the model's array to the reply, and so does the replica's lag.
+        Such arrays mirror the weights, so there are none unless one of the largest is among them.
+        """
+        expected, updates, layout = self.expected, screened.accepted, self.expected.layout
+        if expected.personal or self.packing.granularity != "model" or self.norm_order is not None:
+            return
+        if not isinstance(q := expected.spans[0].compressor, Arraywise):
+            return
+
+        def replaced(number: int) -> bool:
+            w = as_numpy(expected.model[layout.compressed[number].name])
+            sent = (q.exact_entries(update.payloads[0], number) for update in updates)
+            return 2 * sum(x is not None and is_replaced(w, w.ravel() - x) for x in sent) > len(updates)
+
+        sizes = [slot.stop - slot.start for slot in layout.compressed]
+        if not any(size == max(sizes) and replaced(number) for number, size in enumerate(sizes)):
+            return
+        slots = [slot for number, slot in enumerate(layout.compressed) if replaced(number)]
+        for index, update in enumerate(updates):
+            got, x = model_of(update.node_id), q.decode(update.payloads[0])
+            model = expected.model if got is None else wire.shared_tensors(got)
+            for slot in slots:
+                x[slot.start : slot.stop] -= model[slot.name].reshape(-1)
+            updates[index] = replace(update, payloads=(q.sparing(range(len(sizes))).compress(x.nan_to_num_()),))
+        self.model, screened.norms = self.model | {slot.name: torch.zeros_like(self.model[slot.name]) for slot in slots}, {}
+        self._expected = replace(expected, model=self.model)
 
     def _warn_of_compressed_statistics(self, screened: Screened) -> None:
         """Say once if nodes do not send the model's statistics exactly, as clients of earlier releases cannot."""

@@ -1,0 +1,108 @@
+"""With nothing configured, weight decay and state that the server sums train as they do under FedAvg."""
+
+import numpy as np
+import pytest
+from flwr.serverapp.strategy import FedAvg
+
+from flwr_robustcomp import configured_strategy
+from tests.support.federation import SHAPE, Federation, descend, noise, record, values
+
+norm = np.linalg.norm
+
+PENALTIES = {
+    "weak decay": lambda w: 1e-4 * w,
+    "strong decay": lambda w: 0.01 * w,
+    "Adam's L2": lambda w: 0.01 * np.sign(w),
+}
+TABLE = (640, 64)
+
+
+def pace(penalty, own_rows, nodes=5, **table):
+    """Return the share of FedAvg's progress in each row, where a node trains its own rows and the penalty moves all."""
+    start, target = noise(0, shape=TABLE), noise(1, shape=TABLE)
+
+    def fit(model, node, round_):
+        trained = own_rows(node)[:, None] * (0.2 * target + 0.2 * noise(2, node, shape=TABLE))
+        return {"w": model["w"] - penalty(model["w"]) + trained}
+
+    ours, theirs = (Federation(fit, nodes=nodes, **how).run({"w": start}, 1)["w"] for how in (table, {"mod": None}))
+    ours, theirs = (w - start + penalty(start) for w in (ours, theirs))
+    return np.vecdot(ours, theirs) / np.vecdot(theirs, theirs)
+
+
+@pytest.mark.parametrize("table", [{}, {"compressor": "identity"}], ids=str)
+@pytest.mark.parametrize("nodes", [5, 20])
+@pytest.mark.parametrize("interleaved", [False, True])
+@pytest.mark.parametrize("penalty", PENALTIES)
+def test_rare_rows_train_although_a_penalty_moves_every_row(penalty, interleaved, nodes, table):
+    owners = np.arange(640) % nodes if interleaved else np.arange(640) * nodes // 640
+    assert pace(PENALTIES[penalty], lambda node: owners == node, nodes, **table).mean() > 0.8
+
+
+def test_rows_of_a_single_node_train_under_weight_decay():
+    rows = np.arange(640)
+    assert pace(PENALTIES["weak decay"], lambda node: (rows >= 64) | (node == 0))[:64].mean() > 0.2
+
+
+class Summing(FedAvg):
+    """Adds the mean of the replies' "c" and "small" to the model's, as SCAFFOLD does with its control variates."""
+
+    def configure_train(self, server_round, arrays, config, grid):
+        self.model = values(arrays)
+        return super().configure_train(server_round, arrays, config, grid)
+
+    def aggregate_train(self, server_round, replies):
+        arrays, metrics = super().aggregate_train(server_round, replies)
+        mean = values(arrays)
+        return record(mean | {name: self.model[name] + mean[name] for name in ("c", "small")}), metrics
+
+
+def change(node, round_, shape=SHAPE):
+    """A large first change, and small ones after it."""
+    return noise(3, shape=shape) * (round_ == 1) + 0.01 * noise(4, node, round_, shape=shape)
+
+
+def summed(attack=None, shape=SHAPE, **table):
+    def fit(model, node, round_):
+        reply = {"w": 0.9 * model["w"] + 0.1 * noise(node, shape=shape), "c": change(node, round_, shape)}
+        reply |= {"c": attack(model["c"], reply["c"])} if attack and node == 0 and round_ > 1 else {}
+        return reply | {"small": change(node, round_, (7,))}
+
+    federation = Federation(fit, **table)
+    strategy = Summing(fraction_evaluate=0.0)
+    strategy = strategy if federation.plain else configured_strategy(strategy, federation.config)
+    start = {"w": noise(9, shape=shape), "c": np.zeros(shape, np.float32), "small": np.zeros(7, np.float32)}
+    return federation.run(start, 8, strategy=strategy)
+
+
+@pytest.mark.parametrize("shape", [SHAPE, (10, 20)], ids=str)
+@pytest.mark.parametrize(("table", "tolerance"), [({"strategy": {"trim": 0}}, 1e-5), ({}, 0.02)], ids=str)
+def test_a_sum_of_changes_does_not_drift(table, tolerance, shape):
+    ours, theirs = summed(shape=shape, **table), summed(shape=shape, mod=None)
+    for name in ("c", "small"):
+        assert norm(ours[name] - theirs[name]) < tolerance * norm(theirs[name]), name
+
+
+SPIKE = np.pad(np.ones((1, 1), np.float32), [(0, side - 1) for side in SHAPE])
+ATTACKS = {
+    "one entry": lambda total, own: own + 3 * SPIKE,
+    "scaled": lambda total, own: 50 * own,
+    "the sum itself, which is an update of zero": lambda total, own: total,
+    "near the sum, which travels rounded": lambda total, own: total + own,
+    "the largest number": lambda total, own: np.full_like(own, 3e38),
+}
+
+
+@pytest.mark.parametrize("attack", ATTACKS)
+def test_changes_pass_the_defence(attack):
+    assert abs(summed(ATTACKS[attack])["c"] - summed()["c"]).max() < 0.1
+
+
+def test_a_layer_that_begins_at_zero_is_rounded():
+    def fit(model, node, round_):
+        return descend(model, node, round_) | {"b": model["b"] + noise(node).T}
+
+    federation = Federation(fit)
+    federation.run({"w": noise(0), "b": 0 * noise(0).T}, 2)
+    for round_ in (1, 2):
+        assert federation.wire["train", round_, 0][-1][1]["arrays"].count_bytes() < noise(0).nbytes / 6
