@@ -72,21 +72,9 @@ class Unreadable(Exception):
 
 
 def with_model(message: Message, context: Context, handle: Callable[[Message], Message]) -> Message:
-    """Unpack what came down, let the node answer it, and tell the server what the node holds.
+    """Unpack the message's model in place, let ``handle`` answer it, and tell the server what the node holds.
 
-    Parameters
-    ----------
-    message : Message
-        The server's. A packed model is replaced by the dense one, in place.
-    context : Context
-        The node's.
-    handle : callable
-        Whatever answers a message with a dense model.
-
-    Returns
-    -------
-    Message
-        The answer. Where the model cannot be read, a small one that asks for it again; ``handle`` is not called then.
+    Where the model cannot be read, the answer asks for it again, and ``handle`` is not called.
     """
     try:
         with on_cpu():

@@ -46,25 +46,10 @@ def array_records(content: RecordDict) -> dict[str, ArrayRecord]:
 
 
 def model_keys(received: Collection[str], replied: Collection[str], key: str | None) -> tuple[str, str]:
-    """Return the keys of the model in the server's message and in the reply.
+    """Return the keys of the model among those of the ArrayRecords in the server's message, and in the reply.
 
-    Parameters
-    ----------
-    received, replied : collection of str
-        The keys of the ArrayRecords in the server's message, and in the reply.
-    key : str or None
-        The key that the user named.
-
-    Returns
-    -------
-    tuple of str
-        The named key, which both must have. Where none is named: the only ones, if there is one on each side; else the only key
-        that both have; else ``"arrays"``, if both have it, which is what Flower's strategies call the model.
-
-    Raises
-    ------
-    ConfigurationError
-        In every other case, with the keys of both.
+    That is the named key, which both must have. Where none is named: the only ones, if there is one on each side; else the only
+    key that both have; else Flower's ``"arrays"``, if both have it. Every other case raises `ConfigurationError`.
 
     Examples
     --------
@@ -89,15 +74,8 @@ def model_keys(received: Collection[str], replied: Collection[str], key: str | N
 
 
 def only_arrays(content: RecordDict, what: str) -> tuple[str, ArrayRecord]:
-    """Return the one ArrayRecord and its key.
-
-    Raises
-    ------
-    ConfigurationError
-        If there is none, or more than one.
-    """
-    records = [(key, record) for key, record in content.items() if isinstance(record, ArrayRecord)]
-    if len(records) != 1:
+    """Return the one ArrayRecord and its key; `ConfigurationError` if there is none, or more than one."""
+    if len(records := [*array_records(content).items()]) != 1:
         raise ConfigurationError(f"{what} must hold exactly one ArrayRecord, got {len(records)}")
     return records[0]
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Literal, get_args
 
 import numpy as np
@@ -27,7 +27,6 @@ __all__ = [
     "check_names",
     "check_reply",
     "dense_update",
-    "missing_entries",
     "packed_names",
     "packed_update",
     "read_exact",
@@ -197,15 +196,6 @@ def check_finite_update(slots: Sequence[Slot], x: Values) -> None:
         if not np.isfinite(x[slot.start - first : slot.stop - first]).all():
             why = "perhaps the training diverged, or the learning rate is too high"
             raise ConfigurationError(f"array {slot.name!r} of the reply must be finite, got NaN or inf: {why}") from None
-
-
-def missing_entries(slots: Sequence[Slot], names: Container[str]) -> Tensor:
-    """Return which coordinates of neighbouring arrays a partial reply leaves out, as booleans."""
-    first = slots[0].start
-    missing = torch.zeros(slots[-1].stop - first, dtype=torch.bool)
-    for slot in slots:
-        missing[slot.start - first : slot.stop - first] = slot.name not in names
-    return missing
 
 
 def with_update(layout: Layout, model: Mapping[str, Tensor], x: Tensor, aside: dict[str, Tensor], reply: Reply) -> ArrayRecord:

@@ -91,14 +91,7 @@ class Part:
 def parts_of(spans: Sequence[Span], slots: Sequence[Slot], *, whole: bool = False) -> list[Part]:
     """Divide spans, so that a model is never in memory as one vector, unless it is small or compressed as one.
 
-    Parameters
-    ----------
-    spans : sequence of Span
-        They tile [0, d).
-    slots : sequence of Slot
-        The compressed arrays of the model (`Layout.compressed`), which tile it too.
-    whole : bool
-        Whether the work needs the whole vector, as its norm does: then all are one part.
+    ``spans`` and ``slots`` both tile [0, d). With ``whole`` all are one part, for work that needs the whole vector.
     """
     parts: list[Part] = []
     first = 0
@@ -146,27 +139,11 @@ def measured_deltas(
     spans: Sequence[Span],
     residuals: Tensor | None = None,
 ) -> list[float]:
-    """Return 1 - ||Q(p) - p||^2 / ||p||^2 for k vectors at once.
+    """Return 1 - ||Q(p) - p||^2 / ||p||^2 for each of k rows p; ``residuals`` are p - Q(p), if they are known.
 
-    Parameters
-    ----------
-    rows : Tensor, shape (k, d)
-        The vectors p, in working precision.
-    payloads : sequence of sequence of Payload, k of them, one for each span
-        Q(p).
-    spans : sequence of Span
-        The vectors that were compressed.
-    residuals : Tensor, shape (k, d), optional
-        p - Q(p), where it is known already.
+    Each delta depends on its own row alone, bit for bit. It is 1 where p and Q(p) are both zero, and not finite where only p is
+    or a square overflows.
 
-    Returns
-    -------
-    list of float
-        k of them, each a function of its own row alone, bit for bit; not finite where ||p|| = 0 and Q(0) is not 0, or where a
-        square overflows. 1 where p and Q(p) are both zero.
-
-    Notes
-    -----
     A compressor that projects is not unpacked: there the delta is ||Q(p)||^2 / ||p||^2, equal up to the rounding of the
     payload's dtype. Where that is coarse (half types), the error itself is measured.
     """

@@ -41,20 +41,7 @@ def widened(x: Tensor) -> Doubles:
 
 
 def dense_dots(rows: Iterable[npt.NDArray[np.floating]], x: Doubles) -> Doubles:
-    """Return the inner product of each of m vectors, shape (d,), with x; one vector is in memory at a time.
-
-    Parameters
-    ----------
-    rows : iterable of numpy.ndarray, shape (d,)
-        m of them, decoded as they are asked for.
-    x : numpy.ndarray, shape (d,), float64
-        The dense vector.
-
-    Returns
-    -------
-    numpy.ndarray, shape (m,), float64
-        Products and sums are of doubles: off by a few 2^-53 times ||Q_i|| ||x||.
-    """
+    """Return the inner products of m vectors with x, in double precision; one vector is in memory at a time."""
     products = []
     for row in rows:
         parts = (slice(start, start + _DOT_COLUMNS) for start in range(0, x.size, _DOT_COLUMNS))
@@ -84,20 +71,7 @@ def scale_of(d: int, chosen: npt.NDArray[np.intp] | None) -> float:
 
 
 def energies_of_runs(x: Tensor, chosen: npt.NDArray[np.intp]) -> npt.NDArray[np.float64]:
-    """Return the squared length of each chosen run of a vector.
-
-    Parameters
-    ----------
-    x : Tensor, shape (d,), floating
-        The vector.
-    chosen : numpy.ndarray of int, shape (s,)
-        Runs of `RUN` coordinates, out of ceil(d / `RUN`).
-
-    Returns
-    -------
-    numpy.ndarray, shape (s,), float64
-        Not scaled up.
-    """
+    """Return the squared length of each chosen run of a vector, shape (d,), not scaled up."""
     padded = torch.nn.functional.pad(x, (0, -x.numel() % RUN)).reshape(-1, RUN)[torch.from_numpy(chosen)]  # (s, 64)
     return total(np.square(padded.T.double().numpy()))  # what is shown and what is hidden decides who is kept: see `sums`
 
@@ -105,24 +79,10 @@ def energies_of_runs(x: Tensor, chosen: npt.NDArray[np.intp]) -> npt.NDArray[np.
 def dense_products(
     decode: Callable[[Sequence[Payload]], Tensor], payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None
 ) -> npt.NDArray[np.float64]:
-    """Return the inner products of m payloads, shape (m, m), by decoding them.
+    """Return the inner products of m payloads, shape (m, m), or a sketch of them from the ``chosen`` runs.
 
-    Parameters
-    ----------
-    decode : callable
-        Makes rows, shape (k, d), of k payloads.
-    payloads : sequence of Payload, m of them
-        All of d coordinates.
-    chosen : numpy.ndarray of int, optional
-        Runs of `RUN` coordinates, for a sketch.
-
-    Notes
-    -----
-    Each payload is decoded once, and memory does not grow with m (`column_blocks`).
-
-    The products run in BLAS, whose order of additions is the processor's. A sum of d products is off by at most about d 2^-53
-    times ||x|| ||y||, in practice by a few 2^-53: two machines agree to that, and not bit for bit. Symmetry, however, is exact
-    everywhere.
+    Each payload is decoded once, and memory does not grow with m (`column_blocks`). The products run in BLAS, so two machines
+    agree to rounding, and not bit for bit. Symmetry is exact everywhere.
     """
     if not payloads:
         return np.zeros((0, 0))
