@@ -132,10 +132,10 @@ class Defended(Decoded):
         """Return that mean in single precision at least, for an optimiser: a small step would be lost in float16."""
         round_, start = self.finish.round_, self.finish.start
         arrays = stepped(start, round_.layout, round_.spans, self.outcome.step, self.step_size)
-        moved = {name: wire.to_array(array) for name, array in arrays if name not in self.buffers}
-        return ArrayRecord(
-            {name: moved[name] if name in moved else wire.to_array(_floating(array)) for name, array in start.items()}
-        )
+        moved = {name: array.clone() for name, array in arrays if name not in self.buffers}
+        mean = {name: moved[name] if name in moved else _floating(array) for name, array in start.items()}
+        (record := ArrayRecord()).update({name: wire.LazyArray(array, array.detach) for name, array in mean.items()})
+        return record
 
     def _decode(self, update: Update) -> dict[str, Tensor]:
         total = sum(self.sizes[node] for node in self._kept)

@@ -32,8 +32,6 @@ class Handed:
 
     Attributes
     ----------
-    replies : dict of int to Message
-        By node id, in the order in which they are combined.
     untouched : bool
         Whether Flower's own method got exactly these replies.
     finished : NextModel or None
@@ -42,19 +40,27 @@ class Handed:
 
     def __init__(self, decoded: Decoded) -> None:
         self.decoded, self.untouched = decoded, False
-        expected, updates = decoded.expected, decoded.updates
-        self.key = model_key(updates, expected.arrays_key)
         self._arrays: dict[int, dict[str, wire.LazyArray]] = {}
         self._result: dict[str, bytes] = {}
         self.finished: NextModel | None = None
-        self.replies = {update.node_id: self._reply(update.node_id, update.message, update) for update in updates}
+        self._metrics: dict[int, dict[str, Any]] = {}
+
+    @functools.cached_property
+    def replies(self) -> dict[int, Message]:
+        """By node id, in the order in which they are combined."""
+        decoded, expected = self.decoded, self.decoded.expected
+        replies = {update.node_id: self._reply(update.node_id, update.message, update) for update in decoded.updates}
         if decoded.finish.round_.private:
             accepted = {update.node_id: update.message for update in decoded.screened.accepted}
-            for node in sorted(expected.nodes - self.replies.keys()):
-                self.replies[node] = self._reply(
-                    node, accepted.get(node) or reply_to(expected.requests[node], RecordDict()), None
-                )
-        self._metrics = {node: dict(_metrics(reply.content)) for node, reply in self.replies.items()}
+            for node in sorted(expected.nodes - replies.keys()):
+                replies[node] = self._reply(node, accepted.get(node) or reply_to(expected.requests[node], RecordDict()), None)
+        self._metrics = {node: dict(_metrics(reply.content)) for node, reply in replies.items()}
+        return replies
+
+    @functools.cached_property
+    def key(self) -> str:
+        """The name of the model's record in every reply."""
+        return model_key(self.decoded.updates, self.decoded.expected.arrays_key)
 
     def _reply(self, node: int, message: Message, update: Update | None) -> Message:
         decoded, expected, sizes = self.decoded, self.decoded.expected, self.decoded.sizes
@@ -116,13 +122,10 @@ class Handed:
         for node, reply in zip(nodes, replies, strict=True):
             record, given = reply.content.array_records.get(self.key, ArrayRecord()), self._arrays[node]
             same = all(record.get(name) is array and isinstance(array, wire.LazyArray) for name, array in given.items())
-            if not same or len(record) != len(given) or not self.has_weight(node, _metrics(reply.content).get(weight_key)):
+            reweighted = _metrics(reply.content).get(weight_key) != self._metrics[node][weight_key]
+            if not same or len(record) != len(given) or reweighted:
                 return False
         return True
-
-    def has_weight(self, node: int, weight: object) -> bool:
-        """Whether a node was handed over with this weight."""
-        return bool(self._metrics[node][self.decoded.expected.weight_key] == weight)
 
     def as_sent(self, contents: Sequence[RecordDict] | None = None, *, bare: bool = False) -> list[RecordDict]:
         """Return what a metrics function gets for some contents, by default for all: the records as the nodes sent them.

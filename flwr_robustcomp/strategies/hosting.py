@@ -30,7 +30,7 @@ from flwr_robustcomp.strategies.flower.builtin import (
 from flwr_robustcomp.strategies.flower.dense_replies import changed_arrays, readable, warn_of_updates, with_content
 from flwr_robustcomp.strategies.flower.handing_over import FLOWERS_MEAN, aggregate_metrics, odd_ones, without_further_arrays
 from flwr_robustcomp.strategies.flower.private import check_model, is_clipped, is_private, leave_out
-from flwr_robustcomp.strategies.flower.twin import flower_class, twin
+from flwr_robustcomp.strategies.flower.twin import Inherited, flower_class, twin
 from flwr_robustcomp.strategies.handed import Handed
 from flwr_robustcomp.strategies.nodes.ledger import Ledger
 from flwr_robustcomp.strategies.replies.common import RESERVED
@@ -268,34 +268,39 @@ class Host:
 
     def _aggregate(self, server_round: int, handed: Handed) -> Aggregate:
         """Call the strategy's ``aggregate_train``."""
-        weight_key = handed.decoded.expected.weight_key
-        averaged: list[RecordDict] = []  # the contents that a single reply with their mean stands for
+        means: list[Aggregate] = []  # what an optimiser gets from FedAvg, where that is known
 
-        def sum_up(contents: Sequence[RecordDict], key: str) -> MetricRecord:
+        def sum_up(contents: Sequence[RecordDict] | None, key: str = handed.decoded.expected.weight_key) -> MetricRecord:
             function = self.core.train_metrics_aggr_fn
             if function is FLOWERS_MEAN and self.wrapper is not None:
                 return median_metrics(handed.as_sent(bare=True), key)  # of all, not of Krum's choice
-            sent = handed.as_sent(averaged or contents, bare=function in (FLOWERS_MEAN, median_metrics))
+            sent = handed.as_sent(contents, bare=function in (FLOWERS_MEAN, median_metrics))
             return aggregate_metrics(function, sent, key, "train_metrics_aggr_fn")
 
-        def inherited(flowers: Callable[..., Aggregate], server_round: int, replies: Iterable[Message]) -> Aggregate:
-            given = list(replies)
-            valid = [reply for reply in given if reply.has_content()]
-            contents, handed.untouched = [reply.content for reply in valid], handed.are_unchanged(valid)
+        def every_reply() -> list[Message]:
+            return [*handed.replies.values(), *(handed.errors() if self.wrapper is None else ())]
+
+        def inherited(flowers: Callable[..., Aggregate], server_round: int, replies: Iterable[Message] | None) -> Aggregate:
+            given = None if replies is None else list(replies)
+            valid = [reply for reply in given or () if reply.has_content()]
+            contents = None if given is None else [reply.content for reply in valid]
+            handed.untouched = given is None or handed.are_unchanged(valid)
 
             def run(mean: ArrayRecord | None) -> Aggregate:
-                averaged[:] = contents if mean else ()
-                single = mean and RecordDict({handed.key: mean, "metrics": MetricRecord({weight_key: 1})})
-                return flowers(server_round, [with_content(valid[0], single)] if single else given)
+                means[:] = [(mean, sum_up(contents))] if mean else ()
+                return flowers(server_round, [] if mean else every_reply() if given is None else given)
 
-            return self._inherited(handed, run, lambda: sum_up(contents, weight_key))
+            return self._inherited(handed, run, lambda: sum_up(contents))
 
-        replies = [*handed.replies.values(), *(handed.errors() if self.wrapper is None else ())]
-        attributes = {"train_metrics_aggr_fn": sum_up, "_check_and_log_replies": self._check_leniently}
-        result: Aggregate = self._run(self._twin(attributes, {self.method: inherited}), self.method, server_round, replies)
+        hooks: dict[tuple[type, str], Callable[..., Any]] = {(flower_class(type(self.core)), self.method): inherited}
+        hooks.setdefault((FedAvg, self.method), lambda flowers, *args: means.pop() if means else flowers(*args))
+        strategy = self._twin({"train_metrics_aggr_fn": sum_up, "_check_and_log_replies": self._check_leniently}, hooks)
+        # If the call reaches `inherited` at once, the replies are built only where Flower's code reads them.
+        direct = self.strategy is self.core and isinstance(self.core, FedAvg) and not self.has_own_code
+        result: Aggregate = self._run(strategy, self.method, server_round, None if direct else every_reply())
         return result
 
-    def _twin(self, attributes: Mapping[str, Any], inherited: Mapping[str, Callable[..., Any]]) -> Any:
+    def _twin(self, attributes: Mapping[str, Any], inherited: Inherited) -> Any:
         """Return a `twin` of the strategy, whose core has these replacements if it derives from Flower's FedAvg."""
         *wrappers, core = layers_of(self.strategy)
         if not isinstance(core, self.base):
@@ -348,7 +353,7 @@ class Host:
 
     def _finish(self, handed: Handed, arrays: ArrayRecord, buffers: Mapping[str, Any] | None = None) -> NextModel | None:
         """Apply the round's `Finish`. A model of another form is the strategy's decision, and is taken as it is."""
-        decoded, tensors = handed.decoded, wire.from_arrays(arrays)
+        decoded, tensors = handed.decoded, {name: wire.view_dense(array) for name, array in arrays.items()}
         start, layout = decoded.finish.start, decoded.expected.layout
         if tensors.keys() != start.keys() or any(tensors[name].shape != start[name].shape for name in start):
             return NextModel(arrays, None) if is_finite_model(tensors, start) else None
@@ -358,7 +363,8 @@ class Host:
             moved = decoded.changed | changed_arrays(wire.shared_tensors(handed.finished.arrays), start, decoded.changed)
         else:
             moved = decoded.changed if decoded.models else set(layout.names)
-        return decoded.finish(tensors.items(), buffers or {}, moved if buffers is None or decoded.models else None)
+        copies = ((name, array.clone() if array.dtype == start[name].dtype else array) for name, array in tensors.items())
+        return decoded.finish(copies, buffers or {}, moved if buffers is None or decoded.models else None)
 
     def sum_up(self, server_round: int, accepted: Sequence[Evaluation]) -> MetricRecord:
         """Call the strategy's ``aggregate_evaluate``, and if it raises, again without the replies that differ from most.

@@ -92,6 +92,10 @@ class LazyArray(Array):
         self.__class__ = Array  # type: ignore[assignment]
         self.data = data
 
+    def numpy(self) -> Values:
+        """Return a copy of the values, without the detour through their bytes."""
+        return self._read().numpy().copy()
+
     def __copy__(self) -> LazyArray:
         """Return a copy that is still lazy."""
         other = LazyArray.__new__(LazyArray)

@@ -8,8 +8,22 @@ import pytest
 import torch
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
+from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM
 
-from flwr_robustcomp import Drive, Eden, Identity, L1Sign, NonZeros, RobustCompressed, Settings, Sign, SparseTernary, TopK, wire
+from flwr_robustcomp import (
+    Drive,
+    Eden,
+    Identity,
+    L1Sign,
+    NonZeros,
+    RobustCompressed,
+    Settings,
+    Sign,
+    SparseTernary,
+    TopK,
+    configured_strategy,
+    wire,
+)
 from flwr_robustcomp.compressors import COMPRESSORS
 from flwr_robustcomp.filters import FILTERS
 from flwr_robustcomp.simulations import InProcessGrid
@@ -159,3 +173,12 @@ def test_nodes_that_forget_the_model_share_one_packing_of_it(monkeypatch, downli
 
     rounds = 6
     assert 0 < coordinates(forgetful=6) <= coordinates(forgetful=0) + rounds * D
+
+
+@pytest.mark.parametrize("stock", [FedAvg, FedAdam, FedAvgM])
+def test_flowers_own_code_gets_the_mean_without_a_reply_for_any_node(monkeypatch, decoded, stock):
+    strategy = configured_strategy(stock(), {"robustcomp.compressor": "drive"})
+    monkeypatch.setattr("flwr_robustcomp.strategies.handed.reply_content", None)
+    monkeypatch.setattr("flwr.serverapp.strategy.fedavg.aggregate_arrayrecords", None)
+    _, model = play(strategy, decoded)
+    assert model.any()

@@ -51,7 +51,7 @@ def model_key(updates: Sequence[Update], default: str) -> str:
 
 
 def contents_as_sent(updates: Sequence[Update], expected: RoundRequest, *, bare: bool = False) -> list[RecordDict]:
-    """Return the records that each training function replied with. A model is decoded when read, or left out if ``bare``."""
+    """Return the records that the training functions returned. A model is decoded when read; ``bare`` has only metrics."""
     models: dict[int, dict[str, Tensor]] = {}
 
     def read(update: Update, name: str) -> Tensor:
@@ -61,10 +61,12 @@ def contents_as_sent(updates: Sequence[Update], expected: RoundRequest, *, bare:
             models[node] = for_numpy(local_model(request, step, update.buffers | update.exact, update.tied))
         return models[node][name]
 
+    if bare:
+        return [RecordDict({"metrics": MetricRecord(dict(update.metrics))}) for update in updates]
     contents = []
     for update in updates:
         arrays = ArrayRecord()
-        if not bare and ESTIMATE not in update.message.content:  # a difference of updates gives no model
+        if ESTIMATE not in update.message.content:  # a difference of updates gives no model
             for name, tensor in expected.of(update.node_id).model.items():
                 arrays[name] = wire.LazyArray(tensor, functools.partial(read, update, name))
         content = reply_content(update.message.content, update.key, arrays, alone=False)

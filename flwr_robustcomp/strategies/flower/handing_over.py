@@ -38,7 +38,8 @@ def aggregate_metrics(
         contents = filled_contents(metrics, [max(count, 0) for count in counts], weight_key)
 
     def call(replies: Iterable[RecordDict]) -> MetricRecord:  # on copies: it may pop what it reads
-        return MetricRecord(dict(function([private_copy(reply) for reply in replies], weight_key) or {}))
+        copies = list(replies if function in (FLOWERS_MEAN, median_metrics) else map(private_copy, replies))
+        return MetricRecord(dict(function(copies, weight_key) or {}))
 
     result: MetricRecord | None = None
     try:

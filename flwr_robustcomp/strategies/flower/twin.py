@@ -11,9 +11,10 @@ import inspect
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar, cast
 
-__all__ = ["flower_class", "twin"]
+__all__ = ["Inherited", "flower_class", "twin"]
 
 T = TypeVar("T")
+Inherited = Mapping[tuple[type, str], Callable[..., Any]]
 
 
 def flower_class(cls: type) -> type:
@@ -21,7 +22,7 @@ def flower_class(cls: type) -> type:
     return next(base for base in cls.__mro__ if base.__module__.startswith("flwr."))
 
 
-def twin(original: T, attributes: Mapping[str, Any], inherited: Mapping[str, Callable[..., Any]] | None = None) -> T:
+def twin(original: T, attributes: Mapping[str, Any], inherited: Inherited | None = None) -> T:
     """Return a twin of one of Flower's strategies, or of a descendant.
 
     Parameters
@@ -30,9 +31,9 @@ def twin(original: T, attributes: Mapping[str, Any], inherited: Mapping[str, Cal
         Of either API.
     attributes : mapping
         What the twin reads under these names.
-    inherited : mapping of str to callable, optional
-        Where a call of one of these methods reaches Flower's code, the callable runs in its place. It gets Flower's bound
-        method, and then the arguments.
+    inherited : mapping of (type, str) to callable, optional
+        By one of Flower's classes, the nearest first, and the name of a method. Where a call of that method reaches that class,
+        the callable runs in its place. It gets Flower's bound method, and then the arguments.
 
     Examples
     --------
@@ -50,18 +51,21 @@ def twin(original: T, attributes: Mapping[str, Any], inherited: Mapping[str, Cal
 
 
 @functools.lru_cache(maxsize=64)
-def _twin_class(cls: type, attributes: tuple[str, ...], inherited: tuple[str, ...]) -> type:
+def _twin_class(cls: type, attributes: tuple[str, ...], inherited: tuple[tuple[type, str], ...]) -> type:
     def replaced(name: str) -> property:
         return property(lambda self: self._twin[1][name], lambda self, value: vars(self).update({name: value}))
 
     def slot(name: str) -> property:
         return property(lambda self: getattr(self._twin[0], name), lambda self, value: setattr(self._twin[0], name, value))
 
-    def intercepted(name: str) -> Callable[..., Any]:
-        return lambda self, *args, **options: self._twin[2][name](getattr(super(above, self), name), *args, **options)
+    def intercepting(base: type, name: str) -> type:
+        def method(self: Any, *args: Any, **options: Any) -> Any:
+            return self._twin[2][base, name](getattr(super(above, self), name), *args, **options)
 
-    flowers = flower_class(cls)
-    above: Any = type(flowers.__name__, (flowers,), {name: intercepted(name) for name in inherited})
+        above: Any = type(base.__name__, (base,), {name: method})
+        return cast("type", above)
+
+    bases = [intercepting(base, name) for base, name in inherited]
     namespace = {
         "__module__": cls.__module__,
         "__slots__": ("_twin",),
@@ -71,4 +75,4 @@ def _twin_class(cls: type, attributes: tuple[str, ...], inherited: tuple[str, ..
         **{name: slot(name) for name, _ in inspect.getmembers_static(cls, inspect.ismemberdescriptor)},
         **{name: replaced(name) for name in attributes},
     }
-    return type(cls.__name__, (above,) if cls is flowers else (cls, above), namespace)
+    return type(cls.__name__, tuple(bases) if inherited and inherited[0][0] is cls else (cls, *bases), namespace)

@@ -18,6 +18,7 @@ from flwr_robustcomp.strategies.base import CompressedStrategy
 from flwr_robustcomp.strategies.flower.builtin import SAMPLING, is_optimiser
 from flwr_robustcomp.strategies.flower.dense_replies import readable
 from flwr_robustcomp.strategies.flower.handing_over import aggregate_metrics
+from flwr_robustcomp.strategies.flower.twin import flower_class
 from flwr_robustcomp.strategies.handed import Handed
 from flwr_robustcomp.strategies.hosting import Aggregate, Host
 from flwr_robustcomp.strategies.old_api.replies import (
@@ -148,7 +149,8 @@ class OldHost(Host):
             return None if arrays is None else parameters_in(arrays), metrics
 
         has_function = getattr(self.core, "fit_metrics_aggregation_fn", None)
-        strategy = self._twin({"fit_metrics_aggregation_fn": has_function and sum_up}, {self.method: inherited})
+        hooks = {(flower_class(type(self.core)), self.method): inherited}
+        strategy = self._twin({"fit_metrics_aggregation_fn": has_function and sum_up}, hooks)
         failures = [] if self.private else [*self.call["failures"], *faults]
         parameters, self.call["metrics"] = strategy.aggregate_fit(server_round, results, failures)
         return record_of(parameters), {}
