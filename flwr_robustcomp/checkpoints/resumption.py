@@ -19,8 +19,8 @@ from flwr_robustcomp.errors import ConfigurationError, WireError, require
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.randomness import reseed_global_generators, restored_sampler
 from flwr_robustcomp.strategies import Decompressed
-from flwr_robustcomp.strategies.flower.private import CLIP_RECORD, PRIVATE, SPENT_RECORD
-from flwr_robustcomp.strategies.flower.stateful import check_state, stateful
+from flwr_robustcomp.strategies.flower.private import PRIVATE
+from flwr_robustcomp.strategies.flower.stateful import CLIP_RECORD, SPENT_RECORD, check_state, stateful
 from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD
 from flwr_robustcomp.strategies.protected import Protected
 

@@ -22,13 +22,14 @@ from flwr_robustcomp import wire
 from flwr_robustcomp._compat.strategies import adapt_aggregate_train, own_ending, strategy_aliases
 from flwr_robustcomp.compressors import Choice, Compressor
 from flwr_robustcomp.downlink import Downlink
-from flwr_robustcomp.errors import ConfigurationError, printable, require
+from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.packing import Granularity, Packing
 from flwr_robustcomp.strategies.core.round import Outcome, Round
 from flwr_robustcomp.strategies.flower.dense_replies import contents_as_sent
 from flwr_robustcomp.strategies.flower.handing_over import aggregate_metrics
 from flwr_robustcomp.strategies.flower.private import check_wrapped
+from flwr_robustcomp.strategies.flower.stateful import tensors_in
 from flwr_robustcomp.strategies.nodes.sampling import Need, gather_nodes
 from flwr_robustcomp.strategies.packed_strategy import PackedStrategy, of_transport
 from flwr_robustcomp.strategies.policy import Policy
@@ -421,7 +422,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
 
     def restore(self, state: RecordDict) -> None:
         """Go on from what `state` returned; `ConfigurationError`, and nothing is changed, for what it cannot have."""
-        carried, seed = self._carried_in(state), self.seed
+        carried, seed = tensors_in(state, self.state_record), self.seed
         self.check_carried(carried)
         if seed is not None:
             seed = kept_seed(state, self.seed_record, seed)
@@ -431,7 +432,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
     def check_state(self, state: RecordDict, model: ArrayRecord) -> None:
         """Raise `ConfigurationError` unless this is the state of a run of this model."""
         layout = self.packing.layout(wire.from_arrays(model))
-        self.check_carried(self._carried_in(state), layout.dim, layout.working_dtype)
+        self.check_carried(tensors_in(state, self.state_record), layout.dim, layout.working_dtype)
         if self.seed is not None:
             kept_seed(state, self.seed_record, self.seed)
 
@@ -448,18 +449,6 @@ class CompressedStrategy(PackedStrategy, FedAvg):
             In which the model is computed, where it is known.
         """
         check_vectors("the strategy's", state, d)
-
-    def _carried_in(self, state: RecordDict) -> dict[str, Tensor]:
-        record = state.get(self.state_record)
-        if record is None:
-            return {}
-        if not isinstance(record, ArrayRecord):
-            raise ConfigurationError(f"{self.state_record!r} must be an ArrayRecord, got {type(record).__name__}")
-        try:
-            return wire.from_arrays(record)
-        except ValueError as error:  # WireError is one
-            why = printable(str(error))
-            raise ConfigurationError(f"{self.state_record!r} must hold arrays that can be read: {why}") from error
 
 
 def kept_seed(state: RecordDict, name: str, own: int) -> int:

@@ -264,7 +264,7 @@ def test_moments_of_flowers_strategies_are_read_before_any_is_set(tmp_path: Path
         _go_on(tmp_path, make())
     found.records["strategy"]["v_t"] = ConfigRecord({"x": 1})
     write_snapshot(path, found)
-    with _refused(path, "its 'v_t', an ArrayRecord, got ConfigRecord"):
+    with _refused(path, "'v_t' must be an ArrayRecord, got ConfigRecord"):
         _go_on(tmp_path, make())
     path.write_bytes(good)
     _go_on(tmp_path, make())

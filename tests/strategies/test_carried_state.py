@@ -62,7 +62,7 @@ def test_a_momentum_that_overflows_is_not_taken() -> None:
 def test_one_huge_reply_does_not_freeze_an_adaptive_strategy_of_flowers(kind: type[FedAvg]) -> None:
     wrapped = Decompressed(kind(**SAMPLING), compressor=Identity())
     model = play(wrapped, XS, MODEL)
-    carried = {name: getattr(wrapped.strategy, name) for name in carried_by(wrapped.strategy) or ()}
+    carried = {name: getattr(wrapped.strategy, name) for name in carried_by(wrapped.strategy)}
     assert play(wrapped, HUGE, model) is model
     assert wrapped.reports[-1].skipped == "what the inner strategy carries to the next round is not finite"
     assert all(getattr(wrapped.strategy, name) is value for name, value in carried.items())

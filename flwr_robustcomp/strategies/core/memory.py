@@ -8,16 +8,16 @@ from typing import Self
 
 import numpy as np
 import torch
-from flwr.app import ArrayRecord, ConfigRecord, RecordDict
+from flwr.app import ConfigRecord, RecordDict
 from torch import Tensor
 
-from flwr_robustcomp import wire
 from flwr_robustcomp._internal.numbers import is_number
 from flwr_robustcomp.compressors.ops.count_sketch import CountSketch
 from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.filters import FILTERS, Filter, Matrix
 from flwr_robustcomp.packing.spans import decompress_spans
 from flwr_robustcomp.strategies.core.round import Round
+from flwr_robustcomp.strategies.flower.stateful import tensors_in
 
 __all__ = ["MOST_NODES", "Memory", "checked_memory", "memory_in"]
 
@@ -143,16 +143,14 @@ def checked_memory(memory: float | None, filters: Sequence[Filter]) -> Memory | 
 
 def memory_in(state: RecordDict, name: str, seed_name: str, configured: Memory | None, d: int | None = None) -> Memory | None:
     """Return the memory in a checkpoint's record ``name``, or an empty one; `ConfigurationError` if it does not fit."""
-    record = state.get(name)
-    if record is None:
+    if name not in state:
         return None if configured is None else Memory(configured.keep)
     if configured is None:
         raise ConfigurationError(f"memory must be set where a checkpoint has {name!r}, got None")
-    if not isinstance(record, ArrayRecord):
-        raise ConfigurationError(f"{name!r} must be an ArrayRecord, got {type(record).__name__}")
+    sums = tensors_in(state, name)
     if not isinstance(state.get(seed_name), ConfigRecord):  # sketches mean nothing without their seed
         raise ConfigurationError(f"{seed_name!r} must be there where {name!r} is, got none")
     try:
-        return configured.restored(wire.from_arrays(record), None if d is None else min(d, _SIZE))
-    except ValueError as error:  # includes WireError and ConfigurationError
+        return configured.restored(sums, None if d is None else min(d, _SIZE))
+    except ConfigurationError as error:
         raise ConfigurationError(f"{name!r} must be as a checkpoint keeps it: {printable(str(error))}") from error

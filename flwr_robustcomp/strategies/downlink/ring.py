@@ -30,6 +30,7 @@ from flwr_robustcomp.downlink.records import (
 from flwr_robustcomp.downlink.replica import Change, Replica, change_to
 from flwr_robustcomp.downlink.typed_record import TypedRecord
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
+from flwr_robustcomp.strategies.flower.stateful import arrays_in
 
 __all__ = ["Ring", "distance"]
 
@@ -143,8 +144,8 @@ class Ring:
             state = Ring(self.downlink).state()
         try:
             kept = _Known.read(state.get(_VERSION))
-            replica = read_snapshot(_arrays(state, _REPLICA), kept.version, kept.dtypes)
-            changes = _by_version(_arrays(state, _CHANGES), kept)
+            replica = read_snapshot(arrays_in(state, _REPLICA), kept.version, kept.dtypes)
+            changes = _by_version(arrays_in(state, _CHANGES), kept)
         except WireError as error:
             raise ConfigurationError(f"the downlink in a checkpoint must be what a ring leaves: {error}") from error
         self.replica, self._changes = replica, changes
@@ -168,13 +169,6 @@ class _Known(TypedRecord):
 
 def _joined(changes: Iterable[ArrayRecord]) -> ArrayRecord:
     return ArrayRecord({label: array for change in changes for label, array in change.items()})
-
-
-def _arrays(state: RecordDict, name: str) -> ArrayRecord:
-    record = state.get(name)
-    if not isinstance(record, ArrayRecord):
-        raise WireError(f"{name!r} must be an ArrayRecord, got {type(record).__name__}")
-    return record
 
 
 def _by_version(changes: ArrayRecord, kept: _Known) -> dict[int, ArrayRecord]:

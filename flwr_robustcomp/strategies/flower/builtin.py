@@ -9,8 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar, cast
 
 import numpy as np
-import torch
-from flwr.app import Array, ArrayRecord
+from flwr.app import ArrayRecord
 from flwr.serverapp.strategy import (
     Bulyan,
     FedAdagrad,
@@ -30,8 +29,7 @@ from flwr.serverapp.strategy import (
 )
 from torch import Tensor
 
-from flwr_robustcomp import wire
-from flwr_robustcomp.errors import ConfigurationError, WireError, require
+from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.flower import OldApiStrategy
 
 __all__ = [
@@ -39,11 +37,9 @@ __all__ = [
     "KEYS",
     "NEED_CLIENTS",
     "SAMPLING",
-    "STATEFUL",
     "TREES_REFUSED",
     "TREE_NAMES",
     "carried_by",
-    "check_carried",
     "check_inner",
     "check_named",
     "check_nodes",
@@ -98,18 +94,10 @@ TREES_REFUSED = "it passes on trees as bytes, which have no update that could be
 _CARRIED: dict[type[Strategy], tuple[str, ...]] = {
     FedAdagrad: ("m_t", "v_t"),
     FedAdam: ("m_t", "v_t"),
-    FedAvg: (),
     FedAvgM: ("current_arrays", "momentum_vector"),
     FedYogi: ("m_t", "v_t"),
 }
-"""Attributes of Flower's strategies that outlive a round; descendants carry what the nearest ancestor here does."""
-
-STATEFUL = tuple(base.__name__ for base in _CARRIED)
-"""Names of the strategies whose descendants' state is known."""
-
-_TREES = (FedXgbBagging, FedXgbCyclic)
-"""These keep a model of their own beside the one that `start` holds."""
-
+"""Attributes of Flower's optimisers that outlive a round."""
 
 _RANGES: tuple[tuple[type[FedAvg], str, float, float, bool], ...] = (
     (FedProx, "proximal_mu", 0, math.inf, False),
@@ -124,16 +112,15 @@ _RANGES: tuple[tuple[type[FedAvg], str, float, float, bool], ...] = (
 """Of a strategy's parameter: the smallest value, what it stays below, and whether the smallest is itself left out."""
 
 
-def carried_by(strategy: Strategy) -> tuple[str, ...] | None:
-    """Return the attributes of one of Flower's strategies that outlive a round; None where they are not known."""
-    known = [] if isinstance(strategy, _TREES) else [base for base in type(strategy).__mro__ if base in _CARRIED]
-    return _CARRIED[known[0]] if known else None
+def carried_by(strategy: Strategy) -> tuple[str, ...]:
+    """Return the attributes that outlive a round, of the nearest of Flower's optimisers that a strategy derives from."""
+    return next((_CARRIED[base] for base in type(strategy).__mro__ if base in _CARRIED), ())
 
 
 def is_finite_state(strategy: Strategy, model: Mapping[str, Tensor] | None = None) -> bool:
     """Whether all that one of Flower's strategies carries to the next round is finite, wherever the ``model`` is."""
     model = model or {}
-    for name in carried_by(strategy) or ():
+    for name in carried_by(strategy):
         value = getattr(strategy, name)
         arrays = value.to_numpy_ndarrays() if isinstance(value, ArrayRecord) else value or ()
         keys = itertools.chain(model, itertools.repeat(""))
@@ -141,42 +128,6 @@ def is_finite_state(strategy: Strategy, model: Mapping[str, Tensor] | None = Non
             finite = np.isfinite(array)
             if not finite.all() and not (key in model and np.array_equal(finite, model[key].isfinite().numpy())):
                 return False
-    return True
-
-
-def check_carried(name: str, record: ArrayRecord, model: ArrayRecord) -> None:
-    """Refuse a checkpoint's record of what `carried_by` names, if it cannot belong to this model."""
-    # The vectors of a list have numbers for names; both kinds of FedAvgM's are matched with the model's in their order.
-    names = [str(i) for i in range(len(model))] if name == "momentum_vector" else list(model)
-    ordered = list(record) if name in ("momentum_vector", "current_arrays") else sorted(record)
-    wanted = names if name in ("momentum_vector", "current_arrays") else sorted(names)
-    if ordered != wanted:
-        raise ConfigurationError(f"arrays of {name!r} must be named {wanted[:8]}, got {ordered[:8]}")
-    for key, array in zip(names, model.values(), strict=True):
-        carried, shape = record[key], tuple(array.shape)
-        require(tuple(carried.shape) == shape, f"shape of {name!r}, array {key!r}", tuple(carried.shape), str(shape))
-        if name == "current_arrays" and not _readable(array):
-            continue
-        try:
-            values = wire.read_dense(carried, shape)
-        except WireError as error:
-            raise ConfigurationError(f"array {key!r} of {name!r}: {error}") from error
-        if _readable(array):
-            values = values[wire.view_dense(array).isfinite()]  # the moments of a constant -inf are NaN
-        require(
-            not values.is_complex() and bool(torch.isfinite(values).all()),
-            f"array {key!r} of {name!r}",
-            "NaN, inf or no real numbers",
-            "finite",
-        )
-        require(name != "v_t" or bool((values >= 0).all()), f"array {key!r} of {name!r}", "a negative entry", "at least 0")
-
-
-def _readable(array: Array) -> bool:
-    try:
-        wire.read_dense(array)
-    except WireError:
-        return False
     return True
 
 

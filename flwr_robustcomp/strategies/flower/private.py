@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import json
 import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
-from flwr.app import ConfigRecord, RecordDict
 from flwr.serverapp.strategy import (
     DifferentialPrivacyClientSideAdaptiveClipping,
     DifferentialPrivacyClientSideFixedClipping,
@@ -29,31 +27,20 @@ from flwr_robustcomp.strategies.replies.screening import Screened
 from flwr_robustcomp.strategies.report import Reason, Rejection
 
 __all__ = [
-    "CLIP_RECORD",
     "NORM_BIT",
     "PRIVATE",
-    "SPENT_RECORD",
     "check_model",
     "check_wrapped",
     "is_clipped",
     "is_private",
     "leave_out",
     "never_zero",
-    "private_state",
-    "restore_private",
 ]
-
-CLIP_RECORD = "robustcomp.clipping-norm"
-"""Name of the ConfigRecord in a checkpoint that keeps where adaptive clipping is."""
-
-SPENT_RECORD = "robustcomp.privacy-spent"
-"""Name of the ConfigRecord in a checkpoint that keeps an accountant."""
 
 _CLIPS = (DifferentialPrivacyServerSideFixedClipping, DifferentialPrivacyServerSideAdaptiveClipping)
 PRIVATE = (*_CLIPS, DifferentialPrivacyClientSideFixedClipping, DifferentialPrivacyClientSideAdaptiveClipping)
 """Flower's wrappers for differential privacy. Each adds noise to the model, the first two clip replies before."""
 
-_ADAPTIVE = (DifferentialPrivacyServerSideAdaptiveClipping, DifferentialPrivacyClientSideAdaptiveClipping)
 _READ_REPLIES = (*_CLIPS, DifferentialPrivacyClientSideAdaptiveClipping)
 
 NORM_BIT = "norm_bit"
@@ -145,33 +132,3 @@ def _usual_weight(accepted: Sequence[Update]) -> float | None:
     counts = Counter(update.weight for update in accepted)
     value, count = max(counts.items(), key=lambda item: item[1], default=(0.0, 0))
     return value if 2 * count > len(accepted) else None
-
-
-def private_state(wrapper: Strategy) -> RecordDict:
-    """Return what one of Flower's wrappers carries to the next round, besides the strategy in it."""
-    state = RecordDict()
-    if isinstance(wrapper, _ADAPTIVE):
-        state[CLIP_RECORD] = ConfigRecord({"norm": float(wrapper.clipping_norm)})
-    if (accountant := getattr(wrapper, "accountant", None)) is not None:
-        try:
-            spent = json.dumps(accountant.state_dict())
-        except (AttributeError, TypeError, ValueError) as error:
-            raise ConfigurationError(f"accountant must have a state_dict() that JSON can hold, got {error}") from error
-        state[SPENT_RECORD] = ConfigRecord({"accountant": spent})
-    return state
-
-
-def restore_private(wrapper: Strategy, state: RecordDict) -> None:
-    """Go on from what `private_state` returned; `ConfigurationError` for anything else."""
-    if isinstance(wrapper, _ADAPTIVE):
-        record = state.get(CLIP_RECORD)
-        norm = record.get("norm") if isinstance(record, ConfigRecord) else None
-        if not isinstance(norm, float) or not 0 < norm < math.inf:
-            raise ConfigurationError(f"{CLIP_RECORD}.norm must be a positive number, got {norm!r}")
-        wrapper.clipping_norm = norm
-    if (accountant := getattr(wrapper, "accountant", None)) is not None:
-        record = state.get(SPENT_RECORD)
-        try:
-            accountant.load_state_dict(json.loads(str(record["accountant"] if isinstance(record, ConfigRecord) else None)))
-        except (KeyError, TypeError, ValueError) as error:
-            raise ConfigurationError(f"{SPENT_RECORD} must hold the state of this accountant, got {error}") from error

@@ -1,18 +1,28 @@
-"""Checkpoint adapters for the state of Flower's strategies."""
+"""Checkpoint adapter for the state of Flower's strategies."""
 
 from __future__ import annotations
 
+import json
+import math
 from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
-from flwr.app import Array, ArrayRecord, RecordDict
-from flwr.serverapp.strategy import Strategy
+from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
+from flwr.serverapp.strategy import FedAvg, FedXgbBagging, FedXgbCyclic, Strategy
+from torch import Tensor
 
-from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.strategies.flower.builtin import STATEFUL, carried_by, check_carried
-from flwr_robustcomp.strategies.flower.private import PRIVATE, private_state, restore_private
+from flwr_robustcomp import wire
+from flwr_robustcomp.errors import ConfigurationError, WireError, printable, require
+from flwr_robustcomp.strategies.flower.builtin import carried_by, flower_ancestors
+from flwr_robustcomp.strategies.flower.private import PRIVATE
 
-__all__ = ["ChecksState", "Stateful", "check_state", "stateful"]
+__all__ = ["CLIP_RECORD", "SPENT_RECORD", "Stateful", "arrays_in", "check_state", "stateful", "tensors_in"]
+
+CLIP_RECORD = "robustcomp.clipping-norm"
+"""Name of the ConfigRecord in a checkpoint that keeps where adaptive clipping is."""
+
+SPENT_RECORD = "robustcomp.privacy-spent"
+"""Name of the ConfigRecord in a checkpoint that keeps an accountant."""
 
 
 @runtime_checkable
@@ -28,101 +38,102 @@ class Stateful(Protocol):
         ...
 
 
-@runtime_checkable
-class ChecksState(Protocol):
-    """A strategy that can tell whether a state is of a run of a model; `Stateful` need not."""
-
-    def check_state(self, state: RecordDict, model: ArrayRecord) -> None:
-        """Raise `ConfigurationError` for a state that no run of this model has."""
-        ...
-
-
 def stateful(strategy: Strategy) -> Stateful:
     """Return the strategy if it is `Stateful`, else an adapter that knows what Flower's own carry."""
     if isinstance(strategy, Stateful):
         return strategy
-    return _Private(strategy) if isinstance(strategy, PRIVATE) else _Listed(strategy)
+    if not isinstance(strategy, (FedAvg, *PRIVATE)) or isinstance(strategy, FedXgbBagging | FedXgbCyclic):
+        allowed = "with state() and restore(), or a descendant of FedAvg that averages arrays"
+        raise ConfigurationError(f"strategy must be one {allowed}, got {type(strategy).__name__}")
+    return _Flowers(strategy)
 
 
 def check_state(strategy: Strategy, state: RecordDict, model: ArrayRecord) -> None:
-    """Hold a state against the model that the next round starts from; nothing is changed.
-
-    Raises
-    ------
-    ConfigurationError
-        If no run of this model has that state. A strategy of your own may raise anything.
-    """
-    asked = strategy if isinstance(strategy, ChecksState) else stateful(strategy)
-    if isinstance(asked, ChecksState):
-        asked.check_state(state, model)
+    """Raise `ConfigurationError` if no run of this model has that state. A strategy of the app's need not tell."""
+    asked = strategy if hasattr(strategy, "check_state") else stateful(strategy)
+    if (check := getattr(asked, "check_state", None)) is not None:
+        check(state, model)
 
 
-class _Private:
-    """One of Flower's wrappers for differential privacy: its own records, and the state of the strategy inside."""
-
-    def __init__(self, wrapper: Any) -> None:
-        self._wrapper = wrapper
-
-    def state(self) -> RecordDict:
-        return RecordDict({**stateful(self._wrapper.strategy).state(), **private_state(self._wrapper)})
-
-    def restore(self, state: RecordDict) -> None:
-        stateful(self._wrapper.strategy).restore(state)
-        restore_private(self._wrapper, state)
-
-    def check_state(self, state: RecordDict, model: ArrayRecord) -> None:
-        check_state(self._wrapper.strategy, state, model)
-
-
-class _Listed:
-    """One of Flower's strategies, or a descendant: the attributes that `builtin` lists, as ArrayRecords."""
-
-    def __init__(self, strategy: Strategy) -> None:
-        self._strategy = strategy
-
-    @property
-    def _names(self) -> tuple[str, ...]:
-        names = carried_by(self._strategy)
-        if names is None:
-            allowed = f"with state() and restore(), or a descendant of {', '.join(STATEFUL)}"
-            raise ConfigurationError(f"strategy must be one {allowed}, got {type(self._strategy).__name__}")
-        return names
-
-    def state(self) -> RecordDict:
-        values = {name: getattr(self._strategy, name) for name in self._names}
-        return RecordDict({name: _record(value) for name, value in values.items() if value is not None})
-
-    def restore(self, state: RecordDict) -> None:
-        carried = {name: _value(name, record) for name in self._names if (record := state.get(name)) is not None}
-        for name in self._names:
-            setattr(self._strategy, name, carried.get(name))
-
-    def check_state(self, state: RecordDict, model: ArrayRecord) -> None:
-        for name in self._names:
-            if (record := state.get(name)) is not None:
-                check_carried(name, _arrays(name, record), model)
-
-
-def _record(value: Any) -> ArrayRecord:
-    """Return an ArrayRecord, a list of numpy arrays or a mapping to them as an ArrayRecord."""
-    if isinstance(value, ArrayRecord):
-        return value
-    named = value.items() if isinstance(value, dict) else enumerate(value)
-    return ArrayRecord({str(key): Array(np.asarray(array)) for key, array in named})
-
-
-def _value(name: str, record: object) -> Any:
-    arrays = _arrays(name, record)
-    match name:
-        case "current_arrays":
-            return arrays
-        case "momentum_vector":
-            return arrays.to_numpy_ndarrays()
-        case _:
-            return {key: array.numpy() for key, array in arrays.items()}
-
-
-def _arrays(name: str, record: object) -> ArrayRecord:
-    if not isinstance(record, ArrayRecord):
-        raise ConfigurationError(f"strategy must find its {name!r}, an ArrayRecord, got {type(record).__name__}")
+def arrays_in(state: RecordDict, name: str) -> ArrayRecord:
+    """Return an ArrayRecord of a checkpoint; `ConfigurationError` if there is none, or another kind of record."""
+    if not isinstance(record := state.get(name), ArrayRecord):
+        raise ConfigurationError(f"{name!r} must be an ArrayRecord, got {type(record).__name__}")
     return record
+
+
+def tensors_in(state: RecordDict, name: str) -> dict[str, Tensor]:
+    """Read `arrays_in`; a checkpoint without the record has no tensors."""
+    try:
+        return wire.from_arrays(arrays_in(state, name)) if name in state else {}
+    except WireError as error:
+        raise ConfigurationError(f"{name!r} must hold arrays that can be read: {printable(str(error))}") from error
+
+
+class _Flowers:
+    """The state of one of Flower's strategies: an optimiser's arrays, or a privacy wrapper's norm, accountant and strategy."""
+
+    def __init__(self, strategy: Any) -> None:
+        self._strategy, self._inner = strategy, strategy.strategy if isinstance(strategy, PRIVATE) else None
+        self._adaptive = any("Adaptive" in name for name in flower_ancestors(strategy))
+        self._accountant = None if self._inner is None else getattr(strategy, "accountant", None)
+
+    def state(self) -> RecordDict:
+        state = RecordDict({} if self._inner is None else dict(stateful(self._inner).state()))
+        for name in carried_by(self._strategy):
+            if isinstance(value := getattr(self._strategy, name), ArrayRecord):
+                state[name] = value
+            elif value is not None:
+                named = value.items() if isinstance(value, dict) else enumerate(value)
+                state[name] = ArrayRecord({str(key): Array(np.asarray(array)) for key, array in named})
+        if self._adaptive:
+            state[CLIP_RECORD] = ConfigRecord({"norm": float(self._strategy.clipping_norm)})
+        if self._accountant is not None:
+            try:
+                state[SPENT_RECORD] = ConfigRecord({"accountant": json.dumps(self._accountant.state_dict())})
+            except (AttributeError, TypeError, ValueError) as error:
+                raise ConfigurationError(f"accountant must have a state_dict() that JSON can hold, got {error}") from error
+        return state
+
+    def restore(self, state: RecordDict) -> None:
+        if self._inner is not None:
+            stateful(self._inner).restore(state)
+        carried = {name: _value(name, arrays_in(state, name)) if name in state else None for name in carried_by(self._strategy)}
+        for name, value in carried.items():
+            setattr(self._strategy, name, value)
+        if self._adaptive:
+            norm = state.config_records.get(CLIP_RECORD, ConfigRecord()).get("norm")
+            require(isinstance(norm, float) and 0 < norm < math.inf, f"{CLIP_RECORD}.norm", norm, "a positive number")
+            self._strategy.clipping_norm = norm
+        if self._accountant is not None:
+            try:
+                self._accountant.load_state_dict(json.loads(str(state.config_records[SPENT_RECORD]["accountant"])))
+            except (KeyError, TypeError, ValueError) as error:
+                raise ConfigurationError(f"{SPENT_RECORD} must hold the state of this accountant, got {error}") from error
+
+    def check_state(self, state: RecordDict, model: ArrayRecord) -> None:
+        if self._inner is not None:
+            check_state(self._inner, state, model)
+        for name in filter(state.__contains__, carried_by(self._strategy)):
+            _check_carried(name, tensors_in(state, name), wire.shared_tensors(model))
+
+
+def _value(name: str, record: ArrayRecord) -> Any:
+    """Return a record as the attribute of this name holds it."""
+    if name == "current_arrays":
+        return record
+    return record.to_numpy_ndarrays() if name == "momentum_vector" else {key: array.numpy() for key, array in record.items()}
+
+
+def _check_carried(name: str, carried: dict[str, Tensor], model: dict[str, Tensor]) -> None:
+    """Refuse an optimiser's arrays if they cannot belong to this model."""
+    # The vectors of a list have numbers for names; both kinds of FedAvgM's are matched with the model's in their order.
+    names = [str(i) for i in range(len(model))] if name == "momentum_vector" else list(model)
+    got, wanted = (sorted(carried), sorted(names)) if name in ("m_t", "v_t") else (list(carried), names)
+    require(got == wanted, f"arrays of {name!r}", got[:8], f"named {wanted[:8]}")
+    for key, array in zip(names, model.values(), strict=True):
+        what, shape = f"array {key!r} of {name!r}", tuple(carried[key].shape)
+        require(shape == array.shape, f"shape of {name!r}, array {key!r}", shape, str(tuple(array.shape)))
+        values = carried[key][array.isfinite()]  # the moments of a constant -inf are NaN
+        require(not values.is_complex() and bool(values.isfinite().all()), what, "NaN, inf or no real numbers", "finite")
+        require(name != "v_t" or bool((values >= 0).all()), what, "a negative entry", "at least 0")
