@@ -12,7 +12,6 @@ from flwr.app import MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg, Strategy
 
 from flwr_robustcomp import strategies
-from flwr_robustcomp._internal.lazy import is_instance
 from flwr_robustcomp.component import Component
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.flower import LOG, OldApiStrategy
@@ -23,7 +22,7 @@ from flwr_robustcomp.strategies import CompressedStrategy, Decompressed, RobustC
 from flwr_robustcomp.strategies.flower.builtin import (
     KEYS,
     SAMPLING,
-    TREES_REFUSED,
+    check_hostable,
     check_parameters,
     flower_ancestors,
     is_optimiser,
@@ -49,9 +48,6 @@ _MEANS = ("FedAvg", "FedProx", "FedAvgM", "FedAdam", "FedYogi", "FedAdagrad")
 
 _RULES = ("FedMedian", "FedTrimmedAvg", "Krum", "MultiKrum", "Bulyan")
 """Those with a defence of their own."""
-
-_REFUSED = {"FedXgb": TREES_REFUSED, "FedAvgAndroid": "it sends arrays without their shapes, to clients that run no mods"}
-"""By the beginnings of their names."""
 
 _METRICS = ("train_metrics_aggr_fn", "evaluate_metrics_aggr_fn")
 _OLD_OPTIONS = ("initial_parameters", "evaluate_fn", "on_fit_config_fn", "on_evaluate_config_fn")
@@ -114,15 +110,7 @@ def configured_strategy(stock: Any, run_config: Mapping[str, Any], **options: An
 def check_stock(strategy: Any) -> None:
     """Refuse what `configured_strategy` cannot protect."""
     require(isinstance(strategy, Strategy | OldApiStrategy), "strategy", strategy, "an instance of Flower's Strategy")
-    for layer in layers_of(strategy):
-        name = type(layer).__name__
-        if is_instance(layer, "Checkpointed"):
-            raise ConfigurationError(f"strategy must be your own, got {name}: write {name}(configured_strategy(...), ...)")
-        if is_instance(layer, "PackedStrategy", "OldStrategy", "Facade"):
-            raise ConfigurationError(f"strategy must take dense replies, got {name}, which has the plugin already")
-        for beginning, why in _REFUSED.items():
-            if any(ancestor.startswith(beginning) for ancestor in flower_ancestors(layer)):
-                raise ConfigurationError(f"strategy must average arrays, got {name}: {why}")
+    check_hostable(strategy, "configured_strategy")
 
 
 def optimiser_of(stock: Any) -> ServerStep | None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Iterable, Sequence
 from types import SimpleNamespace
-from typing import Any, Literal, cast
+from typing import Any, Literal
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp import Grid
@@ -17,8 +17,7 @@ from flwr_robustcomp.downlink import Downlink
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.packing import Granularity, Packing
-from flwr_robustcomp.strategies.base import CompressedStrategy
-from flwr_robustcomp.strategies.flower.builtin import check_inner, is_overridden, layers_of
+from flwr_robustcomp.strategies.flower.builtin import check_hostable, check_parameters, is_overridden, layers_of
 from flwr_robustcomp.strategies.flower.handing_over import FLOWERS_MEAN
 from flwr_robustcomp.strategies.flower.private import check_wrapped
 from flwr_robustcomp.strategies.flower.stateful import check_state, stateful
@@ -111,13 +110,15 @@ class Decompressed(PackedStrategy):
         arrivals: Arrivals | None = None,
         reply: Literal["weights", "update"] = "weights",
     ) -> None:
-        check_inner(strategy, packed=(CompressedStrategy, Decompressed))
-        core, packing = layers_of(strategy)[-1], Packing.of(compressor, granularity, uncompressed)
-        sampling = cast("FedAvg", core)
-        receiver = UpdateReceiver(packing, weight_key=sampling.weighted_by_key, arrays_key=sampling.arrayrecord_key)
+        core: Any = layers_of(strategy)[-1] if isinstance(strategy, Strategy) else None
+        require(isinstance(core, FedAvg), "strategy", strategy, "a FedAvg or a descendant of it, or a wrapper of one")
+        check_hostable(strategy, "Decompressed")
+        check_parameters(core)
+        packing = Packing.of(compressor, granularity, uncompressed)
+        receiver = UpdateReceiver(packing, weight_key=core.weighted_by_key, arrays_key=core.arrayrecord_key)
         transport = Transport(receiver, on_round=on_round, policy=policy, downlink=downlink, arrivals=arrivals)
         own_way = any(is_overridden(layer, "aggregate_evaluate") for layer in layers_of(strategy))
-        transport.evaluation.weight_required = own_way or sampling.evaluate_metrics_aggr_fn is not FLOWERS_MEAN
+        transport.evaluation.weight_required = own_way or core.evaluate_metrics_aggr_fn is not FLOWERS_MEAN
         self._host_in(transport, Host(strategy, transport.history.ledger, wrapper="Decompressed"), step_size, reply)
 
     def _host_in(self, transport: Transport, host: Host, step_size: float, reply: str) -> None:

@@ -19,8 +19,6 @@ from flwr.serverapp.strategy import (
     FedMedian,
     FedProx,
     FedTrimmedAvg,
-    FedXgbBagging,
-    FedXgbCyclic,
     FedYogi,
     Krum,
     MultiKrum,
@@ -29,6 +27,7 @@ from flwr.serverapp.strategy import (
 )
 from torch import Tensor
 
+from flwr_robustcomp._internal.lazy import is_instance
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.flower import OldApiStrategy
 
@@ -40,11 +39,10 @@ __all__ = [
     "TREES_REFUSED",
     "TREE_NAMES",
     "carried_by",
-    "check_inner",
+    "check_hostable",
     "check_named",
     "check_nodes",
     "check_parameters",
-    "core_of",
     "flower_ancestors",
     "is_finite_state",
     "is_optimiser",
@@ -90,6 +88,9 @@ KEYS = ("weighted_by_key", "arrayrecord_key", "configrecord_key")
 
 TREE_NAMES = ("fed-xgb-bagging", "fed-xgb-cyclic")
 TREES_REFUSED = "it passes on trees as bytes, which have no update that could be compressed"
+
+_REFUSED = {"FedXgb": TREES_REFUSED, "FedAvgAndroid": "it sends arrays without their shapes, to clients that run no mods"}
+"""By the beginnings of their names."""
 
 _CARRIED: dict[type[Strategy], tuple[str, ...]] = {
     FedAdagrad: ("m_t", "v_t"),
@@ -170,28 +171,17 @@ def layers_of(strategy: Layer) -> list[Layer]:
     return layers
 
 
-def core_of(strategy: Strategy) -> FedAvg:
-    """Return the innermost of the layers, which samples and averages; `ConfigurationError` if it is no FedAvg."""
-    core = layers_of(strategy)[-1] if isinstance(strategy, Strategy) else None
-    if not isinstance(core, FedAvg):
-        raise ConfigurationError(f"strategy must be a FedAvg or a descendant of it, or a wrapper of one, got {strategy!r}")
-    return core
-
-
-def check_inner(strategy: Strategy, *, packed: tuple[type, ...]) -> None:
-    """Refuse what cannot work on decompressed replies, such as the ``packed`` strategies, which read packed ones."""
-    core = core_of(strategy)
+def check_hostable(strategy: Any, wrapper: str) -> None:
+    """Refuse what cannot work on dense replies. ``wrapper`` names the function or class that the user has called."""
     for layer in layers_of(strategy):
         name = type(layer).__name__
-        if isinstance(layer, packed):
-            raise ConfigurationError(f"strategy must take dense replies, and {name} reads packed ones: use it as it is")
-        if type(layer).__module__.startswith("flwr_robustcomp.checkpoints"):
-            raise ConfigurationError(
-                f"strategy must stand inside of {name}: {name}(Decompressed(...)), got it the other way round"
-            )
-    if isinstance(core, FedXgbBagging | FedXgbCyclic):
-        raise ConfigurationError(f"strategy must average arrays, got {type(core).__name__}: {TREES_REFUSED}")
-    check_parameters(core)
+        if is_instance(layer, "Checkpointed"):
+            raise ConfigurationError(f"strategy must be your own, got {name}: write {name}({wrapper}(...), ...)")
+        if is_instance(layer, "PackedStrategy", "OldStrategy", "Facade"):
+            raise ConfigurationError(f"strategy must take dense replies, got {name}, which has the plugin already")
+        for beginning, why in _REFUSED.items():
+            if any(ancestor.startswith(beginning) for ancestor in flower_ancestors(layer)):
+                raise ConfigurationError(f"strategy must average arrays, got {name}: {why}")
 
 
 def start_arguments(start: Callable[..., Any], args: Sequence[Any], options: Mapping[str, Any]) -> dict[str, Any]:

@@ -171,9 +171,9 @@ def test_a_checkpoint_keeps_the_ledger_beside_what_the_inner_strategy_says() -> 
 @pytest.mark.parametrize(
     ("make", "message"),
     [
-        (lambda: NormThreshold(compressor=L1Sign()), "NormThreshold reads packed ones: use it as it is"),
-        (lambda: Decompressed(FedAvg(), compressor=L1Sign()), "Decompressed reads packed ones"),
-        (lambda: Checkpointed(FedAvg(), Path("x")), r"Checkpointed\(Decompressed\(\.\.\.\)\), got it the other way round"),
+        (lambda: NormThreshold(compressor=L1Sign()), "NormThreshold, which has the plugin already"),
+        (lambda: Decompressed(FedAvg(), compressor=L1Sign()), "Decompressed, which has the plugin already"),
+        (lambda: Checkpointed(FedAvg(), Path("x")), r"write Checkpointed\(Decompressed\(\.\.\.\), "),
     ],
 )
 def test_what_cannot_stand_inside_is_refused_with_the_right_order(make: Any, message: str) -> None:
