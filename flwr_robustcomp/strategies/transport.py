@@ -32,7 +32,6 @@ from flwr_robustcomp.strategies.replies.screening import Screened
 from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.strategies.streaming.grid import GridStream, Overdue, StreamingGrid
-from flwr_robustcomp.strategies.streaming.stream import bursts_of
 
 __all__ = ["Transport"]
 
@@ -104,11 +103,11 @@ class Transport:
             return stream
         replies: list[Message] = []
         missing = self.arrivals.fewer(stream.asked)
-        for burst in bursts_of(self.outgoing.collect(stream)):
-            replies += burst
+        for reply in self.outgoing.collect(stream):
+            replies.append(reply)
             if missing is not None:  # quick garbage must not end a round
-                good = self.receiver.screen(burst).accepted if kind == "train" else list(filter(Message.has_content, burst))
-                if (missing := missing - len(good)) <= 0:
+                missing -= len(self.receiver.screen([reply]).accepted) if kind == "train" else reply.has_content()
+                if missing <= 0:
                     stream.stop()
         if kind == "train" and (name := reader(kind)) is not None:
             mark_packed(replies, name)

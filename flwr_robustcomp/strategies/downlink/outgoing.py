@@ -27,7 +27,7 @@ from flwr_robustcomp.strategies.downlink.nodes import Debts, Nodes
 from flwr_robustcomp.strategies.nodes.history import RunHistory
 from flwr_robustcomp.strategies.replies.common import sender
 from flwr_robustcomp.strategies.report import UNAVAILABLE, RoundReport, listed
-from flwr_robustcomp.strategies.streaming.stream import Given, Stream, Through
+from flwr_robustcomp.strategies.streaming.stream import Given, Stream
 
 __all__ = ["Outgoing", "Traffic"]
 
@@ -181,7 +181,8 @@ class Outgoing:
         if self.downlink is None:
             return replies
         stream = replies if isinstance(replies, Stream) else Given(replies, self._replies_to)
-        return Through(stream, self._answered(stream))
+        stream.relay = self._answered
+        return stream
 
     def learn(self, replies: Sequence[Message]) -> Sequence[Message]:
         """Return replies to the last round that came late; remember the versions that they name, where these are news."""

@@ -21,7 +21,7 @@ from flwr_robustcomp.compressors import Payload
 from flwr_robustcomp.flower import LOG, Metadata
 from flwr_robustcomp.strategies.replies.common import Rejected, Update, rejections, sender
 from flwr_robustcomp.strategies.report import STRANGERS, Reason, Rejection
-from flwr_robustcomp.strategies.streaming.stream import Stream, bursts_of
+from flwr_robustcomp.strategies.streaming.stream import Stream
 
 __all__ = ["Inbox", "Overflow", "mapped"]
 
@@ -128,9 +128,8 @@ class Inbox(Generic[T]):
     def take_all(self, replies: Iterable[Message], enough: int | None = None) -> None:
         """Read replies as they come. A `Stream` is stopped after ``enough`` good ones; what has come by then is read."""
         try:
-            for burst in bursts_of(replies):
-                for message in burst:
-                    self.take(message)
+            for message in replies:
+                self.take(message)
                 if enough is not None and self._good >= enough and isinstance(replies, Stream):
                     replies.stop()
         except Exception as error:  # noqa: BLE001 - a Grid's own, in the middle of its replies

@@ -7,11 +7,14 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from flwr.app import Message
 
-__all__ = ["Given", "Stream", "Through", "bursts_of"]
+__all__ = ["Given", "Stream"]
 
 
 class Stream(ABC, Iterable[Message]):
     """Replies that come in bursts; an iterable of Message for all who need no more. It can be read once."""
+
+    relay: Callable[[Stream], Iterator[list[Message]]] | None = None
+    """Reads the bursts before whoever iterates over the stream does, and yields what is to be passed on of each."""
 
     @abstractmethod
     def bursts(self) -> Iterator[list[Message]]:
@@ -26,7 +29,7 @@ class Stream(ABC, Iterable[Message]):
 
     def __iter__(self) -> Iterator[Message]:
         """Yield one reply after the other."""
-        for burst in self.bursts():
+        for burst in self.bursts() if self.relay is None else self.relay(self):
             yield from burst
 
 
@@ -57,28 +60,3 @@ class Given(Stream):
     def push(self, messages: Sequence[Message]) -> None:
         """Send messages and wait for their replies, which are the next burst."""
         self._came.extend(self._send(messages))
-
-
-class Through(Stream):
-    """A stream whose bursts somebody changes on their way."""
-
-    def __init__(self, stream: Stream, bursts: Iterator[list[Message]]) -> None:
-        self._stream = stream
-        self._bursts = bursts
-
-    def bursts(self) -> Iterator[list[Message]]:
-        """Return the changed bursts."""
-        return self._bursts
-
-    def push(self, messages: Sequence[Message]) -> None:
-        """Send messages by the stream."""
-        self._stream.push(messages)
-
-    def stop(self) -> None:
-        """Stop the stream."""
-        self._stream.stop()
-
-
-def bursts_of(replies: Iterable[Message]) -> Iterator[list[Message]]:
-    """Return the bursts of a stream; of any other iterable, each reply is one."""
-    return replies.bursts() if isinstance(replies, Stream) else ([reply] for reply in replies)
