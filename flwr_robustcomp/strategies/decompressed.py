@@ -23,7 +23,7 @@ from flwr_robustcomp.strategies.flower.private import check_wrapped
 from flwr_robustcomp.strategies.flower.stateful import check_state, stateful
 from flwr_robustcomp.strategies.hosting import Host
 from flwr_robustcomp.strategies.nodes.sampling import Need
-from flwr_robustcomp.strategies.packed_strategy import PackedStrategy, start_inside
+from flwr_robustcomp.strategies.packed_strategy import PackedStrategy, StandsFor, start_inside
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.report import RoundReport
@@ -36,7 +36,7 @@ __all__ = ["Decompressed"]
 
 
 @decompressed_aliases
-class Decompressed(PackedStrategy):
+class Decompressed(StandsFor, PackedStrategy):
     """Put screening and decompression before any of Flower's strategies.
 
     The inner strategy sees ordinary dense replies, w_t - gamma Q(x) for each client, and only those that passed screening.
@@ -128,20 +128,6 @@ class Decompressed(PackedStrategy):
         self._serve(transport)
         self.strategy = host.strategy
         self._server.host = self._host = host  # last: from now on, other attributes are the strategy's
-
-    def __getattr__(self, name: str) -> Any:
-        """Return what the inner strategy has under a name that this class does not have."""
-        if name.startswith("__") or "strategy" not in vars(self):  # copying and unpickling ask an object that has nothing yet
-            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
-        return getattr(self.strategy, name)
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        """Set an attribute of the inner strategy, unless it is one of this class."""
-        ours = "_host" not in vars(self) or name in vars(self) or hasattr(type(self), name)
-        if ours:
-            object.__setattr__(self, name, value)
-        else:
-            setattr(self.strategy, name, value)
 
     def start(self, grid: Grid, initial_arrays: ArrayRecord, *args: Any, **kwargs: Any) -> Result:
         """Run the rounds by the inner strategy's own ``start`` if it has one, else as Flower's strategies do."""

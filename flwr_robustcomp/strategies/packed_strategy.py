@@ -18,6 +18,7 @@ from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
 from flwr_robustcomp.strategies.flower.builtin import check_nodes, is_overridden, is_user_code, layers_of, start_arguments
 from flwr_robustcomp.strategies.flower.twin import twin
+from flwr_robustcomp.strategies.hosting import Host
 from flwr_robustcomp.strategies.nodes.history import RunHistory
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
@@ -25,7 +26,7 @@ from flwr_robustcomp.strategies.server import Server
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.strategies.transport import Transport
 
-__all__ = ["EvaluateFn", "PackedStrategy", "of_transport", "start_inside"]
+__all__ = ["EvaluateFn", "PackedStrategy", "StandsFor", "of_transport", "start_inside"]
 
 EvaluateFn = Callable[[int, ArrayRecord], MetricRecord | None]
 """Flower's ``evaluate_fn``: (round, model) to metrics."""
@@ -85,6 +86,29 @@ def _with_final_model(result: Result, initial: ArrayRecord) -> Result:
         LOG.warning("No round moved the model: the run returns the initial one")
         result.arrays = initial
     return result
+
+
+class StandsFor:
+    """Once it has a host, the attributes that it lacks are those of the app's strategy, to read and to set."""
+
+    strategy: Any
+    _host: Host
+
+    def __getattr__(self, name: str) -> Any:
+        """Return an attribute that this object does not have."""
+        if name.startswith("__") or "_host" not in vars(self):  # copying and unpickling ask an object that has nothing yet
+            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
+        return getattr(self._owner(name), name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        """Set an attribute where it is read."""
+        if "_host" not in vars(self) or name in vars(self) or hasattr(type(self), name):
+            object.__setattr__(self, name, value)
+        else:
+            setattr(self._owner(name), name, value)
+
+    def _owner(self, name: str) -> object:
+        return self.strategy
 
 
 class PackedStrategy(Strategy):

@@ -14,7 +14,7 @@ from flwr_robustcomp.strategies.base import CompressedStrategy
 from flwr_robustcomp.strategies.flower.builtin import is_overridden, layers_of
 from flwr_robustcomp.strategies.flower.stateful import check_state, stateful
 from flwr_robustcomp.strategies.hosting import Host
-from flwr_robustcomp.strategies.packed_strategy import start_inside
+from flwr_robustcomp.strategies.packed_strategy import StandsFor, start_inside
 from flwr_robustcomp.strategies.replies.metrics import median_metrics
 
 __all__ = ["Facade", "Protected", "server_of"]
@@ -22,12 +22,10 @@ __all__ = ["Facade", "Protected", "server_of"]
 T = TypeVar("T")
 
 
-class Facade:
+class Facade(StandsFor):
     """Stands for the app's strategy. Attributes are that strategy's, and else those of its defence."""
 
-    strategy: Any
     defence: CompressedStrategy
-    _host: Host
 
     def _stand_for(self, host: Host, defence: CompressedStrategy) -> None:
         """Let the host combine what the defence leaves. Only Flower's own evaluation is known to need the example counts."""
@@ -36,19 +34,6 @@ class Facade:
         defence._server.transport.evaluation.weight_required = not own_way and function is not median_metrics
         defence._server.host = host
         vars(self).update(strategy=host.strategy, defence=defence, _host=host)
-
-    def __getattr__(self, name: str) -> Any:
-        """Return an attribute of the strategy, or of the defence."""
-        if name.startswith("__") or "defence" not in vars(self):  # copying and unpickling ask an object that has nothing yet
-            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
-        return getattr(self._owner(name), name)
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        """Set an attribute where it is read."""
-        if name in vars(self) or hasattr(type(self), name):
-            object.__setattr__(self, name, value)
-        else:
-            setattr(self._owner(name), name, value)
 
     def _owner(self, name: str) -> object:
         return self.defence if not hasattr(self.strategy, name) and hasattr(self.defence, name) else self.strategy
