@@ -36,7 +36,7 @@ Queries = _part_of(
 Resumable = _part_of(
     CompressedStrategy,
     "Resumable",
-    "state_record seed_record carried seed handed state restore check_state check_carried",
+    "state_record seed_record carried seed handed state restore check_state check_carried _seed_in",
 )
 ResumableWrapper = _part_of(Decompressed, "ResumableWrapper", "state restore check_state")
 

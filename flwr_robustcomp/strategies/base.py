@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import difflib
 import functools
 import inspect
 from abc import abstractmethod
@@ -22,7 +21,7 @@ from flwr_robustcomp import wire
 from flwr_robustcomp._compat.strategies import adapt_aggregate_train, own_ending, strategy_aliases
 from flwr_robustcomp.compressors import Choice, Compressor
 from flwr_robustcomp.downlink import Downlink
-from flwr_robustcomp.errors import ConfigurationError, require
+from flwr_robustcomp.errors import ConfigurationError, did_you_mean, require
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.packing import Granularity, Packing
 from flwr_robustcomp.strategies.core.round import Outcome, Round
@@ -33,6 +32,7 @@ from flwr_robustcomp.strategies.flower.stateful import tensors_in
 from flwr_robustcomp.strategies.nodes.sampling import Need, gather_nodes
 from flwr_robustcomp.strategies.packed_strategy import PackedStrategy, of_transport
 from flwr_robustcomp.strategies.policy import Policy
+from flwr_robustcomp.strategies.replies.common import shown
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation
 from flwr_robustcomp.strategies.replies.metrics import median_metrics, medians
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
@@ -43,7 +43,7 @@ from flwr_robustcomp.strategies.server_step import check_vectors
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.strategies.transport import Transport
 
-__all__ = ["CompressedStrategy", "FedAvgOptions", "RoundOptions", "SharedOptions", "check_options", "kept_seed"]
+__all__ = ["CompressedStrategy", "FedAvgOptions", "RoundOptions", "SharedOptions"]
 
 MetricsFunction = Callable[[list[RecordDict], str], MetricRecord]
 """Sums up the metrics of replies; the name is that of the metric which counts examples."""
@@ -82,31 +82,14 @@ class SharedOptions(RoundOptions, total=False):
     compressor: Required[Compressor | Choice | Packing]
 
 
-def check_options(strategy: type, options: Iterable[str]) -> None:
-    """Raise `ConfigurationError` unless Flower's `FedAvg` has all of these options; it names the nearest one that there is.
-
-    Parameters
-    ----------
-    strategy : type
-        What they were given to.
-    options : iterable of str
-        The names that no constructor of ours has taken.
-    """
+def _check_options(strategy: type, options: Iterable[str]) -> None:
+    """Refuse the options that no constructor of ours has taken, unless `FedAvg` has them; name the nearest one."""
     for name in options:
-        if name not in _of(FedAvg):
-            known = sorted({parameter for cls in strategy.__mro__ for parameter in _of(cls)} - {name})
-            near = difflib.get_close_matches(name, known, n=1)
-            hint = f", did you mean {near[0]!r}?" if near else f": it has {', '.join(known)}"
+        if name not in inspect.signature(FedAvg).parameters:
+            specs = (inspect.getfullargspec(vars(cls)["__init__"]) for cls in strategy.__mro__ if "__init__" in vars(cls))
+            known = sorted({known for spec in specs for known in (*spec.args[1:], *spec.kwonlyargs)} - {name})
+            hint = did_you_mean(name, known) or f": it has {', '.join(known)}"
             raise ConfigurationError(f"{strategy.__name__} has no option {name!r}{hint}")
-
-
-@functools.cache
-def _of(cls: type) -> frozenset[str]:
-    if "__init__" not in vars(cls) or cls is object:
-        return frozenset()
-    named = (inspect.Parameter.KEYWORD_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
-    parameters = inspect.signature(vars(cls)["__init__"]).parameters.values()
-    return frozenset(parameter.name for parameter in parameters if parameter.kind in named and parameter.name != "self")
 
 
 def _tracking(configure: Callable[..., Iterable[Message]], *, training: bool) -> Callable[..., Iterable[Message]]:
@@ -237,7 +220,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         arrivals: Arrivals | None = None,
         **fedavg_options: Unpack[FedAvgOptions],
     ) -> None:
-        check_options(type(self), fedavg_options)
+        _check_options(type(self), fedavg_options)
         fedavg_options["train_metrics_aggr_fn"] = fedavg_options.get("train_metrics_aggr_fn") or median_metrics
         fedavg_options["evaluate_metrics_aggr_fn"] = fedavg_options.get("evaluate_metrics_aggr_fn") or median_metrics
         super().__init__(**fedavg_options)
@@ -422,10 +405,8 @@ class CompressedStrategy(PackedStrategy, FedAvg):
 
     def restore(self, state: RecordDict) -> None:
         """Go on from what `state` returned; `ConfigurationError`, and nothing is changed, for what it cannot have."""
-        carried, seed = tensors_in(state, self.state_record), self.seed
+        carried, seed = tensors_in(state, self.state_record), self._seed_in(state)
         self.check_carried(carried)
-        if seed is not None:
-            seed = kept_seed(state, self.seed_record, seed)
         self._server.transport.restore(state)
         self.carried, self.seed = carried, seed
 
@@ -433,8 +414,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         """Raise `ConfigurationError` unless this is the state of a run of this model."""
         layout = self.packing.layout(wire.from_arrays(model))
         self.check_carried(tensors_in(state, self.state_record), layout.dim, layout.working_dtype)
-        if self.seed is not None:
-            kept_seed(state, self.seed_record, self.seed)
+        self._seed_in(state)
 
     def check_carried(self, state: Mapping[str, Tensor], d: int | None = None, dtype: torch.dtype | None = None) -> None:
         """Refuse what no `Outcome` of this strategy leaves for the next round; by default anything but finite vectors.
@@ -450,21 +430,10 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         """
         check_vectors("the strategy's", state, d)
 
-
-def kept_seed(state: RecordDict, name: str, own: int) -> int:
-    """Return the seed in a record; the strategy's own where there is none, as in checkpoints of 0.1.0.
-
-    Raises
-    ------
-    ConfigurationError
-        Unless it is an integer from 0.
-    """
-    record = state.get(name)
-    if not isinstance(record, ConfigRecord):
-        return own
-    seed = record.get("seed")
-    if not isinstance(seed, int) or isinstance(seed, bool) or not 0 <= seed < 2**64:
-        small = isinstance(seed, float) or (isinstance(seed, int) and abs(seed) < 2**128)  # others take long to print
-        got = repr(seed) if small else type(seed).__name__
-        raise ConfigurationError(f"seed of {name!r} must be an integer in [0, 2**64), got {got}")
-    return seed
+    def _seed_in(self, state: RecordDict) -> int | None:
+        """Return a checkpoint's seed; the strategy's own if it draws nothing, or the checkpoint is of 0.1.0 and has none."""
+        if self.seed is None or not isinstance(record := state.get(self.seed_record), ConfigRecord):
+            return self.seed
+        if type(seed := record.get("seed")) is not int or not 0 <= seed < 2**64:
+            raise ConfigurationError(f"seed of {self.seed_record!r} must be an integer in [0, 2**64), got {shown(seed)}")
+        return seed
