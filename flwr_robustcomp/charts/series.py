@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
 
-__all__ = ["Axis", "Chart", "Point", "Points", "Series", "axis_of"]
+__all__ = ["Axis", "Chart", "Point", "Points", "Series", "axis_of", "norm_series", "number"]
 
 
 @dataclass(frozen=True)
@@ -214,3 +215,20 @@ def axis_of(label: str, values: Iterable[float], *, log: bool = False, percent: 
     if low == high:
         return Axis(label, min(0.0, low), high if high > 0 else 1.0)
     return Axis(label, 0.0 if 0 <= low < 0.5 * high else low, high)
+
+
+def number(value: object) -> float:
+    """Return a record's value as a point of a line; anything but a number leaves a gap."""
+    return float(value) if isinstance(value, int | float) else math.nan
+
+
+def norm_series(records: Sequence[Mapping[str, Any]], labels: Mapping[str, str], *, threshold_look: int) -> list[Series]:
+    """Return the norms of each group in ``labels``, a median in a band from smallest to largest, and the threshold."""
+    rounds, series = [float(record["round"]) for record in records], []
+    for look, (group, label) in enumerate(labels.items()):
+        bands = [record.get("norms", {}).get(group) or [None] * 3 for record in records]
+        low, mid, high = ([number(band[i]) for band in bands] for i in range(3))
+        if any(map(math.isfinite, mid)):
+            series.append(Series(label, look, rounds, mid, low, high))
+    threshold = [number(record.get("threshold")) for record in records]  # filters by direction have none
+    return [*series, Series("threshold", threshold_look, rounds, threshold)] if any(map(math.isfinite, threshold)) else series

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import itertools
-import math
 from collections.abc import Iterator, Sequence
 
 from flwr_robustcomp.charts.fates import fates_of
-from flwr_robustcomp.charts.series import Chart, Series, axis_of
+from flwr_robustcomp.charts.series import Chart, Series, axis_of, norm_series, number
 from flwr_robustcomp.charts.specs import Panel
 from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.watch.answers import View
@@ -26,7 +25,7 @@ def panels_of(view: View) -> Iterator[Panel]:
     trained = [record for record in records if record["round"] > 0]
     metric = view.run.metric
     if any(isinstance(record.get(metric), int | float) for record in records):
-        values = [_number(record.get(metric)) for record in records]
+        values = [number(record.get(metric)) for record in records]
         yield _chart("metric", metric.capitalize(), records, [(metric, 0, values)], metric, percent=metric == "accuracy")
     if trained:
         yield _traffic(trained)
@@ -34,7 +33,7 @@ def panels_of(view: View) -> Iterator[Panel]:
         yield _norms(trained)
     if any(record.get("seconds") for record in trained):
         lines = [
-            (station, index, [_number(record.get("seconds", {}).get(station)) for record in trained])
+            (station, index, [number(record.get("seconds", {}).get(station)) for record in trained])
             for index, station in enumerate(_STATIONS)
         ]
         yield _chart("seconds", "Time of a round by station", trained, lines, "seconds", log=True)
@@ -56,18 +55,9 @@ def _traffic(records: Sequence[RoundRecord]) -> Chart:
 
 def _norms(records: Sequence[RoundRecord]) -> Chart:
     """Return the norms of each group, a median in a band from the smallest to the largest, and the threshold."""
-    rounds = [record["round"] for record in records]
-    series = []
-    for index, group in enumerate(_GROUPS):
-        bands = [record.get("norms", {}).get(group) or [None] * 3 for record in records]
-        if any(band[1] is not None for band in bands):
-            low, middle, high = ([_number(value) for value in column] for column in zip(*bands, strict=True))
-            series.append(Series(group, index, rounds, middle, low, high))
-    threshold = [_number(record.get("threshold")) for record in records]
-    if any(map(math.isfinite, threshold)):  # filters by direction have none
-        series.append(Series("threshold", 7, rounds, threshold))
+    series = norm_series(records, {group: group for group in _GROUPS}, threshold_look=7)
     values = [value for one in series for value in (*one.mid, *one.low, *one.high)]
-    x, y = axis_of("round", [0, rounds[-1]]), axis_of("norm of the update", values, log=True)
+    x, y = axis_of("round", [0, records[-1]["round"]]), axis_of("norm of the update", values, log=True)
     return Chart("norms", "Norms against the threshold", series, x, y)
 
 
@@ -89,7 +79,3 @@ def _chart(
 
 def _summed(counts: Iterator[int]) -> list[float]:
     return [total / 1e6 for total in itertools.accumulate(counts)]
-
-
-def _number(value: object) -> float:
-    return float(value) if isinstance(value, int | float) else math.nan

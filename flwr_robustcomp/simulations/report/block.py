@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+import statistics
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
-from flwr_robustcomp.charts.series import Points
+from flwr_robustcomp.charts.series import Points, Series
 from flwr_robustcomp.charts.specs import Panel
 from flwr_robustcomp.simulations.report.tables import Table
 
-__all__ = ["Block", "thinned"]
+__all__ = ["Block", "band", "thinned"]
 
 P = TypeVar("P", bound=Panel, covariant=True)
 
@@ -58,3 +60,11 @@ def thinned(count: int) -> list[int]:
     if count <= _POINTS:
         return list(range(count))
     return sorted({round(i * (count - 1) / (_POINTS - 1)) for i in range(_POINTS)})
+
+
+def band(label: str, look: int, seeds: Iterable[Sequence[float | None]]) -> Series:
+    """Return the mean and the range of each round from 1, over the seeds whose value is neither None nor NaN."""
+    known = [[float(v) for v in column if v is not None and not math.isnan(v)] for column in zip(*seeds, strict=False)]
+    at = thinned(len(known))
+    mid, low, high = ([of(known[i]) if known[i] else math.nan for i in at] for of in (statistics.fmean, min, max))
+    return Series(label, look, [float(i + 1) for i in at], mid, low, high)

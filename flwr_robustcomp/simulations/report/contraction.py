@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Sequence
 
 from flwr_robustcomp.charts.series import Axis, Chart, Series
-from flwr_robustcomp.simulations.report.block import Block, thinned
+from flwr_robustcomp.simulations.report.block import Block, band
 from flwr_robustcomp.simulations.report.filtering import filtered
 from flwr_robustcomp.simulations.report.section import Run, Section
 from flwr_robustcomp.simulations.report.tables import MISSING, Table
@@ -35,7 +34,7 @@ def contraction(section: Section) -> list[Block[Chart]]:
                 if not own:
                     continue
                 asked = _asked(own[0])
-                line = _line(compressor, looks[compressor], own)
+                line = band(compressor, looks[compressor], ([r.get("delta") for r in run.records[1:]] for run in own))
                 series.append(line)
                 if math.isfinite(asked):
                     lines.setdefault(asked, []).append(compressor)
@@ -55,15 +54,6 @@ def contraction(section: Section) -> list[Block[Chart]]:
             header = ["attack", "compressor", "measured", "guaranteed", "Theorem 2 asks"]
             blocks.append(Block(strategy, charts, Table(f"delta-{strategy}", caption, header, rows, labels=2)))
     return blocks
-
-
-def _line(label: str, look: int, runs: Sequence[Run]) -> Series:
-    columns = list(zip(*([record.get("delta") for record in run.records[1:]] for run in runs), strict=False))
-    known = [[float(value) for value in column if value is not None] for column in columns]
-    at = thinned(len(known))
-    mid = [statistics.fmean(known[i]) if known[i] else math.nan for i in at]
-    low, high = ([edge(known[i]) if known[i] else math.nan for i in at] for edge in (min, max))
-    return Series(label, look, [float(i + 1) for i in at], mid, low, high)
 
 
 def _asked(run: Run) -> float:

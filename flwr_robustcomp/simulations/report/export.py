@@ -86,12 +86,8 @@ def _picture(svg: str, ending: Format) -> bytes:
 
 
 def _save(path: Path, data: bytes) -> None:
-    _writable(path, lambda: replace_file(path, data))
-
-
-def _writable(path: Path, write: Callable[[], object]) -> None:
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        write()
+        replace_file(path, data)
     except OSError as error:
         raise ConfigurationError(f"folder must be writable, got {str(path.parent)!r}: {error.strerror}") from error

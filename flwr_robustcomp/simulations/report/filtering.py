@@ -8,10 +8,9 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 
 from flwr_robustcomp.charts.fates import Fates, fates_of, node_labels
-from flwr_robustcomp.charts.series import Axis, Chart, Series, axis_of
+from flwr_robustcomp.charts.series import Axis, Chart, axis_of, norm_series
 from flwr_robustcomp.records.record import RoundRecord
-from flwr_robustcomp.simulations.report.block import Block, thinned
-from flwr_robustcomp.simulations.report.curves import lone_compressors
+from flwr_robustcomp.simulations.report.block import Block, band, thinned
 from flwr_robustcomp.simulations.report.section import Run, Section, Setting
 from flwr_robustcomp.simulations.report.tables import MISSING, Table
 from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions
@@ -47,11 +46,10 @@ def found(run: Run) -> list[tuple[float, float]]:
 
 def detection(section: Section) -> list[Block[Chart]]:
     """Return one block for each compressor whose runs trimmed: precision and recall by round, a panel for each attack."""
-    lone = lone_compressors(section)
     blocks = []
     for compressor in section.compressors:
         trimming = [run for run in section.of(compressor=compressor) if _trims(run) and run.cell.scenario.byzantine]
-        if not trimming or (compressor in lone and not trimming):
+        if not trimming:
             continue
         strategies = list(dict.fromkeys(run.cell.group.strategy for run in trimming))
         by_line: dict[tuple[int, str, str], list[Run]] = {}
@@ -68,8 +66,8 @@ def detection(section: Section) -> list[Block[Chart]]:
                 pairs = [found(run) for run in line_runs]
                 prefix = f"{strategy}: " if len(strategies) > 1 else ""
                 for offset, name in enumerate(("precision", "recall")):
-                    columns = list(zip(*([pair[offset] for pair in run] for run in pairs), strict=False))
-                    series.append(_shares(f"{prefix}{name}", 2 * index + offset, columns))
+                    shares = ([pair[offset] for pair in run] for run in pairs)
+                    series.append(band(f"{prefix}{name}", 2 * index + offset, shares))
                 halves = [_second_half(run) for run in pairs]
                 rows.append([section.name_of(setting), strategy, *(_percent(half[i] for half in halves) for i in (0, 1))])
             if series:
@@ -138,7 +136,8 @@ def norms(section: Section) -> list[Block[Chart]]:
                 if not runs:
                     continue
                 title = section.name_of(setting)
-                series = _norm_series(runs[0])
+                records = [runs[0].records[i + 1] for i in thinned(len(runs[0].records) - 1)]
+                series = norm_series(records, {"honest": "honest", "byzantine": "Byzantine"}, threshold_look=2)
                 y = axis_of("norm of the update", (v for s in series for v in [*s.mid, *s.low, *s.high]), log=True)
                 rounds = Axis("round", 0, max(1, len(runs[0].records) - 1))
                 charts.append(Chart(f"norms-{strategy}-{compressor}-{title}", title, series, rounds, y))
@@ -169,15 +168,6 @@ def _has_norms(run: Run) -> bool:
     return any(record.get("norms") for record in run.records)
 
 
-def _shares(label: str, look: int, columns: Sequence[Sequence[float]]) -> Series:
-    """Return the mean and the range over the seeds, of those in which the share is defined."""
-    known = [[value for value in column if not math.isnan(value)] for column in columns]
-    at = thinned(len(known))
-    mid = [statistics.fmean(known[i]) if known[i] else math.nan for i in at]
-    low, high = ([edge(known[i]) if known[i] else math.nan for i in at] for edge in (min, max))
-    return Series(label, look, [float(i + 1) for i in at], mid, low, high)
-
-
 def _second_half(pairs: Sequence[tuple[float, float]]) -> tuple[float, float]:
     late = pairs[len(pairs) // 2 :]
     return _mean(precision for precision, _ in late), _mean(recall for _, recall in late)
@@ -193,20 +183,6 @@ def _percent(values: Iterable[float]) -> str:
     return MISSING if math.isnan(mean) else f"{100 * mean:.0f}\u202f%"
 
 
-def _norm_series(run: Run) -> list[Series]:
-    """Return honest and Byzantine norms, each as a median in the band from smallest to largest, and the threshold."""
-    records = [run.records[1:][i] for i in thinned(len(run.records) - 1)]
-    rounds = [float(record["round"]) for record in records]
-    series = []
-    for look, (key, label) in enumerate((("honest", "honest"), ("byzantine", "Byzantine"))):
-        values = [record.get("norms", {}).get(key) or [math.nan] * 3 for record in records]
-        low, mid, high = ([_number(value[i]) for value in values] for i in range(3))
-        if any(map(math.isfinite, mid)):
-            series.append(Series(label, look, rounds, mid, low, high))
-    threshold = [_number(record.get("threshold")) for record in records]  # filters by direction have none
-    return [*series, Series("threshold", 2, rounds, threshold)] if any(map(math.isfinite, threshold)) else series
-
-
 def _norm_rows(title: str, run: Run) -> list[list[str]]:
     rounds = len(run.records) - 1
     rows = []
@@ -215,10 +191,6 @@ def _norm_rows(title: str, run: Run) -> list[list[str]]:
         values = [v for key in ("honest", "byzantine") for v in record.get("norms", {}).get(key) or [None] * 3]
         rows.append([title, str(t), *(MISSING if v is None else f"{v:.3g}" for v in [*values, record.get("threshold")])])
     return rows
-
-
-def _number(value: float | None) -> float:
-    return math.nan if value is None else float(value)
 
 
 _Read = Callable[[RoundRecord], float | None]
@@ -235,7 +207,8 @@ def unlikeness(section: Section) -> list[Block[Chart]]:
                 strategy_runs = section.of(strategy=strategy, compressor=compressor, byzantine=setting[0], attack=setting[1])
                 strategy_runs = [run for run in strategy_runs if any(record.get("spread") for record in run.records)]
                 if strategy_runs:
-                    series.append(_line(compressor, looks[compressor], strategy_runs))
+                    ratios = ([_ratio(record) for record in run.records[1:]] for run in strategy_runs)
+                    series.append(band(compressor, looks[compressor], ratios))
                     rows.append([section.name_of(setting), compressor, *_numbers(strategy_runs), _warned(strategy_runs)])
             if series:
                 title, rounds = section.name_of(setting), Axis("round", 0, max(series[0].x))
@@ -261,15 +234,6 @@ def _plain(record: RoundRecord) -> float | None:
 
 def _cosine(at: int) -> _Read:
     return lambda record: ((record.get("spread") or {}).get("cosines") or [None] * 3)[at]
-
-
-def _line(label: str, look: int, runs: Sequence[Run]) -> Series:
-    columns = list(zip(*([_ratio(record) for record in run.records[1:]] for run in runs), strict=False))
-    known = [[float(value) for value in column if value is not None] for column in columns]
-    at = thinned(len(known))
-    mid = [statistics.fmean(known[i]) if known[i] else math.nan for i in at]
-    low, high = ([edge(known[i]) if known[i] else math.nan for i in at] for edge in (min, max))
-    return Series(label, look, [float(i + 1) for i in at], mid, low, high)
 
 
 def _numbers(runs: Sequence[Run]) -> list[str]:
