@@ -28,7 +28,8 @@ class Policy:
     patience : int or None
         The run ends with a `QuorumError` after so many rounds in a row without quorum. None, or 0 in TOML, never ends it.
     quarantine_after : int or None
-        A node is left out of sampling after so many rejections in a row. None, or 0 in TOML, leaves nobody out.
+        A node is left out of sampling after so many malformed replies in a row; errors and late replies never count. None, or 0
+        in TOML, leaves nobody out, so a node counts again as soon as it recovers.
     quarantine_rounds : int
         For how many rounds it is left out. Each further time without an accepted reply in between doubles it, 16-fold at most.
     rejected_spend_trim : bool
@@ -39,9 +40,9 @@ class Policy:
     *The trim budget.* The Byzantine node that sent a faulty reply is no longer among the accepted, b - r of which then are.
     Error replies take nothing off: honest nodes fail too. A trim that is a fraction is always one of the accepted replies.
     Where the filters of `RobustCompressed` would be left with too few replies to do anything, faulty ones are taken off in
-    any case, and so are nodes in quarantine that had sent faulty ones: senders of garbage cannot hold up the run.
+    any case: senders of garbage cannot hold up the run.
 
-    Nobody is left out for whom there is no substitute: see `Ledger.available`.
+    Quarantine is suspended in a round that would otherwise have too few nodes for sampling or for the whole trim.
 
     Examples
     --------
@@ -53,7 +54,7 @@ class Policy:
 
     quorum: int | float = 1
     patience: int | None = 10
-    quarantine_after: int | None = 3
+    quarantine_after: int | None = None
     quarantine_rounds: int = 10
     rejected_spend_trim: bool = False
 
@@ -98,7 +99,7 @@ class Policy:
         rejected : sequence of Rejection
             Of the round.
         left_out : int
-            Nodes that were left out of this round because they had sent garbage before (`Ledger.garbage_senders`).
+            Further nodes that spend the trim as faulty replies do.
         short : bool
             Whether a filter has too few replies otherwise.
         """

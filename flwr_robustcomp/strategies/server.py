@@ -121,7 +121,6 @@ class Server:
             screened.accepted,
             screened.rejected,
             transport.policy,
-            left_out=transport.history.left_out,
             missing=missing,
             absent=absent,
             known_norms={} if receiver.sort_order is None else {receiver.sort_order: norms},

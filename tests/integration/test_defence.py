@@ -61,7 +61,7 @@ def test_absent_nodes_do_not_lower_the_trim_or_the_report_says_so(how, absent):
         return reply
 
     federation = Federation(drifting(2, factor=-4, signal=3.0), nodes=10, mod=mod)
-    final = federation.run(rounds=6)  # failing nodes are in quarantine after three rounds
+    final = federation.run(rounds=6)
     if absent == 6:
         assert all("trim 1 of 2" in report.weakened for report in federation.strategy.reports)
     else:

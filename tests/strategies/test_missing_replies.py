@@ -17,13 +17,13 @@ from flwr_robustcomp.filters import Beside, NormClipping, Spectral, Vectors, fit
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.simulations import InProcessGrid
-from flwr_robustcomp.strategies import Arrivals, NormThreshold, Reason, Rejection, RobustCompressed
+from flwr_robustcomp.strategies import Arrivals, NormThreshold, Policy, Reason, Rejection, RobustCompressed
 from tests.strategies.rounds import MODEL, SAMPLING, answer, answers, updates
 from tests.support.apps import app, minus
 from tests.support.effort import effort
 
 ROUNDS = 14
-"""Longer than the policy's patience, and than the time until a node is in quarantine."""
+"""Longer than the policy's patience."""
 
 D = Layout.of(MODEL).dim
 STEP = {name: 0.1 * tensor for name, tensor in MODEL.items()}
@@ -55,7 +55,7 @@ def test_a_share_goes_on_with_the_replies_that_came(nodes: int, spoilt: int, fau
 
 
 @pytest.mark.parametrize(("nodes", "spoilt"), [(5, 1), (7, 2)])
-def test_a_count_is_spent_by_senders_of_garbage_in_quarantine_too(nodes: int, spoilt: int) -> None:
+def test_a_count_is_spent_by_senders_of_garbage(nodes: int, spoilt: int) -> None:
     assert not _skipped(nodes, spoilt, spoilt, "garbage")
 
 
@@ -108,7 +108,7 @@ def test_a_filter_without_a_trim_gets_the_strategys() -> None:
 
 
 def test_senders_of_garbage_spend_no_trim_of_a_sample_that_they_are_not_in() -> None:
-    strategy = NormThreshold(compressor=Identity(), trim=4, fraction_evaluate=0.0, fraction_train=0.1)
+    strategy = NormThreshold(compressor=Identity(), trim=4, policy=Policy(quarantine_after=3), fraction_train=0.1)
     for _ in range(3):
         rejected = [Rejection(node, Reason.WIRE, "garbage") for node in (1000, 1001, 1002, 1003)]
         strategy.ledger.enter(0, {1000, 1001, 1002, 1003}, [], rejected)

@@ -20,10 +20,6 @@ __all__ = ["Debts", "Nodes"]
 _NODES, _DEBTS = "robustcomp.downlink.nodes", "robustcomp.downlink.debts"
 """Names of the records in a checkpoint."""
 
-_TRIALS = 2
-"""How often a node is sent a packed model again that has answered one with an error, and the dense one, too."""
-
-
 _REPORTED_LOSSES = 2
 """In a row; a restart costs one."""
 
@@ -67,7 +63,6 @@ class Nodes:
         self._last: ArrayRecord | None = None
         self._read: dict[str, set[int]] = {}
         self._blind: dict[str, set[int]] = {}
-        self._taken: Counter[tuple[str, int]] = Counter()
         self._losses: Counter[int] = Counter()
         self._pauses: Counter[int] = Counter()
         if (kept := _NodesRecord.in_checkpoint(state, _NODES)) is not None:
@@ -116,9 +111,8 @@ class Nodes:
         node, kind = sent.node, sent.kind
         if sent.packed and node not in self._read.get(kind, ()):
             self._blind.setdefault(kind, set()).add(node)
-            self._taken[kind, node] += 1
             return True
-        if sent.again and self.is_blind(sent) and self._taken[kind, node] <= _TRIALS:
+        if sent.again and self.is_blind(sent):
             self._blind[kind].discard(node)
         return False
 

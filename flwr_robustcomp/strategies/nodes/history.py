@@ -14,13 +14,14 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_robustcomp.errors import ConfigurationError, QuorumError, require
+from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.randomness import seeded_python
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.strategies.nodes.diagnostics import DropWatch, RosterWatch, StepWatch, common_fault
 from flwr_robustcomp.strategies.nodes.ledger import Ledger
 from flwr_robustcomp.strategies.nodes.releases import Releases
-from flwr_robustcomp.strategies.nodes.sampling import Need, SamplingView, ask_enough
+from flwr_robustcomp.strategies.nodes.sampling import Need, SamplingView, ask_enough, sample_size
 from flwr_robustcomp.strategies.observer import MetricNames, Observer, Source, harmless
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.screening import Screened
@@ -49,8 +50,7 @@ class RunHistory:
         self._arrivals = Arrivals() if arrivals is None else arrivals
         self.ledger = Ledger(self.policy)
         self.reports: list[RoundReport] = []
-        self.left_out = 0  # nodes that the round leaves out because they had sent garbage
-        self.resting = 0  # nodes that the round leaves out because they kept failing
+        self.resting = 0  # nodes that quarantine keeps out of the round; a fractional trim counts them
         self.sampling_seed: int | None = None  # None leaves Flower's sampling to Python's global generator
         self.metric_names = MetricNames()
         self.roster: Roster | None = None  # by node id; None for a strategy that takes none
@@ -80,19 +80,33 @@ class RunHistory:
     ) -> list[Message]:
         """Return the messages that ``sample`` makes for the nodes it draws from a Grid, with the options of ``sampling``.
 
-        It raises what `open` does, and in the first round a `ConfigurationError` if the sampled nodes can never meet the
+        It raises what `_open` does, and in the first round a `ConfigurationError` if the sampled nodes can never meet the
         strategy's ``need`` or the policy's quorum.
         """
-        view = self.open(server_round, grid, max(sampling.min_available_nodes, sampling.min_train_nodes))
+        self._open(grid)
+        view = SamplingView(grid, functools.partial(self._available, server_round, sampling, need))
         draw = functools.partial(self._draw, server_round, sample, view)
         if self._proven or self.reports or server_round != 1:
             messages = draw()
         else:
             quorum = Need(f"policy.quorum = {self.policy.quorum}", self._check_quorum)
             messages = ask_enough(draw, (need, quorum), view, sampling)
-        if len({message.metadata.dst_node_id for message in messages}) < len(list(view.get_node_ids())):
-            self.left_out = self.resting = 0  # those left out count only where all others are asked
         return messages
+
+    def _available(self, server_round: int, sampling: FedAvg, need: Need, nodes: Iterable[int]) -> list[int]:
+        """Return the nodes outside quarantine, or all if a sample of those would be too small for the whole trim."""
+        connected = list(nodes)
+        self._connected, self.resting = len(connected), 0  # nodes register while sampling waits
+        admitted = self.ledger.available(server_round, connected, max(sampling.min_available_nodes, sampling.min_train_nodes))
+        if not 0 < len(admitted) < len(connected):
+            return connected
+        asked = sample_size(sampling, len(admitted))
+        # The attackers may all be among the admitted nodes, so the trim is that of a sample with its share of the others.
+        whole = max(sample_size(sampling, len(connected)), asked * len(connected) // len(admitted))
+        if (need.trim(asked) or 0) < trim_of(getattr(sampling, "trim", 0), whole):
+            return connected
+        self.resting = whole - asked
+        return admitted
 
     def _draw(self, server_round: int, sample: Callable[[Grid], Iterable[Message]], view: Grid) -> list[Message]:
         if self.sampling_seed is None:
@@ -105,30 +119,19 @@ class RunHistory:
         waited = f"the {nodes} nodes of a round" if first == nodes else f"the {first} of {nodes} nodes that a round waits for"
         require(self.policy.needed(nodes) <= first, "policy.quorum", quorum, f"at most {waited}")
 
-    def open(self, server_round: int, grid: Grid, needed: int) -> Grid:
-        """Return the Grid to sample a round's nodes from; ``needed`` is how many nodes sampling waits for.
+    def _open(self, grid: Grid) -> None:
+        """Raise what `check` does, and `QuorumError` if the policy's patience is at its end.
 
-        It raises what `check` does, and `QuorumError` if the policy's patience is at its end. That happens here, and not in
-        `aggregate_train`, so that the last round's evaluation, record and checkpoint have been made.
+        That happens here, and not in `aggregate_train`, so that the last round's evaluation, record and checkpoint are made.
         """
         self.check()
-        self._connected = len(list(grid.get_node_ids()))
+        self._connected, self.resting = len(list(grid.get_node_ids())), 0
         if self.policy.patience is not None and self._without_quorum >= self.policy.patience:
             last = self.reports[-1]
             raise QuorumError(
                 f"{self._without_quorum} rounds in a row had no quorum (policy.patience), the last was round {last.round_}: "
                 f"{last.skipped}; rejected so far: {self.ledger.total() or 'nobody'}"
             )
-
-        def available(nodes: Iterable[int]) -> list[int]:
-            connected = list(nodes)
-            self._connected = len(connected)  # nodes register while sampling waits
-            sampled = self.ledger.available(server_round, connected, needed)
-            self.left_out = self.ledger.garbage_senders(set(connected) - set(sampled))
-            self.resting = len(connected) - len(sampled) - self.left_out
-            return sampled
-
-        return SamplingView(grid, available)
 
     def check(self) -> None:
         """Raise `ConfigurationError` if all nodes of a round failed alike before any reply was ever accepted.

@@ -29,7 +29,7 @@ class Standing:
     rejections : Counter of Reason
         How often, by reason.
     in_a_row : int
-        Rejections since the last accepted reply or quarantine.
+        Malformed replies since the last accepted reply or quarantine.
     quarantines : int
         Quarantines since the last accepted reply.
     out_until : int
@@ -73,7 +73,7 @@ class Ledger:
         self.names: dict[int, str] = {}
 
     def enter(self, server_round: int, asked: Collection[int], accepted: Iterable[int], rejected: Sequence[Rejection]) -> None:
-        """Enter a round: accepted nodes are in good standing again, rejected ones may be left out of the next rounds."""
+        """Enter a round: accepted nodes are in good standing again, and senders of garbage may be put in quarantine."""
         for node in accepted:
             if (standing := self.standings.get(node)) is not None:
                 standing.in_a_row = standing.quarantines = standing.out_until = 0
@@ -81,7 +81,7 @@ class Ledger:
             node = rejection.node_id if rejection.node_id in asked else STRANGERS
             self.standings.setdefault(node, Standing()).rejections[rejection.reason] += 1
         after = self.policy.quarantine_after
-        for node in {rejection.node_id for rejection in rejected if rejection.node_id in asked}:
+        for node in {rejection.node_id for rejection in rejected if rejection.reason not in NO_GARBAGE}.intersection(asked):
             standing = self.standings[node]
             standing.in_a_row += 1
             if after is not None and standing.in_a_row >= after:
@@ -110,6 +110,8 @@ class Ledger:
             In the order of ``nodes``.
         """
         connected = list(nodes)
+        if self.policy.quarantine_after is None:  # a checkpoint may be of another policy
+            return connected
         out = {n: s.out_until for n in connected if (s := self.standings.get(n)) is not None and s.out_until >= server_round}
         missing = max(0, needed - (len(connected) - len(out)))
         if back := sorted(out, key=lambda node: (out[node], node))[:missing]:

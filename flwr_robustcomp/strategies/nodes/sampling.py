@@ -15,7 +15,7 @@ from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.flower.grids import PassingGrid
 from flwr_robustcomp.packing import RARELY_SAMPLED
 
-__all__ = ["Need", "SamplingView", "ask_enough", "gather_nodes", "mark_rare_sampling"]
+__all__ = ["Need", "SamplingView", "ask_enough", "gather_nodes", "mark_rare_sampling", "sample_size"]
 
 _RARE = 0.25
 """The largest share of sampled nodes at which a residual waits too long to be of use."""
@@ -85,6 +85,11 @@ def ask_enough(sample: Callable[[], Iterable[Message]], needs: Sequence[Need], g
             raise ConfigurationError(_refusal(need, why, needs, len(messages), max(connected, len(messages)), sampling))
 
 
+def sample_size(sampling: FedAvg, nodes: int) -> int:
+    """Return how many of so many nodes `FedAvg` asks to train."""
+    return max(int(nodes * sampling.fraction_train), sampling.min_train_nodes)
+
+
 def gather_nodes(need: Need, grid: Grid, sampling: FedAvg) -> None:
     """Wait for nodes as `ask_enough` does, but sample none: a user's ``configure_train`` may count its calls."""
     least = max(sampling.min_available_nodes, sampling.min_train_nodes)
@@ -92,7 +97,7 @@ def gather_nodes(need: Need, grid: Grid, sampling: FedAvg) -> None:
         LOG.info("Waiting for %d nodes to connect", least)
     while sampling.fraction_train:
         connected = len(list(grid.get_node_ids()))
-        sampled = max(int(connected * sampling.fraction_train), sampling.min_train_nodes)
+        sampled = sample_size(sampling, connected)
         unmet = _unmet([need], sampled)
         why, looks = (unmet[1], _LOOKS) if unmet else (_FEW, _BRIEF_LOOKS)
         if connected < least:

@@ -336,14 +336,14 @@ class GridStream(Stream):
         """Yield what comes until nothing is missing or the time is over."""
         try:
             while self._awaits_replies():
-                looked, waiting = time.monotonic(), len(self._waiting)
+                looked, waiting, asked = time.monotonic(), len(self._waiting), self.asked
                 over = looked >= self._end  # asked before the look, which finds all that came in time
                 yield from self._look()
                 in_vain = time.monotonic() - looked if len(self._waiting) == waiting else 0.0
                 if over or self._end == -math.inf or not self._awaits_replies():
                     break
                 self._send_to_free_nodes()
-                if not self._more_may_come(in_vain):
+                if self.asked == asked and not self._more_may_come(in_vain):  # what was sent again gets a look
                     break
         finally:
             self._leave_behind()

@@ -56,16 +56,16 @@ def test_an_app_that_does_not_unpack_gets_dense_models_though_none_is_sent_again
     assert outgoing.traffic.forms == {"dense": 2}
 
 
-def test_an_app_that_errs_for_itself_is_sent_it_again_three_times() -> None:
+def test_an_app_that_errs_for_itself_gets_the_packed_model_once_it_recovers() -> None:
     outgoing, party = new_outgoing(), Party(2)
     party.tricks = {1: "errs", 2: "errs"}
     for round_ in range(1, 6):
         replies = run_round(outgoing, party, random_model(round_), [1, 2] if round_ == 1 else [1])
         assert all(reply.has_error() for reply in replies)
-        assert party.models[1] == (2 if round_ <= 3 else 1)
+        assert party.models[1] == 2
     party.tricks = {}
-    run_round(outgoing, party, random_model(6), [2])
-    assert "dense" not in outgoing.traffic.forms, "a single crash says nothing of the app"
+    run_round(outgoing, party, random_model(6), [1, 2])
+    assert "dense" not in outgoing.traffic.forms, "a crash says nothing of the app"
 
 
 def test_a_node_that_was_not_reached_has_said_nothing_of_its_app(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from flwr_robustcomp.compressors import L1Sign
 from flwr_robustcomp.errors import ConfigurationError, QuorumError
-from flwr_robustcomp.strategies import NormThreshold, Policy
+from flwr_robustcomp.strategies import NormThreshold, Policy, Reason, Rejection
 from flwr_robustcomp.strategies.old_api.decompressed_fit import DecompressedFit
 from flwr_robustcomp.strategies.old_api.strategy import OldStrategy
 from tests.strategies.old_api.old_rounds import (
@@ -83,7 +83,8 @@ def test_failures_are_rejections_of_the_nodes_that_are_missing() -> None:
         (3, "error-reply", "not me"),
         (4, "error-reply", "lost"),
     ]
-    # Both are left out now, and a sample of two has no need of them; of three it has.
+    strategy.ledger.enter(1, [3, 4], [], [Rejection(node, Reason.WIRE, "") for node in (3, 4)])
+    # Both are in quarantine now, and a sample of two has no need of them; of three it has.
     clients = manager(4)
     inner = strategy.strategy
     assert isinstance(inner, FedAvg)
