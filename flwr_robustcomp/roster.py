@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import base64
 import functools
+import hashlib
+import json
 import numbers
 import os
 import re
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -14,10 +18,10 @@ from typing import Any
 from flwr_robustcomp._internal.user_files import parse_toml, user_path
 from flwr_robustcomp.errors import ConfigurationError, did_you_mean, printable, require, require_one_of
 
-__all__ = ["PARTITION", "Roster", "RosterSource", "Site", "load_roster"]
+__all__ = ["PARTITION", "Roster", "RosterSource", "Site", "fingerprint", "is_inline", "load_roster", "quoted"]
 
 RosterSource = Mapping[Any, Mapping[str, Any]] | str | Path
-"""``{node_id: {"name": ..., "examples": ..., "trusted": ...}}``, or the path of a TOML or CSV file."""
+"""``{node: {"name": ..., "examples": ..., "trusted": ...}}``, that as a TOML inline table in a string, or a file's path."""
 
 PARTITION = "partition-"
 """Prefix of a key that names a simulation's partition instead of a node id."""
@@ -51,7 +55,7 @@ _UNLISTED = Site()
 
 @dataclass(frozen=True)
 class Roster:
-    """Entries by the node id that Flower authenticates, or by ``"partition-N"`` until they are `resolved`.
+    """Entries by node id, partition, key fingerprint or ``"@account/name"``. Once `resolved`, ``keys`` maps node ids to those.
 
     Examples
     --------
@@ -62,14 +66,20 @@ class Roster:
     """
 
     sites: Mapping[int | str, Site] = field(default_factory=dict)
+    keys: Mapping[int, str] | None = None
 
     def __getitem__(self, node: int) -> Site:
-        return self.sites.get(node) or _UNLISTED
+        return self.sites.get(self.key(node)) or _UNLISTED
+
+    def key(self, node: int) -> int | str:
+        """Return the key of a node's entry, or the one that a new entry should have."""
+        return node if node in self.sites else (self.keys or {}).get(node, node)
 
     @functools.cached_property
     def names(self) -> dict[int, str]:
         """The declared names by node id."""
-        return {node: site.name for node, site in self.sites.items() if site.name and isinstance(node, int)}
+        nodes = (*self.sites, *(self.keys or ()))
+        return {node: name for node in nodes if isinstance(node, int) and (name := self[node].name)}
 
     @functools.cached_property
     def smallest(self) -> int | None:
@@ -81,23 +91,60 @@ class Roster:
         declared = self[node].examples
         return (fallback or self.smallest or 1) if declared is None else declared
 
-    def resolved(self, partition_of: Mapping[int, int] | None) -> Roster:
-        """Return the roster with node ids in place of partitions, given a simulation's partition by node id."""
-        if all(isinstance(key, int) for key in self.sites):
-            return self
-        node_of = {f"{PARTITION}{partition}": node for node, partition in (partition_of or {}).items()}
+    def resolved(
+        self,
+        partition_of: Mapping[int, int] | None,
+        known_as: Mapping[int, Sequence[str]] | None = None,
+        *,
+        complete: bool = True,
+    ) -> Roster:
+        """Return the roster for a simulation's partitions, or for the keys that deployed nodes are ``known_as``, by node id.
+
+        A key that two nodes share names neither. A partition must exist, unless the partitions are not ``complete`` yet.
+        """
+        keys = {node: f"{PARTITION}{partition}" for node, partition in (partition_of or {}).items()}
         allowed = (
-            f"one of {len(node_of)} partitions" if node_of else "a node id: only InProcessGrid and RayGrid know partitions"
+            f"one of {len(keys)} partitions" if keys else "a node id, a public key or a name: only simulations have partitions"
         )
-        sites: dict[int | str, Site] = {}
+        for key in self.sites.keys() - keys.values() if complete else ():
+            require(not str(key).startswith(PARTITION), "roster: a key", key, allowed)
+        bearers = Counter(key for aliases in (known_as or {}).values() for key in aliases)
+        for node, aliases in (known_as or {}).items():
+            if entries := [key for key in aliases if key in self.sites and bearers[key] == 1]:
+                keys[node] = entries[0]
+        return Roster(self.sites, keys)
+
+    def inline(self) -> str:
+        """Return the entries as a TOML inline table, which `load_roster` reads."""
+        entries = []
         for key, site in self.sites.items():
-            require(isinstance(key, int) or key in node_of, "roster: a key", key, allowed)
-            _enter(sites, key if isinstance(key, int) else node_of[key], site)
-        return Roster(sites)
+            fields = [f"name = {_literal(site.name)}"] if site.name else []
+            fields += [f"examples = {site.examples}"] * (site.examples is not None) + ["trusted = true"] * site.trusted
+            entries.append(f"{key if re.fullmatch('[a-z0-9-]+', str(key)) else _literal(str(key))} = {{{', '.join(fields)}}}")
+        return f"{{{', '.join(entries)}}}"
+
+
+def quoted(text: str) -> str:
+    """Return a TOML string that is safe to print in a terminal."""
+    return "".join(char if char.isprintable() else f"\\U{ord(char):08x}" for char in json.dumps(text, ensure_ascii=False))
+
+
+def _literal(text: str) -> str:
+    return f"'{text}'" if text.isprintable() and "'" not in text else quoted(text)
+
+
+def fingerprint(encoded: str) -> str:
+    """Return what ``ssh-keygen -l`` prints for the base64 part of an OpenSSH public key."""
+    return "SHA256:" + base64.b64encode(hashlib.sha256(base64.b64decode(encoded)).digest()).decode().rstrip("=")
+
+
+def is_inline(source: object) -> bool:
+    """Return whether a roster is a table in a string. Flower's run config has no tables that a run could override."""
+    return isinstance(source, str) and source.lstrip().startswith("{") and not source.lower().endswith((".toml", ".csv"))
 
 
 def load_roster(source: RosterSource | None) -> Roster:
-    """Return the roster of a mapping or file; None and "" give an empty one.
+    """Return the roster of a mapping, an inline table or a file; None and "" give an empty one.
 
     Raises
     ------
@@ -114,19 +161,24 @@ def load_roster(source: RosterSource | None) -> Roster:
         return Roster()
     if isinstance(source, Mapping):
         return _from_mapping(source, "roster")
+    if is_inline(source):
+        return _from_mapping(_parsed(f"roster = {source}", "roster")["roster"], "roster")
     require(isinstance(source, str | os.PathLike), "roster", source, "a mapping, or the path of a TOML or CSV file")
     path = user_path(source)
     if path.suffix.lower() != ".toml":
         return _from_csv(path)
     from flwr_robustcomp._internal.tables import read_text  # noqa: PLC0415 - most servers read no file
 
-    text = read_text(path)
-    try:
-        entries = parse_toml(text)
-    except ValueError as error:
-        raise ConfigurationError(f"{path} must be TOML: {error}") from error
+    entries = _parsed(read_text(path), str(path))
     require(bool(entries), str(path), entries, "a table for each node, headed by its id")
     return _from_mapping(entries, str(path))
+
+
+def _parsed(text: str, origin: str) -> dict[str, Any]:
+    try:
+        return parse_toml(text)
+    except ValueError as error:
+        raise ConfigurationError(f"{origin} must be TOML: {error}") from error
 
 
 def _from_mapping(entries: Mapping[Any, Any], origin: str) -> Roster:
@@ -184,10 +236,17 @@ def _unrounded(cell: str) -> str:
 
 def _node_key(key: object) -> int | str:
     text = str(key)
-    if re.fullmatch(rf"{PARTITION}[0-9]+", text):
+    if partition := re.fullmatch("partition[-_]([0-9]+)", text):  # keys of the run config arrive with underscores
+        return f"{PARTITION}{partition[1]}"
+    if public := re.fullmatch(
+        r"ecdsa-sha2-nistp[0-9]+ ((?:[A-Za-z0-9+/]{4})+(?:[A-Za-z0-9+/]{2}[A-Za-z0-9+/=]=)?)( .*)?\s*", text
+    ):
+        return fingerprint(public[1])
+    if re.fullmatch("SHA256:[A-Za-z0-9+/]{43}|@[^/]+/.+", text):
         return text
     valid = re.fullmatch("[0-9]{1,20}", text) is not None and int(text) < 2**64
-    require(valid, "a node id", key, f"an integer from 0 to 2^64 - 1, or {PARTITION}N in a simulation")
+    others = f"{PARTITION}N, a public key, its SHA256 fingerprint, or @account/name (anybody can register a bare name)"
+    require(valid, "its key", key, f"a node id from 0 to 2^64 - 1, {others}")
     return int(text)
 
 

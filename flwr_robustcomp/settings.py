@@ -21,6 +21,7 @@ from flwr_robustcomp.component import Component, build, parameters_of
 from flwr_robustcomp.downlink import DOWNLINKS, Downlink
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters import FILTERS
+from flwr_robustcomp.roster import is_inline
 from flwr_robustcomp.strategies import Arrivals, CompressedStrategy, Decompressed, Policy, RobustCompressed, TrustedRoot
 from flwr_robustcomp.strategies.registry import (
     STEPS,
@@ -86,7 +87,8 @@ class Settings(ClientSettings):
     @model_validator(mode="after")
     def _buildable(self) -> Self:
         # A client may build `Settings` too, and only the server has the roster's file.
-        unread = {"roster": ""} if isinstance(self.strategy.params.get("roster"), str) else {}
+        roster = self.strategy.params.get("roster")
+        unread = {"roster": ""} if isinstance(roster, str) and not is_inline(roster) else {}
         shared = self.model_copy(update={"strategy": Component(name=self.strategy.name, **{**self.strategy.params, **unread})})
         shared.make_strategy(**({"root": _ANY_ROOT} if self._asks_for_root() else {}))
         self.make_mod()

@@ -1,13 +1,28 @@
 """Roster files, the run config, and names in records, `watch` and drafts."""
 
+import base64
+import hashlib
+import importlib
+import tomllib
+from types import SimpleNamespace
+
 import pytest
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from flwr.common.config import flatten_dict, fuse_dicts, parse_config_args
+from flwr.common.constant import NOOP_ACCOUNT_NAME, NOOP_FLWR_AID
+from flwr.server.strategy import FedAvg as OldFedAvg
+from hypothesis import given
+from hypothesis import strategies as st
 from typer.testing import CliRunner
 
-from flwr_robustcomp import ConfigurationError, Identity, RobustCompressed, Settings
+from flwr_robustcomp import ConfigurationError, Identity, RobustCompressed, Settings, configured_mod, configured_strategy
 from flwr_robustcomp.cli import app
+from flwr_robustcomp.flower.identities import resolved_on
 from flwr_robustcomp.observers import Recorder
-from flwr_robustcomp.roster import Site, load_roster
-from tests.strategies.core.test_weighting import FIRST, SIZES, similar, step_of
+from flwr_robustcomp.roster import Roster, Site, load_roster, quoted
+from tests.strategies.core.test_weighting import FIRST, SIZES, replies_of, similar
+from tests.support import old_apps
 
 ID = 18446744073709551557
 
@@ -41,6 +56,7 @@ def test_every_form_gives_the_same_roster(tmp_path, name, text):
         ({float(ID): {}}, "node id"),
         ({2**64: {}}, "node id"),
         ({7: {}, "7": {}}, "twice"),
+        ({"Zurich": {"trusted": True}}, "@account/name"),
         ({7: 100}, "table"),
         ({7: {"examples": -1}}, "-1"),
         ({7: {"trusted": "false"}}, "'false'"),
@@ -57,6 +73,84 @@ def test_a_bad_roster_gets_its_cause(tmp_path, source, cause):
 def test_a_partition_must_be_one_that_the_grid_knows(partition_of):
     with pytest.raises(ConfigurationError, match="partition-1"):
         load_roster({"partition-1": {}}).resolved(partition_of)
+
+
+@pytest.mark.parametrize("value", ['"{partition-4 = {trusted = true}}"', "{partition-4.trusted = true}"])
+def test_one_line_of_the_run_config_is_a_roster(value):
+    config = flatten_dict(tomllib.loads(f"robustcomp.strategy.roster = {value}"))
+    assert Settings.from_run_config(config).make_strategy().roster.sites == {"partition-4": Site(trusted=True)}
+
+
+def test_a_run_overrides_the_whole_roster_and_both_sides_check_it():
+    override = parse_config_args(['robustcomp.strategy.roster="{7 = {examples = 5}, 8 = {}}"'])
+    config = fuse_dicts({"robustcomp.strategy.roster": ""}, override)
+    assert Settings.from_run_config(config).make_strategy().roster.sites == {7: Site(examples=5), 8: Site()}
+    with pytest.raises(ConfigurationError, match="roster must be TOML"):
+        Settings.from_run_config({"robustcomp.strategy.roster": "{7 = {trusted = yes}}"})
+
+
+_KEYS = st.one_of(st.integers(0, 2**64 - 1), st.sampled_from(["partition-3", '@a.b/it\'s "Zü"', "SHA256:" + "a+/" * 14 + "b"]))
+_SITES = st.builds(Site, st.none() | st.text(min_size=1), st.none() | st.integers(0, 2**53), st.booleans())
+
+
+@given(st.dictionaries(_KEYS, _SITES, max_size=4))
+def test_a_printed_roster_reads_back(sites):
+    line = quoted(Roster(sites).inline())
+    assert line.isprintable() and load_roster(tomllib.loads(f"roster = {line}")["roster"]).sites == sites
+
+
+def _node(node_id, name="", owner=NOOP_ACCOUNT_NAME):
+    """Return what a SuperLink knows of a node, and the line of its public key's file."""
+    key = ec.generate_private_key(ec.SECP384R1()).public_key()
+    pem = key.public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
+    line = key.public_bytes(serialization.Encoding.OpenSSH, serialization.PublicFormat.OpenSSH).decode()
+    aid = NOOP_FLWR_AID if owner == NOOP_ACCOUNT_NAME else f"id of {owner}"
+    return SimpleNamespace(node_id=node_id, public_key=pem, name=name, owner_name=owner, owner_aid=aid, line=line)
+
+
+def _trusted(key, *nodes):
+    roster = resolved_on(load_roster({key: {"trusted": True}}), SimpleNamespace(get_nodes=lambda: nodes))
+    return [node.node_id for node in nodes if roster[node.node_id].trusted]
+
+
+def test_a_public_key_names_its_node_and_no_other():
+    node = _node(7)
+    digest = "SHA256:" + base64.b64encode(hashlib.sha256(base64.b64decode(node.line.split()[1])).digest()).decode()[:-1]
+    impostor, broken = _node(8, digest, "mallory"), _node(9)
+    broken.public_key = digest.encode()
+    assert _trusted(f"{node.line} alice@host\n", node, impostor, broken) == _trusted(digest, node, impostor, broken) == [7]
+    assert _trusted(digest, impostor, broken) == []
+
+
+def test_a_name_counts_only_with_its_account_and_for_one_node():
+    node, others = _node(7, "Zurich", "alice"), [_node(8, "Zurich", "mallory"), _node(9, "Zurich"), _node(10, "alice/Zurich")]
+    assert _trusted("@alice/Zurich", node, *others) == [7]
+    assert _trusted("@alice/Zurich", *others) == _trusted(f"@{NOOP_ACCOUNT_NAME}/Zurich", *others) == []
+    assert _trusted("@alice/Zurich", node, _node(11, "Zurich", "alice")) == []
+    with pytest.raises(ConfigurationError, match="only simulations have partitions"):
+        _trusted("partition-0", _node(7, "partition-0", "alice"))
+
+
+def test_the_partitions_of_flowers_simulation_are_those_that_flower_assigns():
+    from flwr.server.superlink.fleet.vce.vce_api import _register_nodes
+    from flwr.simulation import run_simulation as function
+
+    flower = importlib.import_module(function.__module__)  # it has the names that a simulation uses in this version
+    factory = flower.LinkStateFactory(
+        flower.FLWR_IN_MEMORY_DB_NAME, flower.NoOpFederationManager(), flower.ObjectStoreFactory()
+    )
+    grid, roster = flower.InMemoryGrid(state_factory=factory), load_roster("{partition-4.trusted = true}")
+    assert not resolved_on(roster, grid).keys  # the ServerApp starts before the nodes
+    assigned = _register_nodes(num_nodes=20, state_factory=factory)
+    assert resolved_on(roster, grid).keys == {node: f"partition-{partition}" for node, partition in assigned.items()}
+
+
+def test_the_old_api_knows_partitions():
+    def make():
+        strategy = OldFedAvg(initial_parameters=old_apps.parameters(old_apps.MODEL), fraction_evaluate=0.0)
+        return configured_strategy(strategy, {"robustcomp.strategy.roster": "{partition-2.name = 'Oslo'}"})
+
+    assert old_apps.run(old_apps.client_app([configured_mod]), make, rounds=1).reports[0].names == {FIRST + 2: "Oslo"}
 
 
 def test_only_the_server_needs_the_file(tmp_path):
@@ -76,9 +170,9 @@ def test_a_name_stays_text_in_the_log_in_watch_and_in_the_draft(tmp_path, caplog
     name, rows = '[/b] "Zü" \\ 🏥', similar(7)
     rows[0] *= -1
     with caplog.at_level("INFO", logger="flwr"):
-        step_of(
-            RobustCompressed(compressor=Identity(), roster={FIRST: {"name": name}}, on_round=Recorder(tmp_path)), rows, SIZES
-        )
+        strategy = RobustCompressed(compressor=Identity(), roster={FIRST: {"name": name}}, on_round=Recorder(tmp_path))
+        for round_ in (1, 2, 3):
+            strategy.aggregate_train(round_, replies_of(strategy, rows, SIZES))
     assert f"{name} dropped" in caplog.text
     assert CliRunner().invoke(app, ["watch", str(tmp_path), "--tui"]).output.count("[/b]") >= 2  # its row, and the warning
     (draft := tmp_path / "draft.toml").write_text(CliRunner().invoke(app, ["roster", str(tmp_path)]).output, encoding="utf-8")

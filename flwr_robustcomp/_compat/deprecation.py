@@ -94,6 +94,7 @@ REMOVED_NAMES = {
     "strategies.downlink.negotiated": {"NegotiatedContents": "strategies.downlink.contents:Contents"},
     "strategies.evaluation": {"median_metrics": "strategies.replies.metrics:median_metrics"},
     "strategies.hosting": {"WayLog": "_compat.pickles:Discarded Host"},
+    "strategies.nodes.diagnostics": dict.fromkeys(("DropWatch", "RosterWatch"), "_compat.pickles:Discarded NodeWatch"),
     "strategies.norm_threshold": {"Norm": "strategies.norm_threshold:NormSource"},
     "strategies.old_api.protected_fit": {"_Host": "_compat.pickles:Account OldHost"},
     "strategies.protected": {"_Host": "_compat.pickles:Account Host"},

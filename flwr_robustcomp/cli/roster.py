@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 import statistics
 from collections import Counter, defaultdict
@@ -15,7 +14,7 @@ import typer
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.records.curves import read_curves
 from flwr_robustcomp.records.record import RoundRecord, node_names
-from flwr_robustcomp.roster import PARTITION
+from flwr_robustcomp.roster import PARTITION, quoted
 
 __all__ = ["roster_command"]
 
@@ -53,7 +52,7 @@ def _entries(records: Sequence[RoundRecord]) -> list[str]:
     for node in sorted({*seen, *reported, *dropped, *names}):
         lines = [
             f"[{'' if deployed else PARTITION}{node}]",
-            f"name = {_quoted(names[node])}" if node in names else '# name = ""',
+            f"name = {quoted(names[node])}" if node in names else '# name = ""',
         ]
         if sizes := reported.get(node):
             varied = f"  # reported {min(sizes)} to {max(sizes)}" if min(sizes) < max(sizes) else ""
@@ -63,8 +62,3 @@ def _entries(records: Sequence[RoundRecord]) -> list[str]:
         drops = f"  # dropped in {dropped[node]} of {records[-1]['round']} rounds" if dropped[node] else ""
         entries.append("\n".join([*lines, f"trusted = false{drops}"]))
     return entries
-
-
-def _quoted(text: str) -> str:
-    """Return a TOML string that is safe to print in a terminal."""
-    return "".join(char if char.isprintable() else f"\\U{ord(char):08x}" for char in json.dumps(text, ensure_ascii=False))

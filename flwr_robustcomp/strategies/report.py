@@ -211,7 +211,7 @@ class RoundReport:
     spread : VectorSpread or None
         How heterogeneous the accepted updates were, as the filters saw them; None where no filter looked at inner products.
     minority_warning : str or None
-        Once in a run: that the filters drop nodes, and no node more often than chance would have it (`DropWatch`).
+        Once in a run: that the filters drop nodes, and no node more often than chance would have it.
     bytes_sent : int
         Bytes of Array data in all messages of the round, those that were sent again included.
     bytes_dense : int
@@ -244,7 +244,9 @@ class RoundReport:
     names : dict of int to str
         The roster's names of the round's nodes.
     roster_warning : str or None
-        Once in a run: that sizes differ widely under equal weights, or that the same nodes are dropped round after round.
+        Once in a run: the nodes that the defence keeps holding back, their share of the data, and the setting that helps.
+    weights : mapping of int to float
+        Each update's normalised weight before clipping; empty where all are equal.
 
     Examples
     --------
@@ -289,6 +291,7 @@ class RoundReport:
     examples: dict[int, float] = field(default_factory=dict)
     names: dict[int, str] = field(default_factory=dict)
     roster_warning: str | None = None
+    weights: Mapping[int, float] = field(default_factory=dict)
 
     def metrics(self) -> MetricRecord:
         """Return the report as metrics of the round, under names that start with ``robustcomp.``."""

@@ -30,6 +30,7 @@ from flwr_robustcomp.filters.chains import own_budgets
 from flwr_robustcomp.filters.vectors import specimen
 from flwr_robustcomp.filters.weights import weight_budget
 from flwr_robustcomp.flower import LOG
+from flwr_robustcomp.flower.identities import resolved_on
 from flwr_robustcomp.packing.layout import Layout
 from flwr_robustcomp.randomness import secret_seed
 from flwr_robustcomp.roster import RosterSource, load_roster
@@ -61,9 +62,8 @@ from flwr_robustcomp.strategies.defence.probation import Probation
 from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.stages import FilterChain, LengthScreen, Sketch
 from flwr_robustcomp.strategies.defence.survivors import Survivors
-from flwr_robustcomp.strategies.nodes.diagnostics import uncovered_warning
+from flwr_robustcomp.strategies.nodes.diagnostics import uncovered_warning, unlisted_warning
 from flwr_robustcomp.strategies.nodes.sampling import Need
-from flwr_robustcomp.strategies.report import listed, node_label
 from flwr_robustcomp.strategies.server import Defence
 from flwr_robustcomp.strategies.server_step import Plain, ServerStep, StepState
 from flwr_robustcomp.strategies.trusted_root import RootFunction, TrustedRoot, checked_root
@@ -85,11 +85,6 @@ _WANTED_NODES = 5
 _UNDEFENDED = (
     f"none, because it takes {FEWEST_DEFENDED} nodes to outvote a Byzantine one. Updates are still compressed and screened. "
     "Sample more nodes, or set strategy.trim = 0 if all are honest"
-)
-
-_SILENCED = (
-    "array-clipping keeps these arrays unchanged: %s. Only these nodes move them, and trim allows for so many attackers: %s. "
-    "If they are meant to train an array alone, mark them trusted = true in strategy.roster"
 )
 
 _MANY = 1000
@@ -114,7 +109,8 @@ class RobustCompressed(CompressedStrategy):
         How many Byzantine nodes to expect: a count, or a fraction in [0, 0.5) of the nodes that a round asks, rounded up. With
         unequal weights, t of m replies stand for t/m of the connected nodes' weight.
     roster : mapping or str or Path, optional
-        ``{node_id: {"name": ..., "examples": ..., "trusted": ...}}``, each field optional, or the path of a TOML or CSV file.
+        ``{node: {"name": ..., "examples": ..., "trusted": ...}}``, each field optional; that as a TOML table in a string;
+        or the path of a TOML or CSV file. A node is its id, its public key, ``@account/name`` or ``partition-N``.
         Updates are weighted by ``examples``; a node without gets the smallest declared size. Trusted nodes are never dropped
         or clipped.
     weighting : {"equal", "examples"}
@@ -361,17 +357,13 @@ class RobustCompressed(CompressedStrategy):
 
     def configure_train(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> Iterable[Message]:
         """Sample as `FedAvg` does; warn once of nodes that the roster lacks or the defence does not cover."""
-        self.roster = self.history.roster = self.roster.resolved(getattr(grid, "partition_of", None))
         messages = list(super().configure_train(server_round, arrays, config, grid))
-        nodes = sorted(message.metadata.dst_node_id for message in messages)
+        self.roster = self.history.roster = resolved_on(self.roster, grid)
+        self.history.believed = believed = self.weighting == "examples"
         self._connected = list(grid.get_node_ids()) if self.roster.sites or self.history.weighted else []
-        if self.roster.sites and not any(node in self.roster.sites for node in self._connected):
-            self._warn("unlisted", "no connected node is in the roster: a SuperNode keeps its id only if it is authenticated")
-        if self.weighting == "equal" and self.roster.smallest:
-            if unlisted := [node_label(node, self.roster.names) for node in nodes if self.roster[node].examples is None]:
-                weight = f"weigh as its smallest, {self.roster.smallest} examples"
-                self._warn("unlisted", f"nodes without a size in the roster {weight}: {listed(unlisted)}")
-            self._check_coverage(federation_sizes(self._connected, self.roster), len(nodes))
+        self._warn("unlisted", unlisted_warning(self.roster, self._connected, believed=believed))
+        if self.roster.smallest and not believed:
+            self._check_coverage(federation_sizes(self._connected, self.roster), len(messages))
         return messages
 
     def _need(self) -> Need:
@@ -426,7 +418,7 @@ class RobustCompressed(CompressedStrategy):
         if survivors.array_factors or survivors.coordinate_clipping is not None:
             clipped = clipped_sum(survivors)
             total, unclipped, causes = clipped.total, clipped.shares, {**causes, **clipped.causes}
-            self._warn_of_silenced(silenced_arrays(survivors))
+            self.history.node_watch.silenced = silenced_arrays(survivors)
         elif type(self.rule) is not Mean or type(self.step) is not Plain or root is not None:
             total, uncut = left.combine(self.rule, rows, survivors.budget.left(self.trim))
         step: Tensor | PackedSum
@@ -459,14 +451,6 @@ class RobustCompressed(CompressedStrategy):
 
     def _terms(self, survivors: Survivors) -> dict[int, Tensor]:
         return {node: term.mul_(self.step.step_size) for node, term in clipped_terms(survivors).items()}
-
-    def _warn_of_silenced(self, silenced: Mapping[str, list[int]]) -> None:
-        if names := [name for name in silenced if f"array {name}" not in self._warned]:
-            self._warned |= {f"array {name}" for name in names}
-            nodes = sorted({node for name in names for node in silenced[name]})
-            LOG.warning(
-                _SILENCED, listed([repr(name) for name in names]), listed([node_label(n, self.roster.names) for n in nodes])
-            )
 
     def remember(self, round_: Round) -> Callable[[], Matrix] | None:
         """Add the screened updates to the memory, if any; return the lazy Gram matrix of their nodes' histories."""

@@ -57,9 +57,8 @@ def main(folder):
     (app / "restart.py").write_text(APP)
     with Deployment(folder, warm=True) as deployment:
         ids = deployment.register("large", "small")
-        (roster := folder / "roster.csv").write_text(
-            "node_id,name,examples\n{large},large,900\n{small},small,100".format(**ids)
-        )
+        key = (folder / "large.key.pub").read_text().strip()
+        (roster := folder / "roster.csv").write_text(f"node_id,name,examples\n{key},large,900\n{ids['small']},small,100")
         large = deployment.supernode("large", {"step": 2})
         deployment.supernode("small", {"step": 1})
         run = deployment.run(app, {"robustcomp.strategy.roster": str(roster)})

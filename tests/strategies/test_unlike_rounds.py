@@ -91,10 +91,10 @@ def test_a_rotating_minority_is_told_of_once_and_colluders_never(persistent: boo
 def test_garbled_drops_in_a_checkpoint_are_refused() -> None:
     strategy = _strategy()
     state = strategy.state()
-    state["robustcomp.ledger"] = ConfigRecord({"standings": "{}", "steps": [], "drops": "many"})
+    state["robustcomp.ledger"] = ConfigRecord({"standings": "{}", "steps": [], "held-back": "many"})
     with pytest.raises(ConfigurationError, match="the last drops must be as a checkpoint keeps them"):
         strategy.restore(state)
-    del state["robustcomp.ledger"]["drops"]
+    del state["robustcomp.ledger"]["held-back"]
     strategy.restore(state)  # older checkpoints
 
 

@@ -33,7 +33,7 @@ _EVEN = 1.25
 """The largest ratio between two sizes for which a roster is not worth trying."""
 
 _UNEQUAL = (
-    'The diff sets weighting = "examples", because `flwr run` has no fixed node ids for a roster. That keeps the quality, but '
+    'The diff sets weighting = "examples", because a roster must name your deployed nodes. That keeps the quality, but '
     "gives no defence against a node that lies about its size. Before you deploy, replace that line with a roster "
     "(docs/aggregation.md#roster), which is what the trial has measured."
 )

@@ -1,110 +1,182 @@
-"""Diagnostics over rounds: trimmed honest minorities, odd steps, a missing roster, and failures common to all nodes."""
+"""Diagnostics over rounds: nodes that the defence holds back, odd steps, and failures common to all nodes."""
 
 from __future__ import annotations
 
-import json
 import math
 import re
 import statistics
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import TypeVar
+from dataclasses import replace
 
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel, Field, ValidationError
 
 from flwr_robustcomp.component import one_line
 from flwr_robustcomp.errors import ConfigurationError, printable
-from flwr_robustcomp.roster import Roster
-from flwr_robustcomp.strategies.report import UNAVAILABLE, Reason, Rejection, RoundReport, listed, node_label
+from flwr_robustcomp.roster import Roster, quoted
+from flwr_robustcomp.strategies.report import UNAVAILABLE, Reason, Rejection, RoundReport, listed
 
-__all__ = ["DropWatch", "Drops", "RosterWatch", "StepWatch", "common_fault", "standing_out", "uncovered_warning"]
-
-_ROUNDS = 10
-_WITH_DROPS = 8
-_LEVEL = 0.05
-
-_WARNING = (
-    "the filters dropped nodes in {drops} of the last {rounds} rounds, and no node more often than chance would have it: they "
-    "seem to trim honest minorities. Fewer are dropped with a smaller trim or a larger slack, and, if you changed them, with "
-    "the default rule and filters"
-)
+__all__ = ["Drops", "NodeWatch", "StepWatch", "common_fault", "standing_out", "uncovered_warning", "unlisted_warning"]
 
 Drops = tuple[frozenset[int], frozenset[int]]
 """Who was kept in a round, and who was dropped."""
 
+_ROUNDS, _WITH_DROPS, _LEVEL = 10, 8, 0.05
 
-_Model = TypeVar("_Model", bound=BaseModel)
+_STREAK = 3
+"""Rounds in a row in which a node takes part and is held back."""
 
+_MISPLACED = 0.2
+"""The share of the data that must lack its weight before sizes get a warning."""
 
-def _read(model: type[_Model], state: object, what: str) -> _Model:
-    """Return what a checkpoint keeps as JSON; `ConfigurationError` for anything else."""
-    try:
-        return model.model_validate_json(str(state), strict=True)
-    except ValidationError as error:
-        why = printable(one_line(error))
-        raise ConfigurationError(f"{what} must be as a checkpoint keeps them, got others: {why}") from error
+_NEGLIGIBLE = 0.02
+"""Tiny nodes with less of the data get no warning: their updates are noisy, and often stand out."""
 
-
-class _KeptDrops(BaseModel):
-    told: bool
-    rounds: list[Drops]
+_MOST_ENTRIES = 20
+"""A longer roster is not repeated in the log."""
 
 
-class DropWatch:
-    """Who was dropped in the last ten rounds, and a warning, once in a run, where nobody stands out among them.
+class NodeWatch(BaseModel):
+    """Warns once in a run if the defence keeps data out of the model. Reported sizes only word the warning.
 
-    Colluders persist, and honest noise does not. The warning needs ten rounds, at least eight of them with drops, in which no
-    node stands out. Let r be the share of replies that were dropped and n the number of nodes. A node that took part in k
-    rounds and was dropped in j of them stands out if n P(Binomial(k, r) >= j) < 0.05: in 95 of 100 windows without persistence
-    no node does (Bonferroni's bound). Where nodes take part in few rounds nobody can stand out, and that proves nothing: the
-    warning also needs that at least half of the drops fell on nodes with n r^k < 0.05, which would have stood out had they been
-    dropped each time.
-
-    The same honest nodes, dropped in every round because their data are unlike all others', look like colluders here.
-
-    Examples
-    --------
-    >>> watch = DropWatch()
-    >>> nodes = set(range(20))
-    >>> told = [watch.judge(nodes - {t, t + 1}, {t, t + 1}) for t in range(12)]
-    >>> [t for t, warning in enumerate(told) if warning]
-    [9]
-    >>> watch = DropWatch()
-    >>> any(watch.judge(nodes - {3, 5}, {3, 5}) for _ in range(12))
-    False
+    A node is held back in a round if less than half as much of its update counts as of the median node's, or if it trains an
+    array that stays unchanged. Where that lasts, or where much data lacks its weight, the warning ends with the setting that
+    helps. Where drops fall on no node in particular, no setting names one, and the warning is `RoundReport.minority_warning`.
     """
 
-    def __init__(self, rounds: Iterable[Drops] = (), *, told: bool = False) -> None:
-        self.rounds = deque(rounds, maxlen=_ROUNDS)
-        self.told = told
-
-    def judge(self, kept: Iterable[int], dropped: Iterable[int]) -> str | None:
-        """Remember a round; return the warning if it is due."""
-        self.rounds.append((frozenset(kept), frozenset(dropped)))
-        drops = sum(bool(out) for _, out in self.rounds)
-        if self.told or len(self.rounds) < _ROUNDS or drops < _WITH_DROPS:
-            return None
-        outstanding, conclusive = _tested(self.rounds)
-        if outstanding or not conclusive:
-            return None
-        self.told = True
-        return _WARNING.format(drops=drops, rounds=_ROUNDS)
-
-    def state(self) -> str:
-        """Return what a checkpoint keeps."""
-        return json.dumps({"told": self.told, "rounds": [[sorted(kept), sorted(out)] for kept, out in self.rounds]})
+    rounds: int = 0
+    told: set[str] = set()
+    streaks: dict[int, int] = {}
+    drops: list[Drops] = []
+    sizes: dict[int, float] = Field(default={}, exclude=True)  # as last reported
+    silenced: Mapping[str, Sequence[int]] = Field(default={}, exclude=True)  # this round's unchanged arrays, and who trained them
 
     @classmethod
-    def restored(cls, state: object) -> DropWatch:
-        """Return the watch of which `state` was kept; a new one for None, which older checkpoints hold."""
-        if state is None:
-            return cls()
-        kept = _read(_KeptDrops, state, "the last drops")
-        return cls(kept.rounds, told=kept.told)
+    def restored(cls, state: object) -> NodeWatch:
+        """Return the watch whose JSON a checkpoint kept; a new one for None, which older checkpoints hold."""
+        try:
+            return cls() if state is None else cls.model_validate_json(str(state), strict=True)
+        except ValidationError as error:
+            why = printable(one_line(error))
+            raise ConfigurationError(f"the last drops must be as a checkpoint keeps them, got others: {why}") from error
+
+    def judge(self, report: RoundReport, roster: Roster | None, *, believed: bool = False) -> RoundReport:
+        """Remember a round; return its report with the warnings that are due. Sizes are ``believed`` under "examples"."""
+        due = {
+            "roster": None if roster is None or report.skipped else self._held_back(report, roster, believed),
+            "minority": None if report.spread is None else self._rotating(report),
+        }
+        new = {topic: warning for topic, warning in due.items() if warning and topic not in self.told}
+        self.told, self.silenced = self.told | new.keys(), {}
+        return replace(report, roster_warning=new.get("roster"), minority_warning=new.get("minority"))
+
+    def _held_back(self, report: RoundReport, roster: Roster, believed: bool) -> str | None:
+        if "roster" in self.told:
+            return None
+        survived = report.survived or dict.fromkeys(report.kept, 1.0) | dict.fromkeys(report.trimmed, 0.0)
+        usual, alone = statistics.median_high(survived.values() or [0]), set().union(*self.silenced.values())
+        held = {node: self.streaks.get(node, 0) + 1 for node in survived if 2 * survived[node] < usual or node in alone}
+        self.streaks = {node: streak for node, streak in self.streaks.items() if node not in survived} | held
+        self.sizes |= {node: roster[node].examples or report.examples.get(node) or 1 for node in survived}
+        self.rounds += 1
+        if self.rounds < _STREAK:
+            return None
+        data, weights = (
+            _shares({node: self.sizes[node] for node in survived}),
+            report.weights or _shares(dict.fromkeys(survived, 1)),
+        )
+        lacking = {
+            node: data[node] - weights.get(node, 0) for node in survived if not believed and roster[node].examples is None
+        }
+        capped = {node: share for node, share in lacking.items() if share > data[node] / 10}
+        lasting = [node for node, streak in sorted(held.items()) if streak >= _STREAK]
+        # A node that is only clipped, and lacks most of its weight, is probably long because it is large.
+        large = [node for node in lasting if 2 * capped.get(node, 0) > data[node] and survived[node] and node not in alone]
+        suspects = [node for node in lasting if node not in large]
+        lost, misplaced = sum(data[node] for node in suspects), sum(capped.values())
+        if (large or misplaced >= _MISPLACED) and misplaced > lost:
+            return self._advise_sizes(capped, roster, sum(weights.get(node, 0) for node in capped))
+        if suspects and lost >= min(_NEGLIGIBLE, 0.5 / len(data)):
+            return self._advise_trust(suspects, roster, with_sizes=bool(capped.keys() & suspects))
+        return None
+
+    def _advise_sizes(self, nodes: Collection[int], roster: Roster, weight: float) -> str:
+        shares = _shares(self.sizes)
+        return (
+            f"these nodes report {sum(shares[node] for node in nodes):.0%} of the data, but get {weight:.0%} of the round's "
+            f"weight, because a node can report any size: {_with_shares(nodes, shares, roster)}. If no node lies about its "
+            'size, put this in the run config: robustcomp.strategy.weighting = "examples"'
+        )
+
+    def _advise_trust(self, suspects: Collection[int], roster: Roster, *, with_sizes: bool) -> str:
+        sized = self.sizes if with_sizes else {}  # all, since a node without a size weighs as the smallest
+        sites = {roster.key(node): replace(roster[node], examples=math.ceil(size)) for node, size in sized.items()}
+        sites |= {(key := roster.key(node)): replace(sites.get(key, roster[node]), trusted=True) for node in suspects}
+        fix = "give them trusted = true in the roster" + ", and declare all sizes" * with_sizes
+        if len(sites := {**roster.sites, **sites}) <= _MOST_ENTRIES + len(suspects):
+            fix = f"put this in the run config: robustcomp.strategy.roster = {quoted(Roster(sites).inline())}"
+        arrays = [repr(name) for name, nodes in self.silenced.items() if set(nodes) & set(suspects)]
+        unchanged = f" Arrays that only they train stay unchanged: {listed(arrays)}." if arrays else ""
+        shares, sure = _shares(self.sizes), " and these sizes are true" * with_sizes
+        return (
+            f"these nodes hold {sum(shares[node] for node in suspects):.0%} of the data, and were dropped or clipped hard "
+            f"{_STREAK} times in a row: {_with_shares(suspects, shares, roster)}.{unchanged} They are Byzantine, or have data "
+            f"unlike the others'. If you know that they are honest{sure}, {fix}"
+        )
+
+    def _rotating(self, report: RoundReport) -> str | None:
+        """Colluders persist, and honest noise does not: warn if most rounds have drops, and yet no node is `standing_out`."""
+        self.drops = [*self.drops, (frozenset(report.kept), frozenset(report.trimmed))][-_ROUNDS:]
+        count = sum(bool(out) for _, out in self.drops)
+        if "minority" in self.told or len(self.drops) < _ROUNDS or count < _WITH_DROPS or _tested(self.drops) != (set(), True):
+            return None
+        return (
+            f"the filters dropped nodes in {count} of the last {_ROUNDS} rounds, and no node more often than chance would have "
+            "it: they seem to trim honest minorities. Fewer are dropped with a smaller trim or a larger slack, and, if you "
+            "changed them, with the default rule and filters"
+        )
+
+
+def unlisted_warning(roster: Roster, connected: Collection[int], *, believed: bool) -> str | None:
+    """Return a warning about entries that match no node, and nodes that lack a size beside others that have one."""
+    unmatched = [printable(str(key)) for key in roster.sites.keys() - map(roster.key, connected)]
+    unsized = [node for node in connected if roster[node].examples is None] if roster.smallest and not believed else []
+    parts = [f"these roster entries match no connected node, or several: {listed(sorted(unmatched))}"] if unmatched else []
+    if unsized:
+        who = _with_shares(unsized, {}, roster)
+        parts.append(f"nodes without a size in the roster weigh as its smallest, {roster.smallest} examples: {who}")
+    return "; ".join(parts) or None
+
+
+def uncovered_warning(weights: Mapping[int, float], roster: Roster, budget: float) -> str | None:
+    """Return a warning that names the untrusted nodes with more than ``budget`` of the weight; None if there are none."""
+    shares = _shares(weights)
+    heavy = [node for node, share in shares.items() if share > budget + 1e-9 and not roster[node].trusted]
+    if not heavy:
+        return None
+    return (
+        f"the guarantee covers Byzantine nodes with up to {budget:.0%} of the weight, and each of these holds more: "
+        f"{_with_shares(heavy, shares, roster)}. Such a node can steer the model. Declare fewer examples for it in the "
+        "roster, or accept it with trusted = true"
+    )
+
+
+def _shares(sizes: Mapping[int, float]) -> dict[int, float]:
+    total = sum(sizes.values())
+    return {node: size / total for node, size in sizes.items() if size}
+
+
+def _with_shares(nodes: Collection[int], shares: Mapping[int, float], roster: Roster) -> str:
+    labels = {node: printable(str(roster[node].name or roster.key(node))) for node in nodes}
+    ranked = sorted(nodes, key=lambda node: (-shares.get(node, 0), node))
+    return listed([labels[node] + (f" ({shares[node]:.0%})" if node in shares else "") for node in ranked])
 
 
 def standing_out(rounds: Collection[Drops]) -> set[int]:
-    """Return the nodes that were dropped more often than chance would have it; see `DropWatch`.
+    """Return the nodes that were dropped more often than chance would have it.
+
+    Let r be the share of replies that were dropped and n the number of nodes. A node that took part in k rounds and was dropped
+    in j of them stands out if n P(Binomial(k, r) >= j) < 0.05 (Bonferroni's bound).
 
     Examples
     --------
@@ -158,97 +230,6 @@ class StepWatch:
         usual = statistics.median(self.norms) if self.norms else math.inf
         self.norms.append(norm)
         return f"the step is {norm:.3g} long, the last ones {usual:.3g} (median)" if norm >= _TIMES * usual else None
-
-
-_STREAK = 3
-"""Rounds in a row in which a node takes part and is dropped."""
-
-_MISPLACED = 0.2
-"""Sizes differ widely if equal weights give this share of the weight to the wrong nodes (their total variation distance)."""
-
-_NEGLIGIBLE = 0.02
-"""Below this share of the weight, drops get no warning: the updates of tiny nodes are noisy, and often stand out."""
-
-_ADD_ROSTER = (
-    'add strategy.roster = "/path/to/roster.toml" to the robustcomp table (`robustcomp roster RECORD` drafts the file)'
-)
-
-
-class RosterWatch(BaseModel):
-    """Warns once in a run if equal weights or the filters keep much data out of the model.
-
-    Reported sizes only word the warning. They decide nothing.
-    """
-
-    warned: bool = False
-    streaks: dict[int, int] = {}
-
-    @classmethod
-    def restored(cls, state: object) -> RosterWatch:
-        """Return the watch whose JSON a checkpoint kept; a new one for None."""
-        return cls() if state is None else _read(cls, state, "the drop streaks")
-
-    def judge(self, report: RoundReport, roster: Roster, *, weighted: bool) -> str | None:
-        """Remember a round; return the warning if it is due. ``weighted`` says whether sizes already count."""
-        if self.warned or report.skipped is not None:
-            return None
-        for node in report.kept:
-            self.streaks.pop(node, None)
-        self.streaks |= {node: self.streaks.get(node, 0) + 1 for node in report.trimmed}
-        sizes = {
-            node: size
-            for node in (*report.kept, *report.trimmed)
-            if (size := roster.weight(node) if roster.smallest else report.examples.get(node))
-        }
-        total = sum(sizes.values())
-        shares = {node: size / total for node, size in sizes.items()}
-        warning = None if weighted else _unequal_sizes(shares, roster, report.trimmed)
-        dropped = [node for node in report.trimmed if self.streaks[node] >= _STREAK]
-        lost = sum(shares.get(node, 0) for node in dropped)
-        if warning is None and dropped and (not weighted or lost >= _NEGLIGIBLE):
-            held = f" and {'hold' if roster.smallest else 'report'} {lost:.0%} of the round's data" if shares else ""
-            fix = (
-                "add trusted = true to their roster entries" if roster.sites else f"{_ADD_ROSTER} and mark them trusted = true"
-            )
-            warning = (
-                f"these nodes were dropped {_STREAK} times in a row{held}: {_with_shares(dropped, shares, roster)}. "
-                f"They are Byzantine, or have data that no other node has. If you know that they are honest, {fix}"
-            )
-        self.warned = warning is not None
-        return warning
-
-
-def uncovered_warning(weights: Mapping[int, float], roster: Roster, budget: float) -> str | None:
-    """Return a warning that names the untrusted nodes with more than ``budget`` of the weight; None if there are none."""
-    total = sum(weights.values())
-    shares = {node: weight / total for node, weight in weights.items() if weight}
-    heavy = [node for node, share in shares.items() if share > budget + 1e-9 and not roster[node].trusted]
-    if not heavy:
-        return None
-    return (
-        f"the guarantee covers Byzantine nodes with up to {budget:.0%} of the weight, and each of these holds more: "
-        f"{_with_shares(heavy, shares, roster)}. Such a node can steer the model. Declare fewer examples for it in the "
-        "roster, or accept it with trusted = true"
-    )
-
-
-def _unequal_sizes(shares: Mapping[int, float], roster: Roster, trimmed: Collection[int]) -> str | None:
-    large = [node for node, share in shares.items() if share > 1 / len(shares)]
-    held = sum(shares[node] for node in large)
-    if not large or held - len(large) / len(shares) < _MISPLACED:
-        return None
-    fix = "add examples = N to each roster entry" if roster.sites else _ADD_ROSTER
-    dropped = f"; {count} of them dropped in this round" if (count := sum(node in trimmed for node in large)) else ""
-    return (
-        f"sizes differ widely, but weights are equal: {len(large)} of {len(shares)} nodes report {held:.0%} of the data: "
-        f"{_with_shares(large, shares, roster)}{dropped}. To weight the mean by size, {fix}, "
-        'or strategy.weighting = "examples" if no node lies'
-    )
-
-
-def _with_shares(nodes: Collection[int], shares: Mapping[int, float], roster: Roster) -> str:
-    ranked = sorted(nodes, key=lambda node: (-shares.get(node, 0), node))
-    return listed([node_label(node, roster.names) + (f" ({shares[node]:.0%})" if node in shares else "") for node in ranked])
 
 
 _MANY = 10

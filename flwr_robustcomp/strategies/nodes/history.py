@@ -18,7 +18,7 @@ from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.randomness import seeded_python
 from flwr_robustcomp.roster import Roster
-from flwr_robustcomp.strategies.nodes.diagnostics import DropWatch, RosterWatch, StepWatch, common_fault
+from flwr_robustcomp.strategies.nodes.diagnostics import NodeWatch, StepWatch, common_fault
 from flwr_robustcomp.strategies.nodes.ledger import Ledger
 from flwr_robustcomp.strategies.nodes.releases import Releases
 from flwr_robustcomp.strategies.nodes.sampling import Need, SamplingView, ask_enough, sample_size
@@ -56,10 +56,10 @@ class RunHistory:
         self.roster: Roster | None = None  # by node id; None for a strategy that takes none
         self.weighted = False  # whether the strategy weights updates by size
         self.releases = Releases()
-        self._roster_watch = RosterWatch()
+        self.believed = False  # whether it takes reported sizes as they are
+        self.node_watch = NodeWatch()
         self._without_quorum = 0
         self._watch = StepWatch()
-        self._drops = DropWatch()
         self._proven = False  # whether a reply was ever accepted: the configuration then works for somebody
         self._connected = 0
         self._fault: str | None = None
@@ -154,7 +154,6 @@ class RunHistory:
             stand_ins=screened.stand_ins,
             overdue=screened.overdue,
             alarm=None if report.step is None else self._watch.judge(report.step),
-            minority_warning=None if report.spread is None else self._drops.judge(report.kept, report.trimmed),
             abstained=tuple(sorted(screened.abstained)),
             examples={update.node_id: update.weight for update in screened.accepted if update.weight},
         )
@@ -163,11 +162,9 @@ class RunHistory:
             report = replace(report, seconds=seconds, arrived={node: at - timing.asked_at for node, at in timing.came.items()})
         if self.roster is not None:
             names = self.ledger.names = self.roster.names
-            report = replace(
-                report,
-                names={node: names[node] for node in sorted({*screened.asked, *report.late, *report.overdue}) if node in names},
-                roster_warning=self._roster_watch.judge(report, self.roster, weighted=self.weighted),
-            )
+            nodes = sorted({*screened.asked, *report.late, *report.overdue})
+            report = replace(report, names={node: names[node] for node in nodes if node in names})
+        report = self.node_watch.judge(report, self.roster, believed=self.believed)
         report.log(self.reports[-1] if self.reports else None)
         self.releases.judge(report.round_, screened, self.ledger.names)
         accepted = [update.node_id for update in screened.accepted] + list(screened.abstained)
@@ -202,8 +199,7 @@ class RunHistory:
         """Return what a checkpoint keeps: ledger, last steps' lengths, last drops. A run that goes on has its patience back."""
         state = self.ledger.state()
         state["steps"] = list(self._watch.norms)
-        state["drops"] = self._drops.state()
-        state["streaks"] = self._roster_watch.model_dump_json()
+        state["held-back"] = self.node_watch.model_dump_json()
         state["judged"] = self._proven or bool(self.reports)
         return state
 
@@ -214,9 +210,8 @@ class RunHistory:
         steps = state.get("steps", [])  # checkpoints of 0.1.0 have none
         if not isinstance(steps, list) or not all(isinstance(norm, float) and norm >= 0 for norm in steps):
             raise ConfigurationError(f"{LEDGER_RECORD}.steps must be a list of lengths, got {type(steps).__name__}")
-        drops = DropWatch.restored(state.get("drops"))  # 0.1.0 has none of these either
-        roster_watch = RosterWatch.restored(state.get("streaks"))
+        node_watch = NodeWatch.restored(state.get("held-back"))
         self.ledger.restore(state)
-        self._drops, self._roster_watch = drops, roster_watch
+        self.node_watch = node_watch
         self._watch = StepWatch(float(str(norm)) for norm in steps)
         self._proven = bool(state.get("judged", True))  # a run that has had rounds was judged in its first one

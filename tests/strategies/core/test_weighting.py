@@ -104,7 +104,7 @@ def test_an_unlisted_node_weighs_as_the_smallest_and_is_named_once(caplog):
     strategy, rows = strategy_of([50, 20], trim=0), similar(3)
     for _ in range(2):
         assert step_of(strategy, rows, [1, 1, 10**9]) == mean_of(rows, [50, 20, 20])
-    assert ["1002" in line for line in warnings_in(caplog)] == [True]
+    assert ["partition-2" in line for line in warnings_in(caplog)] == [True]
     assert step_of(strategy_of([50, 20], trim=0, weighting="examples"), rows, [1, 1, 7]) == mean_of(rows, [50, 20, 7])
 
 
@@ -120,8 +120,10 @@ def test_a_node_too_heavy_for_the_guarantee_is_named_before_it_trains(trusted, c
     assert ["site 0 (74%)" in line for line in warnings_in(caplog)] == ([] if trusted else [True])
 
 
-@pytest.mark.parametrize(("claims", "factor", "due", "named"), [(SIZES, 1, 1, "1000 (74%)"), ([9] * 7, -1, 3, "1000 (14%)")])
-def test_a_loss_is_warned_of_once_even_across_checkpoints(claims, factor, due, named):
+@pytest.mark.parametrize(
+    ("claims", "factor", "named", "key"), [(SIZES, 1, "(74%)", "weighting"), ([9] * 7, -1, "(14%)", "roster")]
+)
+def test_a_loss_is_warned_of_once_even_across_checkpoints(claims, factor, named, key):
     rows, state, warned = similar(7), strategy_of().state(), {}
     rows[0] *= factor
     for round_ in range(1, 6):
@@ -130,7 +132,7 @@ def test_a_loss_is_warned_of_once_even_across_checkpoints(claims, factor, due, n
         state = strategy.state()
         if warning := strategy.reports[-1].roster_warning:
             warned[round_] = warning
-    assert list(warned) == [due] and named in warned[due] and "strategy.roster" in warned[due]
+    assert list(warned) == [3] and f"partition-0 {named}" in warned[3] and f"strategy.{key} = " in warned[3]
 
 
 def test_a_rule_that_cannot_weight_is_refused():

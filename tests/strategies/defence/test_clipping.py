@@ -30,7 +30,7 @@ def honest(rng):
     return x
 
 
-def play(rows, form="arraywise", attackers=0, **options):
+def play(rows, form="arraywise", attackers=0, rounds=1, **options):
     """Return the strategy, its step, and the decoded updates. The first nodes use the form, if their server reads another."""
     ours, granularity = Identity() if form == "identity" else Arraywise(), "array" if form == "per array" else "model"
     strategy = RobustCompressed(compressor=ours, granularity=granularity, **options, **SAMPLING)
@@ -41,7 +41,7 @@ def play(rows, form="arraywise", attackers=0, **options):
     ]
     packed = [map(wire.unpack_trusted, reply.content["arrays"].values(), [LAYOUT.shapes] * 4) for reply in replies[attackers:]]
     decoded = np.array([torch.cat([q.decode(payload) for q, payload in arrays]) for arrays in packed])
-    step = moved(strategy, replies, MODEL).numpy()
+    step = [moved(strategy, replies, MODEL).numpy() for _ in range(rounds)][-1]
     assert not strategy.reports[-1].rejected
     return strategy, step, decoded
 
@@ -101,7 +101,7 @@ def test_an_array_that_one_site_trains_needs_trust_or_gets_a_warning(trusted, ca
     rng = np.random.default_rng(0)
     rows = [honest(rng) for _ in range(5)]
     rows[0][PLACES["mask"]] = 5.0
-    _, step, _ = play(rows, "identity", roster={1000: {"trusted": trusted, "name": "Oslo"}})
+    _, step, _ = play(rows, "identity", rounds=3, roster={1000: {"trusted": trusted, "name": "Oslo"}})
     np.testing.assert_allclose(step[PLACES["mask"]], float(trusted), rtol=1e-6)
     warnings = [record.getMessage() for record in caplog.records if "'mask'" in record.getMessage() and record.levelno > 20]
     assert len(warnings) == (not trusted) and all("Oslo" in warning for warning in warnings)
