@@ -103,9 +103,7 @@ class Roster:
         A key that two nodes share names neither. A partition must exist, unless the partitions are not ``complete`` yet.
         """
         keys = {node: f"{PARTITION}{partition}" for node, partition in (partition_of or {}).items()}
-        allowed = (
-            f"one of {len(keys)} partitions" if keys else "a node id, a public key or a name: only simulations have partitions"
-        )
+        allowed = f"one of {len(keys)} partitions" if keys else "an id, key or name: only simulations have partitions"
         for key in self.sites.keys() - keys.values() if complete else ():
             require(not str(key).startswith(PARTITION), "roster: a key", key, allowed)
         bearers = Counter(key for aliases in (known_as or {}).values() for key in aliases)
@@ -238,9 +236,7 @@ def _node_key(key: object) -> int | str:
     text = str(key)
     if partition := re.fullmatch("partition[-_]([0-9]+)", text):  # keys of the run config arrive with underscores
         return f"{PARTITION}{partition[1]}"
-    if public := re.fullmatch(
-        r"ecdsa-sha2-nistp[0-9]+ ((?:[A-Za-z0-9+/]{4})+(?:[A-Za-z0-9+/]{2}[A-Za-z0-9+/=]=)?)( .*)?\s*", text
-    ):
+    if (public := re.fullmatch(r"ecdsa-sha2-\w+ ([A-Za-z0-9+/]+={0,2})( .*)?\s*", text)) and len(public[1]) % 4 == 0:
         return fingerprint(public[1])
     if re.fullmatch("SHA256:[A-Za-z0-9+/]{43}|@[^/]+/.+", text):
         return text

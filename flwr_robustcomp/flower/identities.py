@@ -34,9 +34,8 @@ def _keys(node: Any) -> list[str]:
     """
     from cryptography.hazmat.primitives import serialization as forms  # noqa: PLC0415 - Flower's dependency; rarely needed
 
-    keys = (
-        [f"@{node.owner_name}/{node.name}"] if getattr(node, "name", "") and node.owner_aid not in ("", NOOP_FLWR_AID) else []
-    )
+    owned = node.owner_aid not in ("", NOOP_FLWR_AID) and "/" not in node.owner_name
+    keys = [f"@{node.owner_name}/{node.name}"] if owned and hasattr(node, "name") else []
     try:
         public = forms.load_pem_public_key(node.public_key).public_bytes(forms.Encoding.OpenSSH, forms.PublicFormat.OpenSSH)
     except Exception:  # noqa: BLE001 (without authentication a node may register any bytes)

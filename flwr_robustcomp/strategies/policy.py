@@ -92,16 +92,7 @@ class Policy:
     ) -> int | float:
         """Return what rejected replies leave of a trim; they spend it in any case where a filter is ``short`` of replies.
 
-        Parameters
-        ----------
-        trim : int or float
-            As configured; a share is always one of the accepted replies.
-        rejected : sequence of Rejection
-            Of the round.
-        left_out : int
-            Further nodes that spend the trim as faulty replies do.
-        short : bool
-            Whether a filter has too few replies otherwise.
+        A fraction is not spent. ``left_out`` further nodes count as faulty.
         """
         if not (self.rejected_spend_trim or short) or isinstance(trim, float):
             return trim

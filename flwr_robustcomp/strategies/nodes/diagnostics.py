@@ -49,7 +49,7 @@ class NodeWatch(BaseModel):
     streaks: dict[int, int] = {}
     drops: list[Drops] = []
     sizes: dict[int, float] = Field(default={}, exclude=True)  # as last reported
-    silenced: Mapping[str, Sequence[int]] = Field(default={}, exclude=True)  # this round's unchanged arrays, and who trained them
+    silenced: Mapping[str, Sequence[int]] = Field(default={}, exclude=True)  # unchanged arrays, and who trained them
 
     @classmethod
     def restored(cls, state: object) -> NodeWatch:
@@ -62,17 +62,15 @@ class NodeWatch(BaseModel):
 
     def judge(self, report: RoundReport, roster: Roster | None, *, believed: bool = False) -> RoundReport:
         """Remember a round; return its report with the warnings that are due. Sizes are ``believed`` under "examples"."""
-        due = {
-            "roster": None if roster is None or report.skipped else self._held_back(report, roster, believed),
-            "minority": None if report.spread is None else self._rotating(report),
-        }
-        new = {topic: warning for topic, warning in due.items() if warning and topic not in self.told}
-        self.told, self.silenced = self.told | new.keys(), {}
-        return replace(report, roster_warning=new.get("roster"), minority_warning=new.get("minority"))
+        held = rotating = None
+        if roster is not None and not report.skipped and "roster" not in self.told:
+            held = self._held_back(report, roster, believed)
+        if report.spread is not None and "minority" not in self.told:
+            rotating = self._rotating(report)
+        self.told |= {topic for topic, warning in (("roster", held), ("minority", rotating)) if warning}
+        return replace(report, roster_warning=held, minority_warning=rotating)
 
     def _held_back(self, report: RoundReport, roster: Roster, believed: bool) -> str | None:
-        if "roster" in self.told:
-            return None
         survived = report.survived or dict.fromkeys(report.kept, 1.0) | dict.fromkeys(report.trimmed, 0.0)
         usual, alone = statistics.median_high(survived.values() or [0]), set().union(*self.silenced.values())
         held = {node: self.streaks.get(node, 0) + 1 for node in survived if 2 * survived[node] < usual or node in alone}
@@ -81,32 +79,25 @@ class NodeWatch(BaseModel):
         self.rounds += 1
         if self.rounds < _STREAK:
             return None
-        data, weights = (
-            _shares({node: self.sizes[node] for node in survived}),
-            report.weights or _shares(dict.fromkeys(survived, 1)),
-        )
-        lacking = {
-            node: data[node] - weights.get(node, 0) for node in survived if not believed and roster[node].examples is None
-        }
-        capped = {node: share for node, share in lacking.items() if share > data[node] / 10}
+        data = _shares({node: self.sizes[node] for node in survived})
+        weights = report.weights or _shares(dict.fromkeys(survived, 1))
+        unsized = [node for node in survived if not believed and roster[node].examples is None]
+        capped = {node: lack for node in unsized if (lack := data[node] - weights.get(node, 0)) > data[node] / 10}
         lasting = [node for node, streak in sorted(held.items()) if streak >= _STREAK]
         # A node that is only clipped, and lacks most of its weight, is probably long because it is large.
         large = [node for node in lasting if 2 * capped.get(node, 0) > data[node] and survived[node] and node not in alone]
         suspects = [node for node in lasting if node not in large]
         lost, misplaced = sum(data[node] for node in suspects), sum(capped.values())
         if (large or misplaced >= _MISPLACED) and misplaced > lost:
-            return self._advise_sizes(capped, roster, sum(weights.get(node, 0) for node in capped))
+            shares, weight = _shares(self.sizes), sum(weights.get(node, 0) for node in capped)
+            return (
+                f"these nodes report {sum(shares[node] for node in capped):.0%} of the data, but get {weight:.0%} of the "
+                f"round's weight, because a node can report any size: {_with_shares(capped, shares, roster)}. If no node lies "
+                'about its size, put this in the run config: robustcomp.strategy.weighting = "examples"'
+            )
         if suspects and lost >= min(_NEGLIGIBLE, 0.5 / len(data)):
             return self._advise_trust(suspects, roster, with_sizes=bool(capped.keys() & suspects))
         return None
-
-    def _advise_sizes(self, nodes: Collection[int], roster: Roster, weight: float) -> str:
-        shares = _shares(self.sizes)
-        return (
-            f"these nodes report {sum(shares[node] for node in nodes):.0%} of the data, but get {weight:.0%} of the round's "
-            f"weight, because a node can report any size: {_with_shares(nodes, shares, roster)}. If no node lies about its "
-            'size, put this in the run config: robustcomp.strategy.weighting = "examples"'
-        )
 
     def _advise_trust(self, suspects: Collection[int], roster: Roster, *, with_sizes: bool) -> str:
         sized = self.sizes if with_sizes else {}  # all, since a node without a size weighs as the smallest
@@ -128,7 +119,7 @@ class NodeWatch(BaseModel):
         """Colluders persist, and honest noise does not: warn if most rounds have drops, and yet no node is `standing_out`."""
         self.drops = [*self.drops, (frozenset(report.kept), frozenset(report.trimmed))][-_ROUNDS:]
         count = sum(bool(out) for _, out in self.drops)
-        if "minority" in self.told or len(self.drops) < _ROUNDS or count < _WITH_DROPS or _tested(self.drops) != (set(), True):
+        if len(self.drops) < _ROUNDS or count < _WITH_DROPS or _tested(self.drops) != (set(), True):
             return None
         return (
             f"the filters dropped nodes in {count} of the last {_ROUNDS} rounds, and no node more often than chance would have "

@@ -80,18 +80,16 @@ class RunHistory:
     ) -> list[Message]:
         """Return the messages that ``sample`` makes for the nodes it draws from a Grid, with the options of ``sampling``.
 
-        It raises what `_open` does, and in the first round a `ConfigurationError` if the sampled nodes can never meet the
-        strategy's ``need`` or the policy's quorum.
+        It raises what `_check_patience` does, and in the first round a `ConfigurationError` if the sampled nodes can never
+        meet the strategy's ``need`` or the policy's quorum.
         """
-        self._open(grid)
+        self._check_patience()
+        self._connected, self.resting = len(list(grid.get_node_ids())), 0
         view = SamplingView(grid, functools.partial(self._available, server_round, sampling, need))
         draw = functools.partial(self._draw, server_round, sample, view)
         if self._proven or self.reports or server_round != 1:
-            messages = draw()
-        else:
-            quorum = Need(f"policy.quorum = {self.policy.quorum}", self._check_quorum)
-            messages = ask_enough(draw, (need, quorum), view, sampling)
-        return messages
+            return draw()
+        return ask_enough(draw, (need, Need(f"policy.quorum = {self.policy.quorum}", self._check_quorum)), view, sampling)
 
     def _available(self, server_round: int, sampling: FedAvg, need: Need, nodes: Iterable[int]) -> list[int]:
         """Return the nodes outside quarantine, or all if a sample of those would be too small for the whole trim."""
@@ -119,13 +117,12 @@ class RunHistory:
         waited = f"the {nodes} nodes of a round" if first == nodes else f"the {first} of {nodes} nodes that a round waits for"
         require(self.policy.needed(nodes) <= first, "policy.quorum", quorum, f"at most {waited}")
 
-    def _open(self, grid: Grid) -> None:
+    def _check_patience(self) -> None:
         """Raise what `check` does, and `QuorumError` if the policy's patience is at its end.
 
         That happens here, and not in `aggregate_train`, so that the last round's evaluation, record and checkpoint are made.
         """
         self.check()
-        self._connected, self.resting = len(list(grid.get_node_ids())), 0
         if self.policy.patience is not None and self._without_quorum >= self.policy.patience:
             last = self.reports[-1]
             raise QuorumError(

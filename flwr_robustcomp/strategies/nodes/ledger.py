@@ -22,33 +22,16 @@ _MOST_DOUBLINGS = 4
 
 @dataclass
 class Standing:
-    """One node's entry.
-
-    Attributes
-    ----------
-    rejections : Counter of Reason
-        How often, by reason.
-    in_a_row : int
-        Malformed replies since the last accepted reply or quarantine.
-    quarantines : int
-        Quarantines since the last accepted reply.
-    out_until : int
-        The last round that the node is left out of; 0 if it is not.
-    """
+    """One node's entry."""
 
     rejections: Counter[Reason] = field(default_factory=Counter)
-    in_a_row: int = 0
-    quarantines: int = 0
-    out_until: int = 0
+    in_a_row: int = 0  # malformed replies since the last accepted reply or quarantine
+    quarantines: int = 0  # since the last accepted reply
+    out_until: int = 0  # the last round of its quarantine
 
 
 class Ledger:
     """The rejections of a run, by node; at most one entry for each node that was ever asked, and one for all strangers.
-
-    Parameters
-    ----------
-    policy : Policy
-        When a node is left out, and for how long.
 
     Attributes
     ----------
@@ -92,33 +75,11 @@ class Ledger:
                 LOG.warning("\t> node %s is left out of the next %d rounds: %d rejections in a row", name, rounds, after)
 
     def available(self, server_round: int, nodes: Iterable[int], needed: int) -> list[int]:
-        """Return the nodes that may be sampled in a round.
-
-        Parameters
-        ----------
-        server_round : int
-            t.
-        nodes : iterable of int
-            Those that are connected.
-        needed : int
-            How many the strategy waits for. Where those in good standing are fewer, nodes that are left out come back, those
-            with the fewest rounds to go first: a strategy never waits for a node that is there.
-
-        Returns
-        -------
-        list of int
-            In the order of ``nodes``.
-        """
-        connected = list(nodes)
-        if self.policy.quarantine_after is None:  # a checkpoint may be of another policy
-            return connected
-        out = {n: s.out_until for n in connected if (s := self.standings.get(n)) is not None and s.out_until >= server_round}
-        missing = max(0, needed - (len(connected) - len(out)))
-        if back := sorted(out, key=lambda node: (out[node], node))[:missing]:
-            names = ", ".join(node_label(node, self.names) for node in back)
-            LOG.info("\t> back before their time, %d nodes are needed: %s", needed, names)
-        still_out = out.keys() - back
-        return [node for node in connected if node not in still_out]
+        """Return the nodes outside quarantine, in their order; all nodes if those are fewer than sampling ``needed``."""
+        connected, out = list(nodes), {node for node, standing in self.standings.items() if standing.out_until >= server_round}
+        admitted = [node for node in connected if node not in out]
+        # A checkpoint may be of a policy with quarantine.
+        return connected if len(admitted) < needed or self.policy.quarantine_after is None else admitted
 
     def garbage_senders(self, nodes: Iterable[int]) -> int:
         """Return how many of some nodes sent more replies that were at fault themselves than error replies."""
@@ -155,13 +116,7 @@ class Ledger:
         return ConfigRecord({"standings": json.dumps(entries)})
 
     def restore(self, state: ConfigRecord) -> None:
-        """Go on from what `state` returned.
-
-        Raises
-        ------
-        ConfigurationError
-            If it is another value; the ledger is then as it was.
-        """
+        """Go on from what `state` returned; `ConfigurationError`, and nothing is changed, for another value."""
         try:
             entries = json.loads(str(state["standings"]))
             self.standings = {_node(node): _standing(entry) for node, entry in entries.items()}

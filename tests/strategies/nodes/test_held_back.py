@@ -1,5 +1,6 @@
 """One warning names the nodes that the defence holds back, and the line that it prints brings their data in."""
 
+import math
 import re
 import tomllib
 
@@ -12,7 +13,8 @@ from torch.nn.functional import cross_entropy, mse_loss
 
 from flwr_robustcomp import Settings
 from flwr_robustcomp.component import flatten
-from tests.strategies.core.test_weighting import FIRST, SIZES, mean_of, similar, step_of, strategy_of, warnings_in
+from flwr_robustcomp.roster import load_roster
+from tests.strategies.core.test_weighting import FIRST, SIZES, mean_of, replies_of, similar, step_of, strategy_of, warnings_in
 from tests.support.effort import effort
 from tests.support.federation import Federation, noise
 
@@ -136,3 +138,15 @@ def test_a_node_that_is_held_back_now_and_then_is_not_named():
         step_of(strategy, rows)
     assert [bool(report.trimmed or report.filtered) for report in strategy.reports] == [False, True, True] * 3
     assert not any(report.roster_warning for report in strategy.reports)
+
+
+@pytest.mark.parametrize("claim", [2**53, 100.5])
+def test_any_size_that_passes_screening_fits_the_line(claim, caplog):
+    strategy, rows = strategy_of(), similar(10)
+    rows[:2] *= -1
+    for _ in range(3):
+        replies = replies_of(strategy, rows)
+        for reply in replies[:2]:
+            reply.content["metrics"]["num-examples"] = claim
+        strategy.aggregate_train(1, replies)
+    assert load_roster(pasted(caplog)["strategy"]["roster"]).sites["partition-0"].examples == math.ceil(claim)

@@ -91,7 +91,7 @@ def test_failures_are_rejections_of_the_nodes_that_are_missing() -> None:
     inner.min_fit_clients = 2
     assert {proxy.node_id for proxy, _ in strategy.configure_fit(2, parameters(MODEL), clients)} == {1, 2}
     inner.min_fit_clients = 3
-    assert {proxy.node_id for proxy, _ in strategy.configure_fit(2, parameters(MODEL), clients)} > {1, 2}
+    assert len(strategy.configure_fit(2, parameters(MODEL), clients)) == 3
 
 
 def test_no_reply_at_all_ends_with_patience() -> None:
