@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Iterable, Sequence
 from types import SimpleNamespace
-from typing import Any, Literal, cast
+from typing import Any, Literal
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp import Grid
@@ -17,14 +17,13 @@ from flwr_robustcomp.downlink import Downlink
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.packing import Granularity, Packing
-from flwr_robustcomp.strategies.base import CompressedStrategy
-from flwr_robustcomp.strategies.flower.builtin import check_inner, is_overridden, layers_of
+from flwr_robustcomp.strategies.flower.builtin import check_hostable, check_parameters, is_overridden, layers_of
 from flwr_robustcomp.strategies.flower.handing_over import FLOWERS_MEAN
 from flwr_robustcomp.strategies.flower.private import check_wrapped
 from flwr_robustcomp.strategies.flower.stateful import check_state, stateful
 from flwr_robustcomp.strategies.hosting import Host
 from flwr_robustcomp.strategies.nodes.sampling import Need
-from flwr_robustcomp.strategies.packed_strategy import PackedStrategy, start_inside
+from flwr_robustcomp.strategies.packed_strategy import PackedStrategy, StandsFor, start_inside
 from flwr_robustcomp.strategies.policy import Policy
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.report import RoundReport
@@ -37,7 +36,7 @@ __all__ = ["Decompressed"]
 
 
 @decompressed_aliases
-class Decompressed(PackedStrategy):
+class Decompressed(StandsFor, PackedStrategy):
     """Put screening and decompression before any of Flower's strategies.
 
     The inner strategy sees ordinary dense replies, w_t - gamma Q(x) for each client, and only those that passed screening.
@@ -111,13 +110,15 @@ class Decompressed(PackedStrategy):
         arrivals: Arrivals | None = None,
         reply: Literal["weights", "update"] = "weights",
     ) -> None:
-        check_inner(strategy, packed=(CompressedStrategy, Decompressed))
-        core, packing = layers_of(strategy)[-1], Packing.of(compressor, granularity, uncompressed)
-        sampling = cast("FedAvg", core)
-        receiver = UpdateReceiver(packing, weight_key=sampling.weighted_by_key, arrays_key=sampling.arrayrecord_key)
+        core: Any = layers_of(strategy)[-1] if isinstance(strategy, Strategy) else None
+        require(isinstance(core, FedAvg), "strategy", strategy, "a FedAvg or a descendant of it, or a wrapper of one")
+        check_hostable(strategy, "Decompressed")
+        check_parameters(core)
+        packing = Packing.of(compressor, granularity, uncompressed)
+        receiver = UpdateReceiver(packing, weight_key=core.weighted_by_key, arrays_key=core.arrayrecord_key)
         transport = Transport(receiver, on_round=on_round, policy=policy, downlink=downlink, arrivals=arrivals)
         own_way = any(is_overridden(layer, "aggregate_evaluate") for layer in layers_of(strategy))
-        transport.evaluation.weight_required = own_way or sampling.evaluate_metrics_aggr_fn is not FLOWERS_MEAN
+        transport.evaluation.weight_required = own_way or core.evaluate_metrics_aggr_fn is not FLOWERS_MEAN
         self._host_in(transport, Host(strategy, transport.history.ledger, wrapper="Decompressed"), step_size, reply)
 
     def _host_in(self, transport: Transport, host: Host, step_size: float, reply: str) -> None:
@@ -127,20 +128,6 @@ class Decompressed(PackedStrategy):
         self._serve(transport)
         self.strategy = host.strategy
         self._server.host = self._host = host  # last: from now on, other attributes are the strategy's
-
-    def __getattr__(self, name: str) -> Any:
-        """Return what the inner strategy has under a name that this class does not have."""
-        if name.startswith("__") or "strategy" not in vars(self):  # copying and unpickling ask an object that has nothing yet
-            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
-        return getattr(self.strategy, name)
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        """Set an attribute of the inner strategy, unless it is one of this class."""
-        ours = "_host" not in vars(self) or name in vars(self) or hasattr(type(self), name)
-        if ours:
-            object.__setattr__(self, name, value)
-        else:
-            setattr(self.strategy, name, value)
 
     def start(self, grid: Grid, initial_arrays: ArrayRecord, *args: Any, **kwargs: Any) -> Result:
         """Run the rounds by the inner strategy's own ``start`` if it has one, else as Flower's strategies do."""

@@ -9,8 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar, cast
 
 import numpy as np
-import torch
-from flwr.app import Array, ArrayRecord
+from flwr.app import ArrayRecord
 from flwr.serverapp.strategy import (
     Bulyan,
     FedAdagrad,
@@ -20,8 +19,6 @@ from flwr.serverapp.strategy import (
     FedMedian,
     FedProx,
     FedTrimmedAvg,
-    FedXgbBagging,
-    FedXgbCyclic,
     FedYogi,
     Krum,
     MultiKrum,
@@ -30,8 +27,8 @@ from flwr.serverapp.strategy import (
 )
 from torch import Tensor
 
-from flwr_robustcomp import wire
-from flwr_robustcomp.errors import ConfigurationError, WireError, require
+from flwr_robustcomp._internal.lazy import is_instance
+from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.flower import OldApiStrategy
 
 __all__ = [
@@ -39,16 +36,13 @@ __all__ = [
     "KEYS",
     "NEED_CLIENTS",
     "SAMPLING",
-    "STATEFUL",
     "TREES_REFUSED",
     "TREE_NAMES",
     "carried_by",
-    "check_carried",
-    "check_inner",
+    "check_hostable",
     "check_named",
     "check_nodes",
     "check_parameters",
-    "core_of",
     "flower_ancestors",
     "is_finite_state",
     "is_optimiser",
@@ -95,21 +89,16 @@ KEYS = ("weighted_by_key", "arrayrecord_key", "configrecord_key")
 TREE_NAMES = ("fed-xgb-bagging", "fed-xgb-cyclic")
 TREES_REFUSED = "it passes on trees as bytes, which have no update that could be compressed"
 
+_REFUSED = {"FedXgb": TREES_REFUSED, "FedAvgAndroid": "it sends arrays without their shapes, to clients that run no mods"}
+"""By the beginnings of their names."""
+
 _CARRIED: dict[type[Strategy], tuple[str, ...]] = {
     FedAdagrad: ("m_t", "v_t"),
     FedAdam: ("m_t", "v_t"),
-    FedAvg: (),
     FedAvgM: ("current_arrays", "momentum_vector"),
     FedYogi: ("m_t", "v_t"),
 }
-"""Attributes of Flower's strategies that outlive a round; descendants carry what the nearest ancestor here does."""
-
-STATEFUL = tuple(base.__name__ for base in _CARRIED)
-"""Names of the strategies whose descendants' state is known."""
-
-_TREES = (FedXgbBagging, FedXgbCyclic)
-"""These keep a model of their own beside the one that `start` holds."""
-
+"""Attributes of Flower's optimisers that outlive a round."""
 
 _RANGES: tuple[tuple[type[FedAvg], str, float, float, bool], ...] = (
     (FedProx, "proximal_mu", 0, math.inf, False),
@@ -124,16 +113,15 @@ _RANGES: tuple[tuple[type[FedAvg], str, float, float, bool], ...] = (
 """Of a strategy's parameter: the smallest value, what it stays below, and whether the smallest is itself left out."""
 
 
-def carried_by(strategy: Strategy) -> tuple[str, ...] | None:
-    """Return the attributes of one of Flower's strategies that outlive a round; None where they are not known."""
-    known = [] if isinstance(strategy, _TREES) else [base for base in type(strategy).__mro__ if base in _CARRIED]
-    return _CARRIED[known[0]] if known else None
+def carried_by(strategy: Strategy) -> tuple[str, ...]:
+    """Return the attributes that outlive a round, of the nearest of Flower's optimisers that a strategy derives from."""
+    return next((_CARRIED[base] for base in type(strategy).__mro__ if base in _CARRIED), ())
 
 
 def is_finite_state(strategy: Strategy, model: Mapping[str, Tensor] | None = None) -> bool:
     """Whether all that one of Flower's strategies carries to the next round is finite, wherever the ``model`` is."""
     model = model or {}
-    for name in carried_by(strategy) or ():
+    for name in carried_by(strategy):
         value = getattr(strategy, name)
         arrays = value.to_numpy_ndarrays() if isinstance(value, ArrayRecord) else value or ()
         keys = itertools.chain(model, itertools.repeat(""))
@@ -141,42 +129,6 @@ def is_finite_state(strategy: Strategy, model: Mapping[str, Tensor] | None = Non
             finite = np.isfinite(array)
             if not finite.all() and not (key in model and np.array_equal(finite, model[key].isfinite().numpy())):
                 return False
-    return True
-
-
-def check_carried(name: str, record: ArrayRecord, model: ArrayRecord) -> None:
-    """Refuse a checkpoint's record of what `carried_by` names, if it cannot belong to this model."""
-    # The vectors of a list have numbers for names; both kinds of FedAvgM's are matched with the model's in their order.
-    names = [str(i) for i in range(len(model))] if name == "momentum_vector" else list(model)
-    ordered = list(record) if name in ("momentum_vector", "current_arrays") else sorted(record)
-    wanted = names if name in ("momentum_vector", "current_arrays") else sorted(names)
-    if ordered != wanted:
-        raise ConfigurationError(f"arrays of {name!r} must be named {wanted[:8]}, got {ordered[:8]}")
-    for key, array in zip(names, model.values(), strict=True):
-        carried, shape = record[key], tuple(array.shape)
-        require(tuple(carried.shape) == shape, f"shape of {name!r}, array {key!r}", tuple(carried.shape), str(shape))
-        if name == "current_arrays" and not _readable(array):
-            continue
-        try:
-            values = wire.read_dense(carried, shape)
-        except WireError as error:
-            raise ConfigurationError(f"array {key!r} of {name!r}: {error}") from error
-        if _readable(array):
-            values = values[wire.view_dense(array).isfinite()]  # the moments of a constant -inf are NaN
-        require(
-            not values.is_complex() and bool(torch.isfinite(values).all()),
-            f"array {key!r} of {name!r}",
-            "NaN, inf or no real numbers",
-            "finite",
-        )
-        require(name != "v_t" or bool((values >= 0).all()), f"array {key!r} of {name!r}", "a negative entry", "at least 0")
-
-
-def _readable(array: Array) -> bool:
-    try:
-        wire.read_dense(array)
-    except WireError:
-        return False
     return True
 
 
@@ -219,28 +171,17 @@ def layers_of(strategy: Layer) -> list[Layer]:
     return layers
 
 
-def core_of(strategy: Strategy) -> FedAvg:
-    """Return the innermost of the layers, which samples and averages; `ConfigurationError` if it is no FedAvg."""
-    core = layers_of(strategy)[-1] if isinstance(strategy, Strategy) else None
-    if not isinstance(core, FedAvg):
-        raise ConfigurationError(f"strategy must be a FedAvg or a descendant of it, or a wrapper of one, got {strategy!r}")
-    return core
-
-
-def check_inner(strategy: Strategy, *, packed: tuple[type, ...]) -> None:
-    """Refuse what cannot work on decompressed replies, such as the ``packed`` strategies, which read packed ones."""
-    core = core_of(strategy)
+def check_hostable(strategy: Any, wrapper: str) -> None:
+    """Refuse what cannot work on dense replies. ``wrapper`` names the function or class that the user has called."""
     for layer in layers_of(strategy):
         name = type(layer).__name__
-        if isinstance(layer, packed):
-            raise ConfigurationError(f"strategy must take dense replies, and {name} reads packed ones: use it as it is")
-        if type(layer).__module__.startswith("flwr_robustcomp.checkpoints"):
-            raise ConfigurationError(
-                f"strategy must stand inside of {name}: {name}(Decompressed(...)), got it the other way round"
-            )
-    if isinstance(core, FedXgbBagging | FedXgbCyclic):
-        raise ConfigurationError(f"strategy must average arrays, got {type(core).__name__}: {TREES_REFUSED}")
-    check_parameters(core)
+        if is_instance(layer, "Checkpointed"):
+            raise ConfigurationError(f"strategy must be your own, got {name}: write {name}({wrapper}(...), ...)")
+        if is_instance(layer, "PackedStrategy", "OldStrategy", "Facade"):
+            raise ConfigurationError(f"strategy must take dense replies, got {name}, which has the plugin already")
+        for beginning, why in _REFUSED.items():
+            if any(ancestor.startswith(beginning) for ancestor in flower_ancestors(layer)):
+                raise ConfigurationError(f"strategy must average arrays, got {name}: {why}")
 
 
 def start_arguments(start: Callable[..., Any], args: Sequence[Any], options: Mapping[str, Any]) -> dict[str, Any]:
