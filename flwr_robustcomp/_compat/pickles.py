@@ -95,7 +95,7 @@ def _nodes(nodes: Any) -> None:
 
 def _history(history: Any) -> None:
     if "releases" not in vars(history):
-        _add(history, resting=0, roster=None, weighted=False, releases=_ours("strategies.nodes.releases:Releases")())
+        _add(history, resting=0, roster=None, releases=_ours("strategies.nodes.releases:Releases")())
         _add(history, metric_names=_ours("strategies.observer:MetricNames")())
     _add(history, believed=False, node_watch=_ours("strategies.nodes.diagnostics:NodeWatch")())
 

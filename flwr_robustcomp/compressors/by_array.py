@@ -125,13 +125,15 @@ class PackedArrays:
 
         Returns
         -------
-        numpy.ndarray, shape (m, arrays)
-            The share of each array that clipping left, by the l1 norm.
+        numpy.ndarray, shape (2, m, arrays)
+            The `ClippedSum.shares` and the `ClippedSum.cuts` of each array.
         """
         total = out.numpy()
         windows, rows = self._windows(factors, total.dtype), None if terms is None else terms.numpy()
         write = partial(_write_array, total, rows, windows, weights.astype(total.dtype), spared, clipping)
-        return np.array(kernels.mapped(write, range(len(self.shapes)), steps=len(self.payloads) * total.size)).T
+        return np.array(kernels.mapped(write, range(len(self.shapes)), steps=len(self.payloads) * total.size)).transpose(
+            1, 2, 0
+        )
 
     def _windows(self, factors: Doubles, dtype: np.dtype[np.floating]) -> Windows | DecodedWindows:
         q, payloads = self.compressor, self.payloads
@@ -156,7 +158,7 @@ def _write_array(
     clipping: Clipping,
     array: int,
 ) -> Doubles:
-    """Write one array at the first margin that leaves enough of it, and return the shares that are left, shape (m,)."""
+    """Write one array at the first margin that leaves enough of it, and return its shares and cuts, shape (2, m)."""
     margins = [clipping.margin * 2.0**doubling for doubling in range(DOUBLINGS + 1)]
     floor = FLOOR * float(np.median(windows.quantised[:, array]))
     with np.errstate(all="ignore"):  # a strategy refuses a step that is not finite
@@ -167,12 +169,12 @@ def _write_array(
                     summed.write(total[window.coordinates], window.values, window.rare)
                     if terms is not None:
                         terms[:, window.coordinates] = weights[:, None] * summed.clipped(window.values, window.rare)
-                if not (enough := clipping.allows(shares := summed.shares(), margin)):
+                if not (enough := clipping.allows(summed.shares(), margin)):
                     break
             used, floor = floor, max(floor, FLOOR * float(np.median(summed.typical())))
             if enough or (margin == widest and floor <= 2 * used):  # else the samples have missed the rows that move
                 break
-    return shares
+    return np.array([summed.shares(), summed.cuts()])
 
 
 def _is_masked(compressor: Compressor, payload: Payload) -> bool:

@@ -13,7 +13,7 @@ import numpy.typing as npt
 
 from flwr_robustcomp._compat.overrides import grown_method
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.filters.base import Filter, kept_rows
+from flwr_robustcomp.filters.base import Filter, among_moving, kept_rows
 from flwr_robustcomp.filters.chains import walk
 from flwr_robustcomp.filters.vectors import Beside, Matrix, Vectors, centred, is_rounding
 
@@ -309,7 +309,9 @@ class Groups(Directions):
         require(self.slack <= self.wide_slack < math.inf, "wide_slack", self.wide_slack, f"finite and at least {self.slack}")
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Choose the threshold."""
+        """Choose the threshold. A zero vector has no say, and stays."""
+        if not vectors.norms.all():
+            return among_moving(self, vectors, trim)
         if trim and _at_both_ends(vectors, trim):
             return np.eye(len(vectors))
         gaps = 1 - vectors.cosines[np.triu_indices(len(vectors), 1)]
@@ -327,7 +329,8 @@ def _at_both_ends(vectors: Vectors, trim: int) -> bool:
     values, vectors_of = np.linalg.eigh(vectors.cosines)
     along = vectors_of[:, -1] if weights is None else np.where(weights.trusted, 0.0, vectors_of[:, -1])
     ends = (np.flatnonzero(sign * along > 1e-6).tolist() for sign in (1, -1))
-    return bool(values[-1] > line) and all(len(end) > trim and (weights is None or not weights.may_drop(end)) for end in ends)
+    by_weight = None if weights is None or weights.by_count else weights
+    return bool(values[-1] > line) and all(len(end) > trim and not (by_weight and by_weight.may_drop(end)) for end in ends)
 
 
 _QUANTILES = (0.05, 0.5, 0.95)

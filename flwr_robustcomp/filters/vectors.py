@@ -229,7 +229,7 @@ class Vectors:
 
     def honest_norm(self, trim: int) -> float:
         """Return a norm that some honest vector reaches: the (trim + 1)-th largest, or its counterpart by weight."""
-        suspects = self.weights.longest_suspects(self.norms) if self.weights else trim
+        suspects = self.weights.longest_suspects(self.norms) if self.weights and not self.weights.by_count else trim
         return float(np.sort(self.norms)[len(self) - suspects - 1])
 
     def scaled(self, factors: Matrix) -> Vectors:

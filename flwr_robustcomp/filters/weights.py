@@ -8,10 +8,13 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-__all__ = ["Weights", "counted_shares", "explained_lengths", "relative_sizes", "weight_budget"]
+__all__ = ["MOST_SHARE", "Weights", "capped", "counted_shares", "explained_lengths", "relative_sizes", "weight_budget"]
 
 _Floats = npt.NDArray[np.float64]
 _Indices = npt.NDArray[np.intp]
+
+MOST_SHARE = 0.45
+"""The most that any t nodes hold of a sum that is `capped`."""
 
 _ROUNDING = 1e-9
 _EXPONENTS = np.linspace(0, 1, 101)
@@ -36,12 +39,18 @@ class Weights:
     trusted : numpy.ndarray, shape (m,), bool
         The vectors that are known to be honest.
     budget : float
-        The share of the round's total weight that may be Byzantine, less what has been dropped.
+        The share of the round's total weight that may be Byzantine, less what has been dropped. Infinite where the weights
+        are only claimed: filters then count vectors, however heavy.
     """
 
     shares: _Floats
     trusted: npt.NDArray[np.bool_]
     budget: float
+
+    @property
+    def by_count(self) -> bool:
+        """Whether a trim counts vectors, and not their weight."""
+        return self.budget == np.inf
 
     def subset(self, kept: _Indices) -> Weights:
         """Return the weights of some vectors; the others are charged to the budget."""
@@ -71,6 +80,27 @@ class Weights:
         """
         survived = np.where(self.trusted, 1.0, counted_shares(rows))
         return (survived * self.shares / (self.shares[survived > 0].sum() or 1.0))[None, :], survived
+
+
+def capped(values: _Floats, trim: int, exempt: npt.NDArray[np.bool_]) -> _Floats:
+    """Return m values under the highest cap at which no ``trim`` of them hold over `MOST_SHARE` of the sum, or over trim/m.
+
+    The ``exempt`` values count into the sum as they are.
+
+    Examples
+    --------
+    >>> import numpy as np
+    >>> from flwr_robustcomp.filters.weights import capped
+    >>> capped(np.array([100.0, 4.0, 4.0, 3.0]), 1, np.zeros(4, bool)).round(2)
+    array([9., 4., 4., 3.])
+    """
+    ordered, share = np.sort(values[~exempt])[::-1], max(MOST_SHARE, trim / values.size)
+    trim = min(trim, ordered.size)
+    # With the k largest at the cap c, the condition is trim c <= share (k c + the sum of the others).
+    others = np.append(np.cumsum(ordered[::-1])[::-1], 0)[trim:] + values[exempt].sum()
+    excess = trim - share * np.arange(trim, ordered.size + 1)
+    cap = np.min(share * others[excess > _ROUNDING] / excess[excess > _ROUNDING], initial=np.inf)
+    return np.where(exempt | (values <= cap * (1 + _ROUNDING)), values, cap)
 
 
 def weight_budget(fraction: float, sizes: Iterable[float]) -> float:

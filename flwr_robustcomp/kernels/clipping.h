@@ -77,8 +77,8 @@ static inline void NAME(order)(WORD *restrict low, WORD *restrict high) {
   }
 }
 
-/* Writes the clipped sum of a tile, shape (m, TILE), and adds to sums, shape (m, 3, TILE), its magnitudes before and after,
- * and its squares. */
+/* Writes the clipped sum of a tile, shape (m, TILE), and adds to sums, shape (m, 4, TILE), its magnitudes before and after,
+ * its squares, and the squares of what is cut off. */
 static inline void NAME(clip_tile)(REAL *restrict out, REAL *restrict sums, const REAL *restrict tile, WORD *restrict sorted,
                                    const REAL *weights, const uint8_t *spared, const uint8_t *exempt, const uint32_t *network,
                                    size_t comparators, size_t m, size_t trim, REAL widening, REAL floor) {
@@ -97,12 +97,13 @@ static inline void NAME(clip_tile)(REAL *restrict out, REAL *restrict sums, cons
     const REAL least = (2 * moved[j] > (WORD)m) & !unclipped[j] ? quiet : (REAL)__builtin_inf();
     above[j] = NAME(larger)(high + room, least), below[j] = NAME(larger)(room - low, least), out[j] = 0;
   }
-  for (size_t i = 0; i < m; i++, tile += TILE, sums += 3 * TILE) {
+  for (size_t i = 0; i < m; i++, tile += TILE, sums += 4 * TILE) {
     const REAL least = spared[i] ? (REAL)__builtin_inf() : 0, weight = weights[i];
     for (size_t j = 0; j < TILE; j++) {
       const REAL clipped = NAME(larger)(NAME(smaller)(tile[j], NAME(larger)(above[j], least)), -NAME(larger)(below[j], least));
       out[j] += weight * clipped;
       sums[j] += NAME(size_of)(tile[j]), sums[TILE + j] += NAME(size_of)(clipped), sums[2 * TILE + j] += tile[j] * tile[j];
+      sums[3 * TILE + j] += (tile[j] - clipped) * (tile[j] - clipped);
     }
   }
 }

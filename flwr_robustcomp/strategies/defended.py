@@ -15,8 +15,6 @@ from torch import Tensor
 from flwr_robustcomp import wire
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.packing.spans import decompress_spans
-from flwr_robustcomp.roster import Roster
-from flwr_robustcomp.strategies.core.filtering import federation_sizes
 from flwr_robustcomp.strategies.core.finish import Finish, NextModel
 from flwr_robustcomp.strategies.core.next_model import PackedSum, agreed_ties, stepped
 from flwr_robustcomp.strategies.core.order import by_content
@@ -34,14 +32,10 @@ _NO_SUM = (
 )
 
 
-def sizes_of(updates: Sequence[Update], believed: Sequence[Update], roster: Roster | None) -> dict[int, int]:
-    """Return the example count that stands for each node's weight; where all weigh the same, the median of the claims."""
-    nodes = [update.node_id for update in updates]
-    if believed or (roster is not None and roster.smallest):
-        sizes = federation_sizes(nodes, Roster() if roster is None else roster, believed)
-    else:
-        sizes = dict.fromkeys(nodes, statistics.median_low(update.weight for update in updates))
-    return {node: max(1, round(size)) for node, size in sizes.items()}
+def sizes_of(updates: Sequence[Update], counted: Mapping[int, float]) -> dict[int, int]:
+    """Return the example count that stands for each node's weight; where none ``counted``, the median of the claims."""
+    median = statistics.median_low(update.weight for update in updates)
+    return {update.node_id: max(1, round(counted.get(update.node_id, median))) for update in updates}
 
 
 @dataclass

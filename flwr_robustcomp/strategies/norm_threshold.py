@@ -83,14 +83,14 @@ class NormThreshold(CompressedStrategy):
         norm: NormSource = "compressed",
         norm_order: float = 2,
         step_size: float = 1.0,
-        weighting: Weighting = "equal",
+        weighting: Literal["equal", "examples"] = "equal",
         **options: Unpack[SharedOptions],
     ) -> None:
         check_trim(trim)
         require(norm in get_args(NormSource), "norm", norm, f"one of {', '.join(get_args(NormSource))}")
         require(norm_order in NORM_ORDERS, "norm_order", norm_order, "one of 1, 2, inf")
         check_step_size(step_size)
-        require(weighting in get_args(Weighting), "weighting", weighting, f"one of {', '.join(get_args(Weighting))}")
+        require(weighting in ("equal", "examples"), "weighting", weighting, "one of equal, examples")
         super().__init__(
             norm_order=norm_order if norm == "reported" else None,
             weight_required=weighting == "examples",
@@ -172,6 +172,7 @@ class NormThreshold(CompressedStrategy):
             self.step_size,
             norms=norm_of,
             threshold=max(norms[i] for i in kept),
+            sizes={update.node_id: update.weight for update in round_.updates if self.weighting == "examples"},
             filtered=verdicts(
                 {update.node_id: "norm" for update, weight in zip(round_.updates, weights, strict=True) if not weight},
                 norm_of,

@@ -56,25 +56,36 @@ from flwr_robustcomp.strategies.core.order import in_content_order
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
 from flwr_robustcomp.strategies.defence.agreement import RECORD as AGREEMENT_RECORD
 from flwr_robustcomp.strategies.defence.agreement import Agreement
-from flwr_robustcomp.strategies.defence.clipping import CoordinateClipping, clipped_sum, clipped_terms, silenced_arrays
+from flwr_robustcomp.strategies.defence.clipping import (
+    REPORTED,
+    CoordinateClipping,
+    clipped_sum,
+    clipped_terms,
+    silenced_arrays,
+)
 from flwr_robustcomp.strategies.defence.default import Chain, default_defence, parse_chain
+from flwr_robustcomp.strategies.defence.lengths import LengthClipping, LengthScreen
 from flwr_robustcomp.strategies.defence.probation import Probation
+from flwr_robustcomp.strategies.defence.sizes import Sizes
 from flwr_robustcomp.strategies.defence.stage import Stage
-from flwr_robustcomp.strategies.defence.stages import FilterChain, LengthScreen, Sketch
-from flwr_robustcomp.strategies.defence.survivors import Survivors
+from flwr_robustcomp.strategies.defence.stages import FilterChain, Sketch
+from flwr_robustcomp.strategies.defence.survivors import Cause, Survivors
 from flwr_robustcomp.strategies.nodes.diagnostics import uncovered_warning, unlisted_warning
 from flwr_robustcomp.strategies.nodes.sampling import Need
 from flwr_robustcomp.strategies.server import Defence
 from flwr_robustcomp.strategies.server_step import Plain, ServerStep, StepState
 from flwr_robustcomp.strategies.trusted_root import RootFunction, TrustedRoot, checked_root
 
-__all__ = ["DEFENCE", "RECIPE", "RobustCompressed", "default_filters"]
+__all__ = ["DEFENCE", "FORMER", "RECIPE", "RobustCompressed", "default_filters"]
 
 RECIPE = "loose-clipping+directions+spectral"
 """The default filters where the rule is not the mean, and of the strategies that see dense vectors."""
 
 DEFENCE = "+".join(stage.name for stage in default_defence())
 """The names of the default filters and stages."""
+
+FORMER = "loose-clipping+profile+opposition+groups+array-clipping+coordinate-clipping"
+"""The default of 0.3.0, with which its checkpoints and records go on."""
 
 _MOST_NODES = 30_000
 """Their Gram matrix takes 7 GB."""
@@ -93,7 +104,7 @@ _MANY = 1000
 
 def default_filters(compressors: Iterable[Compressor]) -> str:
     """Return the defence of a mean of updates that went through these compressors. Sparse ones give coordinates no range."""
-    return DEFENCE if any(map(has_ranges, compressors)) else DEFENCE.removesuffix(f"+{CoordinateClipping.name}")
+    return DEFENCE if any(map(has_ranges, compressors)) else DEFENCE.replace(f"+{CoordinateClipping.name}", "")
 
 
 @renamed_method("reach", "norm_bound")
@@ -106,15 +117,17 @@ class RobustCompressed(CompressedStrategy):
     Parameters
     ----------
     trim : int or float
-        How many Byzantine nodes to expect: a count, or a fraction in [0, 0.5) of the nodes that a round asks, rounded up. With
-        unequal weights, t of m replies stand for t/m of the connected nodes' weight.
+        How many Byzantine nodes to expect: a count, or a fraction in [0, 0.5) of the nodes that a round asks, rounded up where
+        the filters have room for that. With declared sizes, t of m replies stand for t/m of the connected nodes' weight.
     roster : mapping or str or Path, optional
         ``{node: {"name": ..., "examples": ..., "trusted": ...}}``, each field optional; that as a TOML table in a string;
         or the path of a TOML or CSV file. A node is its id, its public key, ``@account/name`` or ``partition-N``.
         Updates are weighted by ``examples``; a node without gets the smallest declared size. Trusted nodes are never dropped
         or clipped.
-    weighting : {"equal", "examples"}
-        "examples" uses reported sizes where the roster declares none. A Byzantine node can then take all the weight.
+    weighting : {"vouched", "equal", "examples"}, optional
+        How the sizes that nodes report count, unless the roster declares sizes. "vouched" counts them as far as t + 1 nodes
+        report as much. It is the default with the stage "length-clipping", and "equal" is without it. "examples" counts them
+        in full, also beside declared ones; a Byzantine node that the filters keep can then take all the weight.
     filters : str or Filter or Stage or sequence of them
         Names or import paths joined by "+", or objects, applied in order. They inherit ``trim`` unless they set it.
         Stages, such as "array-clipping" and "coordinate-clipping", end the chain. Empty for none. The default is
@@ -170,14 +183,14 @@ class RobustCompressed(CompressedStrategy):
     >>> from flwr_robustcomp import Drive, RobustCompressed
     >>> strategy = RobustCompressed(compressor=Drive())
     >>> [one.name for one in strategy.filters], strategy.norm_bound(20)
-    (['loose-clipping', 'profile', 'opposition', 'groups'], 1.5)
+    (['opposition', 'groups'], 1.5)
     """
 
     seed: int
     memory: Memory | None = None
     clipping: tuple[Stage, ...] = ()
     _states: Mapping[str, Any] = {}  # of the stages, by name
-    _default_filters = False
+    _default_filters = _default_weighting = False
 
     state_record: ClassVar[str] = "robustcomp.step"
     seed_record: ClassVar[str] = "robustcomp.sketch"
@@ -190,7 +203,7 @@ class RobustCompressed(CompressedStrategy):
         *,
         trim: int | float = 0.2,
         roster: RosterSource | None = None,
-        weighting: Weighting = "equal",
+        weighting: Weighting | None = None,
         filters: Chain | None = None,
         rule: str | Rule = "mean",
         step: ServerStep | None = None,
@@ -207,13 +220,14 @@ class RobustCompressed(CompressedStrategy):
         require(
             sketch is None or (isinstance(sketch, int) and sketch >= RUN), "sketch", sketch, f"an integer from {RUN}, or None"
         )
-        require_one_of(get_args(Weighting), "weighting", weighting)
+        require_one_of(get_args(Weighting), "weighting", "equal" if weighting is None else weighting)
         require(seed is None or (isinstance(seed, int) and seed >= 0), "seed", seed, "an integer from 0, or None")
         super().__init__(weight_required=weighting == "examples", **options)
         self.receiver.sort_order = 2
         self.trim = trim
         self.rule = rule if isinstance(rule, Rule) else resolve("rule", RULES, rule, base=Rule)()
         self._default_filters = filters is None and root is None
+        self.weighting, self._default_weighting = weighting or "equal", weighting is None
         self._use(filters if filters is not None else self._defaults() if root is None else "fl-trust")
         self.root = checked_root(root, self.filters)
         self.memory = checked_memory(memory, self.filters)
@@ -230,9 +244,8 @@ class RobustCompressed(CompressedStrategy):
             "trimming less than half together",
         )
         self.step = Plain(step_size) if step is None else step
-        self.roster, self.weighting = load_roster(roster), weighting
-        self.history.roster, self.history.weighted = self.roster, weighting == "examples" or self.roster.smallest is not None
-        unequal = self.history.weighted or any(site.trusted for site in self.roster.sites.values())
+        self.roster = self.history.roster = load_roster(roster)
+        unequal = self.weighting != "equal" or any(site.trusted or site.examples for site in self.roster.sites.values())
         require(not unequal or isinstance(self.rule, Mean), "rule", self.rule.name, "mean where nodes are weighted or trusted")
         self._warned: set[str] = set()
         self._connected: list[int] = []
@@ -256,21 +269,29 @@ class RobustCompressed(CompressedStrategy):
         self.filters, self.clipping = parse_chain(chain, self.trim)
         names = "+".join(stage.name for stage in self.clipping)
         require(not names or type(self.rule) is Mean, "rule", self.rule.name, f"mean with the filters {names}")
+        if self._default_weighting:
+            self.weighting = "equal" if self._length_clipping is None else "vouched"
+
+    @property
+    def _length_clipping(self) -> LengthClipping | None:
+        return next((stage for stage in self.clipping if isinstance(stage, LengthClipping)), None)
 
     def _stages(self, trim: int = 0) -> list[Stage]:
         """Return the whole defence of a round with so many Byzantine updates."""
         faithful = all(isinstance(compressor, Arraywise | Identity) for compressor in self.packing.compressors)
         chain = FilterChain(trim, self.filters, self.root, self.remember, Agreement if faithful else Probation)
-        return [self._screen(trim), Sketch(trim, self.sketch, self.seed), chain, *self.clipping]
+        sizes = Sizes(trim, self.weighting, self.roster, self._connected, explains_lengths=self.root is None)
+        return [sizes, self._screen(trim), Sketch(trim, self.sketch, self.seed), chain, *self.clipping]
 
     def _screen(self, trim: int) -> LengthScreen:
-        return LengthScreen(trim, self.length_screen, LengthScreen.factor_of_two if self._auto_screen else None)
+        of_two = LengthScreen.factor_of_two if self._auto_screen else None
+        return LengthScreen(trim, self.length_screen, of_two, lenient=self._length_clipping is not None)
 
     def _state_of(self, stage: Stage) -> Any:
         return self._states[stage.name] if stage.name in self._states else stage.load(RecordDict())
 
     def _defence(self) -> Defence:
-        return replace(super()._defence(), trims=self._trims, believes_sizes=self.weighting == "examples")
+        return replace(super()._defence(), trims=self._trims, believes_sizes=self.weighting != "equal")
 
     @property
     def _trims(self) -> list[int | float]:
@@ -310,7 +331,8 @@ class RobustCompressed(CompressedStrategy):
 
         It holds with at most as many Byzantine nodes as the filters trim, none where that is zero, and if the length screen
         stops no honest update. With a sketch only the screen's bound is promised: inner products are then estimates.
-        It is the bound for equal weights; docs/threat-model.md has the one for unequal weights.
+        It is the bound for equal and for vouched weights; docs/threat-model.md has the one for declared sizes. With
+        "length-clipping", the longest honest update may be one of an earlier round.
 
         Raises
         ------
@@ -321,6 +343,8 @@ class RobustCompressed(CompressedStrategy):
         trim = trim_of(self.trim, nodes)
         bounds = bounds_of(fitted(self.filters, nodes), nodes, yielding=True)
         filter_bound = self.rule.norm_bound(bounds, trim) if self.sketch is None else math.inf
+        if self._length_clipping is not None and 2 * trim < nodes:
+            filter_bound = min(filter_bound, self._length_clipping.margin)
         screen = self._screen(trim).factor_for(nodes) or math.inf
         return min(
             filter_bound, self.rule.norm_bound(Bounds(screen, screen, math.inf, min(bounds.count, nodes - trim), nodes), trim)
@@ -328,7 +352,7 @@ class RobustCompressed(CompressedStrategy):
 
     def outside_theory(self, layout: Layout, nodes: int, adversary: Adversary = "arbitrary") -> tuple[int, str] | None:
         """Return a logging level and a line on what is proved; None for the filter `Norm` and a mean, which are Algorithm 2."""
-        if self.history.weighted:
+        if self.roster.smallest or self.weighting == "examples":
             return INFO, "no theorem covers unequal weights: the default filters bound lengths only (docs/threat-model.md)"
         if len(self.filters) == 1 and type(self.filters[0]) is FILTERS["norm"] and isinstance(self.rule, Mean):
             return None
@@ -343,12 +367,17 @@ class RobustCompressed(CompressedStrategy):
             ", then ".join(map(str, (*self.filters, *self.clipping))) or "none",
             self.rule.name,
         )
-        if self._default_filters and len(self.clipping) == 1:
+        if (
+            self._default_filters
+            and self.clipping
+            and not any(isinstance(stage, CoordinateClipping) for stage in self.clipping)
+        ):
             LOG.info("\t│\t├── Left out: coordinate-clipping, because sparse updates give most coordinates no range")
         screen = "none" if self.length_screen is None else f"{self.length_screen:g} times the median norm"
         kept = "none" if self.memory is None else f"{self.memory.keep:g}"
         LOG.info("\t│\t├── Length screen: %s | sketch: %s | memory: %s", screen, self.sketch or "none", kept)
-        weights = "as declared" if self.roster.smallest else "equal, whatever 'num-examples' says"
+        weights = "equal, whatever 'num-examples' says" if self.weighting == "equal" else "as reported, as far as others vouch"
+        weights = "as declared" if self.roster.smallest else weights
         weights = "as reported, unless declared" if self.weighting == "examples" else weights
         trusted = sum(site.trusted for site in self.roster.sites.values())
         LOG.info("\t│\t├── Weights: %s | nodes in the roster: %d, %d trusted", weights, len(self.roster.sites), trusted)
@@ -360,7 +389,7 @@ class RobustCompressed(CompressedStrategy):
         messages = list(super().configure_train(server_round, arrays, config, grid))
         self.roster = self.history.roster = resolved_on(self.roster, grid)
         self.history.believed = believed = self.weighting == "examples"
-        self._connected = list(grid.get_node_ids()) if self.roster.sites or self.history.weighted else []
+        self._connected = list(grid.get_node_ids()) if self.roster.sites else []
         self._warn("unlisted", unlisted_warning(self.roster, self._connected, believed=believed))
         if self.roster.smallest and not believed:
             self._check_coverage(federation_sizes(self._connected, self.roster), len(messages))
@@ -383,13 +412,19 @@ class RobustCompressed(CompressedStrategy):
     @in_content_order
     def aggregate(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
         """Take the updates through the stages, combine what survives, and step."""
-        trim = max((round_.budget.expected(trim) for trim in self._trims), default=0)
-        survivors = Survivors(round_, self._weighted(round_, trim), round_.budget, max(len(round_), round_.asked))
-        lengths = survivors.by_node(survivors.updates.lengths)
+        nodes = round_.budget.nodes
+        room = next((t for t in range(nodes // 2, 0, -1) if all(stage.least(t) <= nodes for stage in self.filters)), 0)
+        budget = replace(round_.budget, room=room if self._length_clipping else math.inf)
+        trim = max(map(budget.expected, self._trims), default=0)
+        if round_.number == 1:
+            self._states = {}
+        sizes, *stages = self._stages(trim)
+        updates = WeightedUpdates.equal(round_.nodes, round_.norms())
+        survivors = weighted = self._run(sizes, Survivors(round_, updates, budget, max(len(round_), round_.asked)))
+        lengths = weighted.by_node(weighted.updates.lengths)
         try:
-            for stage in self._stages(trim):
-                survivors, remembered = stage.run(survivors, self._state_of(stage))
-                self._states = {**self._states, stage.name: remembered}
+            for stage in stages:
+                survivors = self._run(stage, survivors)
             require(
                 len(survivors.round_) > 0 and len(survivors.combinations) > 0, "updates left by the stages", 0, "at least 1"
             )
@@ -400,24 +435,24 @@ class RobustCompressed(CompressedStrategy):
             raise SkippedRound(
                 str(error), norms=lengths, trimmed=stopped, filtered=verdicts(causes, lengths, {}, {})
             ) from error
-        return self._outcome(survivors, lengths, trim, dict(state))
+        counted = weighted.updates.sizes if self.weighting != "equal" or self.roster.smallest else None
+        return replace(self._outcome(survivors, lengths, trim, dict(state)), sizes=weighted.by_node(counted))
 
-    def _weighted(self, round_: Round, trim: int) -> WeightedUpdates:
-        believed = round_.updates if self.weighting == "examples" else ()
-        sizes = federation_sizes([*self._connected, *round_.nodes], self.roster, believed)
-        if believed:
-            self._check_coverage(sizes, len(round_))
-        return WeightedUpdates.of(round_, self.roster, sizes, trim, rescale=self.root is None)
+    def _run(self, stage: Stage, survivors: Survivors) -> Survivors:
+        survivors, state = stage.run(survivors, self._state_of(stage))
+        self._states = {**self._states, stage.name: state}
+        return survivors
 
     def _outcome(self, survivors: Survivors, lengths: dict[int, float], trim: int, state: StepState) -> Outcome:
         """Combine the survivors, step, and account for every node."""
         left, root, rows = survivors.round_, survivors.root, survivors.combinations
         total: Tensor | None = None
         terms = None
-        uncut, unclipped, causes = np.ones(len(rows)), np.ones(len(left)), survivors.causes
-        if survivors.array_factors or survivors.coordinate_clipping is not None:
+        uncut, unclipped, causes = np.ones(len(rows)), survivors.length_shares, survivors.causes
+        causes = {**causes, **{left.nodes[i]: Cause(LengthClipping.name) for i in np.flatnonzero(unclipped < REPORTED)}}
+        if survivors.is_clipped:
             clipped = clipped_sum(survivors)
-            total, unclipped, causes = clipped.total, clipped.shares, {**causes, **clipped.causes}
+            total, unclipped, causes = clipped.total, unclipped * clipped.shares, {**clipped.causes, **causes}
             self.history.node_watch.silenced = silenced_arrays(survivors)
         elif type(self.rule) is not Mean or type(self.step) is not Plain or root is not None:
             total, uncut = left.combine(self.rule, rows, survivors.budget.left(self.trim))
@@ -429,8 +464,8 @@ class RobustCompressed(CompressedStrategy):
             terms = functools.partial(self._terms, survivors) if type(self.rule) is Mean else None
         else:
             step, state = self.step.apply(total if root is None else root.joined(total), state, left.number)
-        weights, vectors = survivors.updates.weights, cast("Vectors", survivors.vectors)
-        filtered = surviving_shares(rows, uncut) if weights is None else survivors.shares
+        vectors, averaged = cast("Vectors", survivors.vectors), survivors.updates.weights or survivors.lengths
+        filtered = survivors.shares if averaged else surviving_shares(rows, uncut)
         nothing, survived = dict.fromkeys(lengths, 0.0), survivors.by_node(filtered * unclipped)
         stages = {node: cause.stage for node, cause in causes.items()}
         judged = verdicts(stages, lengths, survived, survivors.by_node(distances(vectors, filtered)))
@@ -439,7 +474,7 @@ class RobustCompressed(CompressedStrategy):
             step,
             list((nothing | survivors.by_node((rows * uncut[:, None]).mean(axis=0))).values()),
             norms=lengths,
-            threshold=longest_left(lengths, lengths.keys() - left.nodes),
+            threshold=longest_left(lengths, [node for node in lengths.keys() - left.nodes if causes[node].array is None]),
             state=state,
             weakened=_UNDEFENDED if undefended else survivors.weakened,
             survived=nothing | survived,
@@ -476,12 +511,16 @@ class RobustCompressed(CompressedStrategy):
         for stage in self._stages():
             stage.load(state)  # a damaged one must change nothing
         super().restore(state)  # this can change the compressor, and with it the stages
+        if self._default_filters:
+            names, former = self._chain, FORMER if AGREEMENT_RECORD in state else RECIPE
+            self._use(self._defaults() if LengthClipping().record in state else former)
+            if self._chain != names:
+                LOG.warning("The checkpoint's run began with the filters %s, and goes on with them", self._chain)
         self.memory, self._states = memory, {stage.name: stage.load(state) for stage in self._stages()}
-        began_with = self._defaults() if AGREEMENT_RECORD in state else RECIPE
-        if self._default_filters and bool(self.clipping) != (began_with != RECIPE):
-            self._use(began_with)
-            names = "+".join([stage.name for stage in self.filters] + [stage.name for stage in self.clipping])
-            LOG.warning("The checkpoint's run began with the filters %s, and goes on with them", names)
+
+    @property
+    def _chain(self) -> str:
+        return "+".join([stage.name for stage in self.filters] + [stage.name for stage in self.clipping])
 
     def check_state(self, state: RecordDict, model: ArrayRecord) -> None:
         """Raise `ConfigurationError` unless this is the state of a run of this model."""

@@ -40,7 +40,7 @@ class Defence:
     radius : float or None
         Of the ball that the model is projected onto.
     believes_sizes : bool
-        Whether the example counts that nodes report are their weights.
+        Whether the example counts that nodes report are their weights, if there is no trim.
     """
 
     name: str
@@ -145,7 +145,7 @@ class Server:
         if (buffers := outcome.buffers) is None:  # FedAvg's means only where every node is believed, its size included
             believed = defence.believes_sizes and kept and not defence.trim and not defence.trims
             buffers = new_buffers(round_.updates, round_.layout, start, outcome.weights if believed else None)
-        sizes = sizes_of(round_.updates, round_.updates if defence.believes_sizes else (), self.transport.history.roster)
+        sizes = sizes_of(round_.updates, outcome.sizes)
         finish = Finish(round_, start, trim, defence.radius)
         return Defended(screened, expected, finish, sizes, outcome.step_size, outcome, buffers)
 
@@ -184,7 +184,7 @@ def _defend(
         return None, replace(report, kept=(), delta=None, skipped=str(error), quorum=False)
     if (why := check_outcome(outcome, round_, defence.name)) is not None:
         return None, replace(report, kept=(), delta=None, skipped=why)
-    weight_of = dict(zip(round_.nodes, outcome.weights, strict=True))
+    weight_of, total = dict(zip(round_.nodes, outcome.weights, strict=True)), sum(outcome.sizes.values())
     report = replace(
         report,
         kept=tuple(node for node, weight in weight_of.items() if weight > 0),
@@ -195,6 +195,7 @@ def _defend(
         filtered=dict(outcome.filtered),
         survived=dict(outcome.survived),
         spread=outcome.spread,
+        weights={node: size / total for node, size in outcome.sizes.items()},
     )
     if not is_finite_model(outcome.state):
         return None, replace(report, kept=(), skipped="what the step carries overflows")

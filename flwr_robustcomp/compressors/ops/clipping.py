@@ -50,19 +50,24 @@ class ClippedSum:
     def __init__(self, weights: Floats, spared: Mask, trim: int, margin: float, floor: float = 0.0) -> None:
         self._weights, self._spared, self._trim = weights, spared, trim
         m, self._limits = weights.size, np.array([margin - 1, floor], weights.dtype)
-        self._sums, self._scratch = (_aligned(shape, weights.dtype) for shape in ((m, 3, _TILE), (2, m, _TILE)))
+        self._sums, self._scratch = (_aligned(shape, weights.dtype) for shape in ((m, 4, _TILE), (2, m, _TILE)))
         self._kernel, self._network = kernels.kernel(f"clipped_sum_f{8 * weights.itemsize}"), _network(m, trim)
         fixed = (self._sums, *self._scratch, weights, spared, self._limits, self._network)
         self._arguments = (*map(kernels.address, fixed), len(self._network), m, trim)
 
     def shares(self) -> npt.NDArray[np.float64]:
         """Return how much of each vector's l1 norm clipping has left, shape (m,)."""
-        before, after, _ = self._sums.sum(axis=2, dtype=np.float64).T
+        before, after, _, _ = self._sums.sum(axis=2, dtype=np.float64).T
         return np.asarray(np.divide(after, before, out=np.ones_like(before), where=(before > 0) & (before < np.inf)))
+
+    def cuts(self) -> npt.NDArray[np.float64]:
+        """Return the l2 norm of what was cut off each vector, as a share of its own, shape (m,)."""
+        _, _, squares, cut = self._sums.sum(axis=2, dtype=np.float64).T
+        return np.sqrt(np.divide(cut, squares, out=np.zeros_like(cut), where=(squares > 0) & (squares < np.inf)))
 
     def typical(self) -> npt.NDArray[np.float64]:
         """Return each vector's ||x||_2^2 / ||x||_1, shape (m,): the size of the entries that carry it, however few they are."""
-        before, _, squares = self._sums.sum(axis=2, dtype=np.float64).T
+        before, _, squares, _ = self._sums.sum(axis=2, dtype=np.float64).T
         return np.asarray(np.divide(squares, before, out=np.zeros_like(before), where=(before > 0) & (squares < np.inf)))
 
     def write(self, out: Floats, values: Floats, exempt: Mask) -> None:
@@ -75,10 +80,10 @@ class ClippedSum:
         clipped = self.clipped(values, exempt)
         for weight, row in zip(self._weights, clipped, strict=True):
             out += weight * row
-        sizes = np.zeros((m, 3, 1 - n // -_TILE, _TILE), values.dtype)
+        sizes = np.zeros((m, 4, 1 - n // -_TILE, _TILE), values.dtype)
         sizes[:, :, 0] = self._sums
-        flat = sizes.reshape(m, 3, -1)[:, :, _TILE : _TILE + n]
-        flat[:, 0], flat[:, 1], flat[:, 2] = np.abs(values), np.abs(clipped), values * values
+        flat = sizes.reshape(m, 4, -1)[:, :, _TILE : _TILE + n]
+        flat[:, 0], flat[:, 1], flat[:, 2], flat[:, 3] = abs(values), abs(clipped), values**2, (values - clipped) ** 2
         self._sums[:] = np.cumsum(sizes, axis=2)[:, :, -1]  # tile by tile, in the kernel's order
 
     def clipped(self, values: Floats, exempt: Mask) -> Floats:

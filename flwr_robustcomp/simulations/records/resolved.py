@@ -29,7 +29,7 @@ from flwr_robustcomp.simulations.problems import PROBLEMS
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.strategies.flower.builtin import FLOWER_STRATEGIES
 from flwr_robustcomp.strategies.registry import OURS, STEPS, settable
-from flwr_robustcomp.strategies.robust_compressed import DEFENCE, RECIPE, default_filters
+from flwr_robustcomp.strategies.robust_compressed import DEFENCE, FORMER, RECIPE, default_filters
 
 __all__ = ["as_checkpointed", "as_recorded", "resolved"]
 
@@ -44,7 +44,7 @@ _REGISTRIES: dict[str, Mapping[str, Callable[..., Any]]] = {
     "step": STEPS,
 }
 
-_DEFENCES = (DEFENCE, default_filters(()))
+_DEFENCES = (DEFENCE, FORMER, default_filters(()))
 
 Tables = dict[str, dict[str, Any]]
 """Name and parameters of components, by the scenario's field."""
@@ -84,7 +84,7 @@ def _with_filters(stored: Mapping[str, Any], *, rooted: bool) -> Mapping[str, An
     if strategy.get("filters", "") is not None or rooted:
         return stored
     names = {q.name for q in _compressors(json.dumps(compressor))}
-    filters = DEFENCE if names and names <= {"arraywise", "identity"} else RECIPE
+    filters = FORMER if names and names <= {"arraywise", "identity"} else RECIPE
     return {**stored, "strategy": strategy | {"filters": filters}}
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
@@ -27,6 +28,8 @@ class Budget:
         As in `Round`.
     spent : int
         The updates that a screen has dropped, which count as Byzantine.
+    room : float
+        The largest count that the filters can work with. A fraction that would exceed it is rounded down, though not to zero.
     """
 
     accepted: int
@@ -36,19 +39,30 @@ class Budget:
     rejected: Sequence[Rejection]
     policy: Policy
     spent: int = 0
+    room: float = math.inf
+
+    @property
+    def nodes(self) -> int:
+        """The number of nodes that a fraction applies to: all but those that sent garbage."""
+        return self.accepted + self.missing + self.absent
+
+    def _rounded(self, trim: int | float) -> int | float:
+        down = math.floor(trim * self.nodes + 1e-9)
+        return down / self.nodes if isinstance(trim, float) and down and trim_of(trim, self.nodes) > self.room else trim
 
     def counted(self, trim: int | float) -> int | float:
         """Return a trim. Attackers never stay away, so a fraction also applies to the nodes that sent no update.
 
         Absent nodes raise it only as far as the updates can outvote it; see `wanted`.
         """
+        trim = self._rounded(trim)
         if not self.missing and not self.absent:
             return trim
         return max(trim_of(trim, self.accepted + self.missing), min(self.wanted(trim), (self.accepted - 1) // 2))
 
     def wanted(self, trim: int | float) -> int:
-        """Return how many nodes a trim stands for among all but those that sent garbage."""
-        return trim_of(trim, self.accepted + self.missing + self.absent)
+        """Return how many of the `nodes` a trim stands for."""
+        return trim_of(self._rounded(trim), self.nodes)
 
     def expected(self, trim: int | float) -> int:
         """Return how many Byzantine updates to expect before any screen or rejection counts."""

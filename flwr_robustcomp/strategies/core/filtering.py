@@ -10,21 +10,20 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 import numpy as np
+import numpy.typing as npt
 
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.filters import Filter, Matrix, Vectors
 from flwr_robustcomp.filters.base import trim_of
 from flwr_robustcomp.filters.chains import Walk, walk
-from flwr_robustcomp.filters.length import length_limit, overlong
+from flwr_robustcomp.filters.length import overlong
 from flwr_robustcomp.filters.vectors import centred, specimen
-from flwr_robustcomp.filters.weights import Weights, explained_lengths, relative_sizes, weight_budget
+from flwr_robustcomp.filters.weights import Weights
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.packing import Packing
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.rules import Rule
 from flwr_robustcomp.strategies.core.budget import FEWEST_DEFENDED, Budget
-from flwr_robustcomp.strategies.core.round import Round
-from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.report import Verdict
 
 __all__ = [
@@ -84,18 +83,16 @@ def longest_left(norms: Mapping[int, float], stopped: Collection[int]) -> float 
     return max((norm for node, norm in norms.items() if node not in stopped), default=None) if stopped else None
 
 
-Weighting = Literal["equal", "examples"]
-"""Whether the example counts that clients report are believed."""
+Weighting = Literal["vouched", "equal", "examples"]
+"""How far the example counts that clients report are believed."""
 
 LONGEST = 2.0**480
 """The largest norm that filters see: sums of products of longer vectors overflow."""
 
 
-def federation_sizes(connected: Iterable[int], roster: Roster, believed: Sequence[Update] = ()) -> dict[int, float]:
-    """Return each node's declared size, or else the count in its ``believed`` update, or else the mean of those counts."""
-    reported = {update.node_id: update.weight for update in believed}
-    typical = sum(reported.values()) / max(1, len(reported))
-    return {node: roster.weight(node, reported.get(node, typical)) for node in sorted({*connected, *reported})}
+def federation_sizes(connected: Iterable[int], roster: Roster) -> dict[int, float]:
+    """Return each node's declared size, or else the smallest one."""
+    return {node: roster.weight(node) for node in sorted(set(connected))}
 
 
 @dataclass(frozen=True)
@@ -108,6 +105,10 @@ class WeightedUpdates:
         Their senders.
     norms, scales : numpy.ndarray, shape (m,), float64
         Their l2 norms, and the factor of each that its node's size explains.
+    sizes : numpy.ndarray, shape (m,), float64
+        The numbers of examples that count.
+    believed : numpy.ndarray, shape (m,), bool
+        The sizes that the operator has declared, or has said to believe.
     weights : Weights or None
         None if all weigh the same and none is trusted.
     """
@@ -115,23 +116,14 @@ class WeightedUpdates:
     nodes: list[int]
     norms: Matrix
     scales: Matrix
-    weights: Weights | None
+    sizes: Matrix
+    believed: npt.NDArray[np.bool_]
+    weights: Weights | None = None
 
     @classmethod
-    def of(cls, round_: Round, roster: Roster, federation: Mapping[int, float], trim: int, *, rescale: bool) -> WeightedUpdates:
-        """Weigh a round, given `federation_sizes`.
-
-        A trim of t among m updates stands for t/m of the federation's weight, not of the round's: in a sample, or while a
-        large node is late, one Byzantine node can hold most of the round.
-        """
-        norms, sizes = np.array(round_.norms()), np.array([federation[node] for node in round_.nodes], float)
-        trusted = np.array([roster[node].trusted for node in round_.nodes])
-        if (sizes == sizes[0]).all() and not trusted.any():
-            return cls(round_.nodes, norms, np.ones_like(norms), None)
-        scales = explained_lengths(np.minimum(norms, LONGEST), sizes) if rescale else np.ones_like(norms)
-        shares = np.maximum(sizes / sizes.sum(), np.finfo(float).tiny)
-        budget = weight_budget(trim / len(round_), federation.values()) * sum(federation.values()) / float(sizes.sum())
-        return cls(round_.nodes, norms, scales, Weights(shares, trusted, budget))
+    def equal(cls, nodes: list[int], norms: Sequence[float]) -> WeightedUpdates:
+        """Return updates of one weight."""
+        return cls(nodes, np.array(norms), np.ones(len(nodes)), np.ones(len(nodes)), np.zeros(len(nodes), np.bool_))
 
     @property
     def lengths(self) -> Matrix:
@@ -139,23 +131,12 @@ class WeightedUpdates:
         with np.errstate(over="ignore"):
             return np.minimum(self.norms / self.scales, np.finfo(float).max)
 
-    def overlong(self, trim: int, factor: float | None) -> list[int]:
-        """Return the nodes that the length screen stops; without a ``factor``, only those that would overflow."""
-        lengths = self.lengths
-        limit = np.inf if factor is None else length_limit(lengths, trim, factor)
-        stopped = lengths > limit
-        if self.weights is not None:
-            stopped &= ~self.weights.trusted
-            if not self.weights.may_drop(np.flatnonzero(stopped).tolist()):
-                # More than can be Byzantine, so the fit may be too flat: spare what linear growth in size would explain.
-                stopped &= lengths / np.maximum(1.0, relative_sizes(self.weights.shares) / self.scales) > limit
-        return [self.nodes[i] for i in np.flatnonzero(stopped | (np.maximum(self.norms, lengths) > LONGEST))]
-
     def without(self, nodes: Container[int]) -> WeightedUpdates:
         """Return the other updates; the weight of these is charged to the budget."""
         kept = np.flatnonzero([node not in nodes for node in self.nodes])
         weights = self.weights and self.weights.subset(kept)
-        return WeightedUpdates([self.nodes[i] for i in kept], self.norms[kept], self.scales[kept], weights)
+        nodes = [self.nodes[i] for i in kept]
+        return WeightedUpdates(nodes, self.norms[kept], self.scales[kept], self.sizes[kept], self.believed[kept], weights)
 
     def rescaled(self, vectors: Vectors) -> Vectors:
         """Return the updates as filters see them."""

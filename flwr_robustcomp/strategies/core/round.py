@@ -276,6 +276,8 @@ class Outcome:
         Why updates were dropped or clipped, by node id.
     terms : callable, optional
         Where ``step`` is a sum of clipped updates, returns these by node id, each of shape (d,) and times its weight.
+    sizes : mapping of int to float
+        The number of examples that each update counted for, by node id; empty where they are not weighted.
 
     Examples
     --------
@@ -298,6 +300,7 @@ class Outcome:
     buffers: Mapping[str, Tensor] | None = None
     filtered: Mapping[int, Verdict] = field(default_factory=dict)
     terms: Callable[[], Mapping[int, Tensor]] | None = None
+    sizes: Mapping[int, float] = field(default_factory=dict)
 
 
 class SkippedRound(Exception):

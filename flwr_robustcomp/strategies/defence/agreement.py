@@ -59,9 +59,14 @@ class Agreement(BaseModel, frozen=True):
         return self.model_construct(last_round=round_, nodes=faded)
 
     def of(self, nodes: Sequence[int]) -> Matrix:
-        """Return the discounted means of remembered nodes, shape (m,)."""
-        entries = (self.nodes[node] for node in nodes)
-        return np.array([_DISCOUNT * mean if agreed and mean < 0 else mean for mean, _, agreed in entries])
+        """Return the discounted means of remembered nodes, shape (m,).
+
+        Where updates cancel, every honest node opposes the others, and a long update does so most. So twice the median
+        opposition is taken off.
+        """
+        means, _, agreed = np.array([self.nodes[node] for node in nodes]).T
+        means -= 2 * min(0.0, float(np.median(means)))
+        return np.where((agreed > 0) & (means < 0), _DISCOUNT * means, means)
 
     def record(self) -> ConfigRecord:
         """Return what a checkpoint keeps."""

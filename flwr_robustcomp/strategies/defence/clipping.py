@@ -1,4 +1,4 @@
-"""The last two stages, which bound each array and each coordinate, and the sum that applies them."""
+"""The stages that bound each array and each coordinate, and the sum that applies them."""
 
 from __future__ import annotations
 
@@ -13,14 +13,15 @@ from torch import Tensor
 from flwr_robustcomp.compressors.by_array import Clipping, PackedArrays, unmasked_norms
 from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.filters import Matrix, Vectors
+from flwr_robustcomp.filters.base import all_but
 from flwr_robustcomp.filters.vectors import agreement_of
 from flwr_robustcomp.packing.spared import is_small_model
 from flwr_robustcomp.strategies.defence.stage import Stage
-from flwr_robustcomp.strategies.defence.survivors import Cause, Survivors
+from flwr_robustcomp.strategies.defence.survivors import Cause, Clipped, Survivors
 
-__all__ = ["ArrayClipping", "Clipped", "CoordinateClipping", "clipped_sum", "clipped_terms", "silenced_arrays"]
+__all__ = ["REPORTED", "ArrayClipping", "CoordinateClipping", "Excess", "clipped_sum", "clipped_terms", "silenced_arrays"]
 
-_REPORTED = 0.5
+REPORTED = 0.5
 """Clipping touches most honest updates a little. It gets a verdict where it leaves less than this of an array."""
 
 
@@ -29,7 +30,8 @@ class ArrayClipping(Stage):
     """Clip each array to a margin over its (t + 1)-th largest norm, which an honest update reaches.
 
     So no node spends the length of a whole model on one sensitive array, and t nodes cannot move an array by themselves.
-    The margin follows the honest spread: it is the squared ratio of that norm to the median, within ``margins``.
+    The margin follows the honest spread: it is the squared ratio of that norm to the median, within ``margins``. If at most t
+    nodes still move the model at all, the last radii stay.
 
     A small model gets ``small_model_margin``. It is often linear, with coefficients of raw features that an intercept must
     cancel, and that balance is lost when one of them is clipped.
@@ -41,18 +43,22 @@ class ArrayClipping(Stage):
     name: ClassVar[str] = "array-clipping"
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
-        """Find the factors."""
+        """Find the factors. The state holds the radii."""
         m = len(survivors.round_)
-        if not (most := min(survivors.budget.expected(self.trim), (m - 1) // 2)):
+        if not (most := survivors.expected(self.trim)):
             return survivors, state
         norms = survivors.array_norms  # (m, arrays)
         rank, median = np.sort(norms, axis=0)[[-1 - survivors.attackers(self.trim), (m - 1) // 2]]
         spread = np.divide(rank, np.maximum(median, rank / 2), out=np.ones_like(rank), where=rank > 0)
         radii = rank * (self.small_model_margin if _is_small(survivors) else np.clip(np.square(spread), *self.margins))
         radii[np.count_nonzero(norms, axis=0) <= most] = 0  # even if a screen has spent the trim on a long honest update
+        if np.count_nonzero(survivors.updates.norms) <= most and np.shape(state.get("radii")) == radii.shape:
+            radii = state["radii"]
         if (_unmasked(survivors) > radii)[:, norms.any(axis=0)].any():  # with factors, the sum applies each update's own mask
             survivors = replace(survivors, array_factors={self.name: np.ones_like(norms), **survivors.array_factors})
-        return survivors.scaled(np.divide(radii, norms, out=np.ones_like(norms), where=norms > radii), self.name), state
+        return survivors.scaled(np.divide(radii, norms, out=np.ones_like(norms), where=norms > radii), self.name), {
+            "radii": radii
+        }
 
 
 @dataclass(frozen=True)
@@ -83,6 +89,35 @@ class CoordinateClipping(Stage):
         return replace(survivors, coordinate_clipping=clipping, shortest=self.shortest), state
 
 
+@dataclass(frozen=True)
+class Excess(Stage):
+    """Drop the updates of which clipping by array and by coordinate cuts off far more than of the others.
+
+    Honest updates lose about the same share of their squared length. One that loses ``share`` more than the (t + 1)-th has put
+    its length where the others have none: on a sensitive array, on few weights, or on a backdoor's trigger. Clipped, it would
+    still push these weights the same way in every round. Together with the filters, the stage drops at most t updates.
+    """
+
+    share: float = 0.15
+
+    name: ClassVar[str] = "excess"
+
+    def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
+        """Sum the updates to see what they lose. If none is dropped, that sum is the round's."""
+        kept, trim = np.flatnonzero(survivors.weights), survivors.attackers(self.trim)
+        if (left := trim - (len(survivors.round_) - kept.size)) <= 0 or not survivors.is_clipped:
+            return survivors, state
+        cuts = clipped_sum(survivors).cuts[kept]
+        lost = cuts.sum(axis=1)
+        rows = all_but(cast("Vectors", survivors.vectors).subset(kept), lost - np.sort(lost)[-1 - trim] - self.share, left)
+        if not (dropped := np.flatnonzero(~rows.any(axis=0))).size:
+            return survivors, state
+        nodes, names = survivors.round_.nodes, survivors.array_names
+        causes = {nodes[kept[i]]: Cause(self.name, names[cuts[i].argmax()]) for i in dropped}
+        survivors = survivors.without(causes, self.name)
+        return replace(survivors, causes={**survivors.causes, **causes}), state
+
+
 def _is_small(survivors: Survivors) -> bool:
     return is_small_model(survivors.round_.layout.shapes)
 
@@ -108,28 +143,26 @@ def _unmasked(survivors: Survivors) -> Matrix:
     return np.asarray(np.concatenate(by_span, axis=1) * survivors.length_factors[:, None])
 
 
-@dataclass(frozen=True)
-class Clipped:
-    """The sum, shape (d,), the share of each of the m updates that clipping left, and the causes worth a verdict."""
-
-    total: Tensor
-    shares: Matrix
-    causes: dict[int, Cause]
-
-
 def clipped_terms(survivors: Survivors) -> dict[int, Tensor]:
     """Return the terms of `clipped_sum` as dense vectors, shape (d,), by node id."""
     round_, kept = survivors.round_, np.flatnonzero(survivors.weights).tolist()
     terms = torch.zeros(len(kept), round_.layout.dim, dtype=round_.layout.working_dtype)
-    clipped_sum(survivors, terms)
+    _summed(survivors, terms)
     return {round_.nodes[i]: term for i, term in zip(kept, terms, strict=True)}
 
 
-def clipped_sum(survivors: Survivors, terms: Tensor | None = None) -> Clipped:
-    """Return the mean of the survivors under the clipping that the stages chose; write its terms over the zeros given."""
+def clipped_sum(survivors: Survivors) -> Clipped:
+    """Return the mean of the survivors under the clipping that the stages chose. It is computed once."""
+    if not survivors.summed:
+        survivors.summed.append(_summed(survivors, None))
+    return survivors.summed[0]
+
+
+def _summed(survivors: Survivors, terms: Tensor | None) -> Clipped:
+    """Compute that mean, and write its terms over the zeros given."""
     round_, kept = survivors.round_, np.flatnonzero(survivors.weights)
     norms, weights, judged = round_.array_norms(), survivors.weights[kept], survivors.length_factors[kept]
-    by_array, by_coordinate = survivors.factors, np.ones_like(norms)
+    by_array, by_coordinate, cut = survivors.factors, np.ones_like(norms), np.zeros_like(norms)
     if (clipping := survivors.coordinate_clipping) is not None:  # a later stage may have dropped updates
         clipping = replace(clipping, trim=min(clipping.trim, (kept.size - 1) // 2))
     spared = survivors.spared[kept]
@@ -145,7 +178,7 @@ def clipped_sum(survivors: Survivors, terms: Tensor | None = None) -> Clipped:
             for i, row in enumerate(() if rows is None else rows):
                 replace(packed, payloads=packed.payloads[i : i + 1]).add(row, weights[i] * factors[i : i + 1])
         else:
-            by_coordinate[kept, arrays] = packed.write_clipped(
+            by_coordinate[kept, arrays], cut[kept, arrays] = packed.write_clipped(
                 out, judged[:, None] * factors, weights / judged, spared, clipping, rows
             )
     if clipping is not None:
@@ -154,12 +187,13 @@ def clipped_sum(survivors: Survivors, terms: Tensor | None = None) -> Clipped:
             tensor.mul_(shortening)
     left, causes = by_array * by_coordinate, {}
     by_stage = {**survivors.array_factors, CoordinateClipping.name: by_coordinate}
-    for i in kept[left[kept].min(axis=1) < _REPORTED].tolist():
+    for i in kept[left[kept].min(axis=1) < REPORTED].tolist():
         worst = int(left[i].argmin())
         stage = min(by_stage, key=lambda name: by_stage[name][i, worst])
         causes[round_.nodes[i]] = Cause(stage, round_.layout.compressed[worst].name)
     before, after = np.hypot.reduce(norms, axis=1), np.hypot.reduce(norms * left, axis=1)
-    return Clipped(total, np.divide(after, before, out=np.ones_like(before), where=before > 0), causes)
+    cuts = np.square((1 - by_array * (1 - cut)) * norms / np.where(before > 0, before, 1)[:, None])
+    return Clipped(total, np.divide(after, before, out=np.ones_like(before), where=before > 0), cuts, causes)
 
 
 def _shortening(survivors: Survivors, length: float, trim: int) -> float:

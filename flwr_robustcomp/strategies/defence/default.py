@@ -10,10 +10,10 @@ from typing import Any
 from flwr_robustcomp._internal.user_files import MAX_NESTING
 from flwr_robustcomp.component import resolve
 from flwr_robustcomp.errors import printable, require
-from flwr_robustcomp.filters import FILTERS, Filter, Groups, LooseClipping, Opposition, Profile
-from flwr_robustcomp.strategies.defence.clipping import ArrayClipping, CoordinateClipping
+from flwr_robustcomp.filters import FILTERS, Filter, Groups, Opposition
+from flwr_robustcomp.strategies.defence.clipping import ArrayClipping, CoordinateClipping, Excess
+from flwr_robustcomp.strategies.defence.lengths import LengthClipping, LengthScreen
 from flwr_robustcomp.strategies.defence.stage import Stage
-from flwr_robustcomp.strategies.defence.stages import LengthScreen
 
 __all__ = ["Chain", "default_defence", "parse_chain"]
 
@@ -28,19 +28,19 @@ def default_defence() -> tuple[Filter | Stage, ...]:
     --------
     >>> from flwr_robustcomp.strategies import default_defence
     >>> default_defence()[0]
-    LooseClipping(trim=0, margin=1.5)
+    Opposition(trim=0, deviations=3.0)
     """
     return (
-        LooseClipping(margin=1.5),
-        Profile(share=0.5),
         Opposition(deviations=3.0),
         Groups(slack=3.0, wide_slack=8.0),
+        LengthClipping(margin=1.5, fading=0.95),
         ArrayClipping(margins=(1.1, 2.0), small_model_margin=20.0),
         CoordinateClipping(widest=4.0, shortest=0.85),
+        Excess(share=0.15),
     )
 
 
-_STAGES = {stage.name: stage for stage in (ArrayClipping, CoordinateClipping)}
+_STAGES = {stage.name: stage for stage in (LengthClipping, ArrayClipping, CoordinateClipping, Excess)}
 
 
 def parse_chain(chain: Chain, trim: int | float) -> tuple[tuple[Filter, ...], tuple[Stage, ...]]:

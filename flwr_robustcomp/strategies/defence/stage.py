@@ -67,14 +67,25 @@ class Stage(ABC):
         require(arrays or type(self).save is not Stage.save, f"state of {self.name!r}", kinds[1], "a dict of NumPy arrays")
         return result[0], result[1]
 
+    @property
+    def record(self) -> str:
+        """The name of the record in which a checkpoint keeps the state."""
+        return f"robustcomp.stage.{self.name}"
+
+    def checked(self, state: Any, **shapes: tuple[int, ...]) -> Any:
+        """Return a loaded state; `ConfigurationError` unless it is empty, or has these shapes and no negative entry or NaN."""
+        found = {name: array.shape for name, array in state.items() if (array >= 0).all()}
+        require(not state or found == shapes, f"state of {self.name!r}", found, f"arrays from zero of the shapes {shapes}")
+        return state
+
     def save(self, state: Any) -> RecordDict:
         """Return the records in which a checkpoint keeps a state."""
         arrays = ArrayRecord({key: Array(np.asarray(value)) for key, value in state.items()})
-        return RecordDict({f"robustcomp.stage.{self.name}": arrays} if state else {})
+        return RecordDict({self.record: arrays} if state else {})
 
     def load(self, records: RecordDict) -> Any:
         """Return the state that `save` put among these records; without any, the state of the first round."""
-        key = f"robustcomp.stage.{self.name}"
+        key = self.record
         record: Any = records.get(key, ArrayRecord())
         require(isinstance(record, ArrayRecord), repr(key), type(record).__name__, "an ArrayRecord")
         try:

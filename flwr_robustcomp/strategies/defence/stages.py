@@ -1,4 +1,4 @@
-"""The stages before the clipping: the length screen, the sketch and the filters."""
+"""The stages on inner products: the sketch and the filters."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from flwr.app import RecordDict
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters import Beside, Filter, Matrix, Profile, Vectors
 from flwr_robustcomp.filters.profile import excess
-from flwr_robustcomp.strategies.core.filtering import FEWEST_DEFENDED, LONGEST, run_filters
+from flwr_robustcomp.strategies.core.filtering import LONGEST, run_filters
 from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.core.sketch import choose_runs, misleading, shown
 from flwr_robustcomp.strategies.defence.agreement import RECORD, Agreement
@@ -20,29 +20,7 @@ from flwr_robustcomp.strategies.defence.stage import Stage
 from flwr_robustcomp.strategies.defence.survivors import Cause, Survivors
 from flwr_robustcomp.strategies.trusted_root import TrustedRoot
 
-__all__ = ["FilterChain", "LengthScreen", "Sketch"]
-
-
-@dataclass(frozen=True)
-class LengthScreen(Stage):
-    """Drop what is longer than ``factor`` times the median norm; without a factor, only what would overflow.
-
-    Neither of two nodes outvotes the other. Between them ``factor_of_two``, if given, only stops an update that has blown up.
-    """
-
-    factor: float | None = 5.0
-    factor_of_two: float | None = 100.0
-
-    name: ClassVar[str] = "length-screen"
-
-    def factor_for(self, nodes: int) -> float | None:
-        """Return the factor in a round of so many nodes."""
-        return self.factor_of_two if self.factor and self.factor_of_two and nodes < FEWEST_DEFENDED else self.factor
-
-    def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
-        """Drop them."""
-        overlong = survivors.updates.overlong(survivors.budget.expected(self.trim), self.factor_for(survivors.asked))
-        return survivors.without(overlong, self.name), state
+__all__ = ["FilterChain", "Sketch"]
 
 
 @dataclass(frozen=True)

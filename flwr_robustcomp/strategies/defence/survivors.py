@@ -8,10 +8,12 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 import numpy.typing as npt
+from torch import Tensor
 
 from flwr_robustcomp.compressors.by_array import Clipping
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters import Matrix, Vectors
+from flwr_robustcomp.filters.weights import capped
 from flwr_robustcomp.rules.base import surviving_shares
 from flwr_robustcomp.strategies.core.budget import Budget
 from flwr_robustcomp.strategies.core.filtering import WeightedUpdates
@@ -19,7 +21,10 @@ from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.core.sketch import Runs
 from flwr_robustcomp.strategies.trusted_root import AskedRoot
 
-__all__ = ["Cause", "Survivors"]
+__all__ = ["Cause", "Clipped", "ClippedLengths", "Survivors"]
+
+_MOST_STRETCH = 10.0
+"""The largest factor by which updates make up for capped pulls. One that is far too short is mostly rounding error."""
 
 
 @dataclass(frozen=True)
@@ -28,6 +33,25 @@ class Cause:
 
     stage: str
     array: str | None = None
+
+
+@dataclass(frozen=True)
+class ClippedLengths:
+    """The factors with which m updates are ``counted``, and ``judged`` by later stages; and the trim of their pulls."""
+
+    counted: Matrix
+    judged: Matrix
+    trim: int
+
+
+@dataclass(frozen=True)
+class Clipped:
+    """The sum of m updates under the clipping by array and by coordinate."""
+
+    total: Tensor  # (d,)
+    shares: Matrix  # (m,): what is left of each update
+    cuts: Matrix  # (m, arrays): the squared length of what was cut off, as a share of the update's
+    causes: dict[int, Cause]  # those worth a verdict
 
 
 @dataclass(frozen=True)
@@ -53,14 +77,17 @@ class Survivors:
     budget: Budget  # what the screens have left of it
     asked: int  # nodes that were asked, and did not abstain
     causes: Mapping[int, Cause] = field(default_factory=dict)  # by node id
+    limit: float = np.inf  # the length screen's
     runs: Sequence[Runs | None] | None = None  # the sketch that inner products come from
     root: AskedRoot | None = None  # the server's own update
     vectors: Vectors | None = None  # the updates as the filters saw them
     rows: Matrix | None = None  # (k, m): the combinations of the updates that the filters left
     weakened: str | None = None  # the trims that had to be reduced, in words
+    lengths: ClippedLengths | None = None
     array_factors: Mapping[str, Matrix] = field(default_factory=dict)  # by stage, (m, arrays)
     coordinate_clipping: Clipping | None = None  # how the sum clips each coordinate
     shortest: float = 1.0  # the smallest factor by which that sum is then shortened
+    summed: list[Clipped] = field(default_factory=list, init=False)  # that sum, once it is made; a changed copy has none
 
     @property
     def array_names(self) -> list[str]:
@@ -71,6 +98,10 @@ class Survivors:
     def array_norms(self) -> Matrix:
         """The l2 norm of each array of each update, shape (m, arrays), as clipped so far and at the median node's size."""
         return self.round_.array_norms() * self.length_factors[:, None] * self.factors
+
+    def expected(self, trim: int | float) -> int:
+        """Return how many updates a trim stands for, whatever has been dropped; always fewer than half."""
+        return max(0, min(self.budget.expected(trim), (len(self.round_) - 1) // 2))
 
     def attackers(self, trim: int | float, among: int | None = None) -> int:
         """Return how many of the m updates, or ``among`` so many, a trim stands for; always fewer than half.
@@ -97,7 +128,7 @@ class Survivors:
         unknown = [node for node in nodes if node not in self.round_.nodes]
         require(not unknown, f"nodes that {stage!r} drops", unknown[:1], "ids from survivors.round_.nodes")
         kept = np.flatnonzero([node not in nodes for node in self.round_.nodes])
-        rows = None if self.rows is None else self.rows[:, kept]
+        rows, lengths = None if self.rows is None else self.rows[:, kept], self.lengths
         return replace(
             self,
             round_=self.round_.without(nodes),
@@ -106,8 +137,14 @@ class Survivors:
             causes={**self.causes, **dict.fromkeys(nodes, Cause(stage))},
             vectors=self.vectors and self.vectors.subset(kept),
             rows=None if rows is None else rows[rows.any(axis=1)],
+            lengths=lengths and replace(lengths, counted=lengths.counted[kept], judged=lengths.judged[kept]),
             array_factors={name: factors[kept] for name, factors in self.array_factors.items()},
         )
+
+    @property
+    def is_clipped(self) -> bool:
+        """Whether the sum clips arrays or coordinates."""
+        return bool(self.array_factors) or self.coordinate_clipping is not None
 
     @property
     def factors(self) -> Matrix:
@@ -116,8 +153,9 @@ class Survivors:
 
     @property
     def length_factors(self) -> Matrix:
-        """The factors that give each update the length that the filters left it, at the median node's size, shape (m,)."""
-        return np.where(self.shares > 0, np.minimum(self.shares, 1), 1) / self.updates.scales
+        """The factors that give each update the length at which its arrays and coordinates are judged, shape (m,)."""
+        filtered = np.where(self.shares > 0, np.minimum(self.shares, 1), 1) / self.updates.scales
+        return filtered if self.lengths is None else filtered * self.lengths.judged
 
     @property
     def spared(self) -> npt.NDArray[np.bool_]:
@@ -127,8 +165,26 @@ class Survivors:
 
     @functools.cached_property
     def combinations(self) -> Matrix:
-        """What the rule combines, shape (k, m): the filters' rows, or with weights their one weighted mean."""
+        """What the rule combines, shape (k, m): the filters' rows, or with weights or clipped lengths their one mean."""
+        if self.lengths is None:
+            return self._filtered
+        weights = self._filtered.mean(axis=0) * self.lengths.counted
+        kept = np.flatnonzero(weights * self.updates.norms)
+        pulls = (weights * self.updates.norms)[kept]
+        if (trim := min(self.lengths.trim, (kept.size - 1) // 2)) > 0:
+            bounded = capped(pulls, trim, (self.updates.believed | self.spared)[kept])
+            weights[kept] *= bounded / pulls * min(pulls.sum() / bounded.sum(), _MOST_STRETCH)
+        return weights[None, :]
+
+    @property
+    def _filtered(self) -> Matrix:
         return self._rows if self.updates.weights is None else self.updates.weights.average(self._rows)[0]
+
+    @property
+    def length_shares(self) -> Matrix:
+        """How much of each update the clipping of lengths left, shape (m,)."""
+        before = self._filtered.mean(axis=0)
+        return np.divide(self.weights, before, out=np.ones_like(before), where=self.weights < before)
 
     @functools.cached_property
     def shares(self) -> Matrix:

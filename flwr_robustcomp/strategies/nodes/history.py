@@ -54,7 +54,6 @@ class RunHistory:
         self.sampling_seed: int | None = None  # None leaves Flower's sampling to Python's global generator
         self.metric_names = MetricNames()
         self.roster: Roster | None = None  # by node id; None for a strategy that takes none
-        self.weighted = False  # whether the strategy weights updates by size
         self.releases = Releases()
         self.believed = False  # whether it takes reported sizes as they are
         self.node_watch = NodeWatch()

@@ -1,0 +1,101 @@
+"""The two stages that bound the length of an update: the screen, which drops it, and the clipping."""
+
+from __future__ import annotations
+
+import math
+import statistics
+from dataclasses import dataclass, replace
+from typing import Any, ClassVar, cast
+
+import numpy as np
+from flwr.app import RecordDict
+
+from flwr_robustcomp.filters import Vectors
+from flwr_robustcomp.filters.base import shortening
+from flwr_robustcomp.filters.length import length_limit
+from flwr_robustcomp.filters.weights import relative_sizes
+from flwr_robustcomp.strategies.core.filtering import FEWEST_DEFENDED, LONGEST
+from flwr_robustcomp.strategies.defence.stage import Stage
+from flwr_robustcomp.strategies.defence.survivors import ClippedLengths, Survivors
+
+__all__ = ["LengthClipping", "LengthScreen"]
+
+
+@dataclass(frozen=True)
+class LengthScreen(Stage):
+    """Drop what is longer than ``factor`` times the median norm; without a factor, only what would overflow.
+
+    Neither of two nodes outvotes the other. Between them ``factor_of_two``, if given, only stops an update that has blown up.
+
+    Before `LengthClipping` the screen is ``lenient``. It goes by the largest median so far, because nodes that train on are not
+    at fault when the others stop. It also passes an update that is long because its node claims to be large, and leaves it to
+    be clipped to the limit.
+    """
+
+    factor: float | None = 5.0
+    factor_of_two: float | None = 100.0
+    lenient: bool = False
+
+    name: ClassVar[str] = "length-screen"
+
+    def factor_for(self, nodes: int) -> float | None:
+        """Return the factor in a round of so many nodes."""
+        return self.factor_of_two if self.factor and self.factor_of_two and nodes < FEWEST_DEFENDED else self.factor
+
+    def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
+        """Drop them."""
+        updates, factor = survivors.updates, self.factor_for(survivors.asked)
+        lengths, weights = updates.lengths, updates.weights
+        limit = math.inf if factor is None else length_limit(lengths, survivors.budget.expected(self.trim), factor)
+        if self.lenient and factor is not None:
+            limit = max(limit, float(state.get("limit", 0)))
+            state = {"limit": np.array(limit)} if survivors.asked >= FEWEST_DEFENDED and limit < LONGEST else state
+        stopped = (lengths > limit) & (True if weights is None else ~weights.trusted)
+        # A node takes at most as many more steps as it has more examples. The fit of lengths to sizes may be flatter than that.
+        if self.lenient and not updates.believed.all():
+            claims = np.array([update.weight or 1.0 for update in survivors.round_.updates])
+            stopped &= lengths / relative_sizes(claims) > limit
+        elif weights is not None and (weights.by_count or not weights.may_drop(np.flatnonzero(stopped).tolist())):
+            stopped &= updates.norms / relative_sizes(weights.shares) > limit
+        stopped |= np.maximum(updates.norms, lengths) > LONGEST
+        return replace(survivors, limit=limit).without([updates.nodes[i] for i in np.flatnonzero(stopped)], self.name), state
+
+    def load(self, records: RecordDict) -> Any:
+        """Return the state in a checkpoint."""
+        return self.checked(super().load(records), limit=())
+
+
+@dataclass(frozen=True)
+class LengthClipping(Stage):
+    """Clip updates to ``margin`` times the (t + 1)-th largest norm, and limit the pull of any t nodes.
+
+    An update's pull is its weight times its length. The t largest pulls are `capped` to less than half of the sum, and the
+    other updates make up for that, so that the step keeps its length. Later stages see no update longer than the median, so
+    that they judge a large node by its direction.
+
+    Nodes may keep their own schedules. An update that would have passed an earlier round passes, although the others have
+    become shorter; this allowance shrinks by ``fading`` in each round. If at most t nodes still move the model at all, the last
+    radius stays.
+    """
+
+    margin: float = 1.5
+    fading: float = 0.95
+
+    name: ClassVar[str] = "length-clipping"
+
+    def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
+        """Find the factors. The state holds the last radius and the allowance."""
+        if not self.trim:
+            return survivors, state
+        trim, (radius, allowance) = survivors.expected(self.trim), state["radii"].tolist()
+        vectors = cast("Vectors", survivors.vectors).scaled(survivors.length_factors * survivors.updates.scales)
+        lengths, passed = vectors.norms, 0.0
+        if vouched := min(self.margin * vectors.honest_norm(trim), survivors.limit):
+            radius, passed, allowance = vouched, min(allowance, survivors.limit), max(vouched, self.fading * allowance)
+        counted = np.where((lengths <= passed) | survivors.spared, 1.0, shortening(lengths, radius))
+        judged = shortening(lengths, statistics.median_low(lengths[lengths > 0].tolist() or [0.0]))
+        return replace(survivors, lengths=ClippedLengths(counted, judged, trim)), {"radii": np.array([radius, allowance])}
+
+    def load(self, records: RecordDict) -> Any:
+        """Return the state in a checkpoint, or zeros."""
+        return self.checked(super().load(records) or {"radii": np.zeros(2)}, radii=(2,))

@@ -1,0 +1,83 @@
+"""`Sizes`, the first stage, which gives every update its weight."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, ClassVar
+
+import numpy as np
+from flwr.app import RecordDict
+
+from flwr_robustcomp.filters import Matrix
+from flwr_robustcomp.filters.weights import Weights, capped, explained_lengths, weight_budget
+from flwr_robustcomp.roster import Roster
+from flwr_robustcomp.strategies.core.filtering import LONGEST, WeightedUpdates, Weighting, federation_sizes
+from flwr_robustcomp.strategies.defence.stage import Stage
+from flwr_robustcomp.strategies.defence.survivors import Survivors
+
+__all__ = ["Sizes"]
+
+
+@dataclass(frozen=True)
+class Sizes(Stage):
+    """Weight the updates by the sizes that the roster declares, or else by those that the nodes claim.
+
+    Under "vouched", a claim counts up to the (t + 1)-th largest, which an honest node reaches, and is `capped`. Under
+    "examples" it counts in full, but beyond that size it grows by at most ``growth`` from one reply to the next. Either way a
+    trim counts nodes, so that no claim protects a node from the filters. A trusted node's claim is believed.
+
+    With declared sizes, a trim of t among m updates stands for t/m of the weight of all ``connected`` nodes, not of the
+    round's: in a sample, or while a large node is late, one Byzantine node can hold most of the round.
+    """
+
+    weighting: Weighting = "equal"
+    roster: Roster = field(default_factory=Roster)
+    connected: Sequence[int] = ()
+    explains_lengths: bool = True
+    growth: float = 1.1
+
+    name: ClassVar[str] = "sizes"
+
+    def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
+        """Find the weights. The state holds the sizes that last counted under "examples"."""
+        round_, roster, norms = survivors.round_, self.roster, survivors.updates.norms
+        nodes, trim = round_.nodes, survivors.expected(self.trim)
+        trusted = np.array([roster[node].trusted for node in nodes])
+        believed = trusted | (self.weighting == "examples" or bool(roster.smallest))
+        budget = np.inf
+        if self.weighting == "examples":
+            sizes = np.array([roster.weight(update.node_id, update.weight) for update in round_.updates], float)
+            fixed = trusted | [roster[node].examples is not None for node in nodes]
+            sizes, state = self._without_jumps(sizes, fixed, nodes, trim, state)
+        elif self.weighting == "vouched" and not roster.smallest:
+            sizes = np.array([update.weight for update in round_.updates])
+            sizes[sizes == 0] = np.median(sizes[sizes > 0]) if sizes.any() else 1  # these nodes report no size
+            sizes = capped(np.where(trusted, sizes, np.minimum(sizes, np.sort(sizes)[-1 - trim])), trim, trusted)
+        else:
+            federation = federation_sizes([*self.connected, *nodes], roster)
+            sizes = np.array([federation[node] for node in nodes], float)
+            budget = weight_budget(self.trim / len(nodes), federation.values()) * sum(federation.values()) / sizes.sum()
+        updates = WeightedUpdates(nodes, norms, np.ones_like(norms), sizes, believed)
+        if trusted.any() or np.ptp(sizes):
+            updates = replace(updates, weights=Weights(np.maximum(sizes / sizes.sum(), np.finfo(float).tiny), trusted, budget))
+            if believed.all() and self.explains_lengths:
+                updates = replace(updates, scales=explained_lengths(np.minimum(norms, LONGEST), sizes))
+        return replace(survivors, updates=updates), state
+
+    def _without_jumps(self, sizes: Matrix, fixed: Any, nodes: Sequence[int], trim: int, state: Any) -> tuple[Matrix, Any]:
+        """Return the sizes with the growth of claims limited, and the new state."""
+        last = (
+            dict(zip(state["nodes"].astype(np.uint8).view("<u8").ravel().tolist(), state["sizes"].tolist(), strict=True))
+            if state
+            else {}
+        )
+        limits = np.maximum(np.sort(sizes)[-1 - trim], [self.growth * last.get(node, np.inf) for node in nodes])
+        sizes = np.where(fixed, sizes, np.minimum(sizes, limits))
+        last |= zip(nodes, sizes.tolist(), strict=True)
+        return sizes, {"nodes": np.array([*last], "<u8")[:, None].view(np.uint8), "sizes": np.array([*last.values()])}
+
+    def load(self, records: RecordDict) -> Any:
+        """Return the state in a checkpoint; it has the eight bytes of each node id."""
+        count = np.size((state := super().load(records)).get("sizes"))
+        return self.checked(state, nodes=(count, 8), sizes=(count,))
