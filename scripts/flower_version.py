@@ -135,7 +135,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     oldest = oldest_version((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
     parser.add_argument("version", nargs="?", default=oldest, help=f"such as 1.38, or {NIGHTLY} (default: {oldest})")
     parser.add_argument("--out", type=Path, default=ROOT / "out" / "flower", help="folder of the environments")
-    parser.add_argument("--touches", action="store_true", help="only the tests that go through Flower")
+    parser.add_argument("--touches", action="store_true", help="only the tests that go through Flower, with fewer cases")
     parser.add_argument("--prepare", action="store_true", help="only make the environment, and run nothing in it")
     options = parser.parse_args(arguments)
     try:
@@ -148,7 +148,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if options.prepare:
         return 0
     tests = _touching() if options.touches else ["tests"]
-    failed = _pytest(python, *_SPREAD, "-m", "not processes and not deployment", *tests)
+    failed = _pytest(python, *_SPREAD, "-m", "not processes and not deployment", *tests, sparse=options.touches)
     quickstart = _pytest(python, "-m", "processes", "-k", "quickstart-robust", "tests/integration/test_quickstart.py")
     for what, status in (("tests", failed), ("flwr run on examples/quickstart-robust", quickstart)):
         print(f"Flower {version}, {what}: {'failed' if status else 'passed'}")
@@ -225,8 +225,8 @@ def _pip(python: Path, *arguments: str) -> str:
     return subprocess.run(command, cwd=ROOT, check=True, stdout=subprocess.PIPE, text=True).stdout
 
 
-def _pytest(python: Path, *arguments: str) -> int:
-    environ = {**os.environ, "PYTHONPATH": str(ROOT)}
+def _pytest(python: Path, *arguments: str, sparse: bool = False) -> int:
+    environ = {**os.environ, "PYTHONPATH": str(ROOT), "SPARSE": str(int(sparse))}  # see tests/support/effort.py
     return subprocess.run([str(python), "-m", "pytest", "-p", "no:cacheprovider", *arguments], cwd=ROOT, env=environ).returncode
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+import functools
 import gc
 import os
 import tempfile
@@ -64,6 +66,15 @@ def _short_collections() -> None:
 
 
 @pytest.fixture
+def digits_read_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the example apps copy scikit-learn's digits: they load them for every message, and parsing takes most of a run."""
+    from sklearn import datasets
+
+    read = functools.cache(datasets.load_digits)
+    monkeypatch.setattr(datasets, "load_digits", lambda **options: copy.deepcopy(read(**options)))
+
+
+@pytest.fixture
 def main(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Main:
     """Return a function that calls the command line from the test's own folder."""
     return caller(tmp_path, monkeypatch, capsys)
@@ -72,19 +83,25 @@ def main(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Capture
 def pytest_configure(config: pytest.Config) -> None:
     for marker in MARKERS:
         config.addinivalue_line("markers", marker)
+    config.option.loadscopereorder = False  # xdist would begin with the groups that have the most tests
 
 
-@pytest.hookimpl(wrapper=True)  # before xdist, which reads the groups in the same hook
+@pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Iterator[None]:
-    """Sample large products. Keep the tests that start processes on one worker, one after the other."""
+    """Sample large products, and group the tests for xdist.
+
+    A file's tests go to one worker, so that its fixtures and caches are built once. The tests that start processes run one
+    after the other on one worker. They are the longest group, so they begin first.
+    """
     if not EXHAUSTIVE:
         dropped = left_out(items)
         config.hook.pytest_deselected(items=list(dropped))
         items[:] = [item for item in items if item not in dropped]
     for item in items:
-        if item.get_closest_marker("processes"):
-            item.add_marker(pytest.mark.xdist_group("processes"))
-    return (yield)
+        item.add_marker(pytest.mark.xdist_group("processes" if item.get_closest_marker("processes") else str(item.path)))
+    yield
+    if config.getoption("loadgroup", False):
+        items.sort(key=lambda item: not item.get_closest_marker("processes"))
 
 
 @pytest.hookimpl(tryfirst=True)

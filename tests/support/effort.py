@@ -2,16 +2,27 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import random
+import re
 from collections import defaultdict
 from itertools import combinations
 
+import pytest
+
 EXHAUSTIVE = os.environ.get("EXHAUSTIVE") == "1"
+
+SPARSE = os.environ.get("SPARSE") == "1"
+"""Whether tests without a mark are thinned too, as in CI's second run, on the oldest Flower. Every test keeps a case."""
+
+ABOUT_FLOWER = {"flower", "old_api"}
+"""Folders whose cases go through different parts of Flower. A sparse run does not thin them further."""
 
 MARKERS = (
     "each_value: of stacked parametrize marks, run enough cases to use every value",
     "pairwise: of stacked parametrize marks, run enough cases to use every pair of values",
+    "one_in(n, always=None): run one case in n, and every case whose id matches the pattern `always`",
     "exhaustive: run only in `make test-exhaustive`",
 )
 
@@ -33,6 +44,13 @@ def covering(rows, strength, seed):
     return chosen
 
 
+def thinned(names, n, always=None):
+    """Return one in n of a test's cases, rounded up, and those whose id matches ``always``; each test takes another sample."""
+    matching = {name for name in names if always and re.search(always, name.partition("[")[2])}
+    others = sorted(set(names) - matching, key=lambda name: hashlib.sha256(name.encode()).digest())
+    return matching.union(others[: -(-len(others) // n)])
+
+
 def left_out(items):
     """Return the collected tests that only an exhaustive run takes."""
     dropped, products = set(), defaultdict(list)
@@ -47,7 +65,21 @@ def left_out(items):
         assert len(rows[0]) > strength, f"{function.__name__} has too few parametrize marks to sample from"
         chosen = covering(rows, strength, seed=function.__name__)  # tests over the same product take different samples
         dropped.update(case for i, case in enumerate(cases) if i not in chosen)
+    lists = defaultdict(list)
+    for item in items:
+        if item not in dropped and _thinning(item):
+            lists[item.parent, item.originalname].append(item)
+    for cases in lists.values():
+        mark = _thinning(cases[0])
+        chosen = thinned([case.name for case in cases], *mark.args, **mark.kwargs)
+        dropped.update(case for case in cases if case.name not in chosen)
     return dropped
+
+
+def _thinning(item):
+    """Return the mark `one_in` that applies to a test, or None."""
+    sparse = SPARSE and item.path.parent.name not in ABOUT_FLOWER
+    return item.get_closest_marker("one_in", pytest.mark.one_in(3).mark if sparse else None)
 
 
 def _row(item):
