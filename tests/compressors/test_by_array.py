@@ -44,6 +44,7 @@ def large(monkeypatch):
     monkeypatch.setattr(columns, "_BLOCK_BYTES", 0)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16], ids=str)
 @pytest.mark.parametrize("compressor", OTHERS, ids=str)
 def test_a_range_has_the_bits_of_the_whole_vector(compressor, dtype):
@@ -65,6 +66,7 @@ def test_constant_sparse_and_zero_vectors_are_read_by_every_kernel(q, step, targ
         assert_reads(q, q.compress(x, rng()))
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("in_windows", [False, True])
 @pytest.mark.parametrize("granularity", ["model", "array"])
 @pytest.mark.parametrize("compressor", ONE_OF_EACH, ids=str)
@@ -101,6 +103,7 @@ def test_norms_sums_and_clipped_sums_are_those_of_the_dense_vectors(compressor, 
         np.testing.assert_allclose(out[1], weights @ clipped, atol=tolerance)
 
 
+@pytest.mark.one_in(4, always="arraywise")
 @pytest.mark.usefixtures("large")
 @pytest.mark.parametrize(("reader", "writer"), [*((q, q) for q in ONE_OF_EACH), (Arraywise(), Drive())], ids=lambda q: q.name)
 def test_clipping_coordinates_keeps_no_dense_vector(reader, writer, monkeypatch):

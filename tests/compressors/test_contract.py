@@ -14,11 +14,15 @@ PROMISES = {one.name: one for one in COMPRESSOR_PROMISES}
 KEPT = [(name, q) for name in sorted(PROMISES.keys() - {"unbiased"}) for q in ALL if PROMISES[name].concerns(q)]
 
 
-@pytest.mark.parametrize(("promise", "compressor"), KEPT, ids=str)
+@pytest.mark.parametrize(("promise", "compressor"), [(name, q) for name, q in KEPT if q is SAMPLES[q.name][0]], ids=str)
 def test_every_compressor_keeps_every_promise(promise: str, compressor: Compressor) -> None:
-    # Further configurations of a compressor share most of their code with the first.
-    first = compressor is SAMPLES[compressor.name][0]
-    PROMISES[promise].search(compressor, effort(15 if first else 5, 40))
+    PROMISES[promise].search(compressor, effort(15, 40))
+
+
+@pytest.mark.one_in(4)  # they share most of their code with the first
+@pytest.mark.parametrize(("promise", "compressor"), [(name, q) for name, q in KEPT if q is not SAMPLES[q.name][0]], ids=str)
+def test_its_further_configurations_do_too(promise: str, compressor: Compressor) -> None:
+    PROMISES[promise].search(compressor, effort(5, 40))
 
 
 UNBIASED = [

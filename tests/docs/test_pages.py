@@ -20,9 +20,13 @@ from tests.docs.blocks import PAGES, ROOT, Block, blocks_of
 from tests.docs.commands import agrees, check, lines, run
 from tests.integration.test_quickstart import difference
 from tests.support.apps import app, gaussian_model
+from tests.support.effort import effort
 
 COMMANDS_RUN = {"docs/tutorial.md", "docs/operations.md", "docs/extending.md"}
 """Pages whose `robustcomp` commands are run, in a folder that holds the files that their blocks name."""
+
+SHORTER = {("docs/tutorial.md", command): ["--set", "rounds=2"] for command in ("run", "compare")}
+"""Further arguments of a page's commands, except in an exhaustive run. Figures are not compared."""
 
 
 @pytest.mark.parametrize("page", [page for page in PAGES if blocks_of(page)])
@@ -77,7 +81,7 @@ def _shell(block):
     for words in lines(block.text):
         check(words)
         if words[0] == "robustcomp" and block.page in COMMANDS_RUN and words[1] != "report":  # slow, and tested elsewhere
-            printed += run(words)
+            printed += run(words + effort(SHORTER.get((block.page, words[1]), []), []))
     return printed
 
 

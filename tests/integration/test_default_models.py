@@ -8,6 +8,7 @@ from tests.support.federation import SHAPE, Federation, descend, noise
 norm = np.linalg.norm
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("table", [{}, {"granularity": "array"}, {"strategy": "fed-avg"}], ids=str)
 @pytest.mark.parametrize("seed", range(3))
 def test_every_array_keeps_fedavgs_pace_whatever_its_scale(seed, table):

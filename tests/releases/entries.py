@@ -4,6 +4,7 @@
 the same runs on the current code.
 """
 
+import functools
 import json
 import pickle
 from pathlib import Path
@@ -48,8 +49,13 @@ class OldReading(old.FedAvg):
         return ndarrays_to_parameters(old.aggregate.aggregate(models)), {}
 
 
-def noise(*seed, shape):
+@functools.cache
+def _noise(seed, shape):
     return np.random.RandomState(seed).normal(size=shape).astype(np.float32)
+
+
+def noise(*seed, shape):
+    return _noise(seed, shape).copy()
 
 
 def initial(shape):

@@ -57,6 +57,7 @@ def _replies(scenario: Scenario, attack: Any, **options: Any) -> tuple[list[Mess
     return found[0], found[1], liars
 
 
+@pytest.mark.one_in(3)
 @pytest.mark.each_value
 @pytest.mark.parametrize("adversary", ["restricted", "arbitrary"])
 @pytest.mark.parametrize("name", ATTACKS)

@@ -87,6 +87,7 @@ PACKED = [
 ]
 
 
+@pytest.mark.one_in(3, always="drive")
 @pytest.mark.each_value
 @pytest.mark.parametrize("feedback", [False, True], ids=["plain", "feedback"])
 @pytest.mark.parametrize(("compressor", "granularity", "base"), PACKED)
@@ -102,6 +103,7 @@ def _without_attack(feedback: bool) -> list[Any]:
     )
 
 
+@pytest.mark.one_in(3)
 @pytest.mark.each_value
 @pytest.mark.parametrize("attack", ATTACKS)
 @pytest.mark.parametrize("feedback", [False, True], ids=["plain", "feedback"])

@@ -54,6 +54,7 @@ def _cluster(gpus: int = 0) -> Iterator[tuple[str, set[int]]]:
     assert not gone(everything)
 
 
+@pytest.mark.exhaustive  # test_sweep.py also starts a Ray, and sees that nothing is left of it
 def test_ray_is_stopped_with_the_run() -> None:
     scenario = small()
     with nothing_left_running():

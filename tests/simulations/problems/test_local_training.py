@@ -106,6 +106,7 @@ def _without_liars(momentum: float) -> list[RoundRecord]:
     return run_scenario(_scenario(TWO_STEPS, byzantine=0, client_momentum=momentum, error_feedback=True))
 
 
+@pytest.mark.one_in(2)
 @pytest.mark.each_value
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
 @pytest.mark.parametrize("attack", effort(["under-threshold", "mimic", "residual-pumping", "rod"], COLLUSIONS))

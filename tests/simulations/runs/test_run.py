@@ -163,6 +163,7 @@ def test_the_server_app_refuses_a_scenario_that_cannot_be_run_before_it_asks_a_n
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.one_in(3, always="l1-sign")
 @pytest.mark.parametrize(
     ("strategy", "compressor"),
     [
