@@ -49,6 +49,7 @@ def _run(strategy: NormThreshold, model: Model, mod: CompressionMod, rounds: int
     return model
 
 
+@pytest.mark.one_in(2)
 @pytest.mark.each_value
 @pytest.mark.parametrize(("dtype", "order"), list(zip(DTYPE_LIST, (2, 1, 2, math.inf), strict=True)), ids=str)
 @pytest.mark.parametrize("error_feedback", [False, True], ids=["plain", "error-feedback"])

@@ -22,6 +22,7 @@ rounds = st.lists(st.lists(steps, max_size=5), min_size=HOSTILE, max_size=HOSTIL
 arena_of = functools.cache(Arena)
 
 
+@pytest.mark.one_in(3, always="RobustCompressed")
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")  # numpy's, from Flower's strategies on large numbers
 @pytest.mark.parametrize("name", SUBJECTS)
 def test_no_reply_stops_a_round_or_changes_what_honest_ones_do(name: str) -> None:

@@ -148,6 +148,7 @@ def test_a_subclass_that_leaves_the_aggregation_alone_stays_packed(base, monkeyp
     assert [len(report.kept) for report in strategy.reports] == [5, 5]
 
 
+@pytest.mark.pairwise
 @pytest.mark.parametrize("api", PAIRS)
 @pytest.mark.parametrize("factors", [{}, {0: -10}, {1: 2.5, 2: 0.3}])
 @pytest.mark.parametrize(

@@ -67,6 +67,7 @@ def test_without_loss_the_inner_strategy_gives_what_it_gives_alone(make: Callabl
     assert [len(report.kept) for report in wrapped.reports] == [4, 4, 4]
 
 
+@pytest.mark.one_in(3)
 @pytest.mark.each_value
 @pytest.mark.parametrize("granularity", ["model", "array"])
 @pytest.mark.parametrize("compressor", [L1Sign(), Drive(), TopK(ratio=0.5)], ids=repr)

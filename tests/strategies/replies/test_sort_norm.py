@@ -108,6 +108,7 @@ def _foreign(compressor: Compressor, data: st.DataObject) -> Payload:
     return payload
 
 
+@pytest.mark.one_in(3)
 @pytest.mark.parametrize("compressor", EMBEDDING, ids=repr)
 @settings(max_examples=effort(10, 20))
 @given(data=st.data(), share=st.floats(0, 2), order=st.sampled_from(NORM_ORDERS))
@@ -123,6 +124,7 @@ def test_no_report_makes_a_payload_sort_below_its_own_length(
         assert by == (length if reported is None else max(length, reported))
 
 
+@pytest.mark.one_in(3)
 @pytest.mark.parametrize("compressor", EMBEDDING, ids=repr)
 @settings(max_examples=8)
 @given(data=st.data(), honest=st.integers(5, 8), liars=st.integers(1, 4), seed=st.integers(0, 2**16))
