@@ -37,5 +37,5 @@ def table(traffic: Traffic) -> str:
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory(prefix="deployment-") as folder:
-        outcome = play(Path(folder))
+        outcome = play(Path(folder), warm=False)  # Flower's own rate of polling
     print(outcome.log, table(outcome.traffic), sep="\n")

@@ -200,16 +200,25 @@ class Deployment:
         return make_node_key(self.folder / f"{name}.key")
 
     def supernode(
-        self, name: str, node_config: Mapping[str, ConfigValue], *, port: int | None = None, home: str | None = None
+        self,
+        name: str,
+        node_config: Mapping[str, ConfigValue],
+        *,
+        port: int | None = None,
+        home: str | None = None,
+        cold: bool = False,
     ) -> Node:
-        """Start a SuperNode with the key of a name; ``port`` may be a relay's, ``home`` names an empty home of its own."""
+        """Start a SuperNode with the key of a name; ``port`` may be a relay's, ``home`` names an empty home of its own.
+
+        A ``cold`` one is never forked, so that its exit status is known.
+        """
         config = " ".join(f"{key}={toml_value(value)}" for key, value in node_config.items())
         command = ["flower-supernode", "--root-certificates", str(self.certificates.authority)]
         command += ["--superlink", f"127.0.0.1:{port or self.port}", "--node-config", config]
         command += ["--auth-supernode-private-key", str(self.folder / f"{name}.key")]
         command += ["--host", "127.0.0.1", "--port"]
         own = {} if home is None else {"FLWR_HOME": str(self.folder / home)}
-        return Node(lambda: self._start(f"supernode-{home or name}", [*command, str(*free_ports(1))], own))
+        return Node(lambda: self._start(f"supernode-{home or name}", [*command, str(*free_ports(1))], own, cold=cold))
 
     def run(self, app: Path, run_config: Mapping[str, ConfigValue]) -> Run:
         """Start a run of an app and stream its log."""

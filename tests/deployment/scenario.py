@@ -12,6 +12,7 @@ from typing import Any
 from tests.deployment.deployment import Deployment, Node, wait_for
 from tests.deployment.pauses import Pauses
 from tests.deployment.relay import Traffic
+from tests.support.effort import EXHAUSTIVE
 from tests.support.quickstart import ROBUST
 
 __all__ = ["PACKED", "ROLES", "ROUNDS", "Outcome", "play"]
@@ -70,16 +71,19 @@ PAPERS = {
 """What the deployment runs in the place of the example's defaults: the paper's Algorithm 2."""
 
 
-def play(folder: Path) -> Outcome:
-    """Play it on free ports of the loopback interface, in an empty folder; two minutes, of which Flower waits one."""
+def play(folder: Path, *, warm: bool = not EXHAUSTIVE) -> Outcome:
+    """Play it on free ports of the loopback interface, in an empty folder.
+
+    With ``warm``, Flower's processes are forked and poll more often. Without it, Flower is as installed, and takes minutes.
+    """
     app = _app(folder / "app")
     pauses = Pauses(app, (1, ROUNDS - 1))
-    with Deployment(folder / "deployment") as deployment, deployment.relay() as relay:
+    with Deployment(folder / "deployment", warm=warm) as deployment, deployment.relay() as relay:
         ids = deployment.register(*ROLES)
         deployment.make_key("stranger")
         ports = {"first": relay.port}
         nodes = {name: _start(deployment, name, ports.get(name)) for name in ROLES if name != "late"}
-        stranger = deployment.supernode("stranger", _node_config("first"))
+        stranger = deployment.supernode("stranger", _node_config("first"), cold=True)
         wait_for(lambda: all(node.connected for node in nodes.values()), "the SuperNodes")
         run = deployment.run(app, {"num-server-rounds": ROUNDS, "fraction-evaluate": 0.0, "min-nodes": 4})
         with pauses.after(run, 1):
