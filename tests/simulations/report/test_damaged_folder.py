@@ -41,7 +41,6 @@ BAD_LINES = [
 ]
 
 
-@pytest.mark.one_in(4)
 @pytest.mark.parametrize("name", FILES)
 def test_bad_lines_are_counted_and_the_first_are_named(copy: Path, name: str, monkeypatch) -> None:
     monkeypatch.setattr(page_module, "STILLS", 1)
