@@ -1,13 +1,12 @@
-"""The benchmark for defaults: accuracy, attacks, backdoors and traffic on eight federations (docs/results.md).
+"""The benchmark for defaults: honest and attacked federations, trained until FedAvg has levelled off (docs/results.md).
 
-Each finished run is a row of a CSV file, so the command resumes. It ends by printing the tables.
+Each finished run is a row of a CSV file, so the command resumes. It ends by printing the mean of every cell.
 """
 
 from __future__ import annotations
 
 import argparse
 import csv
-import math
 import re
 import statistics
 import tempfile
@@ -16,97 +15,88 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
-from torch import Tensor
-
+from benchmarks.accuracy.quick_problem import QuickProblem
+from benchmarks.harness.defences import VARIANTS
 from flwr_robustcomp._internal.tables import read_table
 from flwr_robustcomp.randomness import generator
-from flwr_robustcomp.simulations.problems import Classification
 from flwr_robustcomp.simulations.runs.run import quiet_flower, run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import make_problem
 
 Fields = dict[str, Any]
 
-
-class EvaluatedOnce(Classification):
-    """Evaluates the final model only: testing after every round takes as long as training."""
-
-    def evaluate(self, model: dict[str, Tensor]) -> dict[str, float]:
-        """Keep the model for `final`."""
-        self._latest = model
-        return {"accuracy": math.nan}
-
-    def backdoor(self, model: dict[str, Tensor], size: int, target: int) -> float:
-        """Leave it to `final`."""
-        return math.nan
-
-    def final(self, *, backdoor: bool) -> list[float | None]:
-        """Return accuracy and backdoor success of the latest model, in percent."""
-        success = round(100 * super().backdoor(self._latest, _BACKDOOR["size"], 0), 2) if backdoor else None
-        return [round(100 * super().evaluate(self._latest)["accuracy"], 2), success]
+EARLY, LAST = 15, 5
+"""The first rounds, and the last ones, over which accuracy is averaged."""
 
 
-def _federation(nodes: int, rounds: int = 15, sampled: int = 0, **problem: Any) -> Fields:
-    training = {
-        "name": "benchmarks.accuracy.federations:EvaluatedOnce",
-        "hidden": 32,
-        "training": "local",
-        "eval_examples": 10_000,
-        "device": "cpu",
-    }
+def _federation(nodes: int, rounds: int = 60, sampled: int = 0, **problem: Any) -> Fields:
+    training = {"name": "benchmarks.accuracy.quick_problem:QuickProblem", "training": "local", "learning_rate": 0.1}
+    training |= {"hidden": 32, "eval_examples": 4000, "device": "cpu"}
     return {"nodes": nodes, "rounds": rounds, "sampled": sampled, "problem": training | problem}
 
 
-_FASHION: Fields = {"data": "folder", "data_dir": "fashion-mnist", "learning_rate": 0.05}
-_DIGITS: Fields = {"batch_size": 16, "learning_rate": 0.5}
+_FASHION: Fields = {"data": "folder", "data_dir": "fashion-mnist"}
+_CNN: Fields = _FASHION | {"model": "batch-norm-cnn", "width": 8, "samples": 3000, "eval_examples": 2000}
+_SKEWS: dict[str, Fields] = {
+    "dirichlet-0.1": {"partition": "dirichlet", "alpha": 0.1},
+    "dirichlet-0.5": {"partition": "dirichlet", "alpha": 0.5},
+    "two-classes": {"partition": "shards"},
+}
 FEDERATIONS = {
     "equal": _federation(10, **_FASHION, samples=6000),
-    "one-large": _federation(8, **_FASHION, partition="sizes", sizes=[5000, *[100] * 7]),
+    **{name: _federation(10, **_FASHION, samples=6000, **skew) for name, skew in _SKEWS.items()},
     "silos": _federation(6, **_FASHION, partition="sizes", sizes=[2800, 1200, 900, 600, 400, 100]),
     "log-normal": _federation(30, **_FASHION, samples=6000, partition="log-normal", sigma=1.2),
-    "rare-classes": _federation(20, 30, **_FASHION, samples=4000, partition="rare-classes", rare_nodes=3, rare_classes=2),
-    "devices": _federation(1000, 40, 20, **_FASHION | {"learning_rate": 0.1}),
-    "shakespeare": _federation(100, 30, 10, data="csv", data_dir="roles.csv", label="next", site="role", learning_rate=0.8),
-    "hospitals": _federation(4, 30, data="csv", data_dir="hospitals", label="disease", model="logistic"),
-    "non-iid": _federation(20, 30, **_FASHION, samples=4000, partition="dirichlet", alpha=0.5),
-    "digits-iid": _federation(20, 30, **_DIGITS),
-    "digits-shards": _federation(20, 30, **_DIGITS, partition="shards"),
+    "one-large": _federation(8, **_FASHION, partition="sizes", sizes=[5000, *[100] * 7]),
+    **{f"cnn-{name}": _federation(10, 40, **_CNN, **skew) for name, skew in _SKEWS.items()},
+    "rare-classes": _federation(20, **_FASHION, samples=4000, partition="rare-classes", rare_nodes=3, rare_classes=2),
+    "devices": _federation(1000, 100, 20, **_FASHION),
+    "shakespeare": _federation(100, 60, 10, data="csv", data_dir="roles.csv", label="next", site="role", learning_rate=0.8),
+    "hospitals": _federation(4, data="csv", data_dir="hospitals", label="disease", model="logistic"),
 }
-REALISTIC = tuple(FEDERATIONS)[:8]
+ATTACKED = ("equal", "dirichlet-0.1", "dirichlet-0.5", "silos", "log-normal", "one-large")
 
 
-def _recipe(root_samples: int = 0, **strategy: Any) -> Fields:
+def _recipe(**strategy: Any) -> Fields:
     """Return what an app gets from `Settings`; the defaults of a scenario are the paper's."""
-    fields = {"compressor": "arraywise", "error_feedback": "auto", "downlink": "auto", "root_samples": root_samples}
+    fields = {"compressor": "arraywise", "error_feedback": "auto", "downlink": "auto"}
     return fields | {"strategy": {"name": "robust-compressed", **strategy}}
 
 
-FILTERS = ("norm", "multi-krum", "geometric-median", "flame", "dnc")
 SERVERS: dict[str, Fields] = {
     "fedavg": {"compressor": "identity", "strategy": {"name": "fed-avg"}},
+    "fed-trimmed-avg": {"compressor": "identity", "strategy": {"name": "fed-trimmed-avg"}},
+    "byzfl": {"compressor": "identity", "strategy": {"name": "byzfl", "pre": "ARC+NNM", "trim": "byzantine"}},
     "default": _recipe(),
-    "roster": _recipe(roster=True),
-    "switzerland-trusted": _recipe(roster=True, trusted=[2]),
-    "trim-0": _recipe(trim=0),
-    "trim-5": _recipe(trim=5),
-    **{name: _recipe(filters=name) for name in FILTERS},
-    "fools-gold": _recipe(filters="fools-gold", memory=0.9),
-    "fl-trust": _recipe(filters="fl-trust", root_samples=100),
+    "one-line": _recipe(weighting="examples"),
+    **{name: _recipe(**variant) for name, variant in VARIANTS.items()},
 }
+TRUSTED = {"rare-classes": (0, 1, 2), "hospitals": (2,)}
+"""The partitions that the one line trusts, in the federations where sizes are not the cause."""
+
 _BACKDOOR: Fields = {"name": "backdoor", "size": 4, "share": 0.3}
+_REVERSED: Fields = {"name": "scaling", "factor": -3.0}
 UNTARGETED: dict[str, Fields] = {
-    "scaling": {"name": "scaling", "factor": -10.0},
+    "reversed": _REVERSED,
+    "late-reversed": _REVERSED | {"start": 31},
+    "late-inner-product": {"name": "inner-product", "epsilon": 2.0, "start": 31},
     "label-flipping": {"name": "shifted-labels"},
     "little-is-enough": {"name": "little-is-enough", "z": 1.5},
-    "inner-product": {"name": "inner-product"},
-    "weight-aware": {"name": "weight-aware"},
+    "overshoot": {"name": "overshoot", "per": "array", "factor": 1.5},
+    "hidden-ascent": {"name": "hidden-ascent"},
 }
 ATTACKS: dict[str, Fields] = UNTARGETED | {
-    "clip-aware": {"name": "clip-aware"},
     "backdoor": _BACKDOOR,
     # Without weight the attackers do not count: FedAvg over the honest nodes, and the success of a backdoor never planted.
     "absent": _BACKDOOR | {"claimed_examples": 0},
 }
+ABLATED = (
+    *((federation, "none") for federation in ("dirichlet-0.1", "two-classes", "log-normal")),
+    *(("dirichlet-0.5", attack) for attack in ("late-reversed", "little-is-enough", "hidden-ascent")),
+    ("log-normal", "late-inner-product"),
+    ("equal", "backdoor"),
+)
+"""The federations and attacks on which each part of the default is left out."""
 
 
 class Cell(NamedTuple):
@@ -119,28 +109,17 @@ class Cell(NamedTuple):
 
 def cells(federation: str) -> Iterator[Cell]:
     """Yield what is measured on a federation."""
-    if federation in REALISTIC:
-        yield from (Cell(federation, server) for server in ("fedavg", "default", "roster"))
+    yield from (Cell(federation, server) for server in ("fedavg", "fed-trimmed-avg", "former", "default", "one-line"))
+    if federation in ATTACKED:
         yield Cell(federation, "fedavg", "absent")
-        yield from (Cell(federation, "roster", attack) for attack in UNTARGETED)
-        if FEDERATIONS[federation]["problem"]["data"] != "csv":
-            yield from (Cell(federation, server, "backdoor") for server in ("fedavg", "roster"))
-    if federation == "equal":
-        yield Cell(federation, "fedavg", "scaling")
-    if federation == "hospitals":
-        yield Cell(federation, "switzerland-trusted")
-    if federation == "non-iid":
-        yield from (Cell(federation, server) for server in ("fedavg", "default", "trim-0"))
-        yield Cell(federation, "fedavg", "absent")
-        yield from (
-            Cell(federation, server, "backdoor") for server in ("fedavg", "default", "fools-gold", "fl-trust", *FILTERS)
-        )
-    if federation.startswith("digits"):
-        yield Cell(federation, "fedavg", "absent")
-        yield from (Cell(federation, "trim-5", attack) for attack in ("none", *UNTARGETED, "clip-aware"))
+        yield from (Cell(federation, server, attack) for server in ("default", "former", "byzfl") for attack in UNTARGETED)
+    if federation in ("equal", "dirichlet-0.5"):
+        yield from (Cell(federation, server, "backdoor") for server in ("fedavg", "default", "former", "byzfl"))
+    for attack in (attack for name, attack in ABLATED if name == federation):
+        yield from (Cell(federation, server, attack) for server in VARIANTS if server != "former")
 
 
-def attackers(sizes: Sequence[int], trusted: Sequence[int], seed: int) -> list[int]:
+def attackers(sizes: Sequence[int], seed: int) -> list[int]:
     """Return up to a fifth of the nodes, at least one, with up to a fifth of the examples: the heaviest of 100 random draws."""
     rng = generator(seed, "attackers")
 
@@ -148,7 +127,7 @@ def attackers(sizes: Sequence[int], trusted: Sequence[int], seed: int) -> list[i
         chosen: list[int] = []
         room = sum(sizes) // 5
         for node in rng.permutation(len(sizes)).tolist():
-            if node not in trusted and sizes[node] <= room and len(chosen) < max(1, len(sizes) // 5):
+            if sizes[node] <= room and len(chosen) < max(1, len(sizes) // 5):
                 chosen.append(node)
                 room -= sizes[node]
         return sorted(chosen)
@@ -162,20 +141,14 @@ def scenario_of(cell: Cell, seed: int, data: Path) -> Scenario:
     problem = fields["problem"]
     if "data_dir" in problem:
         fields["problem"] = problem | {"data_dir": str(data / problem["data_dir"])}
-    trusted = list(range(problem.get("rare_nodes", 0)))
-    if cell.server == "roster":
-        fields["strategy"] = fields["strategy"] | {"trusted": trusted}
-    clean = Scenario.parse(fields)
+    if cell.server == "one-line" and (trusted := TRUSTED.get(cell.federation)):
+        fields |= _recipe(roster=f"{{{', '.join(f'partition-{node} = {{trusted = true}}' for node in trusted)}}}")
     if cell.attack == "none":
-        return clean
-    attack = ATTACKS[cell.attack]
-    if cell.attack == "absent" and problem.get("data") == "csv":  # no images to mark
-        attack = {"name": "zero", "claimed_examples": 0}
-    if cell.federation not in REALISTIC:
-        return clean.varied(byzantine=2 if cell.federation == "non-iid" else 5, attack=attack)
-    sizes = [make_problem(clean).num_examples(node) for node in range(clean.nodes)]
-    chosen = attackers(sizes, trusted, seed)
-    return clean.varied(byzantine=len(chosen), attack={"partitions": chosen, "claimed_examples": max(sizes), **attack})
+        return Scenario.parse(fields)
+    made = make_problem(Scenario.parse(fields))
+    chosen = attackers([made.num_examples(node) for node in range(fields["nodes"])], seed)
+    attack = {"partitions": chosen, "claimed_examples": 1_000_000, **ATTACKS[cell.attack]}
+    return Scenario.parse(fields | {"byzantine": len(chosen), "attack": attack})
 
 
 def prepare(source: Path, data: Path) -> None:
@@ -200,15 +173,19 @@ def _append(path: Path, rows: Sequence[Sequence[object]]) -> None:
         csv.writer(file, lineterminator="\n").writerows(rows)
 
 
-MEASURES = ("accuracy", "backdoor", "warned_in_round", "bytes_up", "bytes_down")
+MEASURES = ("early", "end", "backdoor", "warned_in_round", "bytes_up", "bytes_down")
 
 
 def measure(scenario: Scenario) -> list[object]:
     """Run a scenario and return its `MEASURES`."""
+    problem, rounds = cast("QuickProblem", make_problem(scenario)), range(1, scenario.rounds + 1)
+    problem.models, problem.with_torch = [], scenario.byzantine_partitions
     with quiet_flower():
         records = run_scenario(scenario)[1:]
     return [
-        *cast("EvaluatedOnce", make_problem(scenario)).final(backdoor="backdoor" in records[-1]),
+        "" if scenario.byzantine else round(statistics.fmean(map(problem.accuracy, rounds[:EARLY])), 2),
+        round(statistics.fmean(map(problem.accuracy, rounds[-LAST:])), 2),
+        round(problem.success(scenario.rounds, _BACKDOOR["size"]), 2) if "backdoor" in records[-1] else "",
         next((record["round"] for record in records if record.get("roster_warning")), ""),
         *(sum(record.get(direction, 0) for record in records) for direction in ("bytes", "bytes_sent")),
     ]
@@ -233,7 +210,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("data", type=Path, help="a folder with fashion-mnist/, heart/ and shakespeare/plays.txt")
     parser.add_argument("--out", type=Path, default=Path("out/federations.csv"))
-    parser.add_argument("--seeds", type=int, nargs="+", default=[5, 6, 7, 8, 9], help="tune on 0 to 4 only")
+    parser.add_argument("--seeds", type=int, nargs="+", default=[5, 6, 7], help="tune on 0 to 4 only")
     parser.add_argument("--only", default="", help="a regular expression for FEDERATION/SERVER/ATTACK")
     args = parser.parse_args()
     if not args.out.exists():

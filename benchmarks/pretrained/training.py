@@ -15,6 +15,7 @@ from flwr.app import ArrayRecord, Context, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg, FedTrimmedAvg, MultiKrum
 
+from benchmarks.harness.defences import VARIANTS, OneWeightPerArray
 from benchmarks.pretrained.apps import APPS
 from benchmarks.pretrained.tasks import TASKS
 from flwr_robustcomp import Settings, configured_mod
@@ -39,6 +40,7 @@ COMPRESSORS: dict[str, dict[str, Any]] = {
 PLUGIN: dict[str, dict[str, Any]] = {
     "default": {},
     **COMPRESSORS,
+    **{name: {f"robustcomp.strategy.{key}": value for key, value in variant.items()} for name, variant in VARIANTS.items()},
     "norm-threshold": {
         "robustcomp.compressor": "identity",
         "robustcomp.strategy.name": "norm-threshold",
@@ -58,6 +60,7 @@ OWN_DATA: dict[str, Callable[..., Any]] = {
     "ascent-by-array": partial(GradientAscent, "array"),
     "ascent-by-coordinate": partial(GradientAscent, "coordinate"),
     "few-weights": FewWeights,
+    "one-weight-per-array": OneWeightPerArray,
     "overshoot": partial(Overshoot, "array"),
     "poisoned-fl": PoisonedFL,
     "sign-flip": SignFlip,

@@ -367,11 +367,7 @@ class RobustCompressed(CompressedStrategy):
             ", then ".join(map(str, (*self.filters, *self.clipping))) or "none",
             self.rule.name,
         )
-        if (
-            self._default_filters
-            and self.clipping
-            and not any(isinstance(stage, CoordinateClipping) for stage in self.clipping)
-        ):
+        if self._default_filters and self.clipping and CoordinateClipping.name not in self._chain:
             LOG.info("\t│\t├── Left out: coordinate-clipping, because sparse updates give most coordinates no range")
         screen = "none" if self.length_screen is None else f"{self.length_screen:g} times the median norm"
         kept = "none" if self.memory is None else f"{self.memory.keep:g}"

@@ -67,11 +67,8 @@ class Sizes(Stage):
 
     def _without_jumps(self, sizes: Matrix, fixed: Any, nodes: Sequence[int], trim: int, state: Any) -> tuple[Matrix, Any]:
         """Return the sizes with the growth of claims limited, and the new state."""
-        last = (
-            dict(zip(state["nodes"].astype(np.uint8).view("<u8").ravel().tolist(), state["sizes"].tolist(), strict=True))
-            if state
-            else {}
-        )
+        known = state["nodes"].astype(np.uint8).view("<u8").ravel().tolist() if state else []
+        last = dict(zip(known, state.get("sizes", ()), strict=True))
         limits = np.maximum(np.sort(sizes)[-1 - trim], [self.growth * last.get(node, np.inf) for node in nodes])
         sizes = np.where(fixed, sizes, np.minimum(sizes, limits))
         last |= zip(nodes, sizes.tolist(), strict=True)

@@ -1,0 +1,71 @@
+"""`Classification` for many long runs: the same training in a fraction of the time, and tests only where they are read."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from flwr_robustcomp.randomness import generator
+from flwr_robustcomp.simulations.problems import Classification
+from flwr_robustcomp.simulations.problems.base import Relabel
+
+
+class QuickProblem(Classification):
+    """Keeps every round's model in ``models``, and takes the MLP's steps of SGD in NumPy.
+
+    The nodes in ``with_torch`` train as usual, because some attacks read the gradients of a torch optimiser.
+    """
+
+    def __init__(self, nodes: int, seed: int, **options: Any) -> None:
+        super().__init__(nodes, seed, **options)
+        self.models: list[dict[str, Tensor]] = []
+        self.with_torch: Collection[int] = () if options.get("model", "mlp") == "mlp" else range(nodes)
+        self.is_mlp = not self.with_torch
+
+    def evaluate(self, model: dict[str, Tensor]) -> dict[str, float]:
+        """Keep the model for `accuracy` and `success`."""
+        self.models.append({name: array.clone() for name, array in model.items()})
+        return {"accuracy": math.nan}
+
+    def backdoor(self, model: dict[str, Tensor], size: int, target: int) -> float:
+        """Leave it to `success`."""
+        return math.nan
+
+    @torch.no_grad()
+    def accuracy(self, round_: int) -> float:
+        """Return the test accuracy after a round, in percent."""
+        self._module.eval()
+        return 100 * self._measure(self.models[round_], self._evaluated[1])[1]
+
+    def success(self, round_: int, size: int) -> float:
+        """Return the success of a backdoor to class 0 after a round, in percent."""
+        return 100 * super().backdoor(self.models[round_], size, 0)
+
+    def train(self, partition: int, model: dict[str, Tensor], relabel: Relabel, round_: int) -> dict[str, Tensor]:
+        """Return the weights after one epoch."""
+        if not self.is_mlp or partition in self.with_torch:
+            return super().train(partition, model, relabel, round_)
+        images, labels = self._own(partition, relabel)
+        order = generator(self._seed, "minibatches", round_=round_, partition=partition).permutation(len(labels))
+        inputs, classes, size = images.flatten(1).numpy()[order], labels.numpy()[order], self._sgd.batch_size
+        trained = {name: array.clone() for name, array in model.items()}
+        first, first_bias, second, second_bias = (array.numpy() for array in trained.values())
+        for start in range(0, len(order), size):
+            x = inputs[start : start + size]
+            hidden = np.maximum(x @ first.T + first_bias, 0)
+            logits = hidden @ second.T + second_bias
+            error = np.exp(logits - logits.max(axis=1, keepdims=True))
+            error /= error.sum(axis=1, keepdims=True)
+            error[np.arange(len(x)), classes[start : start + size]] -= 1
+            error *= self._sgd.learning_rate / len(x)
+            back = error @ second * (hidden > 0)
+            second -= error.T @ hidden
+            second_bias -= error.sum(axis=0)
+            first -= back.T @ x
+            first_bias -= back.sum(axis=0)
+        return trained

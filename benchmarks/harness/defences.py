@@ -1,0 +1,35 @@
+"""What the benchmarks of accuracy share: the default defence with a part left out, and an attack on single weights."""
+
+from __future__ import annotations
+
+from typing import Any, ClassVar
+
+import torch
+from flwr.app import Context
+
+from flwr_robustcomp.clients import FewWeights
+from flwr_robustcomp.clients.exchange import Exchange
+from flwr_robustcomp.strategies.robust_compressed import DEFENCE, FORMER
+
+VARIANTS: dict[str, dict[str, Any]] = {
+    "former": {"filters": FORMER},
+    "without-sizes": {"weighting": "equal"},
+    "without-length-screen": {"length_screen": 0},
+    **{
+        f"without-{stage}": {"filters": "+".join(name for name in DEFENCE.split("+") if name != stage), "weighting": "vouched"}
+        for stage in DEFENCE.split("+")
+    },
+}
+"""The strategy's settings for the stages of 0.3.0, and for the default without each of its parts."""
+
+
+class OneWeightPerArray(FewWeights):
+    """Give every array its honest length, all of it on one weight."""
+
+    name: ClassVar[str] = "one-weight-per-array"
+    batches: ClassVar[bool] = False
+
+    def rewrite(self, exchange: Exchange, context: Context) -> None:
+        """Attack each array by itself."""
+        sizes = [slot.stop - slot.start for slot in exchange.layout.compressed]
+        self.replace(exchange, context, lambda x, rng: torch.cat([self.transform(part, rng) for part in x.split(sizes)]))
