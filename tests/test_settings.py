@@ -114,7 +114,7 @@ def test_what_the_table_sets_is_not_given_twice() -> None:
 
 def test_the_recipe_can_expect_more_than_a_quarter() -> None:
     strategy = Settings.from_run_config({"robustcomp.strategy.trim": 0.3}).make_strategy()
-    assert isinstance(strategy, RobustCompressed) and [one.trim for one in strategy.filters] == [0.3] * 4
+    assert isinstance(strategy, RobustCompressed) and [one.trim for one in strategy.filters] == [0.3]
     assert strategy.reach(20) == 1.5  # clipping drops nobody, so the others can have 0.3 of the nodes
 
 
@@ -310,15 +310,15 @@ def test_the_default_is_the_recipe(config: dict[str, Any]) -> None:
     assert (mod.packing.compressor, mod.error_feedback) == (Arraywise(), False)
     assert strategy.outgoing.negotiates
     assert isinstance(strategy, RobustCompressed)
-    assert [type(one).__name__ for one in strategy.filters] == ["LooseClipping", "Profile", "Opposition", "Groups"]
-    assert [stage.name for stage in strategy.clipping] == ["array-clipping", "coordinate-clipping"]
-    assert (strategy.trim, strategy.length_screen) == (0.2, 5.0)
+    assert [type(one).__name__ for one in strategy.filters] == ["Opposition"]
+    assert [stage.name for stage in strategy.clipping] == ["length-clipping", "array-clipping", "coordinate-clipping", "excess"]
+    assert (strategy.trim, strategy.length_screen, strategy.weighting) == (0.2, 5.0, "vouched")
 
 
 def test_a_parameter_alone_changes_the_recipe() -> None:
     strategy = read(strategy__name=None, strategy__trim=2).make_strategy()
     assert isinstance(strategy, RobustCompressed)
-    assert (strategy.trim, strategy.length_screen, [one.trim for one in strategy.filters]) == (2, 5.0, [2, 2, 2, 2])
+    assert (strategy.trim, strategy.length_screen, [one.trim for one in strategy.filters]) == (2, 5.0, [2])
 
 
 @pytest.mark.parametrize(

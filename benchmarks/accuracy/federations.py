@@ -91,7 +91,7 @@ ATTACKS: dict[str, Fields] = UNTARGETED | {
     "absent": _BACKDOOR | {"claimed_examples": 0},
 }
 ABLATED = (
-    *((federation, "none") for federation in ("dirichlet-0.1", "two-classes", "log-normal")),
+    *((federation, "none") for federation in ("two-classes", "log-normal")),
     *(("dirichlet-0.5", attack) for attack in ("late-reversed", "little-is-enough", "hidden-ascent")),
     ("log-normal", "late-inner-product"),
     ("equal", "backdoor"),
@@ -109,7 +109,9 @@ class Cell(NamedTuple):
 
 def cells(federation: str) -> Iterator[Cell]:
     """Yield what is measured on a federation."""
-    yield from (Cell(federation, server) for server in ("fedavg", "fed-trimmed-avg", "former", "default", "one-line"))
+    yield from (Cell(federation, server) for server in ("fedavg", "fed-trimmed-avg", "default"))
+    if federation in ("silos", "log-normal", "one-large", "shakespeare", *TRUSTED):
+        yield Cell(federation, "one-line")
     if federation in ATTACKED:
         yield Cell(federation, "fedavg", "absent")
         yield from (Cell(federation, server, attack) for server in ("default", "former", "byzfl") for attack in UNTARGETED)

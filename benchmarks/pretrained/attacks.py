@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from statistics import fmean
 
+from benchmarks.harness.defences import VARIANTS
 from benchmarks.pretrained.apps import append_run, parse_options, read_runs
 from benchmarks.pretrained.training import COMPRESSORS, FIRST_SEED, LATE, OMNISCIENT, OWN_DATA, measure, prepare_process
 
@@ -23,6 +24,8 @@ CASES = [
     ),
     *((server, attack) for attack in ("absent", *OWN_DATA) for server in COMPRESSORS),
 ]
+ABLATED = {"transformer": "one-weight-per-array", "cnn": "late-ascent"}
+"""The attack under which each part of the default is left out."""
 
 
 def accuracies(file: Path, app: str, server: str, attacks: Iterable[str]) -> dict[str, float]:
@@ -47,7 +50,9 @@ def main() -> None:
     options = parse_options("attacks", __doc__)
     prepare_process()
     for index in range(max(SEEDS.values())):
-        for app, server, attack in ((app, *case) for app, seeds in SEEDS.items() if index < seeds for case in CASES):
+        cases = [(app, *case) for app in SEEDS for case in CASES]
+        cases += [(app, server, attack) for app, attack in ABLATED.items() for server in VARIANTS]
+        for app, server, attack in (case for case in cases if index < SEEDS[case[0]]):
             case = {"app": app, "server": server, "attack": attack, "seed": FIRST_SEED + index}
             if re.search(options.only, f"{app}/{server}/{attack}") and not read_runs(options.out, **case):
                 append_run(options.out, case | measure(options.data, **case))

@@ -35,7 +35,7 @@ __all__ = ["both_ways", "client", "costly", "prepare_round", "prepare_server", "
 
 Weights = dict[str, Tensor]
 
-_PACKED_STAGES = DEFENCE.removesuffix("+coordinate-clipping")
+_PACKED_STAGES = DEFENCE.replace("+coordinate-clipping", "")
 _STRATEGIES = {
     "default": lambda: Settings.from_run_config({}).make_strategy(),
     "packed": lambda: Settings.from_run_config({"robustcomp.strategy.filters": _PACKED_STAGES}).make_strategy(),

@@ -14,7 +14,7 @@ from flwr_robustcomp._compat.renamed import renamed_method
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.filters.vectors import Matrix, Vectors
 
-__all__ = ["Filter", "all_but", "among_moving", "check_trim", "kept_rows", "shortening", "trim_of"]
+__all__ = ["Filter", "all_but", "check_trim", "kept_rows", "shortening", "trim_of"]
 
 
 @renamed_method("reach", "norm_bound")
@@ -166,14 +166,6 @@ def all_but(vectors: Vectors, suspicion: Matrix | None, trim: int) -> Matrix:
     for index in [] if suspicion is None else np.argsort(-suspicion, kind="stable")[: (suspicion > 0).sum()].tolist():
         if len(dropped) < trim and (vectors.weights is None or vectors.weights.may_drop([*dropped, index])):
             dropped.append(index)
-    return kept_rows(np.delete(np.arange(len(vectors)), dropped), len(vectors))
-
-
-def among_moving(filter_: Filter, vectors: Vectors, trim: int) -> Matrix:
-    """Apply a filter of directions to the vectors that are not zero, for as large a trim as they allow, and keep the others."""
-    moving = np.flatnonzero(vectors.norms)
-    trim = next((t for t in range(trim, 0, -1) if max(filter_.least(t), 2 * t + 1) <= moving.size), 0)
-    dropped = moving[~filter_.combine(vectors.subset(moving), trim).any(axis=0)] if trim else moving[:0]
     return kept_rows(np.delete(np.arange(len(vectors)), dropped), len(vectors))
 
 

@@ -9,7 +9,7 @@ from typing import ClassVar
 import numpy as np
 
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.filters.base import Filter, all_but, among_moving
+from flwr_robustcomp.filters.base import Filter, all_but
 from flwr_robustcomp.filters.vectors import Matrix, Vectors
 
 __all__ = ["Opposition"]
@@ -34,7 +34,7 @@ class Opposition(Filter):
     -----
     A node's agreement is its mean cosine with the majority, averaged over the last rounds (`Vectors.agreement`). In a deep
     model honest cosines are small, so that no eigenvalue shows a single attacker. But they are very much alike, and whoever
-    goes uphill has the opposite sign. A zero vector has no say, and stays. It bounds no length.
+    goes uphill has the opposite sign. Zero vectors and trusted ones set no standard, and stay. It bounds no length.
 
     Examples
     --------
@@ -62,9 +62,11 @@ class Opposition(Filter):
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
         """Drop those that agree least."""
-        if not vectors.norms.all():
-            return among_moving(self, vectors, trim)
-        return all_but(vectors, self.excess(vectors.agreement, trim, vectors.dimension) if trim else None, trim)
+        trusted = False if vectors.weights is None else vectors.weights.trusted
+        judged, suspicion = np.flatnonzero(np.where(trusted, 0, vectors.norms)), np.zeros(len(vectors))
+        if trim := max(0, min(trim, (judged.size - 1) // 2)):
+            suspicion[judged] = self.excess(vectors.agreement[judged], trim, vectors.dimension)
+        return all_but(vectors, suspicion, trim)
 
     def excess(self, agreement: Matrix, trim: int, dimension: float) -> Matrix:
         """Return how far each node's agreement lies below the limit, shape (m,); positive for those that oppose."""

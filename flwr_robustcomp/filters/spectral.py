@@ -13,7 +13,7 @@ import numpy.typing as npt
 
 from flwr_robustcomp._compat.overrides import grown_method
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.filters.base import Filter, among_moving, kept_rows
+from flwr_robustcomp.filters.base import Filter, kept_rows
 from flwr_robustcomp.filters.chains import walk
 from flwr_robustcomp.filters.vectors import Beside, Matrix, Vectors, centred, is_rounding
 
@@ -309,9 +309,7 @@ class Groups(Directions):
         require(self.slack <= self.wide_slack < math.inf, "wide_slack", self.wide_slack, f"finite and at least {self.slack}")
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Choose the threshold. A zero vector has no say, and stays."""
-        if not vectors.norms.all():
-            return among_moving(self, vectors, trim)
+        """Choose the threshold."""
         if trim and _at_both_ends(vectors, trim):
             return np.eye(len(vectors))
         gaps = 1 - vectors.cosines[np.triu_indices(len(vectors), 1)]

@@ -83,9 +83,10 @@ class Weights:
 
 
 def capped(values: _Floats, trim: int, exempt: npt.NDArray[np.bool_]) -> _Floats:
-    """Return m values under the highest cap at which no ``trim`` of them hold over `MOST_SHARE` of the sum, or over trim/m.
+    """Return m values under the highest cap at which no ``trim`` of them hold over `MOST_SHARE` of the sum.
 
-    The ``exempt`` values count into the sum as they are.
+    The cap is at least the median, or else a few tiny values could pull all others down. The ``exempt`` values count into the
+    sum as they are.
 
     Examples
     --------
@@ -94,13 +95,17 @@ def capped(values: _Floats, trim: int, exempt: npt.NDArray[np.bool_]) -> _Floats
     >>> capped(np.array([100.0, 4.0, 4.0, 3.0]), 1, np.zeros(4, bool)).round(2)
     array([9., 4., 4., 3.])
     """
-    ordered, share = np.sort(values[~exempt])[::-1], max(MOST_SHARE, trim / values.size)
-    trim = min(trim, ordered.size)
-    # With the k largest at the cap c, the condition is trim c <= share (k c + the sum of the others).
-    others = np.append(np.cumsum(ordered[::-1])[::-1], 0)[trim:] + values[exempt].sum()
-    excess = trim - share * np.arange(trim, ordered.size + 1)
-    cap = np.min(share * others[excess > _ROUNDING] / excess[excess > _ROUNDING], initial=np.inf)
-    return np.where(exempt | (values <= cap * (1 + _ROUNDING)), values, cap)
+    ordered = np.append(0.0, np.sort(values[~exempt]))
+    places, sums = np.arange(ordered.size), np.cumsum(ordered)
+    # With each value as the cap: the sum of all, and that without the trim largest. Between the values both are linear.
+    total, rest = (
+        sums[np.minimum(places, n)] + np.maximum(n - places, 0) * ordered for n in np.maximum(0, places[-1] - [0, trim])
+    )
+    excess = total - rest - MOST_SHARE * (total + values[exempt].sum())
+    last = np.flatnonzero(excess <= 0)[-1]
+    cap = float(np.interp(0, excess[last : last + 2], ordered[last : last + 2]))
+    cap = max(cap, np.sort(values)[(values.size - 1) // 2])
+    return np.where(exempt, values, np.minimum(values, cap))
 
 
 def weight_budget(fraction: float, sizes: Iterable[float]) -> float:

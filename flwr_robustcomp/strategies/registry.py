@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import inspect
 from collections import ChainMap
 from collections.abc import Callable, Mapping
@@ -130,6 +131,7 @@ def build_strategy(
     return build(field, {component.name: factory}, component, reserved=reserved, kin=OURS, **common, **fedavg_options)
 
 
+@functools.cache
 def _reserved(factory: Callable[..., FedAvg]) -> set[str]:
     """Return the parameters that no table can set.
 

@@ -117,8 +117,9 @@ class RobustCompressed(CompressedStrategy):
     Parameters
     ----------
     trim : int or float
-        How many Byzantine nodes to expect: a count, or a fraction in [0, 0.5) of the nodes that a round asks, rounded up where
-        the filters have room for that. With declared sizes, t of m replies stand for t/m of the connected nodes' weight.
+        How many Byzantine nodes to expect: a count, or a fraction in [0, 0.5) of the nodes that a round asks. That is rounded
+        up, but under the default stages down where it would reach a third. With declared sizes, t of m replies stand for t/m
+        of the connected nodes' weight.
     roster : mapping or str or Path, optional
         ``{node: {"name": ..., "examples": ..., "trusted": ...}}``, each field optional; that as a TOML table in a string;
         or the path of a TOML or CSV file. A node is its id, its public key, ``@account/name`` or ``partition-N``.
@@ -130,7 +131,7 @@ class RobustCompressed(CompressedStrategy):
         in full, also beside declared ones; a Byzantine node that the filters keep can then take all the weight.
     filters : str or Filter or Stage or sequence of them
         Names or import paths joined by "+", or objects, applied in order. They inherit ``trim`` unless they set it.
-        Stages, such as "array-clipping" and "coordinate-clipping", end the chain. Empty for none. The default is
+        Stages, such as "length-clipping" and "array-clipping", end the chain. Empty for none. The default is
         `default_defence`, for sparse updates without "coordinate-clipping". With another rule it is
         "loose-clipping+directions+spectral", and with a ``root`` it is "fl-trust".
     rule : str or Rule
@@ -144,7 +145,7 @@ class RobustCompressed(CompressedStrategy):
         The server learning rate; 1 if clients reply with weights. Excludes ``step``.
     length_screen : float or None or "auto"
         Before any filter, drop what is longer than this many times the median norm (`filters.Length`). None or 0 for no screen.
-        "auto" is 5, or 100 for two nodes, and no screen with ``trim`` 0.
+        "auto" is 5, or 100 for two nodes, and no screen with ``trim`` 0. The default stages go by the largest median so far.
     sketch : int, optional
         Estimate inner products from about this many coordinates, drawn anew each round, where the model has more.
     memory : float or None
@@ -183,7 +184,7 @@ class RobustCompressed(CompressedStrategy):
     >>> from flwr_robustcomp import Drive, RobustCompressed
     >>> strategy = RobustCompressed(compressor=Drive())
     >>> [one.name for one in strategy.filters], strategy.norm_bound(20)
-    (['opposition', 'groups'], 1.5)
+    (['opposition'], 1.5)
     """
 
     seed: int
@@ -408,9 +409,7 @@ class RobustCompressed(CompressedStrategy):
     @in_content_order
     def aggregate(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
         """Take the updates through the stages, combine what survives, and step."""
-        nodes = round_.budget.nodes
-        room = next((t for t in range(nodes // 2, 0, -1) if all(stage.least(t) <= nodes for stage in self.filters)), 0)
-        budget = replace(round_.budget, room=room if self._length_clipping else math.inf)
+        budget = replace(round_.budget, rounds_down=self._length_clipping is not None)
         trim = max(map(budget.expected, self._trims), default=0)
         if round_.number == 1:
             self._states = {}

@@ -170,7 +170,7 @@ def test_another_run_strategy_or_model_is_refused_in_one_line(tmp_path: Path) ->
 
 
 def test_an_unknown_strategy_is_refused_at_construction(tmp_path: Path) -> None:
-    with pytest.raises(ConfigurationError, match=r"strategy must be one with state\(\) .* FedAvg, .* got FedXgbBagging"):
+    with pytest.raises(ConfigurationError, match=r"strategy must be one with state\(\) .* FedAvg .* got FedXgbBagging"):
         Checkpointed(FedXgbBagging(), tmp_path)
     with pytest.raises(ConfigurationError, match="strategy must be a Strategy, got 3"):
         Checkpointed(3, tmp_path)  # type: ignore[arg-type]

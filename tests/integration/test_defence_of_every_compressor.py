@@ -38,7 +38,7 @@ def test_only_sparse_updates_leave_out_a_stage_and_the_log_says_so(compressor, s
     strategy = RobustCompressed(compressor=compressor, granularity="array")
     with caplog.at_level(logging.INFO, "flwr"):
         strategy.summary()
-    assert stages(strategy) == DEFENCE.removesuffix("+coordinate-clipping" * sparse)
+    assert stages(strategy) == DEFENCE.replace("+coordinate-clipping" * sparse, "")
     assert ("Left out: coordinate-clipping" in caplog.text) == sparse
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from flwr_robustcomp import Checkpointed
+from flwr_robustcomp.strategies.robust_compressed import FORMER
 from tests.releases import entries
 from tests.releases.conftest import unpack
 
@@ -15,6 +16,8 @@ pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 HERE = Path(__file__).parent
 RELEASES = [name for name in (HERE / "releases.txt").read_text().split() if (HERE / name / "entries.tar.xz").exists()]
+
+OLD_MEANS = ("old.fed-avg", "old.fed-avg-m", "old.fed-adam", "old.reading")
 
 ROUNDING = {"rel": 1e-4, "abs": 1e-4}
 """Single precision, summed in another order."""
@@ -38,7 +41,9 @@ def noted(release, name, file=""):
 
 @pytest.mark.parametrize("release", RELEASES[-1:], indirect=True)
 @pytest.mark.parametrize("name", entries.ENTRIES)
-def test_a_new_run_gives_what_the_last_release_gave(release, name):
+def test_a_new_run_gives_what_the_last_release_gave_with_its_stages(release, name, monkeypatch):
+    if getattr(entries.build(name, entries.LARGE), "weighting", None) == "vouched" or name in OLD_MEANS:
+        monkeypatch.setitem(entries.ENTRIES[name][0], "robustcomp.strategy.filters", FORMER)
     expected, strategy = noted(release, name), entries.build(name, entries.LARGE)
     assert entries.run(name, strategy, entries.LARGE) == pytest.approx(expected["large"], **COMPRESSION)
     assert entries.counts(strategy) == expected["counts"]

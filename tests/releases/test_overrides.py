@@ -9,7 +9,7 @@ import pytest
 from flwr_robustcomp import CompressionMod, Drive, Policy, RobustCompressed
 from flwr_robustcomp._compat.overrides import GROWN
 from flwr_robustcomp.filters import Spectral
-from flwr_robustcomp.strategies.robust_compressed import RECIPE
+from flwr_robustcomp.strategies.robust_compressed import FORMER, RECIPE
 from tests.releases import objects, surface
 from tests.support.federation import Federation, descend, noise
 
@@ -128,6 +128,7 @@ def test_the_overrides_that_a_release_called_are_still_called(kept):
             table = objects.TABLES[name]
             if not table and "Arraywise.compress" not in called:  # the default of the earlier releases
                 table = f'compressor = "drive"\nstrategy.filters = "{RECIPE}"'
+            table = table or f'strategy.filters = "{FORMER}"'
             table = table.replace('"robust-compressed", trim = 1 }', f'"robust-compressed", trim = 1, filters = "{RECIPE}" }}')
             lost |= set(called) - set(objects.called_overrides(table, only=called))
             seen |= set(called)

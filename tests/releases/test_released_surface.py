@@ -14,6 +14,7 @@ RELEASES = (HERE / "releases.txt").read_text().split()
 # Since the last release. Each has an upgrade step in the changelog.
 CHANGED_DEFAULTS = (
     "the default of quarantine_after is None, was 3",
+    "the default of weighting is None, was 'equal'",
     "the default of whole is None, was False",
     "the default of length_screen is 'auto', was 5.0",
 )

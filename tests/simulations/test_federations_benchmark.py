@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from benchmarks.accuracy.federations import SERVERS, Cell, attackers, measure, scenario_of
+from benchmarks.accuracy.federations import FEDERATIONS, SERVERS, Cell, attackers, measure, scenario_of
 from flwr_robustcomp import Settings
 from flwr_robustcomp.simulations import Scenario, run_scenario
 
@@ -16,15 +16,19 @@ def test_the_default_server_is_that_of_an_app():
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_attackers_come_close_to_a_fifth_of_the_weight_and_are_not_trusted(seed):
+def test_attackers_come_close_to_a_fifth_of_the_weight(seed):
     sizes = np.ceil(np.random.default_rng(seed).lognormal(4, 1, 30)).astype(int)
-    chosen = attackers(sizes.tolist(), [0, 1, 2], seed)
+    chosen = attackers(sizes.tolist(), seed)
     assert len(chosen) <= 6
-    assert min(chosen) > 2
     assert 0.19 < sizes[chosen].sum() / sizes.sum() <= 0.2
 
 
-def test_evaluating_once_gives_the_last_round(tmp_path):
-    scenario = scenario_of(Cell("digits-iid", "default", "backdoor"), 0, tmp_path).varied(rounds=2)
-    last = run_scenario(scenario.varied(problem={"name": "classification", **scenario.problem.params}))[-1]
-    assert measure(scenario)[:2] == pytest.approx([100 * last["accuracy"], 100 * last["backdoor"]], abs=0.01)
+def test_the_quick_problem_trains_and_tests_as_the_usual_one(monkeypatch, tmp_path):
+    digits = {
+        key: value for key, value in FEDERATIONS["equal"]["problem"].items() if key not in ("data", "data_dir", "samples")
+    }
+    monkeypatch.setitem(FEDERATIONS, "digits", {"nodes": 5, "rounds": 3, "problem": digits})
+    scenario = scenario_of(Cell("digits", "fedavg", "backdoor"), 0, tmp_path)
+    records = run_scenario(scenario.varied(problem=digits | {"name": "classification"}))[1:]
+    expected = [100 * np.mean([record["accuracy"] for record in records]), 100 * records[-1]["backdoor"]]
+    assert measure(scenario)[1:3] == pytest.approx(expected, abs=0.5)

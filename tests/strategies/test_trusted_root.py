@@ -113,7 +113,7 @@ def test_with_a_root_the_default_filter_trusts_it_and_there_is_no_screen_by_medi
     strategy = RobustCompressed(compressor=Drive(), root=root_of(OWN))
     assert [one.name for one in strategy.filters] == ["fl-trust"] and strategy.length_screen is None
     other = RobustCompressed(compressor=Drive())
-    assert [one.name for one in other.filters] == ["loose-clipping", "profile", "opposition", "groups"]
+    assert [one.name for one in other.filters] == ["opposition"]
     assert other.length_screen == 5.0
     strategy.check_nodes(1)
 

@@ -24,22 +24,21 @@ class Budget:
     ----------
     accepted : int
         The number of updates.
-    missing, absent, left_out, rejected, policy
+    missing, absent, rejected, policy
         As in `Round`.
     spent : int
         The updates that a screen has dropped, which count as Byzantine.
-    room : float
-        The largest count that the filters can work with. A fraction that would exceed it is rounded down, though not to zero.
+    rounds_down : bool
+        Whether a fraction is rounded down, though not to zero, where rounding it up would reach a third of the nodes.
     """
 
     accepted: int
     missing: int
     absent: int
-    left_out: int
     rejected: Sequence[Rejection]
     policy: Policy
     spent: int = 0
-    room: float = math.inf
+    rounds_down: bool = False
 
     @property
     def nodes(self) -> int:
@@ -47,8 +46,8 @@ class Budget:
         return self.accepted + self.missing + self.absent
 
     def _rounded(self, trim: int | float) -> int | float:
-        down = math.floor(trim * self.nodes + 1e-9)
-        return down / self.nodes if isinstance(trim, float) and down and trim_of(trim, self.nodes) > self.room else trim
+        down = math.floor(trim * self.nodes + 1e-9) if self.rounds_down and isinstance(trim, float) else 0
+        return down / self.nodes if down and 3 * trim_of(trim, self.nodes) >= self.nodes else trim
 
     def counted(self, trim: int | float) -> int | float:
         """Return a trim. Attackers never stay away, so a fraction also applies to the nodes that sent no update.
@@ -70,9 +69,7 @@ class Budget:
 
     def left(self, trim: int | float, *, scarce: bool = False) -> int:
         """Return how many of the remaining updates may be Byzantine. If updates are scarce, rejections count against it."""
-        charged = trim_of(
-            self.policy.left_to_trim(self.counted(trim), self.rejected, left_out=self.left_out, short=scarce), self.accepted
-        )
+        charged = trim_of(self.policy.left_to_trim(self.counted(trim), self.rejected, short=scarce), self.accepted)
         return max(0, charged - self.spent)
 
     def shortfall(self, trim: int | float) -> str | None:

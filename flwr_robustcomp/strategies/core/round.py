@@ -109,7 +109,7 @@ class Round:
     @property
     def budget(self) -> Budget:
         """How many of the updates may be Byzantine."""
-        return Budget(len(self), self.missing, self.absent, self.left_out, self.rejected, self.policy)
+        return Budget(len(self), self.missing, self.absent, self.rejected, self.policy)
 
     def counted(self, trim: int | float) -> int | float:
         """Return a trim; a fraction also applies to the nodes that sent no update (`Budget.counted`)."""

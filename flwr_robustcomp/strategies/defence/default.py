@@ -10,7 +10,7 @@ from typing import Any
 from flwr_robustcomp._internal.user_files import MAX_NESTING
 from flwr_robustcomp.component import resolve
 from flwr_robustcomp.errors import printable, require
-from flwr_robustcomp.filters import FILTERS, Filter, Groups, Opposition
+from flwr_robustcomp.filters import FILTERS, Filter, Opposition
 from flwr_robustcomp.strategies.defence.clipping import ArrayClipping, CoordinateClipping, Excess
 from flwr_robustcomp.strategies.defence.lengths import LengthClipping, LengthScreen
 from flwr_robustcomp.strategies.defence.stage import Stage
@@ -32,7 +32,6 @@ def default_defence() -> tuple[Filter | Stage, ...]:
     """
     return (
         Opposition(deviations=3.0),
-        Groups(slack=3.0, wide_slack=8.0),
         LengthClipping(margin=1.5, fading=0.95),
         ArrayClipping(margins=(1.1, 2.0), small_model_margin=20.0),
         CoordinateClipping(widest=4.0, shortest=0.85),

@@ -8,10 +8,10 @@ from flwr_robustcomp.simulations import Scenario
 from flwr_robustcomp.simulations.records.cell_index import read_cells
 from flwr_robustcomp.simulations.records.resolved import resolved
 from flwr_robustcomp.simulations.runs.sweep import run_cells
-from flwr_robustcomp.strategies.robust_compressed import DEFENCE, RECIPE
+from flwr_robustcomp.strategies.robust_compressed import DEFENCE, FORMER, RECIPE
 
 SPARSE = {"name": "top-k", "ratio": 0.2}
-WITHOUT_RANGES = DEFENCE.removesuffix("+coordinate-clipping")
+WITHOUT_RANGES = DEFENCE.replace("+coordinate-clipping", "")
 
 
 def scenario(compressor, seed=0):
@@ -34,7 +34,7 @@ def test_further_runs_get_the_default_of_their_own_compressor(tmp_path, caplog):
     [
         ("drive", RECIPE, RECIPE),
         ({"name": "by-size", "large": "drive", "small": "identity"}, None, RECIPE),
-        ({"name": "by-size", "large": "arraywise", "small": "identity"}, None, DEFENCE),
+        ({"name": "by-size", "large": "arraywise", "small": "identity"}, None, FORMER),
     ],
 )
 def test_a_folder_keeps_the_former_default_of_each_compressor(compressor, stored, filters, tmp_path):

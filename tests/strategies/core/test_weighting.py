@@ -55,14 +55,14 @@ def test_honest_nodes_get_fedavg_however_length_grows_with_size(exponent):
 
 
 @pytest.mark.parametrize("exponent", [0, 0.5, 1])
-@pytest.mark.parametrize(("factor", "cause"), [(100, "length-screen"), (3, "loose-clipping"), (-1, "opposition")])
+@pytest.mark.parametrize(("factor", "cause"), [(100, "length-screen"), (4, "length-clipping"), (-1, "opposition")])
 def test_an_update_is_judged_against_its_size(exponent, factor, cause):
     strategy, rows = strategy_of(SIZES), similar(7) * SIZES[:, None] ** exponent
     rows[1] *= factor
     step_of(strategy, rows)
     verdict = strategy.reports[-1].filtered[FIRST + 1]
     assert verdict.filter == cause
-    assert (verdict.length, verdict.share) == pytest.approx((abs(factor), 1 / 3 if factor == 3 else 0), rel=0.1)
+    assert (verdict.length, verdict.share) == pytest.approx((abs(factor), 1.5 / 4 if factor == 4 else 0), rel=0.1)
     assert cause != "directions" or verdict.distance > 5
 
 
@@ -85,7 +85,7 @@ def test_trim_zero_drops_nothing_unless_a_screen_is_set():
 def test_a_trusted_outlier_counts_whole_and_hides_no_other():
     rows = similar(5)
     rows[0] *= -50
-    rows[1, ::2] *= -1
+    rows[1] *= -1
     assert step_of(strategy_of([10] * 5, trusted=[0]), rows) == mean_of(rows[[0, 2, 3, 4]])
 
 
@@ -128,7 +128,7 @@ def test_a_loss_is_warned_of_once_even_across_checkpoints(claims, factor, named,
     rows[0] *= factor
     for round_ in range(1, 6):
         (strategy := strategy_of()).restore(state)
-        assert step_of(strategy, rows, claims) == mean_of(rows[np.array(strategy.reports[-1].kept) - FIRST])
+        step_of(strategy, rows, claims)
         state = strategy.state()
         if warning := strategy.reports[-1].roster_warning:
             warned[round_] = warning

@@ -82,20 +82,47 @@ def test_the_report_and_the_log_name_the_stage_the_node_and_the_array(name, stag
     rows[0][PLACES[name]] = 0
     rows[0][PLACES[name]][:3] = 6000 if name == "conv" else 100
     with caplog.at_level("INFO", logger="flwr"):
-        strategy, _, _ = play(rows, "identity")
+        strategy, _, _ = play(rows, "identity", filters="array-clipping+coordinate-clipping")
     verdict = strategy.reports[-1].filtered[1000]
     assert (verdict.filter, verdict.array) == (stage, name) and 0 < verdict.share < 1
     assert f"1000 {verdict}" in caplog.text and repr(name) in str(verdict)
 
 
-def test_an_update_with_its_length_in_another_array_is_dropped():
+@pytest.mark.parametrize(("filters", "stage"), [(None, "excess"), ("profile", "profile")])
+def test_an_update_with_its_length_in_another_array_is_dropped(filters, stage):
     rng = np.random.default_rng(0)
     rows = [honest(rng) for _ in range(5)]
     rows[0][PLACES["conv"]] /= 2
     rows[0][PLACES["head"]] *= 300
     rows[1][PLACES["conv"]] = 0  # freezing a layer is no excess
-    report = play(rows)[0].reports[-1]
-    assert list(report.trimmed) == [1000] and (report.filtered[1000].filter, report.filtered[1000].array) == ("profile", "head")
+    report = play(rows, filters=filters)[0].reports[-1]
+    assert list(report.trimmed) == [1000] and (report.filtered[1000].filter, report.filtered[1000].array) == (stage, "head")
+
+
+@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("weights", [1, 10])
+def test_an_update_with_half_of_its_squared_length_on_few_weights_is_dropped_and_the_rest_is_summed_anew(form, weights):
+    rng = np.random.default_rng(0)
+    rows = [honest(rng) for _ in range(10)]
+    for x in rows[:2]:
+        length = np.linalg.norm(x)
+        x *= 0.7
+        x[:weights] = 0.7 * length / np.sqrt(weights)
+    strategy, step, decoded = play(rows, form, 2)
+    assert {node: verdict.filter for node, verdict in strategy.reports[-1].filtered.items() if not verdict.share} == {
+        1000: "excess",
+        1001: "excess",
+    }
+    mean = decoded.mean(axis=0)
+    assert (
+        step @ mean == pytest.approx(mean @ mean, rel=0.25) and (abs(step) <= 1.01 * abs(decoded).max(axis=0))[:weights].all()
+    )
+
+
+def test_the_sum_is_made_once_unless_an_update_is_dropped(monkeypatch):
+    rng, calls, write = np.random.default_rng(0), [], PackedArrays.write_clipped
+    monkeypatch.setattr(PackedArrays, "write_clipped", lambda *arguments: calls.append(1) or write(*arguments))
+    assert not play([honest(rng) for _ in range(5)])[0].reports[-1].trimmed and len(calls) == 1
 
 
 @pytest.mark.parametrize("trusted", [False, True])
@@ -166,7 +193,7 @@ def test_a_large_array_is_decoded_about_once_from_a_wide_margin_on_any_number_of
     outs = torch.zeros(2, 900_000)
     for threads, out in enumerate(outs, 1):
         monkeypatch.setattr(torch, "get_num_threads", lambda threads=threads: threads)
-        shares = packed.write_clipped(out, np.ones((10, 2)), np.ones(10), np.zeros(10, bool), Clipping(2, 2.0))
+        shares, _ = packed.write_clipped(out, np.ones((10, 2)), np.ones(10), np.zeros(10, bool), Clipping(2, 2.0))
     assert sum(written) < 1.2 * outs.numel() and torch.equal(*outs)
     assert shares.min() > (0.96 if heavy_tails else 0.9)  # of heavy tails, only a wider margin leaves so much
 
@@ -204,6 +231,9 @@ def test_every_kernel_gives_the_clipped_sum_of_the_decoded_vectors(bits, dtype):
             shares = PackedArrays(q, payloads, shapes).write_clipped(out, factors, weights, spared, Clipping(2, 1.5, 1.0))
         results.append((out.numpy().tobytes(), shares.tobytes()))
     assert len(set(results)) == 1
+    cut = rows - np.clip(rows, np.minimum(low - room, 0), np.maximum(high + room, 0))
+    expected = np.linalg.norm(cut[:, : 70 * 4001], axis=1) / np.linalg.norm(rows[:, : 70 * 4001], axis=1)
+    np.testing.assert_allclose(shares[1, :, 0], expected, atol=0.02)
     wrong = ~np.isclose(
         out,
         weights @ np.clip(rows, np.minimum(low - room, 0), np.maximum(high + room, 0)),

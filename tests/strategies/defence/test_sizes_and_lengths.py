@@ -1,0 +1,186 @@
+"""Claimed sizes count as far as other nodes vouch for them, and neither a claim nor a length buys the majority's share."""
+
+import numpy as np
+import pytest
+import torch
+from flwr.app import Array, ArrayRecord
+
+from flwr_robustcomp import ConfigurationError, Identity, RobustCompressed
+from flwr_robustcomp.filters.weights import MOST_SHARE, capped
+from flwr_robustcomp.packing.layout import Layout
+from flwr_robustcomp.strategies.defence.lengths import LengthClipping
+from flwr_robustcomp.strategies.robust_compressed import FORMER
+from tests.strategies.rounds import answer, ask
+from tests.support.effort import effort
+
+MODEL = {"w": torch.zeros(60), "frozen": torch.zeros(4)}
+D = Layout.of(MODEL).dim
+TRIMS = {3: 1, 4: 1, 5: 1, 6: 1, 7: 2, 8: 2, 10: 2, 11: 3, 16: 4, 30: 6}
+
+
+def strategy_of(**options):
+    return RobustCompressed(compressor=Identity(), **options)
+
+
+def similar(count, seed=0):
+    rows = 1 + 0.3 * np.random.default_rng(seed).standard_normal((count, D))
+    rows[:, 60:] = 0
+    return rows / np.linalg.norm(rows, axis=1, keepdims=True)
+
+
+def play(strategy, rows, claims=None, round_=1):
+    """Return the step and the report. A claim of None is left out."""
+    metrics = [{"loss": 1.0} if claim is None else {"num-examples": int(claim)} for claim in claims or [9] * len(rows)]
+    replies = [
+        answer(message, torch.from_numpy(row).float(), Identity(), metrics=reported, model=MODEL)
+        for message, row, reported in zip(ask(strategy, len(rows), MODEL, round_), rows, metrics, strict=True)
+    ]
+    arrays, _ = strategy.aggregate_train(round_, replies)
+    return -np.concatenate(arrays.to_numpy_ndarrays()).astype(float), strategy.reports[-1]
+
+
+def weights_of(report):
+    return np.array([report.weights[node] for node in sorted(report.weights)])
+
+
+def most_share(m):
+    return max(MOST_SHARE, TRIMS[m] / (m // 2 + 1)) + 1e-5
+
+
+@pytest.mark.parametrize("seed", range(effort(30, 1000)))
+def test_no_claims_give_attackers_more_than_the_stated_weight(seed):
+    rng = np.random.default_rng(seed)
+    m, spread = int(rng.choice([*TRIMS])), rng.choice([0, 0.5, 2])
+    claims, t = np.ceil(rng.lognormal(5, spread, m)), TRIMS[m]
+    claims[:t] = rng.choice([1, 150, 1e4, 2**53, 2**53], t)
+    weights = weights_of(play(strategy_of(), similar(m), claims.tolist())[1])
+    assert weights[:t].max() <= weights[t:].max() * (1 + 1e-9)
+    assert weights[:t].sum() <= (most_share(m) if spread else t / m + 1e-9)
+
+
+@pytest.mark.parametrize("seed", range(effort(40, 1000)))
+def test_attackers_hold_a_bounded_share_of_the_pull_and_cannot_stretch_or_stop_the_step(seed):
+    rng = np.random.default_rng(seed)
+    m = int(rng.choice([*TRIMS]))
+    t, claims = TRIMS[m], np.ceil(rng.lognormal(5, rng.choice([0, 1]), m))
+    lengths = np.sqrt(claims)
+    longest, shortest = lengths[t:].max(), lengths[t:].min()
+    lengths[:t], claims[:t] = longest * rng.choice([1e-9, 1.5, 1.5, 1e3], t), rng.choice([1, 1e9, 1e9], t)
+    step, report = play(strategy_of(), lengths[:, None] * np.eye(m, D), claims.tolist())  # each node has a weight of its own
+    assert not report.weakened and step[t:].sum() >= 0.05 * shortest
+    assert step.sum() <= LengthClipping.margin * longest * (1 + 1e-5)
+    assert step[:t].sum() <= most_share(m) * step.sum()
+
+
+@pytest.mark.parametrize("seed", range(effort(30, 1000)))
+def test_the_cap_is_the_highest_that_keeps_the_share(seed):
+    rng = np.random.default_rng(seed)
+    m = int(rng.integers(10, 30))
+    values, trim, exempt = rng.lognormal(0, 2, m), m // 5, rng.random(m) < rng.choice([0, 0.2])
+
+    def share(cap):
+        limited = np.where(exempt, values, np.minimum(values, cap))
+        return np.sort(limited[~exempt])[-trim:].sum() / limited.sum()
+
+    result = capped(values, trim, exempt)
+    cap = result[~exempt].max()
+    assert (result == np.where(exempt, values, np.minimum(values, cap))).all() and share(cap) <= MOST_SHARE + 1e-8
+    assert cap == values[~exempt].max() or share(1.001 * cap) > MOST_SHARE
+
+
+def test_sizes_that_two_nodes_reach_count_and_a_large_nodes_long_update_is_clipped():
+    sizes = np.array([28_000, 1200, 900, 600, 400, 100])
+    rows = similar(6) * np.sqrt(sizes)[:, None] * [[3], [1], [1], [1], [1], [1]]
+    step, report = play(strategy_of(), rows, sizes.tolist())
+    counted = np.minimum(sizes, 1200)
+    rows[0] *= 1.5 * np.linalg.norm(rows[1]) / np.linalg.norm(rows[0])
+    assert step == pytest.approx(np.average(rows, axis=0, weights=counted), rel=1e-4)
+    assert (report.trimmed, report.weakened, report.filtered[1000].filter) == ({}, None, "length-clipping")
+
+
+@pytest.mark.parametrize("liars", [1, 2])
+def test_attackers_beyond_the_trim_who_claim_to_be_large_stay_behind_the_screen(liars):
+    rows = similar(5)
+    rows[:liars] *= 1e6
+    assert np.linalg.norm(play(strategy_of(), rows, [10**9] * liars + [9] * (5 - liars))[0]) <= 5.0001
+
+
+@pytest.mark.parametrize(
+    ("options", "claims", "expected"),
+    [
+        ({}, [None, 10, 20, 20, 30], [20, 10, 20, 20, 20]),
+        ({}, [None] * 5, [1] * 5),
+        ({"trim": 0}, [900, 10, 20, 20, 30], [900, 10, 20, 20, 30]),
+        ({"roster": {1000: {"trusted": True}}}, [900, 10, 20, 20, 30], [900, 10, 20, 20, 30]),
+        ({"weighting": "equal"}, [90, 10, 20, 20, 30], [1] * 5),
+        ({"filters": FORMER}, [90, 10, 20, 20, 30], [1] * 5),
+    ],
+)
+def test_the_weights_of_the_mean(options, claims, expected):
+    rows = similar(5)
+    assert play(strategy_of(**options), rows, claims)[0] == pytest.approx(np.average(rows, axis=0, weights=expected), rel=1e-4)
+
+
+def test_vouched_sizes_are_refused_where_the_rule_cannot_weight():
+    assert strategy_of(rule="median").weighting == "equal"
+    with pytest.raises(ConfigurationError, match="rule must be mean"):
+        strategy_of(rule="median", weighting="vouched")
+
+
+def test_under_examples_the_majority_drops_a_heavy_node():
+    rows = similar(7)
+    rows[0] *= -1
+    step, report = play(strategy_of(weighting="examples"), rows, [5000] + [100] * 6)
+    assert list(report.trimmed) == [1000] and step == pytest.approx(rows[1:].mean(axis=0), rel=1e-4)
+
+
+@pytest.mark.parametrize(("trim", "counted"), [(0.2, [300, 330, 363]), (0, [300, 10**6, 10**6])])
+def test_under_examples_a_claim_grows_slowly_even_across_checkpoints_unless_there_is_no_trim(trim, counted):
+    state, found = strategy_of().state(), []
+    for round_, claim in enumerate([300, 10**6, 10**6], 1):
+        (strategy := strategy_of(weighting="examples", trim=trim)).restore(state)
+        weights = weights_of(play(strategy, similar(5), [claim] + [100] * 4, round_)[1])
+        state, found = strategy.state(), [*found, 100 * weights[0] / weights[1]]
+    assert found == pytest.approx(counted)
+
+
+@pytest.mark.parametrize("factor", [0.1, 0])
+@pytest.mark.parametrize("stopped", [3, 6, 8, 9])
+def test_nodes_that_train_on_keep_their_step_when_others_stop(stopped, factor):
+    state = strategy_of().state()
+    for round_ in range(1, 7):
+        rows = similar(10, round_)
+        rows[:stopped] *= factor if round_ > 2 else 1
+        (strategy := strategy_of()).restore(state)
+        (step, report), mean, state = play(strategy, rows, round_=round_), rows.mean(axis=0), strategy.state()
+        assert not report.trimmed and step @ mean == pytest.approx(mean @ mean, rel=0.05)
+
+
+@pytest.mark.parametrize("factor", [0.01, 0])
+def test_nodes_that_go_on_alone_cannot_grow_or_move_a_frozen_array(factor):
+    strategy = strategy_of()
+    play(strategy, similar(10))
+    for round_ in range(2, 30):
+        rows = similar(10, round_)
+        rows[:2] *= 4 if round_ % 2 else 1
+        rows[:2, 60:], rows[2:] = 0.01, factor * rows[2:]
+        step = play(strategy, rows, round_=round_)[0]
+        allowance = LengthClipping.fading ** (round_ - 2) if factor else 1
+        assert np.linalg.norm(step) <= 0.2 * 1.5 * allowance + factor + 1e-6 and not step[60:].any()
+
+
+def test_a_new_run_forgets_the_lengths_of_the_last():
+    strategy, rows = strategy_of(), similar(5)
+    play(strategy, 100 * rows)
+    rows[0] *= 50
+    assert list(play(strategy, rows)[1].trimmed) == [1000]
+
+
+@pytest.mark.parametrize("stage", ["sizes", "length-screen", "length-clipping"])
+@pytest.mark.parametrize("damage", [lambda x: x.ravel()[:0], lambda x: -1.0 - x, lambda x: x * np.nan])
+def test_a_damaged_state_is_refused(stage, damage):
+    play(strategy := strategy_of(weighting="examples"), similar(5))
+    state, key = strategy.state(), f"robustcomp.stage.{stage}"
+    state[key] = ArrayRecord({name: Array(np.asarray(damage(array.numpy()))) for name, array in state[key].items()})
+    with pytest.raises(ConfigurationError, match=f"state of '{stage}' must be"):
+        strategy.restore(state)
