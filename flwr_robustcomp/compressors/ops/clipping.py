@@ -63,7 +63,7 @@ class ClippedSum:
     def cuts(self) -> npt.NDArray[np.float64]:
         """Return the l2 norm of what was cut off each vector, as a share of its own, shape (m,)."""
         _, _, squares, cut = self._sums.sum(axis=2, dtype=np.float64).T
-        return np.sqrt(np.divide(cut, squares, out=np.zeros_like(cut), where=(squares > 0) & (squares < np.inf)))
+        return np.asarray(np.divide(cut, squares, out=np.zeros_like(cut), where=(squares > 0) & (squares < np.inf)) ** 0.5)
 
     def typical(self) -> npt.NDArray[np.float64]:
         """Return each vector's ||x||_2^2 / ||x||_1, shape (m,): the size of the entries that carry it, however few they are."""

@@ -66,7 +66,7 @@ class Agreement(BaseModel, frozen=True):
         """
         means, _, agreed = np.array([self.nodes[node] for node in nodes]).T
         means -= 2 * min(0.0, float(np.median(means)))
-        return np.where((agreed > 0) & (means < 0), _DISCOUNT * means, means)
+        return np.asarray(np.where((agreed > 0) & (means < 0), _DISCOUNT * means, means))
 
     def record(self) -> ConfigRecord:
         """Return what a checkpoint keeps."""

@@ -174,7 +174,7 @@ class Survivors:
         if (trim := min(self.lengths.trim, (kept.size - 1) // 2)) > 0:
             bounded = capped(pulls, trim, (self.updates.believed | self.spared)[kept])
             weights[kept] *= bounded / pulls * min(pulls.sum() / bounded.sum(), _MOST_STRETCH)
-        return weights[None, :]
+        return np.asarray(weights[None, :])
 
     @property
     def _filtered(self) -> Matrix:
@@ -184,7 +184,7 @@ class Survivors:
     def length_shares(self) -> Matrix:
         """How much of each update the clipping of lengths left, shape (m,)."""
         before = self._filtered.mean(axis=0)
-        return np.divide(self.weights, before, out=np.ones_like(before), where=self.weights < before)
+        return np.asarray(np.divide(self.weights, before, out=np.ones_like(before), where=self.weights < before))
 
     @functools.cached_property
     def shares(self) -> Matrix:

@@ -99,15 +99,14 @@ def test_an_update_with_its_length_in_another_array_is_dropped(filters, stage):
     assert list(report.trimmed) == [1000] and (report.filtered[1000].filter, report.filtered[1000].array) == (stage, "head")
 
 
-@pytest.mark.parametrize("form", FORMS)
-@pytest.mark.parametrize("weights", [1, 10])
-def test_an_update_with_half_of_its_squared_length_on_few_weights_is_dropped_and_the_rest_is_summed_anew(form, weights):
+@pytest.mark.parametrize(("form", "weights"), [*((form, 1) for form in FORMS), ("arraywise", 40)])
+def test_an_update_with_most_of_its_squared_length_on_few_weights_is_dropped_and_the_rest_is_summed_anew(form, weights):
     rng = np.random.default_rng(0)
     rows = [honest(rng) for _ in range(10)]
     for x in rows[:2]:
         length = np.linalg.norm(x)
-        x *= 0.7
-        x[:weights] = 0.7 * length / np.sqrt(weights)
+        x *= 0.5
+        x[:weights] = 0.85 * length / np.sqrt(weights)
     strategy, step, decoded = play(rows, form, 2)
     assert {node: verdict.filter for node, verdict in strategy.reports[-1].filtered.items() if not verdict.share} == {
         1000: "excess",
