@@ -80,6 +80,8 @@ class FilterChain(Stage):
             agreement=lambda: state.of(round_.nodes),
         )
         vectors = updates.rescaled(Vectors(updates.norms, lambda: plain.gram, beside if root is None else root.beside(beside)))
+        if plain.has_gram:  # the agreement has paid for it, and the report's spread and distances come from it
+            _ = vectors.gram
         result, weakened = run_filters(self.filters, vectors, survivors.budget, survivors.asked)
         causes = {round_.nodes[i]: Cause(name) for i, name in result.reduced_by.items()}
         if profiled := [i for i, name in result.reduced_by.items() if name == Profile.name]:

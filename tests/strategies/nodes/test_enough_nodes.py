@@ -48,7 +48,11 @@ STRATEGIES: dict[str, tuple[Callable[[], CompressedStrategy], int, int]] = {
     "norm-threshold, a count": (lambda: NormThreshold(compressor=L1Sign(), trim=1, **SAMPLING), 2, 3),
     "norm-threshold, a fraction": (lambda: NormThreshold(compressor=L1Sign(), trim=0.2, **SAMPLING), 2, 3),
     "robust-compressed, norm": (lambda: RobustCompressed(compressor=L1Sign(), trim=1, filters="norm", **SAMPLING), 2, 3),
-    "robust-compressed, spectral": (lambda: RobustCompressed(compressor=L1Sign(), trim=2, **SAMPLING), 4, 7),
+    "robust-compressed, spectral": (
+        lambda: RobustCompressed(compressor=L1Sign(), trim=2, filters="spectral", **SAMPLING),
+        4,
+        7,
+    ),
     "majority vote, quorum": (lambda: SignMajorityVote(policy=Policy(quorum=3), **SAMPLING), 2, 3),
 }
 

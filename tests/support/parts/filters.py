@@ -86,7 +86,7 @@ _CHAINS: dict[str, Chain] = {
     "spectral, fixed budget": lambda t: [Spectral(t, slack=None)],
     "norm-clipping+directions+spectral": lambda t: [NormClipping(t), Directions(t), Spectral(t)],
     "loose-clipping+directions+spectral": lambda t: [LooseClipping(t), Directions(t), Spectral(t)],
-    "the default": lambda t: [LooseClipping(t), Profile(t), Opposition(t), Groups(t)],
+    "the filters of 0.3.0": lambda t: [LooseClipping(t), Profile(t), Opposition(t), Groups(t)],
     "loose-clipping+multi-krum+geometric-median": lambda t: [LooseClipping(t), MultiKrum(t), GeometricMedian(t)],
     "norm-clipping+over-time:directions+over-time:spectral": lambda t: [
         *(NormClipping(t), OverTime(t, Directions()), OverTime(t, Spectral())),
