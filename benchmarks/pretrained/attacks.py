@@ -13,14 +13,14 @@ from benchmarks.pretrained.apps import append_run, parse_options, read_runs
 from benchmarks.pretrained.training import COMPRESSORS, FIRST_SEED, LATE, OMNISCIENT, OWN_DATA, measure, prepare_process
 
 SEEDS = {"transformer": 3, "cnn": 5, "resnet18": 3, "minilm": 2}
-SERVERS = ("default", "fed-trimmed-avg", "multi-krum", "norm-threshold")
+SERVERS = ("default", "former", "fed-trimmed-avg", "multi-krum", "norm-threshold")
 CASES = [
     ("fedavg", "absent"),
     *(
         (server, attack)
         for server in SERVERS
         for attack in (*OWN_DATA, *OMNISCIENT)
-        if server == "default" or attack not in LATE
+        if server in ("default", "former") or attack not in LATE
     ),
     *((server, attack) for attack in ("absent", *OWN_DATA) for server in COMPRESSORS),
 ]

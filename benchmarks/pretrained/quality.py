@@ -14,13 +14,13 @@ from benchmarks.pretrained.training import FIRST_SEED, measure, prepare_process
 SEEDS = {"resnet18": 40, "minilm": 4, "lora": 4, "transformer": 5, "cnn": 20, "odd-site": 20}
 
 
-def show(file: Path, app: str) -> None:
-    """Print FedAvg's accuracy, and the default's mean difference from it, with the standard error."""
+def show(file: Path, app: str, server: str) -> None:
+    """Print FedAvg's accuracy, and a server's mean difference from it, with the standard error."""
     baseline = {run["seed"]: run["accuracy"] for run in read_runs(file, app=app, server="fedavg")}
-    runs = [run for run in read_runs(file, app=app, server="default") if run["seed"] in baseline]
+    runs = [run for run in read_runs(file, app=app, server=server) if run["seed"] in baseline]
     if len(runs) < 2:
         return
-    line = f"{app:12}{len(runs):2} seeds | FedAvg {fmean(baseline[run['seed']][-1] for run in runs):.1f}"
+    line = f"{app:12}{server:8}{len(runs):2} seeds | FedAvg {fmean(baseline[run['seed']][-1] for run in runs):.1f}"
     for label, rounds in (("last round", slice(-1, None)), ("all rounds", slice(None))):
         gaps = [fmean(run["accuracy"][rounds]) - fmean(baseline[run["seed"]][rounds]) for run in runs]
         line += f" | {label} {fmean(gaps):+.2f} ± {stdev(gaps) / math.sqrt(len(gaps)):.2f}"
@@ -41,7 +41,8 @@ def main() -> None:
                 if re.search(options.only, f"{app}/{server}/none") and not read_runs(options.out, **case):
                     append_run(options.out, case | measure(options.data, **case))
                     gc.collect()
-        show(options.out, app)
+        for server in ("default", "former"):
+            show(options.out, app, server)
 
 
 if __name__ == "__main__":
