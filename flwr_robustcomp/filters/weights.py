@@ -14,7 +14,7 @@ _Floats = npt.NDArray[np.float64]
 _Indices = npt.NDArray[np.intp]
 
 MOST_SHARE = 0.45
-"""The most that any t nodes hold of a sum that is `capped`."""
+"""The most that any t nodes hold of a sum that is `capped`, unless that would take a cap below the median."""
 
 _ROUNDING = 1e-9
 _EXPONENTS = np.linspace(0, 1, 101)

@@ -69,9 +69,8 @@ class LengthScreen(Stage):
 class LengthClipping(Stage):
     """Clip updates to ``margin`` times the (t + 1)-th largest norm, and limit the pull of any t nodes.
 
-    An update's pull is its weight times its length. The t largest pulls are `capped` to less than half of the sum, and the
-    other updates make up for that, so that the step keeps its length. Later stages see no update longer than the median, so
-    that they judge a large node by its direction.
+    An update's pull is its weight times its length. The largest pulls are `capped`, and the other updates make up for that, so
+    that the step keeps its length. Later stages see no update longer than the median, and judge a large node by its direction.
 
     Nodes may keep their own schedules. An update that would have passed an earlier round passes, although the others have
     become shorter; this allowance shrinks by ``fading`` in each round. If at most t nodes still move the model at all, the last
