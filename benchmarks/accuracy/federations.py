@@ -79,6 +79,7 @@ _REVERSED: Fields = {"name": "scaling", "factor": -3.0}
 UNTARGETED: dict[str, Fields] = {
     "reversed": _REVERSED,
     "late-reversed": _REVERSED | {"start": 31},
+    "late-reversed-short": _REVERSED | {"factor": -1.5, "start": 31},
     "late-inner-product": {"name": "inner-product", "epsilon": 2.0, "start": 31},
     "label-flipping": {"name": "shifted-labels"},
     "little-is-enough": {"name": "little-is-enough", "z": 1.5},

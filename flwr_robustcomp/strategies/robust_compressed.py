@@ -430,8 +430,9 @@ class RobustCompressed(CompressedStrategy):
             raise SkippedRound(
                 str(error), norms=lengths, trimmed=stopped, filtered=verdicts(causes, lengths, {}, {})
             ) from error
-        counted = weighted.updates.sizes if self.weighting != "equal" or self.roster.smallest else None
-        return replace(self._outcome(survivors, lengths, trim, dict(state)), sizes=weighted.by_node(counted))
+        counted = weighted.by_node(weighted.updates.sizes) | survivors.by_node(survivors.updates.sizes)
+        outcome = self._outcome(survivors, lengths, trim, dict(state))
+        return replace(outcome, sizes=counted) if self.weighting != "equal" or self.roster.smallest else outcome
 
     def _run(self, stage: Stage, survivors: Survivors) -> Survivors:
         survivors, state = stage.run(survivors, self._state_of(stage))

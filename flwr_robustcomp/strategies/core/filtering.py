@@ -138,6 +138,13 @@ class WeightedUpdates:
         nodes = [self.nodes[i] for i in kept]
         return WeightedUpdates(nodes, self.norms[kept], self.scales[kept], self.sizes[kept], self.believed[kept], weights)
 
+    def evened(self, belief: float) -> WeightedUpdates:
+        """Return the updates with the sizes that are only claimed moved to their mean: not at all for a ``belief`` of 1."""
+        if self.weights is None or self.believed.all() or belief == 1:
+            return self
+        sizes = np.where(self.believed, self.sizes, belief * self.sizes + (1 - belief) * self.sizes[~self.believed].mean())
+        return replace(self, sizes=sizes, weights=replace(self.weights, shares=sizes / sizes.sum() * self.weights.shares.sum()))
+
     def rescaled(self, vectors: Vectors) -> Vectors:
         """Return the updates as filters see them."""
         return vectors if self.weights is None else vectors.scaled(1 / self.scales)

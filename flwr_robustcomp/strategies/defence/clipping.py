@@ -8,6 +8,7 @@ from typing import Any, ClassVar, cast
 
 import numpy as np
 import torch
+from flwr.app import RecordDict
 from torch import Tensor
 
 from flwr_robustcomp.compressors.by_array import Clipping, PackedArrays, unmasked_norms
@@ -56,9 +57,12 @@ class ArrayClipping(Stage):
             radii = state["radii"]
         if (_unmasked(survivors) > radii)[:, norms.any(axis=0)].any():  # with factors, the sum applies each update's own mask
             survivors = replace(survivors, array_factors={self.name: np.ones_like(norms), **survivors.array_factors})
-        return survivors.scaled(np.divide(radii, norms, out=np.ones_like(norms), where=norms > radii), self.name), {
-            "radii": radii
-        }
+        factors = np.divide(radii, norms, out=np.ones_like(norms), where=norms > radii)
+        return survivors.scaled(factors, self.name), {"radii": radii}
+
+    def load(self, records: RecordDict) -> Any:
+        """Return the state in a checkpoint."""
+        return self.checked(state := super().load(records), radii=(np.size(state.get("radii")),))
 
 
 @dataclass(frozen=True)

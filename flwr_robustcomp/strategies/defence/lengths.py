@@ -10,7 +10,7 @@ from typing import Any, ClassVar, cast
 import numpy as np
 from flwr.app import RecordDict
 
-from flwr_robustcomp.filters import Vectors
+from flwr_robustcomp.filters import Matrix, Vectors
 from flwr_robustcomp.filters.base import shortening
 from flwr_robustcomp.filters.length import length_limit
 from flwr_robustcomp.filters.weights import relative_sizes
@@ -53,8 +53,7 @@ class LengthScreen(Stage):
         stopped = (lengths > limit) & (True if weights is None else ~weights.trusted)
         # A node takes at most as many more steps as it has more examples. The fit of lengths to sizes may be flatter than that.
         if self.lenient and not updates.believed.all():
-            claims = np.array([update.weight or 1.0 for update in survivors.round_.updates])
-            stopped &= lengths / relative_sizes(claims) > limit
+            stopped &= lengths / relative_sizes(_claims(survivors)) > limit
         elif weights is not None and (weights.by_count or not weights.may_drop(np.flatnonzero(stopped).tolist())):
             stopped &= updates.norms / relative_sizes(weights.shares) > limit
         stopped |= np.maximum(updates.norms, lengths) > LONGEST
@@ -75,15 +74,23 @@ class LengthClipping(Stage):
     Nodes may keep their own schedules. An update that would have passed an earlier round passes, although the others have
     become shorter; this allowance shrinks by ``fading`` in each round. If at most t nodes still move the model at all, the last
     radius stays.
+
+    How far sizes and lengths are believed depends on the updates' coherence, the squared norm of their sum over the sum of
+    their squared norms. It is 1 for orthogonal updates, and the stage goes by the lowest of the last rounds.
+
+    Below 1 the updates cancel, as on non-IID data near the optimum. The model then settles where the pulls balance, and nothing
+    tells an attacker from an honest node. So over the range ``cancelling``, claimed sizes give way to equal weights, and what
+    is clipped loses the margin. Above 1 the updates agree, and the step makes up for what the largest nodes lost.
     """
 
     margin: float = 1.5
     fading: float = 0.95
+    cancelling: tuple[float, float] = (0.4, 0.8)
 
     name: ClassVar[str] = "length-clipping"
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
-        """Find the factors. The state holds the last radius and the allowance."""
+        """Find the factors. The state holds the last radius, the allowance and the coherence."""
         if not self.trim:
             return survivors, state
         trim, (radius, allowance) = survivors.expected(self.trim), state["radii"].tolist()
@@ -93,8 +100,37 @@ class LengthClipping(Stage):
             radius, passed, allowance = vouched, min(allowance, survivors.limit), max(vouched, self.fading * allowance)
         counted = np.where((lengths <= passed) | survivors.spared, 1.0, shortening(lengths, radius))
         judged = shortening(lengths, statistics.median_low(lengths[lengths > 0].tolist() or [0.0]))
-        return replace(survivors, lengths=ClippedLengths(counted, judged, trim)), {"radii": np.array([radius, allowance])}
+        coherence, stretch = float(state["coherence"]) / self.fading, 1.0
+        if trim and np.count_nonzero(terms := lengths * judged * (survivors.shares > 0)) > 2 * trim:
+            terms /= terms.max()
+            coherence = max(self.cancelling[0], min(coherence, terms @ vectors.cosines @ terms / (terms @ terms)))
+            belief = float(np.interp(coherence, self.cancelling, (0.0, 1.0)))
+            survivors = replace(survivors, updates=survivors.updates.evened(belief))
+            counted = np.where(counted < 1, counted * (belief + (1 - belief) / self.margin), 1.0)
+            stretch += max(0.0, 1 - 1 / coherence) * (_lost(survivors, counted, trim) - 1)
+        survivors = replace(survivors, lengths=ClippedLengths(counted, judged, trim, radius, stretch))
+        return survivors, {"radii": np.array([radius, allowance]), "coherence": np.array(coherence)}
 
     def load(self, records: RecordDict) -> Any:
-        """Return the state in a checkpoint, or zeros."""
-        return self.checked(super().load(records) or {"radii": np.zeros(2)}, radii=(2,))
+        """Return the state in a checkpoint, or that of the first round."""
+        state = super().load(records) or {"radii": np.zeros(2), "coherence": np.array(np.inf)}
+        return self.checked(state, radii=(2,), coherence=())
+
+
+def _claims(survivors: Survivors) -> Matrix:
+    return np.array([update.weight or 1.0 for update in survivors.round_.updates])
+
+
+def _lost(survivors: Survivors, counted: Matrix, trim: int) -> float:
+    """Return how many times as long the updates are on average under the claimed sizes as they are counted.
+
+    That is believed only as far as t + 1 nodes are both larger and longer than the median. So attackers cannot raise the
+    learning rate of equal nodes, or of nodes that take the same number of steps.
+    """
+    updates, kept = survivors.updates, np.flatnonzero(survivors.weights * survivors.updates.norms)
+    if updates.believed.all() or kept.size <= 2 * trim:
+        return 1.0
+    norms, sizes = updates.norms[kept], updates.sizes[kept]
+    claimed, left = np.average(norms, weights=_claims(survivors)[kept]), np.average(norms * counted[kept], weights=sizes)
+    spread = min(np.sort(values)[-1 - trim] / statistics.median_low(values) for values in (sizes, norms))
+    return float(np.clip(claimed, left, spread * left) / left) if left else 1.0

@@ -37,11 +37,16 @@ class Cause:
 
 @dataclass(frozen=True)
 class ClippedLengths:
-    """The factors with which m updates are ``counted``, and ``judged`` by later stages; and the trim of their pulls."""
+    """The factors with which m updates are ``counted``, and ``judged`` by later stages; and the trim of their pulls.
+
+    The sum of the pulls is multiplied by ``stretch``, but only up to ``radius``.
+    """
 
     counted: Matrix
     judged: Matrix
     trim: int
+    radius: float
+    stretch: float
 
 
 @dataclass(frozen=True)
@@ -173,7 +178,8 @@ class Survivors:
         pulls = (weights * self.updates.norms)[kept]
         if (trim := min(self.lengths.trim, (kept.size - 1) // 2)) > 0:
             bounded = capped(pulls, trim, (self.updates.believed | self.spared)[kept])
-            weights[kept] *= bounded / pulls * min(pulls.sum() / bounded.sum(), _MOST_STRETCH)
+            total = max(pulls.sum(), min(self.lengths.stretch * pulls.sum(), self.lengths.radius))
+            weights[kept] *= bounded / pulls * min(total / bounded.sum(), _MOST_STRETCH)
         return np.asarray(weights[None, :])
 
     @property

@@ -94,8 +94,63 @@ def test_sizes_that_two_nodes_reach_count_and_a_large_nodes_long_update_is_clipp
     step, report = play(strategy_of(), rows, sizes.tolist())
     counted = np.minimum(sizes, 1200)
     rows[0] *= 1.5 * np.linalg.norm(rows[1]) / np.linalg.norm(rows[0])
-    assert step == pytest.approx(np.average(rows, axis=0, weights=counted), rel=1e-4)
+    mean = np.average(rows, axis=0, weights=counted)
+    stretch = np.linalg.norm(step) / np.linalg.norm(mean)
+    assert step == pytest.approx(stretch * mean, rel=1e-4) and 1.2 < stretch < np.sqrt(1200 / 600)
     assert (report.trimmed, report.weakened, report.filtered[1000].filter) == ({}, None, "length-clipping")
+
+
+@pytest.mark.parametrize("seed", range(effort(20, 500)))
+@pytest.mark.parametrize("alike", ["sizes", "lengths"])
+def test_attackers_cannot_raise_the_learning_rate_of_nodes_that_are_alike(alike, seed):
+    rng = np.random.default_rng(seed)
+    m = int(rng.choice([*TRIMS][2:]))
+    t, spread = TRIMS[m], rng.lognormal(0, 0.3, m)
+    claims, lengths = (np.full(m, 100.0), spread) if alike == "sizes" else (np.ceil(100 * spread), np.ones(m))
+    lengths[:t], claims[:t] = 1e3, 1e9
+    step, report = play(strategy_of(), lengths[:, None] * similar(1), claims.tolist())
+    clipped = np.minimum(lengths, LengthClipping.margin * lengths[t:].max())
+    assert np.linalg.norm(step) <= weights_of(report) @ clipped * (1 + 1e-5)
+
+
+def cancelling(count):
+    return np.eye(count, D) - np.eye(count, D).mean(axis=0)
+
+
+SIZES = [300, 300, 300, 200, 200, 200, 100, 100, 100, 100]
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ({}, [1] * 10),
+        ({"roster": {1000: {"trusted": True}}}, [300] + [1600 / 9] * 9),
+        ({"weighting": "examples"}, SIZES),
+        ({"trim": 0}, SIZES),
+    ],
+)
+def test_where_updates_cancel_only_believed_sizes_count(options, expected):
+    step, report = play(strategy_of(**options), cancelling(10), SIZES)
+    assert weights_of(report) == pytest.approx(np.divide(expected, sum(expected)))
+    assert step == pytest.approx(np.average(cancelling(10), axis=0, weights=expected), abs=1e-6)
+
+
+def test_where_updates_cancel_a_long_one_loses_the_margin_but_is_not_dropped():
+    rows = cancelling(10)
+    rows[0] *= 50
+    step, report = play(strategy_of(), rows, [10**6] + [100] * 9)
+    assert not report.trimmed and step == pytest.approx(np.zeros(D), abs=1e-6)
+
+
+def test_sizes_count_again_only_some_rounds_after_updates_have_cancelled_even_across_checkpoints():
+    play(strategy := strategy_of(), cancelling(10), SIZES)
+    ratios = []
+    for round_ in range(2, 17):
+        state = strategy.state()
+        (strategy := strategy_of()).restore(state)
+        weights = weights_of(play(strategy, similar(10), SIZES, round_)[1])
+        ratios.append(weights[0] / weights[-1])
+    assert ratios[0] < 1.1 and ratios[-1] == pytest.approx(3) and (np.diff(ratios) > -1e-9).all()
 
 
 @pytest.mark.parametrize("liars", [1, 2])
@@ -176,8 +231,8 @@ def test_a_new_run_forgets_the_lengths_of_the_last():
     assert list(play(strategy, rows)[1].trimmed) == [1000]
 
 
-@pytest.mark.parametrize("stage", ["sizes", "length-screen", "length-clipping"])
-@pytest.mark.parametrize("damage", [lambda x: x.ravel()[:0], lambda x: -1.0 - x, lambda x: x * np.nan])
+@pytest.mark.parametrize("stage", ["sizes", "length-screen", "length-clipping", "array-clipping"])
+@pytest.mark.parametrize("damage", [lambda x: np.stack([x, x]), lambda x: -1.0 - x, lambda x: x * np.nan])
 def test_a_damaged_state_is_refused(stage, damage):
     play(strategy := strategy_of(weighting="examples"), similar(5))
     state, key = strategy.state(), f"robustcomp.stage.{stage}"
