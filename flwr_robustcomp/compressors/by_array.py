@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import accumulate, compress
+from statistics import median
 from typing import Any
 
 import numpy as np
@@ -160,7 +161,7 @@ def _write_array(
 ) -> Doubles:
     """Write one array at the first margin that leaves enough of it, and return its shares and cuts, shape (2, m)."""
     margins = [clipping.margin * 2.0**doubling for doubling in range(DOUBLINGS + 1)]
-    floor = FLOOR * float(np.median(windows.quantised[:, array]))
+    floor = FLOOR * median(windows.quantised[:, array].tolist())
     with np.errstate(all="ignore"):  # a strategy refuses a step that is not finite
         for margin in [*margins, widest := margins[-1]]:
             for read in (windows.sample, windows.of) if clipping.margin >= _SAMPLED_FROM and margin < widest else (windows.of,):
@@ -171,8 +172,10 @@ def _write_array(
                         terms[:, window.coordinates] = weights[:, None] * summed.clipped(window.values, window.rare)
                 if not (enough := clipping.allows(summed.shares(), margin)):
                     break
-            used, floor = floor, max(floor, FLOOR * float(np.median(summed.typical())))
-            if enough or (margin == widest and floor <= 2 * used):  # else the samples have missed the rows that move
+            if enough:
+                break
+            used, floor = floor, max(floor, FLOOR * median(summed.typical().tolist()))
+            if margin == widest and floor <= 2 * used:  # else the samples have missed the rows that move
                 break
     return np.array([summed.shares(), summed.cuts()])
 

@@ -1,10 +1,24 @@
-/* Many vectors at a few coordinates: decoding them, and their clipped sum. compressors/arraywise/windows.py and
- * compressors/ops/clipping.py define both, and the order of all additions. */
+/* The planes of the default compressor: writing them, decoding many vectors at a few coordinates, and their clipped sum.
+ * compressors/arraywise/ and compressors/ops/clipping.py define all three, and the order of all additions. */
 #include "blocks.h"
 
-enum { TILE = 32 /* coordinates that are sorted together; those of 200 vectors fit the first-level cache */ };
+enum {
+  TILE = 16, /* coordinates that are sorted together; those of 400 vectors fit the first-level cache */
+  GROUP = 16 /* vectors that are sorted in registers */
+};
+
+#define LARGEST_KEY (WORD)(sizeof(WORD) == 4 ? INT32_MAX : INT64_MAX)
+#define UNROLLED _Pragma("GCC unroll 16")
 
 typedef int16_t eight_shorts __attribute__((vector_size(16), aligned(2), may_alias));
+
+/* H times the signs that the bits of a byte are: entry k adds sign i, or takes it away where i & k has odd parity. */
+#define ODD(v) (((v) ^ (v) >> 1 ^ (v) >> 2) & 1)
+#define TERM(p, i, k) (((p) >> (i) & 1) == ODD((i) & (k)) ? -1 : 1)
+#define FOUR_TERMS(p, k) (TERM(p, 0, k) + TERM(p, 1, k) + TERM(p, 2, k) + TERM(p, 3, k))
+#define TERMS(p, k) (FOUR_TERMS(p, k) + TERM(p, 4, k) + TERM(p, 5, k) + TERM(p, 6, k) + TERM(p, 7, k))
+#define SIGNS(p) {TERMS(p, 0), TERMS(p, 1), TERMS(p, 2), TERMS(p, 3), TERMS(p, 4), TERMS(p, 5), TERMS(p, 6), TERMS(p, 7)}
+_Alignas(16) static const eight_shorts TRANSFORMED[256] = {EACH_BYTE(SIGNS)};
 
 #define BUTTERFLY(x, a, b) difference = x[a] - x[b], x[a] += x[b], x[b] = difference
 #define THREE_LEVELS(x)                                                            \
@@ -22,15 +36,14 @@ static inline __attribute__((always_inline)) void three_levels_apart(int16_t *re
     }
 }
 
-/* y = H q for a full block of up to three planes, from a byte on. The sums are integers below 2^15, so shorts hold them exactly.
- * Row b of the table, shape (256, 8), is H times the signs that the bits of b are. */
+/* y = H q for a full block of up to three planes, from a byte on. The sums are integers below 2^15, so shorts hold them exactly. */
 static inline __attribute__((always_inline)) void transform_planes(int16_t *restrict y, const uint8_t *const *planes, size_t from,
-                                                                   size_t bits, const eight_shorts *restrict table) {
+                                                                   size_t bits) {
   for (size_t c = 0; c < MAX_BLOCK / 8; c += 8) {
     eight_shorts x[8], difference;
     for (size_t i = 0; i < 8; i++) {
-      x[i] = table[planes[bits - 1][from + c + i]];
-      for (size_t k = bits - 1; k--;) x[i] += x[i] + table[planes[k][from + c + i]];
+      x[i] = TRANSFORMED[planes[bits - 1][from + c + i]];
+      for (size_t k = bits - 1; k--;) x[i] += x[i] + TRANSFORMED[planes[k][from + c + i]];
     }
     THREE_LEVELS(x);
     for (size_t i = 0; i < 8; i++) ((eight_shorts *)y)[c + i] = x[i];

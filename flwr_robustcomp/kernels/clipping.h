@@ -2,9 +2,31 @@
 
 void RC(NAME(unrotate))(REAL *x, const REAL *y, const REAL *factors, size_t count, size_t first, uint64_t seed);
 
+/* Rounds `count` blocks of y, each times its factor, to 2^bits levels q. Writes their planes, `words` apart, and y q / 2 over y. */
+RC_EXPORT void RC(NAME(round_to_planes))(uint64_t *planes, REAL *y, const REAL *factors, size_t count, size_t size, size_t bits,
+                                         size_t words) {
+  const int32_t half = 1 << (bits - 1);
+  for (size_t w = 0; w < count * size / 64; w++, y += 64) {
+    const REAL factor = factors[64 * w / size];
+    uint8_t codes[64];
+    for (size_t j = 0; j < 64; j++) { /* no entry is more than 64 spreads, so its cell fits an integer */
+      const REAL cell = y[j] * factor;
+      int32_t level = (int32_t)cell - ((REAL)(int32_t)cell > cell);
+      level = level < -half ? -half : level, level = level < half ? level : half - 1;
+      codes[j] = (uint8_t)(level + half), y[j] *= (REAL)level + (REAL)0.5;
+    }
+    for (size_t k = 0; k < bits; k++)
+      for (size_t b = 0; b < 8; b++) {
+        uint64_t eight;
+        memcpy(&eight, codes + 8 * b, 8);
+        ((uint8_t *)(planes + k * words + w))[b] = (uint8_t)((eight >> k & 0x0101010101010101u) * 0x0102040810204080u >> 56);
+      }
+  }
+}
+
 /* Writes the levels of `count` coordinates from a byte on. */
 static void NAME(write_levels)(REAL *restrict out, const uint8_t *const *planes, size_t from, size_t bits, size_t count) {
-  for (size_t c = 0; c < count; c += 32) {
+  for (size_t c = 0; c + 32 <= count; c += 32) {
     for (size_t j = 0; j < 32; j++) out[c + j] = (REAL)(1 - (1 << bits));
     for (size_t k = 0; k < bits; k++) {
       uint32_t word;
@@ -12,25 +34,29 @@ static void NAME(write_levels)(REAL *restrict out, const uint8_t *const *planes,
       for (uint32_t j = 0; j < 32; j++) out[c + j] += (REAL)(int32_t)((word >> j & 1) << (k + 1));
     }
   }
+  for (size_t c = count - count % 32; c < count; c++) out[c] = planes[0][from + c / 8] >> c % 8 & 1 ? 1 : -1; /* of a bitmap */
 }
 
 /* Decodes `count` coordinates from `start` on of m vectors into the rows of out, shape (m, count). Vector i has the planes
  * i bits to (i + 1) bits, or null pointers if its row is to stay, and a factor for each of its `blocks`. */
-RC_EXPORT void RC(NAME(unpack_planes))(REAL *out, const uint8_t *const *planes, const REAL *factors, const eight_shorts *table,
-                                       size_t m, size_t bits, size_t blocks, size_t start, size_t count, size_t first,
-                                       uint64_t seed) {
+RC_EXPORT void RC(NAME(unpack_planes))(REAL *out, const uint8_t *const *planes, const REAL *factors, size_t m, size_t bits,
+                                       size_t blocks, size_t start, size_t count, size_t first, uint64_t seed) {
   _Alignas(64) int16_t sums[MAX_BLOCK];
   _Alignas(64) REAL signs[MAX_BLOCK];
+  uint64_t drawn[MAX_BLOCK / 64];
   size_t c = 0;
   for (; bits < 4 && c + MAX_BLOCK <= count; c += MAX_BLOCK) {
-    memset(signs, 0, sizeof signs);
-    signs[0] = 1; /* rotated back, it gives the block's signs over 64, which all vectors share */
-    RC(NAME(unrotate))(signs, signs, NULL, MAX_BLOCK, first + start + c, seed);
+    draw(drawn, first + start + c, MAX_BLOCK, seed);
+    for (size_t w = 0; w < MAX_BLOCK / 32; w++) { /* all vectors share the block's signs, and H's factor of 1 / 64 */
+      const uint32_t word = (uint32_t)(drawn[w / 2] >> w % 2 * 32);
+      EACH_LANE for (uint32_t j = 0; j < 32; j++) signs[32 * w + j] = (REAL)((int32_t)(word >> j & 1) * 2 - 1) / 64;
+    }
     for (size_t i = 0; i < m; i++) {
       const uint8_t *const *own = planes + i * bits;
       if (!own[0]) continue;
-      if (bits == 2) transform_planes(sums, own, (start + c) / 8, 2, table);
-      else transform_planes(sums, own, (start + c) / 8, bits, table);
+      if (bits == 2) transform_planes(sums, own, (start + c) / 8, 2);
+      else if (bits == 1) transform_planes(sums, own, (start + c) / 8, 1);
+      else transform_planes(sums, own, (start + c) / 8, bits);
       const REAL factor = factors[i * blocks + (start + c) / MAX_BLOCK];
       REAL *restrict row = out + i * count + c;
       for (size_t j = 0; j < MAX_BLOCK; j++) row[j] = sums[j] * signs[j] * factor;
@@ -44,13 +70,19 @@ RC_EXPORT void RC(NAME(unpack_planes))(REAL *out, const uint8_t *const *planes, 
   }
 }
 
+/* The same for one bitmap, which may have any length. */
+RC_EXPORT void RC(NAME(unpack_rotated))(REAL *x, const uint8_t *bitmap, const REAL *factors, size_t count, size_t first,
+                                        uint64_t seed) {
+  RC(NAME(unpack_planes))(x, &bitmap, factors, 1, 1, 0, 0, count, first, seed);
+}
+
 static inline REAL NAME(size_of)(REAL x) { return sizeof x == 4 ? (REAL)__builtin_fabsf((float)x) : (REAL)__builtin_fabs(x); }
 static inline REAL NAME(larger)(REAL x, REAL y) { return x > y ? x : y; }
 static inline REAL NAME(smaller)(REAL x, REAL y) { return x < y ? x : y; }
 
 /* Integers in the order of the reals, and back. Compilers sort integers without a branch, which they do not do for reals. */
 static inline WORD NAME(flipped)(WORD bits) {
-  return bits ^ (bits >> (8 * sizeof bits - 1) & (WORD)(sizeof bits == 4 ? INT32_MAX : INT64_MAX));
+  return bits ^ (bits >> (8 * sizeof bits - 1) & LARGEST_KEY);
 }
 
 static inline WORD NAME(key_of)(REAL x) {
@@ -66,66 +98,116 @@ static inline REAL NAME(real_of)(WORD key) {
   return x;
 }
 
-/* Puts two rows of a tile in order. The rows differ, which gcc forgets when it inlines. */
-static inline void NAME(order)(WORD *restrict low, WORD *restrict high) {
-#if !defined(__clang__)
-#pragma GCC ivdep
-#endif
+/* Puts n rows of a tile in order, in registers: the first n / 2 from `low` on and the others from `high` on, `stride` rows apart.
+ * Runs of `sorted` rows are in order already and are merged as by Batcher (1968); with 0 the rows are one bitonic sequence. */
+static inline __attribute__((always_inline)) void NAME(order)(WORD *low, WORD *high, size_t stride, int n, int sorted) {
+  EACH_LANE
   for (size_t j = 0; j < TILE; j++) {
-    const WORD x = low[j], y = high[j];
-    low[j] = x < y ? x : y, high[j] = x < y ? y : x;
+    WORD x[GROUP];
+    UNROLLED for (int i = 0; i < n; i++) x[i] = (i < n / 2 ? low : high)[i % (n / 2) * stride * TILE + j];
+    UNROLLED for (int level = 0; level < 16; level++) {
+      const int run = 1 << level / 4, gap = run >> level % 4;
+      if (!gap || run >= n || run < (sorted ? sorted : n / 2)) continue;
+      UNROLLED for (int i = 0; i < n; i++)
+        if (i / gap % 2 == (sorted && gap < run) && i / (2 * run) == (i + gap) / (2 * run)) {
+          const WORD a = x[i], b = x[i + gap];
+          x[i] = a < b ? a : b, x[i + gap] = a < b ? b : a;
+        }
+    }
+    UNROLLED for (int i = 0; i < n; i++) (i < n / 2 ? low : high)[i % (n / 2) * stride * TILE + j] = x[i];
   }
 }
 
-/* Writes the clipped sum of a tile, shape (m, TILE), and adds to sums, shape (m, 4, TILE), its magnitudes before and after,
- * its squares, and the squares of what is cut off. */
-static inline void NAME(clip_tile)(REAL *restrict out, REAL *restrict sums, const REAL *restrict tile, WORD *restrict sorted,
-                                   const REAL *weights, const uint8_t *spared, const uint8_t *exempt, const uint32_t *network,
-                                   size_t comparators, size_t m, size_t trim, REAL widening, REAL floor) {
-  WORD moved[TILE] = {0}, unclipped[TILE];
-  REAL above[TILE], below[TILE], widened = floor + widening * floor;
-  for (size_t j = 0; j < TILE; j++) unclipped[j] = exempt[j];
-  for (size_t i = 0; i < m; i++)
-    for (size_t j = 0; j < TILE; j++) {
-      sorted[i * TILE + j] = NAME(key_of)(tile[i * TILE + j]);
-      moved[j] += tile[i * TILE + j] != 0;
+/* Sorts both halves of a tile, shape (2 half, TILE), by a bitonic network. The rows from m on hold the largest key. */
+static void NAME(sort_halves)(WORD *keys, size_t m, size_t half) {
+#define ORDER(n, sorted, low, high, stride) NAME(order)(keys + (low) * TILE, keys + (high) * TILE, stride, n, sorted)
+  for (size_t i = 0; i < m; i += GROUP)
+    if (m - i > 8) ORDER(GROUP, 1, i, i + GROUP / 2, 1);
+    else if (m - i > 4) ORDER(8, 1, i, i + 4, 1);
+    else ORDER(4, 1, i, i + 2, 1);
+  for (size_t size = 2 * GROUP; size <= half; size *= 2)
+    for (size_t first = 0; first + size / 2 < m; first += size) {
+      size_t left = size / GROUP; /* rows of the bitonic runs that a pass leaves */
+      for (size_t i = 0; i < left; i++) ORDER(GROUP, GROUP / 2, first + i, first + size / 2 + left - 1 - i, left);
+      for (; left > 1; left /= GROUP)
+        for (size_t i = first; i < first + size && i < m; i += left) {
+          if (left == 2) ORDER(2, 0, i, i + 1, 1);
+          if (left == 4) ORDER(4, 0, i, i + 2, 1);
+          if (left == 8) ORDER(8, 0, i, i + 4, 1);
+          for (size_t k = i; k < i + left / GROUP; k++) ORDER(GROUP, 0, k, k + left / 2, left / GROUP);
+        }
     }
-  for (size_t k = 0; k < comparators; k++) NAME(order)(sorted + network[2 * k] * TILE, sorted + network[2 * k + 1] * TILE);
-  for (size_t j = 0; j < TILE; j++) {
-    const REAL high = NAME(real_of)(sorted[(m - 1 - trim) * TILE + j]), low = NAME(real_of)(sorted[trim * TILE + j]);
+#undef ORDER
+}
+
+/* Finds the n-th smallest key of the sorted halves: the least maximum of i keys from one and n - i from the other. */
+static inline void NAME(select)(WORD *restrict out, const WORD *keys, size_t m, size_t half, size_t n) {
+  const size_t upper = m > half ? m - half : 0;
+  for (size_t j = 0; j < TILE; j++) out[j] = LARGEST_KEY;
+  for (size_t i = n > upper ? n - upper : 0; i <= n && i <= half; i++) {
+    const WORD *x = keys + (i ? i - 1 : half + n - 1) * TILE, *y = i < n ? keys + (half + n - i - 1) * TILE : x;
+    EACH_LANE
+    for (size_t j = 0; j < TILE; j++) {
+      const WORD larger = x[j] > y[j] ? x[j] : y[j];
+      out[j] = larger < out[j] ? larger : out[j];
+    }
+  }
+}
+
+/* Writes the ranges of n coordinates, at most a tile, of m rows that are `count` apart. */
+static inline __attribute__((always_inline)) void NAME(ranges)(REAL *restrict below, REAL *restrict above, const REAL *values,
+                                                               const uint8_t *exempt, size_t n, size_t count, WORD *restrict keys,
+                                                               size_t m, size_t half, size_t trim, REAL widening, REAL floor) {
+  WORD moved[TILE] = {0}, lows[TILE], highs[TILE];
+  for (size_t i = 0; i < m; i++) {
+    __builtin_prefetch(values + i * count + 2 * TILE);
+    EACH_LANE
+    for (size_t j = 0; j < n; j++) keys[i * TILE + j] = NAME(key_of)(values[i * count + j]), moved[j] += values[i * count + j] != 0;
+  }
+  NAME(sort_halves)(keys, m, half);
+  NAME(select)(lows, keys, m, half, trim + 1), NAME(select)(highs, keys, m, half, m - trim);
+  const REAL widened = floor + widening * floor;
+  for (size_t j = 0; j < n; j++) moved[j] = exempt[j] ? 0 : moved[j];
+  for (size_t j = 0; j < n; j++) {
+    const REAL high = NAME(real_of)(highs[j]), low = NAME(real_of)(lows[j]);
     const REAL size = NAME(larger)(high, -low), room = widening * size, quiet = size < floor ? widened : 0;
-    const REAL least = (2 * moved[j] > (WORD)m) & !unclipped[j] ? quiet : (REAL)__builtin_inf();
-    above[j] = NAME(larger)(high + room, least), below[j] = NAME(larger)(room - low, least), out[j] = 0;
-  }
-  for (size_t i = 0; i < m; i++, tile += TILE, sums += 4 * TILE) {
-    const REAL least = spared[i] ? (REAL)__builtin_inf() : 0, weight = weights[i];
-    for (size_t j = 0; j < TILE; j++) {
-      const REAL clipped = NAME(larger)(NAME(smaller)(tile[j], NAME(larger)(above[j], least)), -NAME(larger)(below[j], least));
-      out[j] += weight * clipped;
-      sums[j] += NAME(size_of)(tile[j]), sums[TILE + j] += NAME(size_of)(clipped), sums[2 * TILE + j] += tile[j] * tile[j];
-      sums[3 * TILE + j] += (tile[j] - clipped) * (tile[j] - clipped);
-    }
+    const REAL least = 2 * moved[j] > (WORD)m ? quiet : (REAL)__builtin_inf();
+    above[j] = NAME(larger)(high + room, least), below[j] = -NAME(larger)(room - low, least);
   }
 }
 
-/* Writes the clipped sum of values, shape (m, count), to out. tile and sorted are room, shape (m, TILE).
- * The network lists pairs of rows which, put in order one after the other, bring the ranks trim and m - 1 - trim into place. */
-RC_EXPORT void RC(NAME(clipped_sum))(REAL *out, const REAL *values, const uint8_t *exempt, size_t count, REAL *sums, REAL *tile,
-                                     WORD *sorted, const REAL *weights, const uint8_t *spared, const REAL *limits,
-                                     const uint32_t *network, size_t comparators, size_t m, size_t trim) {
-  for (size_t c = 0; c < count; c += TILE) {
-    const size_t n = count - c < TILE ? count - c : TILE;
-    REAL total[TILE];
-    uint8_t unclipped[TILE] = {0};
-    if (n == TILE) { /* copies of a constant length are inlined */
-      for (size_t i = 0; i < m; i++) memcpy(tile + i * TILE, values + i * count + c, sizeof total);
-      NAME(clip_tile)(out + c, sums, tile, sorted, weights, spared, exempt + c, network, comparators, m, trim, limits[0], limits[1]);
-      continue;
-    }
-    memset(tile, 0, m * sizeof total);
-    for (size_t i = 0; i < m; i++) memcpy(tile + i * TILE, values + i * count + c, n * sizeof(REAL));
-    memcpy(unclipped, exempt + c, n);
-    NAME(clip_tile)(total, sums, tile, sorted, weights, spared, unclipped, network, comparators, m, trim, limits[0], limits[1]);
-    memcpy(out + c, total, n * sizeof(REAL));
+/* Adds n clipped entries to out, and to each lane its magnitude before and after, its square, and the square of what is cut off. */
+static inline __attribute__((always_inline)) void NAME(add_clipped)(REAL *restrict out, REAL lanes[4][TILE], const REAL *x,
+                                                                    const REAL *below, const REAL *above, size_t n, REAL weight) {
+  EACH_LANE
+  for (size_t j = 0; j < n; j++) {
+    const REAL clipped = NAME(larger)(NAME(smaller)(x[j], above[j]), below[j]);
+    out[j] += weight * clipped;
+    lanes[0][j] += NAME(size_of)(x[j]), lanes[1][j] += NAME(size_of)(clipped);
+    lanes[2][j] += x[j] * x[j], lanes[3][j] += (x[j] - clipped) * (x[j] - clipped);
+  }
+}
+
+/* Writes the clipped sum of values, shape (m, count), to out, and adds each row's lanes to sums, shape (m, 4). bounds, shape
+ * (2, count), and keys, shape (2 half + 1, TILE), are room; half is a power of two, at least GROUP and m / 2. */
+RC_EXPORT void RC(NAME(clipped_sum))(REAL *out, const REAL *values, const uint8_t *exempt, REAL *bounds, size_t count, double *sums,
+                                     WORD *keys, const REAL *weights, const uint8_t *spared, const REAL *limits, size_t m,
+                                     size_t half, size_t trim) {
+  REAL *below = bounds, *above = bounds + count;
+  const size_t whole = count - count % TILE;
+  keys += -(uintptr_t)keys % 64 / sizeof *keys; /* to a cache line */
+  for (size_t j = 0; j < 2 * half * TILE; j++) keys[j] = LARGEST_KEY;
+#define RANGES(c, n) NAME(ranges)(below + c, above + c, values + c, exempt + c, n, count, keys, m, half, trim, limits[0], limits[1])
+  for (size_t c = 0; c < whole; c += TILE) RANGES(c, TILE);
+  if (whole < count) RANGES(whole, count - whole);
+#undef RANGES
+  memset(out, 0, count * sizeof *out);
+  for (size_t i = 0; i < m; i++, values += count) {
+    REAL lanes[4][TILE] = {{0}};
+    const REAL *low = spared[i] ? values : below, *high = spared[i] ? values : above, weight = weights[i];
+    for (size_t c = 0; c < whole; c += TILE) NAME(add_clipped)(out + c, lanes, values + c, low + c, high + c, TILE, weight);
+    NAME(add_clipped)(out + whole, lanes, values + whole, low + whole, high + whole, count - whole, weight);
+    for (size_t j = 0; j < TILE; j++)
+      for (size_t k = 0; k < 4; k++) sums[4 * i + k] += lanes[k][j];
   }
 }

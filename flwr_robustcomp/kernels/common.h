@@ -16,6 +16,13 @@
 #define RC_NAME(name, target) RC_JOIN(name, target)
 #define RC(name) RC_NAME(name, RC_TARGET)
 
+/* Before a loop whose turns do not depend on each other: it is to be vectorised, and not to be unrolled first. */
+#if defined(__clang__)
+#define EACH_LANE _Pragma("clang loop vectorize(assume_safety) unroll(disable)")
+#else
+#define EACH_LANE _Pragma("GCC ivdep") _Pragma("GCC unroll 4")
+#endif
+
 #if defined(_WIN32)
 #define RC_EXPORT __declspec(dllexport)
 #else

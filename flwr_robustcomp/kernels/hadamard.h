@@ -71,11 +71,11 @@ static inline void NAME(levels)(REAL *y, size_t size, size_t h, size_t end) {
 }
 
 /* y = H (factor * s * x) for a block whose size is a power of two, but for the levels from `end` on; x may be y.
- * Without x it stands for ones, without signs s does. Bit j of the signs is set where s is 1 at coordinate j. */
+ * Without signs, s stands for ones. Bit j of the signs is set where s is 1 at coordinate j. */
 static inline __attribute__((always_inline)) void NAME(hadamard)(REAL *y, const REAL *x, size_t size, const uint64_t *signs,
                                                                  REAL factor, size_t end) {
   if (size < NAME(RUN)) {
-    for (size_t j = 0; j < size; j++) y[j] = (x ? x[j] : 1) * (!signs || signs[0] >> j & 1 ? factor : -factor);
+    for (size_t j = 0; j < size; j++) y[j] = x[j] * (!signs || signs[0] >> j & 1 ? factor : -factor);
     NAME(levels)(y, size, 1, end);
     return;
   }
@@ -83,10 +83,6 @@ static inline __attribute__((always_inline)) void NAME(hadamard)(REAL *y, const 
     NAME(vector) run[8];
     uint64_t bits = signs ? signs[start / 64] >> start % 64 : 0;
     for (size_t i = 0; i < 8; i++) {
-      if (!x) { /* the levels within a vector of signs are known */
-        run[i] = *(const NAME(vector) *)NAME(TRANSFORMED)[bits >> i * NAME(LANES) & ((1 << NAME(LANES)) - 1)] * factor;
-        continue;
-      }
       run[i] = ((const NAME(vector) *)(x + start))[i] * factor;
       if (signs) run[i] = NAME(with_signs)(run[i], bits, i);
       run[i] = NAME(level)(NAME(level)(run[i], 1), 2);

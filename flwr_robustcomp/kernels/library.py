@@ -46,62 +46,43 @@ VARIABLE = "ROBUSTCOMP_KERNELS"
 
 _TYPES = {"p": ctypes.c_void_p, "n": ctypes.c_size_t, "u": ctypes.c_uint64}
 _ARGUMENTS = {
-    "add_entries_f32": "pppnp",
-    "add_entries_f64": "pppnp",
-    "add_signs_f32": "pnnpnppn",
-    "add_signs_f64": "pnnpnppn",
-    "add_uncut_f32": "pnnppnppppnp",
-    "add_uncut_f64": "pnnppnppppnp",
-    "add_words_f32": "pnnnppppnn",
-    "add_words_f64": "pnnnppppnn",
-    "any_in_runs_f32": "ppppn",
-    "any_in_runs_f64": "ppppn",
-    "clipped_sum_f32": "pppnpppppppnnn",
-    "clipped_sum_f64": "pppnpppppppnnn",
+    "add_entries": "pppnp",
+    "add_signs": "pnnpnppn",
+    "add_uncut": "pnnppnppppnp",
+    "add_words": "pnnnppppnn",
+    "any_in_runs": "ppppn",
+    "clipped_sum": "ppppnpppppnnn",
     "copy_runs": "pppppnn",
     "count_codes": "ppnn",
     "count_levels": "ppnp",
     "dot_signs": "pnnpnpp",
-    "large_entries_f32": "pnpp",
-    "large_entries_f64": "pnpp",
-    "largest_f32": "ppn",
-    "largest_f64": "ppn",
-    "largest_in_buckets": "ppnn",
-    "magnitudes_f32": "pppnn",
+    "large_entries": "pnpp",
+    "largest": "ppnn",
+    "magnitudes": "pppnn",
     "make_words": "pppnp",
     "measure_words": "ppnnnnppp",
     "multiply_signs": "pnnppnpppnpn",
-    "pack_blocks_f32": "ppppnu",
-    "pack_blocks_f64": "ppppnu",
-    "pack_eden_f32": "pppnpnpn",
-    "pack_eden_f64": "pppnpnpn",
-    "pack_rotated_f32": "pppnnu",
-    "pack_rotated_f64": "pppnnu",
+    "pack_blocks": "ppppnu",
+    "pack_eden": "pppnpnpn",
+    "pack_rotated": "pppnnu",
     "pack_uints": "ppnn",
     "read_gaps": "pnnpnnp",
     "read_words": "pnnppp",
-    "rotate_f32": "ppnnu",
-    "rotate_f64": "ppnnu",
+    "rotate": "ppnnu",
     "round_levels": "ppppppnnn",
-    "square_buckets": "ppnn",
-    "squares_f32": "pppnn",
-    "unpack_eden_f32": "ppnpn",
-    "unpack_eden_f64": "ppnpn",
-    "unpack_planes_f32": "ppppnnnnnnu",
-    "unpack_planes_f64": "ppppnnnnnnu",
-    "unpack_rotated_f32": "pppnnu",
-    "unpack_rotated_f64": "pppnnu",
+    "round_to_planes": "pppnnnn",
+    "squares": "pppnn",
+    "unpack_eden": "ppnpn",
+    "unpack_planes": "pppnnnnnnu",
+    "unpack_rotated": "pppnnu",
     "unpack_uints": "ppnnn",
-    "unrotate_f32": "pppnnu",
-    "unrotate_f64": "pppnnu",
-    "wide_magnitudes_f32": "pppnn",
-    "wide_magnitudes_f64": "pppnn",
-    "wide_squares_f32": "pppnn",
-    "wide_squares_f64": "pppnn",
+    "unrotate": "pppnnu",
+    "wide_magnitudes": "pppnn",
+    "wide_squares": "pppnn",
     "write_gaps": "pnnpnpnpp",
     "write_words": "pppnppp",
 }
-"""The arguments of each kernel: p for a pointer, n for a size, u for 64 bits."""
+"""The arguments of each kernel, whatever its type: p for a pointer, n for a size, u for 64 bits."""
 
 _LEAST = 1 << 22
 """Steps of a kernel, about a millisecond, below which a thread costs more than it saves."""
@@ -168,7 +149,7 @@ def kernel(name: str) -> Kernel | None:
     found = _KNOWN.get((name, target))
     if found is None:
         found = getattr(_LIBRARY, f"{name}_{target}")
-        found.argtypes = [_TYPES[kind] for kind in _ARGUMENTS[name]]
+        found.argtypes = [_TYPES[kind] for kind in _ARGUMENTS[name.removesuffix("_f32").removesuffix("_f64")]]
         _KNOWN[name, target] = found
     return found
 

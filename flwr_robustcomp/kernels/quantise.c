@@ -1,35 +1,5 @@
-/* Norms of buckets, and rounding at random to levels of them; see compressors/ops/buckets.py and compressors/ops/buckets.py. */
+/* Rounding at random to levels of a bucket's norm; see compressors/ops/buckets.py. */
 #include "common.h"
-
-enum { WIDEST = 1 << 12 }; /* coordinates whose squares are added up in one buffer */
-
-/* out[b] = the sum of squares in bucket b, in double precision: the upper half is added to the lower half until one is left.
- * `bucket` is a power of two from 8 up to WIDEST. */
-RC_EXPORT void RC(square_buckets)(double *out, const float *x, size_t buckets, size_t bucket) {
-  for (size_t b = 0; b < buckets; b++, x += bucket) {
-    double sums[WIDEST / 2];
-    size_t half = bucket / 2;
-    for (size_t j = 0; j < half; j++) sums[j] = (double)x[j] * (double)x[j] + (double)x[j + half] * (double)x[j + half];
-    for (half /= 2; half > 1; half /= 2)
-      for (size_t j = 0; j < half; j++) sums[j] += sums[j + half];
-    out[b] = sums[0] + sums[1];
-  }
-}
-
-/* out[b] = the largest magnitude in bucket b of d finite entries. */
-RC_EXPORT void RC(largest_in_buckets)(float *out, const float *x, size_t d, size_t bucket) {
-  for (size_t start = 0; start < d; start += bucket, out++) {
-    size_t n = d - start < bucket ? d - start : bucket;
-    uint32_t most = 0; /* magnitudes are ordered as their bits are */
-    for (size_t j = 0; j < n; j++) {
-      uint32_t bits;
-      memcpy(&bits, x + start + j, sizeof bits);
-      bits &= 0x7FFFFFFF;
-      most = bits > most ? bits : most;
-    }
-    memcpy(out, &most, sizeof most);
-  }
-}
 
 /* The 16 bits that the chance of a place begins with; `rest` is what follows them. `scale` is that of `value`. */
 static inline int32_t chance(float value, int32_t whole, float scale, float *rest) {

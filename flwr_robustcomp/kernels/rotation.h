@@ -57,19 +57,6 @@ RC_EXPORT void RC(NAME(unrotate))(REAL *x, const REAL *y, const REAL *factors, s
   }
 }
 
-/* As unrotate, for y of ones with the signs of a bitmap. */
-RC_EXPORT void RC(NAME(unpack_rotated))(REAL *x, const uint8_t *bitmap, const REAL *factors, size_t count, size_t first,
-                                        uint64_t seed) {
-  uint64_t signs[MAX_BLOCK / 64];
-  for (size_t start = 0, size; start < count; start += size) {
-    size = next_block(count - start);
-    read_signs(signs, bitmap, start, size);
-    NAME(rotated)(x + start, NULL, size, signs);
-    draw(signs, first + start, size, seed);
-    NAME(signed_block)(x + start, size, signs, *factors++);
-  }
-}
-
 /* The signs of R x as a bitmap, of zeros at first, and the sum of the magnitudes of each block as sums.py has it. */
 RC_EXPORT void RC(NAME(pack_rotated))(uint8_t *bitmap, double *sums, const REAL *x, size_t count, size_t first,
                                       uint64_t seed) {

@@ -15,17 +15,18 @@ ROWS(wide_squares_f32, float, double, SQUARE_f64)
 ROWS(wide_magnitudes_f64, double, double, ABS_f64)
 ROWS(wide_squares_f64, double, double, SQUARE_f64)
 
-/* *largest = max |x|, or NaN: without their signs, numbers are ordered as their bits are, and NaN is above infinity. */
-#define LARGEST(name, real, word)                                         \
-  RC_EXPORT void RC(name)(real *largest, const real *x, size_t d) {       \
-    word most = 0;                                                        \
-    for (size_t j = 0; j < d; j++) {                                      \
-      word bits;                                                          \
-      memcpy(&bits, x + j, sizeof bits);                                  \
-      bits &= (word)(~(uint64_t)0 >> 1 >> 8 * (8 - sizeof bits));         \
-      most = bits > most ? bits : most;                                   \
-    }                                                                     \
-    memcpy(largest, &most, sizeof most);                                  \
+/* max |x| of each bucket, or NaN: without their signs, numbers are ordered as their bits are, and NaN is above infinity. */
+#define LARGEST(name, real, word)                                                     \
+  RC_EXPORT void RC(name)(real *largest, const real *x, size_t d, size_t bucket) {    \
+    for (size_t start = 0; start < d; start += bucket) {                              \
+      word most = 0, bits;                                                            \
+      for (size_t j = start, stop = d - j < bucket ? d : j + bucket; j < stop; j++) { \
+        memcpy(&bits, x + j, sizeof bits);                                            \
+        bits &= (word)(~(uint64_t)0 >> 1 >> 8 * (8 - sizeof bits));                   \
+        most = bits > most ? bits : most;                                             \
+      }                                                                               \
+      memcpy(largest++, &most, sizeof most);                                          \
+    }                                                                                 \
   }
 
 LARGEST(largest_f32, float, int32_t)

@@ -33,6 +33,11 @@ def is_non_negative(values: npt.NDArray[Any]) -> bool:
     return bool(values.flat[:64].min(initial=0) >= 0 and values.min(initial=0) >= 0)
 
 
+def _sampled(before: npt.NDArray[Any], after: npt.NDArray[Any], places: npt.NDArray[Any]) -> npt.NDArray[np.float64]:
+    places = places % after.size
+    return np.array([before.take(places), after.take(places)], np.float64)
+
+
 def is_fragile(before: npt.NDArray[Any], after: npt.NDArray[Any]) -> bool:
     """Whether rounding an array's change could ruin it. Rounding errors are as large for tiny entries as for the others.
 
@@ -40,13 +45,12 @@ def is_fragile(before: npt.NDArray[Any], after: npt.NDArray[Any]) -> bool:
     move and are under a 16th of the change's root mean square, as with coefficients and covariances of raw features. Normally
     distributed weights have a twentieth of such entries even if they begin at zero, and layers with dead filters a few more.
     """
-    places = _SAMPLE % after.size
-    old, new = before.flat[places].astype(np.float64), after.flat[places].astype(np.float64)
+    old, new = _sampled(before, after, _SAMPLE)
     if is_non_negative(after) or (new.max() <= 0 and after.max() <= 0):
         return True
     with np.errstate(over="ignore", invalid="ignore"):
-        drowned = (new != old) & (np.maximum(abs(old), abs(new)) < array_norm(new - old) / math.sqrt(places.size) / 16)
-    return bool(4 * np.count_nonzero(drowned) > places.size)
+        drowned = (new != old) & (np.maximum(abs(old), abs(new)) < array_norm(new - old) / math.sqrt(old.size) / 16)
+    return bool(4 * np.count_nonzero(drowned) > old.size)
 
 
 def is_replaced(before: npt.NDArray[Any], after: npt.NDArray[Any]) -> bool:
@@ -54,8 +58,7 @@ def is_replaced(before: npt.NDArray[Any], after: npt.NDArray[Any]) -> bool:
 
     SCAFFOLD answers a sum with a change. The update is then larger than that change, and the sum keeps every error for good.
     """
-    places = _SAMPLE[: after.size] % after.size
-    old, new = before.flat[places].astype(np.float64), after.flat[places].astype(np.float64)
+    old, new = _sampled(before, after, _SAMPLE[: after.size])
     with np.errstate(over="ignore", invalid="ignore"):
         return bool((old * (old - 2 * new)).sum() > 0)
 

@@ -125,6 +125,21 @@ def test_golden_bytes_and_values_with_every_kernel(target):
     assert digest.hexdigest()[:16] == "198af21a5a6e2112"
 
 
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+@pytest.mark.parametrize("bits", [1, 2, 3, 4])
+def test_every_kernel_rounds_and_decodes_to_the_same_bits(bits, dtype):
+    x, q, results = (
+        torch.from_numpy(np.random.default_rng(bits).standard_t(2, 4 * 4096 + 2500)).to(dtype),
+        Arraywise(bits),
+        set(),
+    )
+    x[:4096], x[4096:8192] = 0, 1e-38  # blocks that send nothing; a replica's digest sees the signs of their zeros
+    for target in kernels.available():
+        with kernels.using(target):
+            results.add(((payload := q.compress(x)).body, q.decode(payload).numpy().tobytes()))
+    assert len(results) == 1
+
+
 def test_other_parameters_and_impossible_numbers_are_refused():
     q, x = compressor(), update(0)
     for other in (compressor(3), q.for_round(6), compressor(shapes=())):

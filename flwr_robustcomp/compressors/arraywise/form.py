@@ -7,21 +7,24 @@ Arrays and blocks without a touched row are left out. docs/wire-format.md has th
 
 from __future__ import annotations
 
+import ctypes
 import functools
 import math
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Any, cast
 
 import numpy as np
 import numpy.typing as npt
 
+from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.arraywise.blocks import WORD, Blocks, Piece
 from flwr_robustcomp.compressors.arraywise.planes import Doubles, Planes, level_norms, quantise
 from flwr_robustcomp.compressors.coding.masks import Floats, Mask, read_mask, write_mask
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, rotate, unrotate
 from flwr_robustcomp.compressors.ops.norms import array_norm, total, wide_squares
 from flwr_robustcomp.errors import WireError, require
+from flwr_robustcomp.randomness import signs_seed
 
 __all__ = ["QUIET", "Coded", "Form", "exact_numbers"]
 
@@ -83,7 +86,12 @@ class Coded:
     @functools.cached_property
     def norm(self) -> float:
         """The l2 norm, before the mask applies."""
-        return math.hypot(*map(array_norm, (self.tails, self.norms, *self.exact.values())))
+        return math.hypot(array_norm(self.tails), array_norm(self.norms), *self.exact_norms)
+
+    @functools.cached_property
+    def exact_norms(self) -> list[float]:
+        """The l2 norms of the exact bodies."""
+        return [*map(array_norm, self.exact.values())]
 
     @functools.cached_property
     def _words(self) -> npt.NDArray[np.int64]:
@@ -110,9 +118,35 @@ class Form:
         """Return the entries of a piece in the round's shared basis."""
         return rotate(x, self.seed, self.round_, first=piece.first_sign)
 
-    def unrotate(self, y: Floats, piece: Piece, factors: Floats | None = None) -> None:
-        """Rotate them back in place, and multiply each block by a factor."""
-        unrotate(y, self.seed, self.round_, first=piece.first_sign, factors=factors, out=y)
+    def unpacker(
+        self, piece: Piece, vectors: Sequence[tuple[Planes, Doubles] | None], factors: Doubles, dtype: np.dtype[np.floating]
+    ) -> Callable[[Floats, int], None]:
+        """Return a function that decodes the quantised vectors of a piece into rows, from a multiple of `MAX_BLOCK` on."""
+        planes, scales = {}, np.zeros((len(vectors), len(piece.sizes)), dtype)
+        for i, vector in enumerate(vectors):
+            if vector is not None:
+                planes[i], scales[i] = vector[0], factors[i] * vector[1]
+        kernel, seed = kernels.kernel(f"unpack_planes_f{8 * dtype.itemsize}"), signs_seed(self.seed, self.round_)
+        pointers = (ctypes.c_void_p * (len(vectors) * self.bits))()
+        for i, rows in planes.items():
+            first = kernels.address(rows[0])
+            pointers[i * self.bits : (i + 1) * self.bits] = [first + k * rows.strides[0] for k in range(self.bits)]
+
+        def unpack(out: Floats, start: int) -> None:
+            m, n = out.shape
+            if kernel is not None:
+                place = kernels.address
+                kernel(place(out), pointers, place(scales), m, self.bits, scales.shape[1], start, n, piece.first_sign, seed)
+                return
+            for i, rows in planes.items():
+                words = np.ascontiguousarray(rows[:, start // WORD : (start + n) // WORD])
+                bits = np.unpackbits(words.view(np.uint8), axis=1, bitorder="little")
+                out[i] = sum(plane << k + 1 for k, plane in enumerate(bits))
+                out[i] -= 2**self.bits - 1
+                block_scales = scales[i, start // MAX_BLOCK :]
+                unrotate(out[i], self.seed, self.round_, first=piece.first_sign + start, factors=block_scales, out=out[i])
+
+        return unpack
 
     def encode(self, x: Floats, exact: Collection[int] = (), *, least_error: bool = False) -> Coded:
         """Quantise a vector, shape (d,), except the arrays with these numbers; ValueError if it is not finite."""
@@ -181,8 +215,10 @@ class Form:
     def _take_entries(self, cursor: _Cursor, count: int) -> Floats:
         if self.dtype == "bfloat16":
             return (cursor.take(count, "<u2").astype(np.uint32) << 16).view(np.float32)
+        if (entries := cursor.take(count, self.dtype)).itemsize > 2:
+            return entries if entries.flags.aligned else entries.copy()
         with np.errstate(invalid="ignore"):  # a signalling NaN
-            return np.require(cursor.take(count, self.dtype), np.promote_types(self.dtype, np.float32), ["ALIGNED"])
+            return entries.astype(np.float32)
 
 
 def exact_numbers(count: int, body: bytes) -> npt.NDArray[np.uint32]:

@@ -13,6 +13,7 @@ from typing import cast
 import numpy as np
 import numpy.typing as npt
 
+from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.arraywise.blocks import WORD
 from flwr_robustcomp.compressors.coding.masks import Floats, Integers
 from flwr_robustcomp.compressors.ops.hadamard import block_sizes, runs_of_blocks
@@ -36,30 +37,39 @@ _NEGLIGIBLE = 1e-35
 
 
 def quantise(y: Floats, bits: int, *, least_error: bool) -> tuple[Planes, Doubles]:
-    """Round a rotated vector, block by block; return the planes of q, and the norm of c q in each block.
+    """Round a rotated vector, which is overwritten; return the planes of q, and the norm of c q in each block.
 
     The scale c = ||y||^2 / <y, q> makes <c q, y> = ||y||^2, so the whole update arrives at once (Vargaftik et al. 2022).
     The scale of least error is <y, q> / ||q||^2.
     """
-    sizes, half = block_sizes(y.size), 2 ** (bits - 1)
-    codes, energies, products = np.empty(y.size, np.uint8), np.empty(len(sizes)), np.empty(len(sizes))
-    for first, part, count in runs_of_blocks(sizes, most=16):
+    sizes, planes = block_sizes(y.size), np.empty((bits, y.size // WORD), np.uint64)
+    energies, products = np.empty((2, len(sizes)))
+    for first, part, count in runs_of_blocks(sizes, most=len(sizes)):
         blocks, rows = slice(first, first + count), y[part].reshape(count, -1)
         energies[blocks] = squares(rows)
         spread = np.sqrt(energies[blocks] / rows.shape[1])
-        cells = rows * (1 / (STEPS[bits] * np.maximum(spread, _NEGLIGIBLE))).astype(y.dtype)[:, None]
-        np.clip(np.floor(cells, out=cells), -half, half - 1, out=cells)
-        codes[part] = (cells.astype(np.int8) + half).reshape(-1).view(np.uint8)
-        cells += 0.5  # q / 2
-        cells *= rows
-        products[blocks] = 2 * magnitudes(cells) * (spread > _NEGLIGIBLE)
-    planes = np.stack([np.packbits(codes & (1 << k), bitorder="little") for k in range(bits)]).view(np.uint64)
+        factors = (1 / (STEPS[bits] * np.maximum(spread, _NEGLIGIBLE))).astype(y.dtype)
+        _round(planes[:, part.start // WORD : part.stop // WORD], rows, factors)
+        products[blocks] = 2 * magnitudes(rows) * (spread > _NEGLIGIBLE)
     if not products.all():
         planes[:, np.repeat(products == 0, np.array(sizes) // WORD)] = 0
     projections = products / level_norms(planes, np.array(sizes))
     if least_error:
         return planes, projections
     return planes, np.minimum(energies / np.where(products > 0, projections, 1.0), _MAX_GAIN * projections)
+
+
+def _round(planes: Planes, rows: Floats, factors: Floats) -> None:
+    """Write the planes of the levels q of blocks, each times its factor, and multiply the blocks by q / 2."""
+    if (kernel := kernels.kernel(f"round_to_planes_f{8 * rows.itemsize}")) is not None:
+        kernel(*map(kernels.address, (planes[0], rows, factors)), *rows.shape, len(planes), planes.strides[0] // 8)
+        return
+    half = 2 ** (len(planes) - 1)
+    cells = np.clip(np.floor(rows * factors[:, None]), -half, half - 1)
+    codes = cells.astype(np.int8) + half
+    for k, plane in enumerate(planes):
+        plane[:] = np.packbits(codes & (1 << k), bitorder="little").view(np.uint64)
+    rows *= cells + 0.5
 
 
 def level_norms(planes: Planes, sizes: Integers) -> Doubles:

@@ -14,9 +14,9 @@ from flwr_robustcomp.compressors.arraywise.form import Coded, Form
 from flwr_robustcomp.compressors.arraywise.planes import Doubles, Planes, bitmaps_of
 from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.ops.columns import Signs
-from flwr_robustcomp.compressors.ops.norms import array_norm
+from flwr_robustcomp.compressors.ops.hadamard import unrotate
 from flwr_robustcomp.compressors.ops.products import dense_dots, scale_of
-from flwr_robustcomp.compressors.ops.signs import accumulate_block_signs, accumulate_signs, sign_dots, sign_products
+from flwr_robustcomp.compressors.ops.signs import accumulate_block_signs, sign_dots, sign_products
 
 __all__ = ["accumulate", "array_norms", "decode", "dots", "exact_entries", "gram"]
 
@@ -28,14 +28,15 @@ T = TypeVar("T")
 
 def decode(form: Form, vector: Coded) -> Floats:
     """Return the dense vector. Levels are small integers and are scaled last, so every processor finds the same bits."""
-    out = np.zeros(form.blocks.edges[-1], vector.tails.dtype)
+    out = np.empty(form.blocks.edges[-1], vector.tails.dtype)
     form.blocks.tails.scatter(out, vector.tails)
     for piece in form.blocks.pieces:
         if (values := vector.values(piece)) is not None:
             out[piece.coordinates] = values
-        elif (quantised := vector.quantised(piece)) is not None:
-            accumulate_signs(out[piece.coordinates], bitmaps_of([quantised])[0], 2.0 ** np.arange(form.bits))
-            form.unrotate(out[piece.coordinates], piece, quantised[1].astype(out.dtype))
+        elif (quantised := vector.quantised(piece)) is None:
+            out[piece.coordinates] = 0
+        else:
+            form.unpacker(piece, [quantised], np.ones(1), out.dtype)(out[None, piece.coordinates], 0)
             if vector.rows is not None:
                 form.blocks.untouched_in(piece, vector.rows).clear(out[piece.coordinates])
     return out
@@ -54,7 +55,7 @@ def array_norms(vector: Coded) -> Doubles:
     """Return the l2 norm of each array, without reading a plane."""
     blocks, count = vector.blocks, vector.blocks.edges.size - 1
     owners = np.concatenate([np.repeat(np.arange(count), blocks.tails.lengths), blocks.arrays[vector.sent], [*vector.exact]])
-    parts = np.concatenate([vector.tails, vector.norms, [*map(array_norm, vector.exact.values())]], dtype=np.float64)
+    parts = np.concatenate([vector.tails, vector.norms, vector.exact_norms], dtype=np.float64)
     return np.sqrt(np.bincount(owners.astype(np.intp), np.square(parts), count))
 
 
@@ -73,7 +74,7 @@ def accumulate(form: Form, out: Floats, vectors: Sequence[Coded], weights: Doubl
             bitmaps, scales = bitmaps_of([*quantised.values()])
             scales *= np.repeat(weights[[*quantised], piece.array], form.bits)[:, None]
             accumulate_block_signs(total, bitmaps, scales, piece.sizes)
-            form.unrotate(total, piece)
+            unrotate(total, form.seed, form.round_, first=piece.first_sign, out=total)
             if touched is not None:
                 blocks.untouched_in(piece, touched).clear(total)
             out[piece.coordinates] += total

@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
-import ctypes
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import groupby, pairwise
 from operator import attrgetter
 from typing import NamedTuple
 
 import numpy as np
 
-from flwr_robustcomp import kernels
-from flwr_robustcomp.compressors.arraywise.blocks import WORD, Blocks, Piece
+from flwr_robustcomp.compressors.arraywise.blocks import Blocks, Piece
 from flwr_robustcomp.compressors.arraywise.form import Coded, Form
-from flwr_robustcomp.compressors.arraywise.planes import Doubles, Planes
+from flwr_robustcomp.compressors.arraywise.planes import Doubles
 from flwr_robustcomp.compressors.coding.masks import Floats, Integers, Mask
 from flwr_robustcomp.compressors.ops.columns import Reader
-from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, unrotate
-from flwr_robustcomp.randomness import signs_seed
+from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK
 
 __all__ = ["DecodedWindows", "Window", "Windows"]
 
@@ -35,10 +32,6 @@ _TINY = 1e-30
 
 _SAMPLED = 16
 """A sample takes one block in so many, from every second piece."""
-
-_SIGNS = 2 * (np.arange(256)[:, None] >> np.arange(8) & 1) - 1
-_TRANSFORMED = np.array(_SIGNS @ np.where(np.bitwise_count(np.arange(8)[:, None] & np.arange(8)) % 2, -1, 1), np.int16)
-"""For the kernel: H times the signs that the bits of each byte are, shape (256, 8)."""
 
 
 class Window(NamedTuple):
@@ -109,7 +102,7 @@ class Windows:
         quantised = [vector.quantised(piece) for vector in self._vectors]
         exact = {i: entries for i, vector in enumerate(self._vectors) if (entries := vector.values(piece)) is not None}
         silent = [i for i in range(m) if quantised[i] is None and i not in exact and i not in self._readers]
-        unpack = _unpacker(self._form, piece, quantised, factors, room.dtype)
+        unpack = self._form.unpacker(piece, quantised, factors, room.dtype)
         touched, rare = _inside(self._form, piece, self._touched), ~_inside(self._form, piece, self._common)
         whole = touched.all()
         for start in range(0, piece.size, step):
@@ -183,38 +176,7 @@ def _fill_zeros(values: Floats, firsts: Integers) -> None:
 
 def _inside(form: Form, piece: Piece, rows: Mask) -> Mask:
     """Return which coordinates of a piece lie in these rows."""
-    inside, outside = np.ones(piece.size, np.bool_), form.blocks.untouched_in(piece, rows)
-    for start, length in zip(outside.starts.tolist(), outside.lengths.tolist(), strict=True):
-        inside[start : start + length] = False
+    inside = np.ones(piece.size, np.bool_)
+    if not rows.all():
+        form.blocks.untouched_in(piece, rows).clear(inside)
     return inside
-
-
-def _unpacker(
-    form: Form, piece: Piece, vectors: Sequence[tuple[Planes, Doubles] | None], factors: Doubles, dtype: np.dtype[np.floating]
-) -> Callable[[Floats, int], None]:
-    """Return a function that decodes the quantised vectors of a piece into their rows, from a multiple of `MAX_BLOCK` on."""
-    planes, scales = {}, np.zeros((len(vectors), len(piece.sizes)), dtype)
-    for i, vector in enumerate(vectors):
-        if vector is not None:
-            planes[i], scales[i] = vector[0], factors[i] * vector[1]
-    kernel, seed = kernels.kernel(f"unpack_planes_f{8 * dtype.itemsize}"), signs_seed(form.seed, form.round_)
-    pointers = (ctypes.c_void_p * (len(vectors) * form.bits))()
-    places = kernels.address(scales), kernels.address(_TRANSFORMED)
-    for i, rows in planes.items():
-        first = kernels.address(rows[0])
-        pointers[i * form.bits : (i + 1) * form.bits] = [first + k * rows.strides[0] for k in range(form.bits)]
-
-    def unpack(out: Floats, start: int) -> None:
-        m, n = out.shape
-        if kernel is not None:
-            kernel(kernels.address(out), pointers, *places, m, form.bits, scales.shape[1], start, n, piece.first_sign, seed)
-            return
-        for i, rows in planes.items():
-            words = np.ascontiguousarray(rows[:, start // WORD : (start + n) // WORD])
-            bits = np.unpackbits(words.view(np.uint8), axis=1, bitorder="little")
-            out[i] = sum(plane << k + 1 for k, plane in enumerate(bits))
-            out[i] -= 2**form.bits - 1
-            block_scales = scales[i, start // MAX_BLOCK :]
-            unrotate(out[i], form.seed, form.round_, first=piece.first_sign + start, factors=block_scales, out=out[i])
-
-    return unpack

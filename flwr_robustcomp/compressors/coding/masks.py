@@ -45,14 +45,14 @@ class Runs:
         """Write entries of the same dtype into these ranges; the inverse of `gather`."""
         self._copy(out, self.starts, entries, self._offsets())
 
-    def clear(self, out: Floats) -> None:
+    def clear(self, out: Floats | Mask) -> None:
         """Write zeros into these ranges."""
         self._copy(out, self.starts, None, self.starts)
 
     def _offsets(self) -> Integers:
         return np.cumsum(self.lengths) - self.lengths
 
-    def _copy(self, target: Floats, to: Integers, source: Floats | None, from_: Integers) -> None:
+    def _copy(self, target: Floats | Mask, to: Integers, source: Floats | None, from_: Integers) -> None:
         if (copy := kernels.kernel("copy_runs")) is None:
             for a, b, length in zip(to.tolist(), from_.tolist(), self.lengths.tolist(), strict=True):
                 target[a : a + length] = 0 if source is None else source[b : b + length]

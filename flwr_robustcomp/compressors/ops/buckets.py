@@ -44,9 +44,6 @@ __all__ = [
 
 _LEAST, _MOST = 8, 1 << 20
 
-_KERNEL = 1 << 12
-"""The largest bucket that the kernel squares in its buffer."""
-
 _SQUARABLE = (2.0**-480, 2.0**480)
 """Norms whose square a double holds with all its digits, and that of the entries that matter to it."""
 
@@ -103,7 +100,7 @@ def bucket_norms(x: Numbers, bucket: int | None) -> npt.NDArray[np.float64]:
         return np.array([array_norm(x.astype(np.float64, copy=False))])
     whole = x.size - x.size % bucket
     rows = [part for part in (x[:whole].reshape(-1, bucket), x[None, whole:]) if part.size]
-    norms: npt.NDArray[np.float64] = np.sqrt(np.concatenate([_squares(part) for part in rows]))
+    norms: npt.NDArray[np.float64] = np.sqrt(np.concatenate([wide_squares(part) for part in rows]))
     doubtful = ~((norms > _SQUARABLE[0]) & (norms < _SQUARABLE[1]))
     if doubtful.any():
         doubtful &= bucket_peaks(x, bucket) > 0
@@ -125,23 +122,12 @@ def root_mean_squares(x: Numbers, bucket: int | None) -> npt.NDArray[np.float64]
 
 def bucket_peaks(x: Numbers, bucket: int | None) -> npt.NDArray[np.float64]:
     """Return the largest magnitude in each bucket of a finite vector, shape (n,), float64."""
-    largest = kernels.kernel("largest_in_buckets")
-    if largest is None or x.dtype != np.float32 or not x.flags.c_contiguous:
+    largest = kernels.kernel(f"largest_f{8 * x.itemsize}")
+    if largest is None or x.dtype not in (np.float32, np.float64) or not x.flags.c_contiguous:
         return np.maximum.reduceat(np.abs(x), bucket_starts(x.size, bucket)).astype(np.float64)
-    peaks = np.empty(-(-x.size // (bucket or x.size)), np.float32)
+    peaks = np.empty(-(-x.size // (bucket or x.size)), x.dtype)
     largest(kernels.address(peaks), kernels.address(x), x.size, bucket or x.size)
     return peaks.astype(np.float64)
-
-
-def _squares(rows: Numbers) -> npt.NDArray[np.float64]:
-    """Return the sums of squares of rows, shape (k, B); the kernel has the order of `sums` for a power of two."""
-    square = kernels.kernel("square_buckets")
-    size = rows.shape[1]
-    if square is None or rows.dtype != np.float32 or not _LEAST <= size <= _KERNEL or size & (size - 1):
-        return wide_squares(rows)
-    squares = np.empty(len(rows))
-    square(kernels.address(squares), kernels.address(rows), len(rows), size)
-    return squares
 
 
 def spread(values: Numbers, bucket: int | None, start: int, stop: int) -> Numbers:

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import functools
-import math
-
 import numpy as np
 import numpy.typing as npt
 
@@ -13,7 +10,7 @@ from flwr_robustcomp.compressors.coding.masks import Floats, Mask
 
 __all__ = ["ClippedSum"]
 
-_TILE = 32
+_TILE, _GROUP = 16, 16
 """As in kernels/clipping.c."""
 
 
@@ -50,41 +47,42 @@ class ClippedSum:
     def __init__(self, weights: Floats, spared: Mask, trim: int, margin: float, floor: float = 0.0) -> None:
         self._weights, self._spared, self._trim = weights, spared, trim
         m, self._limits = weights.size, np.array([margin - 1, floor], weights.dtype)
-        self._sums, self._scratch = (_aligned(shape, weights.dtype) for shape in ((m, 4, _TILE), (2, m, _TILE)))
-        self._kernel, self._network = kernels.kernel(f"clipped_sum_f{8 * weights.itemsize}"), _network(m, trim)
-        fixed = (self._sums, *self._scratch, weights, spared, self._limits, self._network)
-        self._arguments = (*map(kernels.address, fixed), len(self._network), m, trim)
+        half = max(_GROUP, 1 << (m - 1).bit_length() >> 1)
+        self._sums, self._keys = np.zeros((m, 4)), np.empty((2 * half + 1, _TILE), weights.dtype)
+        self._kernel = kernels.kernel(f"clipped_sum_f{8 * weights.itemsize}")
+        self._arguments = (*map(kernels.address, (self._sums, self._keys, weights, spared, self._limits)), m, half, trim)
 
     def shares(self) -> npt.NDArray[np.float64]:
         """Return how much of each vector's l1 norm clipping has left, shape (m,)."""
-        before, after, _, _ = self._sums.sum(axis=2, dtype=np.float64).T
+        before, after, _, _ = self._sums.T
         return np.asarray(np.divide(after, before, out=np.ones_like(before), where=(before > 0) & (before < np.inf)))
 
     def cuts(self) -> npt.NDArray[np.float64]:
         """Return the l2 norm of what was cut off each vector, as a share of its own, shape (m,)."""
-        _, _, squares, cut = self._sums.sum(axis=2, dtype=np.float64).T
+        _, _, squares, cut = self._sums.T
         return np.asarray(np.divide(cut, squares, out=np.zeros_like(cut), where=(squares > 0) & (squares < np.inf)) ** 0.5)
 
     def typical(self) -> npt.NDArray[np.float64]:
         """Return each vector's ||x||_2^2 / ||x||_1, shape (m,): the size of the entries that carry it, however few they are."""
-        before, _, squares, _ = self._sums.sum(axis=2, dtype=np.float64).T
+        before, _, squares, _ = self._sums.T
         return np.asarray(np.divide(squares, before, out=np.zeros_like(before), where=(before > 0) & (squares < np.inf)))
 
     def write(self, out: Floats, values: Floats, exempt: Mask) -> None:
         """Write the sum of a window, shape (m, n) and contiguous, to ``out``; ``exempt`` coordinates are not clipped."""
         m, n = values.shape
         if self._kernel is not None:
-            self._kernel(*map(kernels.address, (out, values, exempt)), n, *self._arguments)
+            bounds = np.empty((2, n), values.dtype)
+            self._kernel(*map(kernels.address, (out, values, exempt, bounds)), n, *self._arguments)
             return
         out.fill(0)
         clipped = self.clipped(values, exempt)
         for weight, row in zip(self._weights, clipped, strict=True):
             out += weight * row
-        sizes = np.zeros((m, 4, 1 - n // -_TILE, _TILE), values.dtype)
-        sizes[:, :, 0] = self._sums
-        flat = sizes.reshape(m, 4, -1)[:, :, _TILE : _TILE + n]
+        sizes = np.zeros((m, 4, -(n // -_TILE), _TILE), values.dtype)
+        flat = sizes.reshape(m, 4, -1)[:, :, :n]
         flat[:, 0], flat[:, 1], flat[:, 2], flat[:, 3] = abs(values), abs(clipped), values**2, (values - clipped) ** 2
-        self._sums[:] = np.cumsum(sizes, axis=2)[:, :, -1]  # tile by tile, in the kernel's order
+        for lane in np.cumsum(sizes, axis=2)[:, :, -1].transpose(2, 0, 1):  # by tile, then by lane, as the kernel does
+            self._sums += lane
 
     def clipped(self, values: Floats, exempt: Mask) -> Floats:
         """Return a window, shape (m, n), as `write` adds it up."""
@@ -95,24 +93,3 @@ class ClippedSum:
         least = np.where(exempt | (2 * np.count_nonzero(values, axis=0) <= m), np.inf, quiet).astype(values.dtype)
         limited = np.clip(values, -np.fmax(room - low, least), np.fmax(high + room, least))
         return np.where(self._spared[:, None], values, limited)
-
-
-def _aligned(shape: tuple[int, ...], dtype: np.dtype[np.floating]) -> Floats:
-    """Return zeros that begin at a cache line."""
-    room = np.zeros(math.prod(shape) + 64, dtype)
-    return room[-kernels.address(room) % 64 // dtype.itemsize :][: math.prod(shape)].reshape(shape)
-
-
-@functools.lru_cache(maxsize=8)
-def _network(m: int, trim: int) -> npt.NDArray[np.uint32]:
-    """Return the comparators of Batcher's odd-even merge sort that the two ranks depend on, shape (comparators, 2)."""
-    places, needed, layers = np.arange(m, dtype=np.uint32), np.zeros(m, np.bool_), []
-    needed[[trim, m - 1 - trim]] = True
-    for p in (1 << k for k in reversed(range((m - 1).bit_length()))):  # from the last layer to the first
-        for gap in (1 << k for k in range(p.bit_length())):
-            low = places[: m - gap]
-            low = low[(low // gap % 2 == (gap < p)) & (low // (2 * p) == (low + gap) // (2 * p))]
-            low = low[needed[low] | needed[low + gap]]
-            needed[low] = needed[low + gap] = True
-            layers.append(np.stack([low, low + gap], axis=1))
-    return np.concatenate([np.empty((0, 2), np.uint32), *reversed(layers)])

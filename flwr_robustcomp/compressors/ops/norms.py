@@ -201,8 +201,8 @@ def _largest(x: npt.NDArray[np.floating]) -> float:
     kernel = kernels.kernel(f"largest_f{8 * x.itemsize}") if x.flags.c_contiguous else None
     if kernel is None:
         return max(abs(float(x.max(initial=0.0))), abs(float(x.min(initial=0.0))))
-    largest = np.empty(1, x.dtype)
-    kernel(kernels.address(largest), kernels.address(x), x.size)
+    largest = np.zeros(1, x.dtype)
+    kernel(kernels.address(largest), kernels.address(x), x.size, x.size)
     return float(largest[0])
 
 

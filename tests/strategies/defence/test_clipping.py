@@ -242,7 +242,7 @@ def test_every_kernel_gives_the_clipped_sum_of_the_decoded_vectors(bits, dtype):
     assert wrong.mean() < 1e-4  # a decoded value can be exactly zero, which counts as untouched
 
 
-@pytest.mark.parametrize("m", [*range(1, 36), 64, 200])
+@pytest.mark.parametrize("m", [*range(1, 36), 64, 65, 200, 257, 1100])
 def test_the_range_is_that_of_a_full_sort_for_any_number_of_vectors(m):
     values = np.random.default_rng(m).standard_normal((m, 333))
     for trim in {0, m // 5, (m - 1) // 2}:
