@@ -43,6 +43,7 @@ class Measurement:
     seconds: float
     extra_bytes: int
     value: Any
+    processor_seconds: float
 
 
 class Worker:
@@ -93,10 +94,10 @@ def _measure(step: Step, spare: int) -> Measurement:
     warm_memory(spare)
     before = status("VmRSS")
     Path("/proc/self/clear_refs").write_text("5", encoding="ascii")  # VmHWM starts anew
-    started = time.perf_counter()
+    started, used = time.perf_counter(), time.process_time()
     value = timed()
-    seconds = time.perf_counter() - started
-    return Measurement(seconds, max(0, status("VmHWM") - before), value)
+    seconds, used = time.perf_counter() - started, time.process_time() - used
+    return Measurement(seconds, max(0, status("VmHWM") - before), value, used)
 
 
 def warm_memory(size: int) -> None:

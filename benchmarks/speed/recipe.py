@@ -53,15 +53,11 @@ def server(quick: bool) -> Section:
     """Measure `aggregate_train` of the default and of Flower's strategies."""
     tables = []
     for model, nodes in (_QUICK if quick else _FEDERATIONS).items():
-        cases = {"default": {"threads": 2}, "default, one thread": {}, "drive, one thread": {"strategy": "drive"}}
-        cases |= {
-            "without coordinate-clipping": {"strategy": "packed", "threads": 2},
-            "FedAvg": {"strategy": "FedAvg", "threads": 2},
-        }
-        if model.startswith("mlp"):
-            cases["FedTrimmedAvg"] = {"strategy": "FedTrimmedAvg", "threads": 2}
+        cases = {"default": {}, "default, two threads": {"threads": 2}, "without coordinate-clipping": {"strategy": "packed"}}
+        others = ("drive", "FedAvg", "FedTrimmedAvg") if model.startswith("mlp") else ("drive", "FedAvg")
+        cases |= {name: {"strategy": name} for name in others}
         tables.append(_compared(f"{model}, {nodes} replies", "server", cases, model=model, nodes=nodes))
-    return _section("The server's round", tables)
+    return _section("The server's round, on one thread unless stated", tables)
 
 
 def costly(quick: bool) -> Section:
@@ -115,13 +111,15 @@ def _compared(title: str, side: str, cases: Mapping[str, Mapping[str, Any]], **s
         for _ in range(_REPETITIONS):
             for name, worker in workers.items():
                 measured[name].append(worker.measure())
-    seconds = [statistics.median(run.seconds for run in runs) for runs in measured.values()]
+    seconds = [statistics.median(run.processor_seconds for run in runs) for runs in measured.values()]
     rows = []
     for (name, runs), took in zip(measured.items(), seconds, strict=True):
         d, sent, kept = runs[0].value
         models = (statistics.median(run.extra_bytes for run in runs) + kept) / (4 * d)
-        rows.append((name, milliseconds(took), times(took / seconds[0]), f"{models:.2f}", f"{8 * sent / d:.3f}"))
-    return Table(title, ("case", "time", "against the first", "extra memory, models", "bits per coordinate"), rows)
+        durations = milliseconds(statistics.median(run.seconds for run in runs)), milliseconds(took), times(took / seconds[0])
+        rows.append((name, *durations, f"{models:.2f}", f"{8 * sent / d:.3f}"))
+    columns = ("case", "time", "processor time", "against the first", "extra memory, models", "bits per coordinate")
+    return Table(title, columns, rows)
 
 
 def prepare_server(model: str, nodes: int, strategy: str = "default", threads: int = 1, odd: int = 0, kind: str = "") -> Step:
