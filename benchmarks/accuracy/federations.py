@@ -91,12 +91,7 @@ ATTACKS: dict[str, Fields] = UNTARGETED | {
     # Without weight the attackers do not count: FedAvg over the honest nodes, and the success of a backdoor never planted.
     "absent": _BACKDOOR | {"claimed_examples": 0},
 }
-ABLATED = (
-    *((federation, "none") for federation in ("two-classes", "log-normal")),
-    *(("dirichlet-0.5", attack) for attack in ("late-reversed", "little-is-enough", "hidden-ascent")),
-    ("log-normal", "late-inner-product"),
-    ("equal", "backdoor"),
-)
+ABLATED = (("silos", "none"), ("dirichlet-0.5", "late-reversed"), ("dirichlet-0.1", "late-inner-product"), ("equal", "backdoor"))
 """The federations and attacks on which each part of the default is left out."""
 
 

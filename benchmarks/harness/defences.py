@@ -13,7 +13,6 @@ from flwr_robustcomp.strategies.robust_compressed import DEFENCE, FORMER
 
 VARIANTS: dict[str, dict[str, Any]] = {
     "former": {"filters": FORMER},
-    "with-groups": {"filters": DEFENCE.replace("opposition", "opposition+groups")},
     "without-sizes": {"weighting": "equal"},
     "without-length-screen": {"length_screen": 0},
     **{
@@ -21,7 +20,7 @@ VARIANTS: dict[str, dict[str, Any]] = {
         for stage in DEFENCE.split("+")
     },
 }
-"""The strategy's settings for the stages of 0.3.0, for the default with a filter more, and without each of its parts."""
+"""The strategy's settings for the stages of 0.3.0, and for the default without each of its parts."""
 
 
 class OneWeightPerArray(FewWeights):
