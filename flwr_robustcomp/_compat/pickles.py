@@ -90,7 +90,7 @@ def _compression_mod(mod: Any) -> None:
 def _nodes(nodes: Any) -> None:
     if "_versions" in (state := vars(nodes)):
         state["versions"] = state.pop("_versions")
-    _add(nodes, _losses=Counter(), _pauses=Counter())
+    _add(nodes, _losses=Counter(), _pauses=Counter(), _errors={})
 
 
 def _history(history: Any) -> None:

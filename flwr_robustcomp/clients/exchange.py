@@ -14,8 +14,7 @@ from flwr.clientapp.typing import ClientAppCallable
 
 from flwr_robustcomp import wire
 from flwr_robustcomp._internal.device import on_cpu
-from flwr_robustcomp.clients import bundling
-from flwr_robustcomp.clients.incoming import with_model
+from flwr_robustcomp.clients.incoming import with_arrays, with_model
 from flwr_robustcomp.clients.node import array_records, is_training, model_keys
 from flwr_robustcomp.clients.state.folder import with_vectors
 from flwr_robustcomp.clients.state.training import in_training, remember_model
@@ -124,9 +123,7 @@ class TrainingMod(ABC):
         ConfigurationError
             If the model cannot be found in the message or in the reply.
         """
-        if bundling.is_offered(message):
-            return bundling.with_bundles(message, lambda plain: self._with_state(plain, context, call_next))
-        return self._with_state(message, context, call_next)
+        return with_arrays(message, lambda plain: self._with_state(plain, context, call_next))
 
     def _with_state(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
         try:

@@ -1,13 +1,13 @@
-"""The client's end of the downlink: unpacking the model and keeping the replica."""
+"""The client's end of the downlink: opening bundles, unpacking the model and keeping the replica."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
-from flwr.app import Array, ArrayRecord, ConfigRecord, Context, Message, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, Context, Error, Message, RecordDict
 
-from flwr_robustcomp import wire
+from flwr_robustcomp import bundles, wire
 from flwr_robustcomp._internal.device import on_cpu
 from flwr_robustcomp._internal.one_slot import OneSlot
 from flwr_robustcomp.downlink.config import Form
@@ -16,6 +16,7 @@ from flwr_robustcomp.downlink.records import (
     HELD,
     NOTHING,
     RESEND,
+    UNPACKED,
     Header,
     Held,
     Kept,
@@ -24,7 +25,7 @@ from flwr_robustcomp.downlink.records import (
     has_downlink,
     model_record,
     narrow_dtypes,
-    part_of,
+    read_change,
     read_changes,
     read_model,
     read_snapshot,
@@ -33,9 +34,11 @@ from flwr_robustcomp.downlink.records import (
 from flwr_robustcomp.downlink.replica import Replica
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.flower import LOG, private_copy
+from flwr_robustcomp.old_api import EVALUATE_MODEL, FIT_MODEL
+from flwr_robustcomp.wire.dense import stored_bytes
 from flwr_robustcomp.wire.shared import shared_record
 
-__all__ = ["ARRAYS", "Received", "Unreadable", "receive", "with_model"]
+__all__ = ["ARRAYS", "Received", "Unreadable", "receive", "with_arrays", "with_model"]
 
 ARRAYS = "robustcomp.replica.arrays"
 """Name of the ArrayRecord in `Context.state` that keeps the replica; the record `HELD` beside it says which version it is."""
@@ -71,6 +74,45 @@ class Unreadable(Exception):
         self.held = held
 
 
+_LARGEST_INDEX = 1 << 26
+"""Bytes of a bundle's index; enough for half a million arrays."""
+
+
+def with_arrays(message: Message, handle: Callable[[Message], Message]) -> Message:
+    """Open a message's bundles in place, let ``handle`` answer it, and bundle the reply if the server reads that."""
+    for key in message.content.array_records.keys() & {FIT_MODEL, EVALUATE_MODEL}:  # the old API keeps only bytes and a stype
+        record = message.content.array_records[key]
+        if [array.stype for array in record.values()] == [wire.bundle.STYPE]:
+            arrays = wire.bundle.read(wire.bundle.record_of(*stored_bytes(record).values()), _LARGEST_INDEX)
+            message.content = private_copy(RecordDict({**message.content, key: _unpacked(arrays)}))
+            return _marking_errors(handle, message)
+    if message.content.config_records.get(wire.ROUND_RECORD, ConfigRecord()).get(wire.offer.BUNDLES) != 1:
+        return handle(message)
+    message.content = bundles.unbundled(message.content, _LARGEST_INDEX)
+    wire.offer.withdraw(message.content, wire.offer.BUNDLES)
+    reply = _marking_errors(handle, message)
+    if not reply.has_error():
+        reply.content = bundles.bundled(reply.content)
+        reply.content[bundles.READS] = ConfigRecord()
+    return reply
+
+
+def _marking_errors(handle: Callable[[Message], Message], message: Message) -> Message:
+    """Answer an unpacked message, and add `UNPACKED` to the text of an error. An exception keeps its type and traceback."""
+    try:
+        reply = handle(message)
+    except Exception as error:
+        if UNPACKED not in str(error):
+            if isinstance(error, OSError) and error.strerror:
+                error.strerror += UNPACKED
+            elif all(isinstance(argument, str) for argument in error.args[:1]):
+                error.args = ("".join(error.args[:1]) + UNPACKED, *error.args[1:])
+        raise
+    if reply.has_error() and UNPACKED not in str(reply.error.reason):
+        reply.error = Error(reply.error.code, f"{reply.error.reason or ''}{UNPACKED}")
+    return reply
+
+
 def with_model(message: Message, context: Context, handle: Callable[[Message], Message]) -> Message:
     """Unpack the message's model in place, let ``handle`` answer it, and tell the server what the node holds.
 
@@ -88,7 +130,7 @@ def with_model(message: Message, context: Context, handle: Callable[[Message], M
         return handle(message)
     message.content[received.key] = private_copy(RecordDict({received.key: received.model}))[received.key]
     message.content.pop(HEADER, None)
-    answer = handle(message)
+    answer = _marking_errors(handle, message)
     if not answer.has_error():  # an error does not say what the node holds, so that it then holds what it held
         context.state.update(received.kept)
         answer.content[HELD] = received.held.record()
@@ -121,7 +163,7 @@ def _read_kept(content: RecordDict) -> Received | None:
     try:
         header = Header.model_validate_json(str(wire.offer.offered(content, wire.offer.KEEP)))
         arrays = content.array_records[header.key]
-        received = _received(header, lambda: _checked(read_model(arrays, header.version), header.target))
+        received = _received(header, lambda: _checked(read_model(arrays, header.version), header))
     except (KeyError, ValueError) as error:
         LOG.debug("The model is not kept as a replica: %s", error)
         return None
@@ -129,8 +171,13 @@ def _read_kept(content: RecordDict) -> Received | None:
 
 
 def _read_quantised(header: Header, arrays: ArrayRecord, held: Held, state: RecordDict) -> Received:
-    model = _QUANTISED.get([], arrays_digest(arrays), lambda: model_record(_after(Replica.empty(), arrays)))
-    return Received(header.key, model, held, {})  # a replica that it holds may be built upon later
+    if not header.version:
+        return Received(header.key, _unpacked(arrays), held, {})  # a replica that it holds may be built upon later
+    return _received(header, lambda: _checked(replace(read_change(arrays, Replica.empty()), version=header.version), header))
+
+
+def _unpacked(arrays: ArrayRecord) -> ArrayRecord:
+    return _QUANTISED.get([], arrays_digest(arrays), lambda: model_record(read_change(arrays, Replica.empty())))
 
 
 def _read_replica(header: Header, arrays: ArrayRecord, held: Held, state: RecordDict) -> Received:
@@ -143,14 +190,14 @@ def _read_replica(header: Header, arrays: ArrayRecord, held: Held, state: Record
     def make() -> _Version:
         replica = _replica_in(state, held) if header.base or there else Replica.empty()
         for change in changes:
-            replica = _after(replica, change)
-        return _checked(replica, header.target)
+            replica = read_change(change, replica)
+        return _checked(replica, header)
 
     return _received(header, make)
 
 
 def _read_snapshot(header: Header, arrays: ArrayRecord, held: Held, state: RecordDict) -> Received:
-    return _received(header, lambda: _checked(read_snapshot(arrays, header.version, header.dtypes), header.target))
+    return _received(header, lambda: _checked(read_snapshot(arrays, header.version, header.dtypes), header))
 
 
 _READERS = {Form.QUANTISED: _read_quantised, Form.REPLICA: _read_replica, Form.DENSE: _read_snapshot}
@@ -177,14 +224,10 @@ def _received(header: Header, make: Callable[[], _Version]) -> Received:
     return Received(header.key, version.model, held, {ARRAYS: version.arrays, HELD: kept.record()})
 
 
-def _after(replica: Replica, change: Mapping[str, Array]) -> Replica:
-    return replica.after({name: part_of(array, name, replica) for name, array in change.items()})
-
-
-def _checked(replica: Replica, target: Held) -> _Version:
+def _checked(replica: Replica, header: Header) -> _Version:
     """Return a replica to be kept, if it is the server's."""
     held = Held(version=replica.version, digest=replica.digest)
-    if held != target:
+    if held != (target := header.target):
         raise WireError(f"the message makes {target}, this node got {held}")
     arrays = shared_record(snapshot_record(replica).items())
     dtypes = narrow_dtypes(replica)

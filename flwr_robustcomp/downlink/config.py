@@ -38,7 +38,7 @@ class Form(StrEnum):
     """What turns the replica that the node holds into the server's: the packed changes that it missed."""
 
     QUANTISED = "quantised"
-    """The model itself, a few bits a coordinate; the node keeps nothing of it."""
+    """The model itself, rounded; the node needs no state to read it."""
 
     DENSE = "dense"
     """The model itself, every bit of it."""
@@ -105,6 +105,8 @@ class Downlink:
     uncompressed : sequence of str
         Shell patterns of floating arrays that travel as they are. Unless it is empty, so do running statistics and masks
         (`buffers`), and the arrays that the strategy's own ``uncompressed`` names.
+    exact : bool
+        Under `Arraywise`, whether a node without a replica gets the dense model in place of the rounded one.
 
     Raises
     ------
@@ -120,8 +122,8 @@ class Downlink:
     compressors whose ``decode`` is exact (`Compressor.exact_decode`); a digest travels with each version and tells if they are
     not.
 
-    *The default of `Settings`* is ``Downlink(Arraywise(), model=None)``. With that compressor a node gets plain dense arrays
-    until it has acknowledged them, and a change that would leave more than ``lag`` is sent exactly.
+    *The default of `Settings`* is ``Downlink(Arraywise(), model=None)``. With that compressor a whole model is rounded to
+    about ten bits a weight, and a change that would leave more than ``lag`` is sent exactly.
 
     *Rotations* are those of the version that is sent, which its bytes name. A compressor that draws from a generator of its
     own is refused: it is no contraction for every draw, and a run that goes on from a checkpoint would draw anew.
@@ -142,6 +144,7 @@ class Downlink:
     keep: int | None = None
     resends: int = 1
     uncompressed: tuple[str, ...] = ("*running_mean", "*running_var")
+    exact: bool = False
 
     def __post_init__(self) -> None:
         rungs = () if self.replica is None else self.replica
@@ -153,7 +156,12 @@ class Downlink:
         alike = len({isinstance(rung, Arraywise) for rung in rungs}) < 2
         require(alike, "downlink.replica", [rung.name for rung in rungs], "all arraywise, or none of them")
         if self.model is not None:
-            require(not self.negotiates, "downlink.model", self.model.name, "None with arraywise, whose first model is dense")
+            require(
+                not self.negotiates,
+                "downlink.model",
+                self.model.name,
+                "None with arraywise, which rounds the whole model itself",
+            )
             allowed = "a compressor whose size follows from the shape alone (drive, eden): nothing else bounds the model"
             require(self.model.exact_size and not self.model.sparse, "downlink.model", self.model.name, allowed)
             for rung in rungs:  # else every node would get the whole model, and never hold a replica again
@@ -162,6 +170,7 @@ class Downlink:
         real = isinstance(self.lag, int | float) and not isinstance(self.lag, bool)
         require(real and 0 < self.lag < math.inf, "downlink.lag", self.lag, "positive and finite")
         require(self.keep is None or _is_count(self.keep, 1), "downlink.keep", self.keep, "an integer from 1, or None")
+        require(isinstance(self.exact, bool), "downlink.exact", self.exact, "True or False")
         require(_is_count(self.resends, 0), "downlink.resends", self.resends, "an integer from 0")
 
     def sparing(self, patterns: Sequence[str]) -> Downlink:
@@ -171,7 +180,7 @@ class Downlink:
 
     @property
     def negotiates(self) -> bool:
-        """Whether nodes get the dense model until they have shown that they keep it."""
+        """Whether this is the default downlink, whose changes go through `Arraywise`."""
         return any(isinstance(rung, Arraywise) for rung in self.rungs)
 
     @property
@@ -192,9 +201,15 @@ def _check(name: str, compressor: Compressor) -> None:
     require(not compressor.wants_matrices, name, compressor.name, "a compressor of arrays of every shape")
 
 
-def negotiated_replica() -> Downlink:
-    """Return the default downlink: the dense model once, then two bits per coordinate of each change."""
-    return Downlink(Arraywise(), model=None)
+def negotiated_replica(exact: bool = False) -> Downlink:
+    """Return the default downlink: the rounded model once, then two bits per coordinate of each change.
+
+    Parameters
+    ----------
+    exact : bool
+        Whether a node's first model is dense and exact, in place of about ten bits per coordinate.
+    """
+    return Downlink(Arraywise(), model=None, exact=exact)
 
 
 def shared_replica(bits: int = 0, model_bits: int = 4, lag: float = 0.6, keep: int = 0, resends: int = 1) -> Downlink:

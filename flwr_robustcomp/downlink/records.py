@@ -33,6 +33,7 @@ __all__ = [
     "HELD",
     "NOTHING",
     "RESEND",
+    "UNPACKED",
     "Header",
     "Held",
     "Kept",
@@ -45,6 +46,7 @@ __all__ = [
     "narrow_dtypes",
     "objects_of",
     "part_of",
+    "read_change",
     "read_changes",
     "read_model",
     "read_snapshot",
@@ -60,6 +62,9 @@ HELD = "robustcomp.replica"
 
 RESEND = "robustcomp.resend"
 """Name of the ConfigRecord in a node's reply that asks for the message again, in a form that it can read."""
+
+UNPACKED = " (raised after the model was unpacked)"
+"""What a node adds to the text of its app's error. An error reply has no records, and one without it may mean no mod."""
 
 Version = Annotated[int, Field(ge=0, lt=2**32)]
 """Rotations are numbered by 32 bits."""
@@ -172,6 +177,8 @@ def change_record(change: Change, version: int | None = None) -> ArrayRecord:
 def _array_of(part: Part) -> Array:
     if isinstance(part, Added):
         return wire.pack(part.payload, part.compressor)
+    if part.kind is not None:
+        return wire.rounded.write(part.values, part.dtype, part.kind)
     return npy.write(npy.Stored.of(part.values, part.dtype))
 
 
@@ -258,27 +265,22 @@ def read_changes(arrays: Mapping[str, Array], header: Header) -> list[dict[str, 
     return changes
 
 
-def part_of(array: Array, name: str, replica: Replica) -> Part:
-    """Read one array's part of a change.
+def read_change(arrays: Mapping[str, Array], replica: Replica) -> Replica:
+    """Return a replica after a foreign change; `WireError` for anything that no honest server sends.
 
-    Parameters
-    ----------
-    array : Array
-        Foreign.
-    name : str
-        Of the array.
-    replica : Replica
-        What the change is to be added to. Where it has no arrays yet, the Array itself says shape and dtype; then only
-        compressors whose size follows from the shape are read, so that the bytes that came bound what is allocated.
-
-    Raises
-    ------
-    WireError
-        For anything that no honest server sends.
+    Where the replica has no arrays yet, each Array says its shape and dtype. Then only codecs whose size follows from the shape
+    are read, so that the bytes that came bound what is allocated.
     """
+    return replica.after({name: part_of(array, name, replica) for name, array in arrays.items()})
+
+
+def part_of(array: Array, name: str, replica: Replica) -> Part:
+    """Read one array's part of `read_change`."""
     old = replica.values.get(name)
     if old is None and replica.version:
         raise WireError(f"the replica has no array {name[:64]!r}")
+    if array.stype == wire.rounded.STYPE:
+        return Replaced(wire.rounded.read(array, old), array.dtype)
     if not wire.is_packed(array):
         stored = npy.read(array, None if old is None else old.shape, replica.dtypes.get(name))
         return Replaced(stored.values, stored.dtype)

@@ -27,6 +27,8 @@ from flwr_robustcomp.packing.spared import is_fragile, spared_arrays
 if TYPE_CHECKING:
     from torch import Tensor
 
+    from flwr_robustcomp.wire.rounded import Kind
+
 __all__ = [
     "Added",
     "Change",
@@ -37,6 +39,7 @@ __all__ = [
     "arraywise_change",
     "change_to",
     "exact_arrays",
+    "lossy_arrays",
     "packed_size",
 ]
 
@@ -82,6 +85,7 @@ class Replaced:
 
     values: Values
     dtype: str
+    kind: Kind | None = None  # how it travels, if the node can make it of the old one
 
     @classmethod
     def by(cls, tensor: Tensor) -> Replaced:
@@ -231,20 +235,28 @@ def change_to(
     return parts
 
 
-def arraywise_change(
-    model: Mapping[str, Tensor], replica: Replica, compressor: Arraywise, uncompressed: Sequence[str], resting: Collection[str]
-) -> dict[str, Part]:
-    """Return `change_to` under `Arraywise`; it also replaces `spared_arrays`, and those ``resting`` since the last model."""
-    old = replica.arrays
-    moved = {name: tensor for name, tensor in model.items() if not _is_kept_as(tensor, old[name])}
+def lossy_arrays(
+    model: Mapping[str, Tensor], replica: Replica, uncompressed: Sequence[str], resting: Collection[str]
+) -> list[str]:
+    """Return the arrays that need not be exact under `Arraywise`: neither `spared_arrays` nor ``resting`` ones."""
     shapes = {name: tuple(tensor.shape) for name, tensor in model.items() if _is_compressible(tensor)}
-    exact = spared_arrays(shapes, moved.keys() & shapes, lambda name: is_fragile(old[name].numpy(), as_numpy(model[name])))
-    exact = exact.union(resting, exact_arrays(model, uncompressed), model.keys() - shapes)
+
+    def fragile(name: str) -> bool:  # a layer that begins at zero says nothing of the others of its shape
+        before, after = replica.values[name], as_numpy(model[name])
+        return is_fragile(before, after) and bool(before.any() or after.any())
+
+    exact = spared_arrays(shapes, shapes.keys() - resting, fragile).union(resting, exact_arrays(model, uncompressed))
+    return [name for name in shapes if name not in exact and not any(fnmatchcase(name, pattern) for pattern in uncompressed)]
+
+
+def arraywise_change(
+    model: Mapping[str, Tensor], replica: Replica, compressor: Arraywise, lossy: Collection[str]
+) -> dict[str, Part]:
+    """Return `change_to` under `Arraywise`, which only the ``lossy`` arrays go through."""
     parts: dict[str, Part] = {}
-    for name, tensor in moved.items():
-        rounds = name not in exact and not any(fnmatchcase(name, pattern) for pattern in uncompressed)
-        packed = _packed(tensor, old[name], compressor.for_feedback()) if rounds else None
-        parts[name] = packed or Replaced.by(tensor)
+    for name, tensor in model.items():
+        if not _is_kept_as(tensor, old := replica.arrays[name]):
+            parts[name] = (_packed(tensor, old, compressor.for_feedback()) if name in lossy else None) or Replaced.by(tensor)
     return parts
 
 

@@ -11,6 +11,7 @@ sender that is written in the reply.
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import json
 import math
@@ -44,8 +45,8 @@ _CALLS = ("PullMessages", "PullObject", "ConfirmMessageReceived")
 
 _UNGUARDED = "replies are downloaded without a size limit, and one stalled upload can hold up a round"
 
-_UNAVAILABLE = 4
-"""Flower's code for a reply that is not there."""
+_UNAVAILABLE, _OFFLINE = 4, 5
+"""Flower's codes for a reply and for a node that are not there."""
 
 _AT_ONCE = 256
 """Objects that Flower is asked for at once: it keeps a task for each, and 64 bytes are enough to name one more."""
@@ -122,8 +123,12 @@ class Announced:
 
     def _download(self) -> None:
         try:
-            contents = self._contents()
-            make_confirm_message_received_fn_protobuf(self._client.ConfirmMessageReceived, **self._address)(self._object_id)
+            try:
+                contents = self._contents()
+            finally:  # also of a reply that is refused, which the SuperLink would keep
+                with contextlib.suppress(Exception):
+                    confirm = make_confirm_message_received_fn_protobuf(self._client.ConfirmMessageReceived, **self._address)
+                    confirm(self._object_id)
             reply: Any = inflate_object_from_contents(self._object_id, contents)
             self._reply = _reply(reply.error if reply.has_error() else reply.content, self.request)
         except Exception as error:  # noqa: BLE001 - whatever a node sends, it costs its own reply only
@@ -207,8 +212,8 @@ def announced(grid: Grid, requests: Mapping[str, Metadata], most: Most) -> Itera
     Returns
     -------
     iterator of Announced or Message, or None
-        A message is an error, where the SuperLink fails to tell of a node's replies. None where `Grid.pull_messages` has to
-        fetch them: in a simulation, or, with a warning, where the Grid's client is out of reach.
+        A message is an error, where a node is offline or its replies cannot be listed. None where `Grid.pull_messages` has
+        to fetch them: in a simulation, or, with a warning, where the Grid's client is out of reach.
     """
     name = next((name for name in _CLIENTS if vars(grid).get(name) is not None), None)
     if name is not None and hasattr(grid, "node") and (not requests or all(hasattr(vars(grid)[name], call) for call in _CALLS)):
@@ -229,7 +234,10 @@ def _of_each_node(grid: Grid, name: str, requests: Mapping[str, Metadata], most:
     of_node: dict[int, list[str]] = defaultdict(list)
     for message_id, request in requests.items():
         of_node[request.dst_node_id].append(message_id)
-    for ids in of_node.values():
+    online = set(of_node)
+    with contextlib.suppress(Exception):  # asked first, so that a node's last reply is found
+        online = set(grid.get_node_ids()) if of_node else online
+    for node, ids in of_node.items():
         asking, question = copy.copy(grid), _Question(client)
         vars(asking)[name] = question
         try:
@@ -237,6 +245,9 @@ def _of_each_node(grid: Grid, name: str, requests: Mapping[str, Metadata], most:
         except Exception as error:  # noqa: BLE001 - as above
             yield from [_lost(error, requests[one]) for one in ids]
             continue
-        for message in () if question.answer is None else question.answer.messages_list:
+        found = [] if question.answer is None else question.answer.messages_list
+        if not found and node not in online:  # until 1.42 the SuperLink answers for such a node
+            yield from [_reply(Error(_OFFLINE, "the node is offline"), requests[one]) for one in ids]
+        for message in found:
             if (asked := requests.get(message.metadata.reply_to_message_id)) is not None:
                 yield Announced(grid, client, message.metadata.message_id, asked, most, max(_PAUSE, len(of_node) / _RATE))

@@ -89,7 +89,8 @@ class Transport:
             LOG.warning("arrivals.memory_limit is off: your own start or aggregate_train gets all replies as a list")
         self.outgoing.begin(self.arrivals.limit(timeout))
         deliver = functools.partial(self._deliver, whole=whole, reader=reader)
-        streaming = StreamingGrid(grid, self.arrivals, largest=self.receiver.largest_reply, deliver=deliver)
+        largest, bundle = self.receiver.largest_reply, lambda messages: self.outgoing.bundle(messages)
+        streaming = StreamingGrid(grid, self.arrivals, largest=largest, deliver=deliver, bundle=bundle)
         self._overdue = streaming.overdue
         return streaming
 

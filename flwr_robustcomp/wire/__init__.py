@@ -7,7 +7,7 @@ before it looks at, or allocates for, the content.
 
 from __future__ import annotations
 
-from flwr_robustcomp.wire import bundle, exact, npy, offer, release
+from flwr_robustcomp.wire import bundle, exact, npy, offer, release, rounded
 from flwr_robustcomp.wire.dense import (
     LazyArray,
     dense_values,
@@ -56,6 +56,7 @@ __all__ = [
     "read_dense",
     "read_packed",
     "release",
+    "rounded",
     "same_bytes",
     "shared_arrays",
     "shared_tensors",

@@ -19,7 +19,7 @@ from pydantic import Field, TypeAdapter, ValidationError
 
 from flwr_robustcomp.errors import WireError
 
-__all__ = ["STYPE", "Entry", "entries_of", "index_size", "is_bundle", "read", "write"]
+__all__ = ["STYPE", "Entry", "entries_of", "index_size", "is_bundle", "join", "read", "record_of", "write"]
 
 STYPE = "robustcomp/bundle/1"
 
@@ -39,11 +39,20 @@ def entries_of(record: ArrayRecord) -> list[Entry]:
     return [(name, array.dtype, tuple(array.shape), array.stype, array.data) for name, array in record.items()]
 
 
+def join(entries: Sequence[Entry]) -> bytes:
+    """Return the bytes of a bundle."""
+    index = json.dumps([(*fields, len(data)) for *fields, data in entries], separators=(",", ":")).encode()
+    return b"".join([_LENGTH.pack(len(index)), index, *(entry[-1] for entry in entries)])
+
+
+def record_of(data: bytes) -> ArrayRecord:
+    """Return the record whose only Array has a bundle's bytes."""
+    return ArrayRecord({_NAME: Array("uint8", (len(data),), STYPE, data)})
+
+
 def write(entries: Sequence[Entry]) -> ArrayRecord:
     """Return a record whose only Array holds these."""
-    index = json.dumps([(*fields, len(data)) for *fields, data in entries], separators=(",", ":")).encode()
-    data = b"".join([_LENGTH.pack(len(index)), index, *(entry[-1] for entry in entries)])
-    return ArrayRecord({_NAME: Array("uint8", (len(data),), STYPE, data)})
+    return record_of(join(entries))
 
 
 def is_bundle(record: ArrayRecord) -> bool:

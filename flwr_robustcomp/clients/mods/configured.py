@@ -12,7 +12,7 @@ from typing import Any, Self
 
 from flwr.app import Context, Message
 from flwr.clientapp.typing import ClientAppCallable
-from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator, model_validator
+from pydantic import BaseModel, ConfigDict, Field, ValidationError, ValidationInfo, field_validator, model_validator
 
 from flwr_robustcomp.clients.mods.compression import CompressionMod
 from flwr_robustcomp.clients.update import Reply
@@ -54,15 +54,10 @@ class ClientSettings(BaseModel):
     def _compressor_of_the_strategy(cls, fields: Any) -> Any:
         return _with_own_downlink(with_own_compressor(fields))
 
-    @field_validator("compressor", mode="before")
+    @field_validator("compressor", "strategy", "downlink", mode="before")
     @classmethod
-    def _changed_compressor(cls, value: Any) -> Any:
-        return {"name": "arraywise", **value} if isinstance(value, Mapping) else value
-
-    @field_validator("strategy", mode="before")
-    @classmethod
-    def _changed_default(cls, value: Any) -> Any:
-        return {"name": "robust-compressed", **value} if isinstance(value, Mapping) else value
+    def _changed_default(cls, value: Any, info: ValidationInfo) -> Any:
+        return {"name": cls.model_fields[str(info.field_name)].default.name, **value} if isinstance(value, Mapping) else value
 
     @classmethod
     def from_run_config(cls, config: Mapping[str, str | int | float | bool]) -> Self:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 from flwr.app import ArrayRecord, Message, RecordDict
 
@@ -12,6 +12,7 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.downlink import Downlink, Form
 from flwr_robustcomp.downlink.records import (
     HEADER,
+    NOTHING,
     Header,
     Held,
     array_bytes,
@@ -19,7 +20,7 @@ from flwr_robustcomp.downlink.records import (
     change_record,
     model_record,
     narrow_dtypes,
-    part_of,
+    read_change,
     shares_data,
     snapshot_record,
 )
@@ -39,6 +40,7 @@ class Sent:
     plain: RecordDict  # the content that the strategy had for it
     base: Held | None  # the version that the changes in the message build on, if it has any
     again: int = 0  # how many times the model was sent again
+    bundled: bool = False  # whether the last message travels in bundles
 
     @property
     def node(self) -> int:
@@ -70,19 +72,23 @@ def _with_model(content: RecordDict, header: Header, arrays: ArrayRecord) -> Rec
 
 
 class Shot:
-    """A round's model in the quantised form, of which nodes keep nothing.
+    """A round's model in the quantised form: through ``downlink.model``, or the rounded replica of a ``ring``.
 
     ``size`` is the bytes of Array data in this form, or None where the downlink does not use it. ``dense`` is those of the
     dense model.
     """
 
-    def __init__(self, downlink: Downlink | None, arrays: ArrayRecord) -> None:
+    def __init__(self, downlink: Downlink | None, arrays: ArrayRecord, ring: NegotiatedRing | None = None) -> None:
+        self._ring, self.rounded = ring, [] if ring is None else ring.roundable()
         self.compressor = None if downlink is None else downlink.model
         self.uncompressed = () if downlink is None else downlink.uncompressed
         self._arrays = arrays
         self.dense = array_bytes(arrays)
         self.size: int | None = None
-        if self.compressor is not None:
+        if ring is not None and self.rounded:  # an estimate, because most rounds send no whole model
+            entries = {name: ring.replica.values[name].size for name in self.rounded}
+            self.size = self.dense - sum(array_bytes(ArrayRecord({n: arrays[n]})) - d * 21 // 16 for n, d in entries.items())
+        elif self.compressor is not None:
             model = wire.shared_tensors(arrays)
             packed = {name: packed_size(model[name], name, self.compressor, self.uncompressed) for name in arrays}
             packed |= dict.fromkeys(exact_arrays(model, self.uncompressed))
@@ -91,6 +97,8 @@ class Shot:
     @functools.cached_property
     def record(self) -> ArrayRecord:
         """The packed model. Another model gets another rotation, and one model the same, also after a resume."""
+        if self._ring is not None:
+            return self._ring.whole(self.rounded)
         number = int(arrays_digest(self._arrays), 16) % 2**32
         compressor = None if self.compressor is None else self.compressor.for_round(number)
         return change_record(change_to(wire.shared_tensors(self._arrays), Replica.empty(), compressor, self.uncompressed))
@@ -98,8 +106,7 @@ class Shot:
     @functools.cached_property
     def unpacked(self) -> ArrayRecord:
         """The dense model that a node gets from `record`."""
-        empty = Replica.empty()
-        return model_record(empty.after({name: part_of(array, name, empty) for name, array in self.record.items()}))
+        return model_record(read_change(self.record, Replica.empty()))
 
 
 _MOST_FOR_A_REPLICA = 1.5
@@ -139,7 +146,13 @@ class Contents:
             LOG.warning("\t> the model has other arrays than it had: the replica begins anew")
             self.forget()
         self.ring.advance(model, step, self._shot.size or self._shot.dense)
+        if isinstance(self.ring, NegotiatedRing) and not self.ring.downlink.exact:
+            self._shot = Shot(self._downlink, arrays, self.ring)
         return anew
+
+    def round(self, arrays: ArrayRecord) -> None:
+        """Round the replica of the default downlink, so that nodes can keep the quantised form."""
+        cast("NegotiatedRing", self.ring).round(self._shot.rounded, wire.shared_tensors(arrays))
 
     def sizes(self, base: Held) -> dict[Form, int | None]:
         """Return the bytes of each form for a node that holds a version, as `cheapest` wants them."""
@@ -153,7 +166,8 @@ class Contents:
         if self.ring is not None and base is not None and chain is not None:
             return _with_model(content, Header.between(self.key, base, self.ring.held), chain)
         if form is Form.QUANTISED:
-            return _with_model(content, Header(form=form, key=self.key), self._shot.record)
+            kept = self.ring.held if isinstance(self.ring, NegotiatedRing) and not self.ring.age else NOTHING
+            return _with_model(content, Header(form=form, key=self.key, **kept.model_dump()), self._shot.record)
         return self._dense(content)
 
     def _dense(self, content: RecordDict) -> RecordDict:

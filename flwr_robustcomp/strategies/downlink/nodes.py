@@ -15,7 +15,13 @@ from flwr_robustcomp.errors import require
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.strategies.downlink.contents import Contents, Sent
 
-__all__ = ["Debts", "Nodes"]
+__all__ = ["BUNDLES", "KEEPS", "OLDER", "ROUNDED_FOR", "Debts", "Nodes"]
+
+BUNDLES, KEEPS, RETRIED = ".bundles", ".dense", ".retried"
+"""Traits, after a kind of message: the node reads bundles, has kept a dense model, or had its second try at unpacking."""
+
+OLDER, ROUNDED_FOR = "older", "rounded-for"
+"""Traits: the node's release lacks a form that it got, or the others have rounded the replica for its sake."""
 
 _NODES, _DEBTS = "robustcomp.downlink.nodes", "robustcomp.downlink.debts"
 """Names of the records in a checkpoint."""
@@ -24,7 +30,7 @@ _REPORTED_LOSSES = 2
 """In a row; a restart costs one."""
 
 _LOSES_STATE = (
-    "\t> node %d keeps losing its state, so it mostly gets the dense model. Unless restarts are the cause, give it a "
+    "\t> node %d keeps losing its state, so it mostly gets the whole model. Unless restarts are the cause, give it a "
     "robustcomp.state_folder that lasts"
 )
 
@@ -52,7 +58,7 @@ def _by_node(name: str, nodes: list[int], values: list[int]) -> dict[int, int]:
 
 
 class Nodes:
-    """The version that each node holds, and for each kind of message the nodes that unpack it and those that do not.
+    """The version that each node holds, and what it has shown that it can read.
 
     It goes on from the ``state`` of a checkpoint, and raises `ConfigurationError` for a record that `state` did not return.
     """
@@ -63,6 +69,7 @@ class Nodes:
         self._last: ArrayRecord | None = None
         self._read: dict[str, set[int]] = {}
         self._blind: dict[str, set[int]] = {}
+        self._errors: dict[tuple[str, int], str] = {}  # by kind and node, what the dense model failed with
         self._losses: Counter[int] = Counter()
         self._pauses: Counter[int] = Counter()
         if (kept := _NodesRecord.in_checkpoint(state, _NODES)) is not None:
@@ -86,10 +93,14 @@ class Nodes:
         """Whether a node is known not to unpack messages of this kind."""
         return sent.node in self._blind.get(sent.kind, ())
 
-    def says(self, node: int, kind: str, version: int, *, dense: bool = False) -> None:
-        """Record the version that a node names in its reply to a kind of message, and whether it kept a ``dense`` model."""
-        self.versions[node] = version
-        self._read.setdefault(f"{kind}.dense" if dense else kind, set()).add(node)
+    def has(self, trait: str, node: int) -> bool:
+        """Whether a node was seen with a trait: a kind of message that it unpacked, or one of the constants above."""
+        return node in self._read.get(trait, ())
+
+    def note(self, trait: str, node: int, *, has: bool = True) -> None:
+        """Record a trait."""
+        nodes = self._read.setdefault(trait, set())
+        (nodes.add if has else nodes.discard)(node)
 
     def built_on_replica(self, node: int, *, could: bool) -> None:
         """Record whether a node could read changes. One that keeps losing its replica is tried ever more rarely."""
@@ -98,23 +109,35 @@ class Nodes:
         if self._losses[node] == _REPORTED_LOSSES:
             LOG.warning(_LOSES_STATE, node)
 
-    def takes_changes(self, sent: Sent) -> bool:
-        """Whether the negotiated downlink may pack a message; to be asked once for each."""
-        self._pauses[sent.node] -= 1
-        return self._pauses[sent.node] < 0 and sent.node in self._read.get(f"{sent.kind}.dense", ())
+    def is_paused(self, node: int) -> bool:
+        """Whether a node that keeps losing its replica gets no changes this time; to be asked once for each message."""
+        self._pauses[node] -= 1
+        return self._pauses[node] >= 0
 
-    def erred(self, sent: Sent) -> bool:
-        """Record an error of a node's app; return whether it now counts as unable to unpack this kind of message.
+    def erred(self, sent: Sent, reason: str) -> bool:
+        """Record an error that is not marked as the app's; return whether the node now counts as unable to unpack.
 
-        Where it then fails with the dense model, too, its first error said nothing about unpacking.
+        Where it then fails with the dense model, too, neither its first error nor a repetition is about unpacking.
         """
         node, kind = sent.node, sent.kind
-        if sent.packed and node not in self._read.get(kind, ()):
+        self.note(kind + BUNDLES, node, has=False)  # it may have been downgraded
+        if (sent.packed or sent.bundled) and not self.has(kind, node) and self._errors.get((kind, node)) != reason:
             self._blind.setdefault(kind, set()).add(node)
             return True
         if sent.again and self.is_blind(sent):
             self._blind[kind].discard(node)
+            self._errors[kind, node] = reason
         return False
+
+    def answered(self, sent: Sent, *, reads_bundles: bool) -> None:
+        """Record a reply. A node that failed to unpack but has the mod may have crashed, so it is tried once more."""
+        node, kind = sent.node, sent.kind
+        self.note(kind + BUNDLES, node, has=reads_bundles)
+        if sent.packed or sent.bundled:
+            self.note(kind, node)
+        elif reads_bundles and self.is_blind(sent) and not self.has(kind + RETRIED, node):
+            self.note(kind + RETRIED, node)
+            self._blind[kind].discard(node)
 
     def state(self) -> dict[str, ConfigRecord]:
         """Return what a checkpoint keeps."""

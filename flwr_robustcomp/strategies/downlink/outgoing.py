@@ -1,8 +1,7 @@
 """The messages of a round on their way out, and the replies on their way in: packed, counted, and sent again where need be.
 
-This is not a Grid wrapper, because custom loops bring their own Grid. Unless the downlink negotiates, the first message to a
-node is already packed, and an app that cannot unpack gets a dense model in the same round. Arrays are packed separately, so
-that a node without state needs no description of the model.
+This is not a Grid wrapper, because custom loops bring their own Grid. All nodes of a run execute the same app, so the first
+message to a node is already packed and bundled. A node that cannot read it gets the dense model in the same round.
 """
 
 from __future__ import annotations
@@ -11,19 +10,20 @@ import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, cast
 
-from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.app import ArrayRecord, Error, Message, MetricRecord, RecordDict
 from flwr.serverapp import Grid
 
+from flwr_robustcomp import bundles, wire
 from flwr_robustcomp.downlink import Downlink, Form, cheapest
-from flwr_robustcomp.downlink.records import HELD, NOTHING, RESEND, Held, Resend, array_bytes
+from flwr_robustcomp.downlink.records import HELD, NOTHING, RESEND, UNPACKED, Held, Resend, array_bytes
 from flwr_robustcomp.errors import printable, require
 from flwr_robustcomp.flower import LOG, Metadata, addressed, answering, sent_again
 from flwr_robustcomp.packing.spared import is_small_model
 from flwr_robustcomp.strategies.downlink.contents import Contents, Sent, carries
 from flwr_robustcomp.strategies.downlink.negotiated import NegotiatedRing
-from flwr_robustcomp.strategies.downlink.nodes import Debts, Nodes
+from flwr_robustcomp.strategies.downlink.nodes import BUNDLES, KEEPS, OLDER, ROUNDED_FOR, Debts, Nodes
 from flwr_robustcomp.strategies.nodes.history import RunHistory
 from flwr_robustcomp.strategies.replies.common import sender
 from flwr_robustcomp.strategies.report import UNAVAILABLE, RoundReport, listed
@@ -59,8 +59,12 @@ class Traffic:
 
 
 _PERHAPS_BLIND = (
-    "it fails on its first packed model. List the mod for these messages, and before any mod that reads their arrays"
+    "it fails on its first packed message (%s). List the mod for these messages, and before any mod that reads their arrays"
 )
+_OLDER = "it cannot read the packed model, so it seems to run an older release (%s)"
+
+_ROUNDS_AFTER = 8
+"""Changes after which the replica may be rounded again for a minority. Each leaves about a third of the rounding error."""
 
 
 class Outgoing:
@@ -82,14 +86,8 @@ class Outgoing:
 
     Notes
     -----
-    *Which form a node gets* is `cheapest` of what it can read: the changes since the version that it last said it holds, the
-    quantised model, the dense one. At first contact a node holds version 0, and the server does not know whether the node's
-    app has a mod that unpacks. Where such a node answers with an error, it gets the dense model in the same round, and from
-    then on; a line of the log says so. Where it fails with that, too, its fault was another, and the next model is packed.
-
     *A node that cannot read* what it got says what it holds. It is sent the model again in the same round, ``resends`` times
-    at most, within the timeout: first what leads on from the version that it names, else a dense replica. It counts as a node
-    that has not replied until it does, and never as a faulty one.
+    at most, within the timeout. It counts as a node that has not replied until it does, and never as a faulty one.
 
     *A node that lies* about its version gets changes that it cannot use, and nothing else changes: the server keeps a few
     integers a node, and sends it at most ``1 + resends`` models in a round.
@@ -119,7 +117,7 @@ class Outgoing:
 
     @property
     def negotiates(self) -> bool:
-        """Whether nodes get the dense model until they have shown that they keep it."""
+        """Whether this is the default downlink."""
         return self.downlink is not None and self.downlink.negotiates
 
     def begin(self, timeout: float | None) -> None:
@@ -133,52 +131,52 @@ class Outgoing:
     def pack(self, arrays: ArrayRecord, messages: Iterable[Message], grid: object) -> list[Message]:
         """Pack the model ``arrays`` in messages that are about to be sent; those that get the same share one content.
 
-        A message with another model passes as it is. So do all where ``grid`` is no Grid, as under the old API.
+        A message with another model passes as it is. Where ``grid`` is no Grid, as under the old API, nodes keep no replica.
         """
         plain = list(messages)
         if self.paused:
             return plain
-        self.traffic, self._sent = Traffic(), {}
+        self.traffic, self._grid = Traffic(), cast("Grid", grid) if hasattr(grid, "send_and_receive") else None
         self._deadline = None if self.timeout is None else time.monotonic() + self.timeout
-        small = self.negotiates and is_small_model(array.shape for array in arrays.values())
-        if self.downlink is None or small or not plain or not isinstance(grid, Grid):
-            self.traffic.count(plain, plain)
-            return plain
-        self._grid = grid
-        if isinstance(self.contents.ring, NegotiatedRing):
-            self.contents.ring.in_use = set(self._nodes.versions.values())
-        step = None if self.private and self.negotiates else self.history.longest_step
-        moved = self.negotiates or self._nodes.moves(arrays)  # a negotiated ring tells that itself
-        if self.contents.take(arrays, moved=moved, step=step):
-            self._nodes.versions.clear()  # they are of another replica
-        packed: list[Message] = []
-        forms: dict[int, Form] = {}
-        contents: dict[tuple[int, Form, Held | None], RecordDict] = {}  # nodes that get the same share it
-        for message in plain:
-            node, content = message.metadata.dst_node_id, message.content
-            held, sent = self._held(node), Sent(message, content, None)
-            once = node not in self._sent  # of more messages to a node, only the first is packed
-            reads = once and carries(content, self.key, arrays) and not self._nodes.is_blind(sent)
-            form = self._form(sent, held) if reads else Form.DENSE
-            forms.setdefault(node, form)
-            sent.base = held if form is Form.REPLICA else None
-            which = (id(content), form, sent.base)
-            if reads and which not in contents:
-                contents[which] = self.contents.of(content, form, sent.base)
-            sent.message = addressed(contents[which], message.metadata) if reads else message
-            self._sent.setdefault(node, sent)
-            packed.append(sent.message)
-            self.traffic.forms[form] += 1
+        every = [Sent(message, message.content, None) for message in plain]
+        self._sent = {sent.node: sent for sent in reversed(every)}  # of more messages to a node, only the first is packed
+        readers = [s for s in self._sent.values() if carries(s.plain, self.key, arrays) and not self._nodes.is_blind(s)]
+        if plain and self._packs(arrays):
+            forms = self._forms(arrays, readers)
+            contents: dict[tuple[int, Form, Held | None], RecordDict] = {}  # nodes that get the same share it
+            for sent in readers:
+                if (which := (id(sent.plain), forms[sent.node], sent.base)) not in contents:
+                    contents[which] = self.contents.of(sent.plain, *which[1:])
+                if forms[sent.node] is Form.QUANTISED or isinstance(grid, Grid):
+                    sent.message = addressed(contents[which], sent.message.metadata)
+            self.traffic.forms.update([*forms.values(), *[Form.DENSE] * (len(every) - len(forms))])
+        packed = [sent.message for sent in every]
         self.traffic.count(packed, plain)
-        self._log_missed(forms)
         return packed
+
+    def bundle(self, messages: Sequence[Message]) -> list[Message]:
+        """Return messages as they travel: those of `pack` with the offer of bundles, and bundled where that should be read."""
+        offered, has = {}, self._nodes.has
+        for index, message in enumerate(messages):
+            sent = self._sent.get(message.metadata.dst_node_id)
+            if sent is None or sent.message.metadata is not message.metadata:
+                continue
+            node, blind = sent.node, self._nodes.is_blind(sent)
+            reads = has(sent.kind + BUNDLES, node) or (sent.packed and not has(OLDER, node))
+            # An app without the mod would see the offer, so it joins one that is there.
+            known = reads or wire.ROUND_RECORD in message.content or has("train" + BUNDLES, node)
+            sent.bundled = reads and not blind and bundles.saves_requests(message.content)
+            if sent.again if blind else known and bundles.saves_requests(sent.plain):
+                offered[index] = message.content, sent.bundled
+        contents = dict(zip(offered, bundles.offering(list(offered.values())), strict=True))
+        return [addressed(contents[i], message.metadata) if i in contents else message for i, message in enumerate(messages)]
 
     def collect(self, replies: Iterable[Message]) -> Iterable[Message]:
         """Return a round's replies as if every node had got the dense model; send again where a node asks for it.
 
         What is foreign is believed in nothing: a reply that cannot be looked at passes, for screening to reject.
         """
-        if self.downlink is None:
+        if self.downlink is None and not isinstance(replies, Stream | list):
             return replies
         stream = replies if isinstance(replies, Stream) else Given(replies, self._replies_to)
         stream.relay = self._answered
@@ -186,17 +184,18 @@ class Outgoing:
 
     def model_of(self, node: int) -> ArrayRecord | None:
         """Return the model that a node trains from, unless the downlink left its message alone."""
-        return self.contents.model_of(self._sent[node].message) if node in self._sent else None
+        return self.contents.model_of(self._sent[node].message) if node in self._sent and self.traffic.forms else None
 
     def learn(self, replies: Sequence[Message]) -> Sequence[Message]:
         """Return replies to the last round that came late; remember the versions that they name, where these are news."""
-        for reply in replies if self.downlink is not None else ():
+        for reply in replies:
             try:
+                reply.content.pop(bundles.READS, None)
                 node, said = reply.metadata.src_node_id, self._known(Held.read(reply.content.pop(HELD)))
             except Exception:  # noqa: BLE001 (foreign: it names none, or one that cannot be read)
                 continue
             if said > self._nodes.versions.get(node, 0):
-                self._nodes.says(node, "train", said)
+                self._nodes.versions[node] = said
         return replies
 
     def _answered(self, stream: Stream) -> Iterator[list[Message]]:
@@ -222,19 +221,61 @@ class Outgoing:
 
     # -- what a node gets -------------------------------------------------------------------------------------------------
 
-    def _form(self, sent: Sent, held: Held) -> Form:
+    def _packs(self, arrays: ArrayRecord) -> bool:
+        if self.downlink is None or self._grid is None:
+            return False
         if not self.negotiates:
-            return self._debts.form(sent.node, held, self.contents)
-        return cheapest(self.contents.sizes(held)) if self._nodes.takes_changes(sent) else Form.DENSE
+            return isinstance(self._grid, Grid)
+        small = is_small_model(stored.shape for stored in wire.npy.shared_model(arrays).stored.values())
+        return not small and (isinstance(self._grid, Grid) or not self.downlink.exact)
+
+    def _forms(self, arrays: ArrayRecord, readers: Sequence[Sent]) -> dict[int, Form]:
+        """Let the replica follow the model; return each node's form, and set the ``base`` of those that get changes."""
+        if isinstance(ring := self.contents.ring, NegotiatedRing):
+            ring.in_use = set(self._nodes.versions.values())
+        step = None if self.private and self.negotiates else self.history.longest_step
+        moved = self.negotiates or self._nodes.moves(arrays)  # a negotiated ring tells that itself
+        if self.contents.take(arrays, moved=moved, step=step):
+            self._nodes.versions.clear()  # they are of another replica
+        version = 0 if (ring := self.contents.ring) is None else ring.replica.version
+        if isinstance(ring, NegotiatedRing):
+            paused = {sent.node for sent in readers if self._nodes.is_paused(sent.node)}
+            lacking = [s.node for s in readers if s.node not in paused and self._form(s, self._held(s.node)) is Form.QUANTISED]
+            if lacking and ring.age and self._may_round(ring, lacking, len(readers)):
+                self.contents.round(arrays)
+            forms = {s.node: self._form(s, NOTHING if s.node in paused else self._held(s.node)) for s in readers}
+        else:
+            forms = {sent.node: self._debts.form(sent.node, self._held(sent.node), self.contents) for sent in readers}
+        for sent in readers:
+            sent.base = self._held(sent.node) if forms[sent.node] is Form.REPLICA else None
+        self._log_missed(forms, version)
+        return forms
+
+    def _may_round(self, ring: NegotiatedRing, lacking: Sequence[int], asked: int) -> bool:
+        """Whether all nodes round the replica for those that lack it. A minority must not keep it rounded for good."""
+        if 2 * len(lacking) > asked:
+            return True
+        first_time = [node for node in lacking if not self._nodes.has(ROUNDED_FOR, node)]
+        for node in first_time:
+            self._nodes.note(ROUNDED_FOR, node)
+        return bool(first_time) or ring.age >= _ROUNDS_AFTER
+
+    def _form(self, sent: Sent, held: Held) -> Form:
+        """Return the cheapest form of the default downlink that a node can read."""
+        sizes, older = self.contents.sizes(held), self._nodes.has(OLDER, sent.node)
+        if older or sizes[Form.QUANTISED] is None:  # it got the dense model, which it may not have kept
+            keeps = self._nodes.has(sent.kind + KEEPS, sent.node) or (not older and self._nodes.has(sent.kind, sent.node))
+            if not keeps or (older and not cast("NegotiatedRing", self.contents.ring).is_plain_since(held.version)):
+                return Form.DENSE
+        return cheapest({**sizes, Form.QUANTISED: None} if older else sizes)
 
     def _held(self, node: int) -> Held:
         """Return the version that a node holds, as far as that is known and of use."""
         ring = self.contents.ring
         return NOTHING if ring is None else ring.at(self._nodes.versions.get(node, 0))
 
-    def _log_missed(self, forms: Mapping[int, Form]) -> None:
+    def _log_missed(self, forms: Mapping[int, Form], version: int) -> None:
         """Name the nodes that missed more than the last change, the most first; one that stays at its version only once."""
-        version = 0 if self.contents.ring is None else self.contents.ring.replica.version
         held = {node: known for node in forms if 0 < (known := self._nodes.versions.get(node, 0)) < version - 1}
         behind = sorted((known, node) for node, known in held.items() if self._behind.get(node) != known)
         self._behind |= held
@@ -253,20 +294,31 @@ class Outgoing:
 
     def _unread(self, reply: Message, sent: Sent) -> str | None:
         """Return why a node could not read what it got, in words; None where it could. Take what it says out of the reply."""
-        node, kind = sent.node, sent.kind
+        node, kind, nodes = sent.node, sent.kind, self._nodes
         try:
-            if reply.has_error():  # a node that is gone says nothing of its app
-                return _PERHAPS_BLIND if reply.error.code not in UNAVAILABLE and self._nodes.erred(sent) else None
+            if reply.has_error():
+                code, reason = reply.error.code, str(reply.error.reason)
+                if UNPACKED in reason:
+                    reply.error = Error(code, reason.replace(UNPACKED, ""))
+                elif code not in UNAVAILABLE and nodes.erred(sent, reason[-200:]):  # one that is gone says nothing
+                    return _PERHAPS_BLIND % printable(reason, 200)
+                return None
             content = reply.content
-            if self.negotiates and sent.packed:
-                self._nodes.built_on_replica(node, could=RESEND not in content)
+            nodes.answered(sent, reads_bundles=(reads_bundles := content.pop(bundles.READS, None) is not None))
+            if self.negotiates and sent.base is not None:
+                nodes.built_on_replica(node, could=RESEND not in content)
             if RESEND in content:
                 asks = Resend.read(content[RESEND])
-                self._nodes.says(node, kind, self._known(asks))
-                return printable(asks.why, 200)
+                nodes.versions[node], why = self._known(asks), printable(asks.why, 200)
+                lost = sent.base is not None and sent.base.version != nodes.versions[node]
+                if (sent.bundled and not reads_bundles) or (self.negotiates and sent.packed and not lost):
+                    nodes.note(OLDER, node)
+                    return _OLDER % why
+                return why
             if HELD in content:
-                said = Held.read(content.pop(HELD))
-                self._nodes.says(node, kind, self._known(said), dense=self.negotiates and not sent.packed)
+                nodes.versions[node] = self._known(said := Held.read(content.pop(HELD)))
+                if not sent.packed:
+                    nodes.note(kind + KEEPS, node)
                 if (ring := self.contents.ring) is not None and not ring.made(said):
                     LOG.warning("\t> node %d says that it holds %s, which was never sent: it gets the whole model", node, said)
         except Exception:  # noqa: BLE001 (as above)
@@ -281,10 +333,10 @@ class Outgoing:
     def _now(self, asking: Iterable[tuple[Sent, str]]) -> list[Sent]:
         """Return the messages that are sent again now, and say so; the others wait until their nodes are next asked."""
         in_time = self._deadline is None or time.monotonic() < self._deadline
-        most = self.downlink.resends if self.downlink is not None and in_time else 0
+        most = (1 if self.downlink is None else self.downlink.resends) if in_time else 0
         now: list[Sent] = []
         for sent, why in asking:
-            if at_once := sent.packed and sent.again < most:
+            if at_once := (sent.packed or sent.bundled) and sent.again < most:
                 self.traffic.again[sent.node] = why
                 now.append(sent)
             when = "" if at_once else "when it is next asked "
@@ -293,16 +345,17 @@ class Outgoing:
 
     def _send_again(self, stream: Stream, again: Sequence[Sent]) -> dict[str, Metadata]:
         """Send to nodes what they can read; return the first message's metadata, to which a reply must be, by the new ids."""
-        messages = [sent_again(sent.message, self._second(sent)) for sent in again]
-        self.traffic.count(messages, ())
+        firsts = [sent.message.metadata for sent in again]
+        for sent in again:
+            sent.message, sent.again, sent.bundled = sent_again(sent.message, self._second(sent)), sent.again + 1, False
+        self.traffic.count(messages := [sent.message for sent in again], ())
         try:
             stream.push(messages)
         except Exception as error:  # noqa: BLE001 (a Grid's own: the nodes that answered the first time are not lost for it)
             LOG.warning("\t> the model was not sent again to the end: %s", printable(str(error), 200))
-        for sent, message in zip(again, messages, strict=True):
-            sent.message = addressed(message.content, sent.message.metadata)
-            sent.again += 1
-        return {message.metadata.message_id: sent.message.metadata for sent, message in zip(again, messages, strict=True)}
+        for sent, first in zip(again, firsts, strict=True):
+            sent.message = addressed(sent.message.content, first)
+        return {message.metadata.message_id: first for message, first in zip(messages, firsts, strict=True)}
 
     def _replies_to(self, messages: Sequence[Message]) -> Iterable[Message]:
         left = None if self._deadline is None else max(self._deadline - time.monotonic(), 0.0)
@@ -310,14 +363,14 @@ class Outgoing:
 
     def _second(self, sent: Sent) -> RecordDict:
         """Return the content that a node gets that could not read the first one."""
-        if self._nodes.is_blind(sent):
+        if self._nodes.is_blind(sent) or not sent.packed:
+            sent.base = None
             return sent.plain
-        base = self._held(sent.node)
-        sizes = self.contents.sizes(base)
-        if base == sent.base or cheapest({**sizes, Form.QUANTISED: None}) is Form.DENSE:
-            return self.contents.of(sent.plain, Form.DENSE, None)
-        sent.base = base
-        return self.contents.of(sent.plain, Form.REPLICA, base)
+        held = self._held(sent.node)
+        form = self._form(sent, held) if self.negotiates else cheapest({**self.contents.sizes(held), Form.QUANTISED: None})
+        form = Form.DENSE if form is Form.REPLICA and held == sent.base else form
+        sent.base = held if form is Form.REPLICA else None
+        return self.contents.of(sent.plain, form, sent.base)
 
     # -- checkpoints ------------------------------------------------------------------------------------------------------
 

@@ -92,12 +92,14 @@ class Ring:
         of the whole model in its cheapest form: a longer chain of changes is of no use.
         """
         change, replica = self._change(model, step)
-        if not change:
-            return
+        if change:
+            self._append(change, replica)
+            self._forget(whole)
+
+    def _append(self, change: Change, replica: Replica) -> None:
         self.replica = replica
         self._changes[replica.version] = change_record(change, replica.version)
         self._digests[replica.version] = replica.digest
-        self._forget(whole)
 
     def fits(self, model: Mapping[str, Tensor]) -> bool:
         """Whether a model has the arrays of the replica; version 0 fits any."""

@@ -9,6 +9,7 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, MetricRec
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import dtype_name
+from flwr_robustcomp.downlink.records import UNPACKED
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower import (
     ClientManager,
@@ -209,7 +210,7 @@ def _failed(requests: Mapping[int, Message], heard: set[int], failures: Sequence
     """Return an error for each node without a result. Of an exception Flower does not say whose it is."""
     by_node = {node_of(failure[0]): failure[1] for failure in failures if isinstance(failure, tuple)}
     errors = [
-        Message(Error(_RAISED, str(result.status.message)), reply_to=_request(requests, node, "train"))
+        Message(Error(_RAISED, f"{result.status.message}{UNPACKED}"), reply_to=_request(requests, node, "train"))
         for node, result in by_node.items()
     ]
     raised = [failure for failure in failures if isinstance(failure, BaseException)]

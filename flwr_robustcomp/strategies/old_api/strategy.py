@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, cast
 
 from flwr.app import ConfigRecord, Message
-from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
+from flwr_robustcomp.downlink.records import HEADER
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.estimates import ESTIMATE
 from flwr_robustcomp.flower import (
     ClientManager,
     ClientProxy,
+    Code,
     EvaluateIns,
     EvaluateRes,
     FitIns,
@@ -33,7 +35,8 @@ from flwr_robustcomp.strategies.old_api.replies import (
     scalars_of,
     trained,
 )
-from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver, same_model
+from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
+from flwr_robustcomp.wire import bundle
 
 __all__ = ["OldStrategy"]
 
@@ -140,58 +143,91 @@ class OldStrategy(OldApiStrategy):
     ) -> list[tuple[ClientProxy, FitIns]]:
         """Ask as the strategy does."""
         refuse_secure_aggregation()
-        asked = self._ask("train", server_round, parameters, client_manager)
-        return [(proxy, FitIns(model, config)) for proxy, model, config in asked]
+        return self._ask("train", server_round, parameters, client_manager)
 
     def aggregate_fit(
         self, server_round: int, results: list[tuple[ClientProxy, FitRes]], failures: list[Any]
     ) -> tuple[Parameters | None, dict[str, Scalar]]:
         """Let the strategy screen, filter and aggregate."""
-        (call := self._call).update(results=results, failures=failures, metrics={})
-        replies = trained(self._asked["train"], results, failures, self._packed.receiver.expected)
-        arrays, metrics = self._packed.aggregate_train(server_round, replies)
-        del call["results"]
-        return (None if arrays is None else parameters_in(arrays)), {**(call["metrics"] or {}), **scalars_of(metrics)}
+        (arrays, metrics), own = self._aggregate("train", server_round, results, failures)
+        return (None if arrays is None else parameters_in(arrays)), {**own, **scalars_of(metrics)}
 
     def configure_evaluate(
         self, server_round: int, parameters: Parameters, client_manager: ClientManager
     ) -> list[tuple[ClientProxy, EvaluateIns]]:
         """Ask as the strategy does."""
-        asked = self._ask("evaluate", server_round, parameters, client_manager)
-        return [(proxy, EvaluateIns(model, config)) for proxy, model, config in asked]
+        return self._ask("evaluate", server_round, parameters, client_manager)
 
     def aggregate_evaluate(
         self, server_round: int, results: list[tuple[ClientProxy, EvaluateRes]], failures: list[Any]
     ) -> tuple[float | None, dict[str, Scalar]]:
         """Let the strategy sum up; the loss is one of its metrics."""
-        (call := self._call).update(results=results, failures=failures, metrics={})
-        replies = evaluations(self._asked["evaluate"], results, failures)
-        metrics = scalars_of(self._packed.aggregate_evaluate(server_round, replies))
-        loss = metrics.pop("loss", None)
-        return (loss if isinstance(loss, int | float) else None), {**metrics, **(call["metrics"] or {})}
+        summary, own = self._aggregate("evaluate", server_round, results, failures)
+        loss = (metrics := scalars_of(summary)).pop("loss", None)
+        return (loss if isinstance(loss, int | float) else None), {**metrics, **own}
+
+    def _aggregate(
+        self, kind: str, server_round: int, results: list[Any], failures: list[Any]
+    ) -> tuple[Any, dict[str, Scalar]]:
+        """Return what the strategy makes of the results, and the metrics of a hosted one."""
+        (call := self._call).update(results=list(results), failures=list(failures), metrics={})
+        vars(self)["_open"] = call  # for `send_again`
+        try:
+            aggregate = getattr(self._packed, f"aggregate_{kind}")
+            return aggregate(server_round, self._replies(kind, self._asked[kind], results, failures)), call["metrics"] or {}
+        finally:
+            del call["results"], vars(self)["_open"]
+
+    def _replies(self, kind: str, requests: Mapping[int, Message], results: list[Any], failures: list[Any]) -> list[Message]:
+        if kind == "train":
+            return trained(requests, results, failures, self._packed.receiver.expected)
+        return evaluations(requests, results, failures)
 
     def _ask(
         self, kind: str, server_round: int, parameters: Parameters, manager: ClientManager
-    ) -> list[tuple[ClientProxy, Parameters, dict[str, Scalar]]]:
-        """Return who is asked, with which model and config; remember the messages that the strategy would send."""
+    ) -> list[tuple[ClientProxy, Any]]:
+        """Return who is asked, and its instruction; remember the messages that the strategy would send."""
         model, config = model_of(parameters), self._config(kind, server_round)
         (call := self._call).update(manager=manager, proxies=None)
+        models = {id(model): parameters}
+
+        def instruction(message: Message) -> Any:
+            content = message.content
+            if id(sent := next(iter(content.array_records.values()), model)) not in models:
+                bundled = HEADER in content and Parameters([bundle.join(bundle.entries_of(sent))], bundle.STYPE)
+                models[id(sent)] = bundled or parameters_in(sent)
+            # Clients of the old API keep neither an estimate nor a replica.
+            configs = [record for name, record in content.config_records.items() if name not in (ESTIMATE, HEADER)]
+            node_config: dict[str, Any] = {name: x for record in configs for name, x in record.items()}
+            if _ROUND not in (content["config"] if hosted else config):
+                node_config.pop(_ROUND, None)  # the new API's; an old client may take no key that it does not know
+            return (FitIns if kind == "train" else EvaluateIns)(models[id(sent)], node_config)
+
+        def send_again(messages: Sequence[Message], *, timeout: float | None) -> list[Message]:
+            """Ask the clients that could not unpack; the outcomes take the place of their failures, which name no client."""
+            requests, method = {m.metadata.dst_node_id: m for m in messages}, "fit" if kind == "train" else kind
+            with ThreadPoolExecutor() as pool:
+                asked = {
+                    n: pool.submit(getattr(by_node[n], method), instruction(m), timeout, server_round)
+                    for n, m in requests.items()
+                }
+            came = [(by_node[node], future.result()) for node, future in asked.items() if future.exception() is None]
+            results = [pair for pair in came if pair[1].status.code == Code.OK]
+            failures = [
+                *filter(None, (future.exception() for future in asked.values())),
+                *(p for p in came if p not in results),
+            ]
+            raised = [failure for failure in self._open["failures"] if isinstance(failure, BaseException)][: len(asked)]
+            self._open["failures"] = [failure for failure in self._open["failures"] if failure not in raised] + failures
+            self._open["results"] += results
+            return self._replies(kind, requests, results, failures)
+
         clients = AvailableClients(manager, lambda nodes, _needed: nodes)
-        configure = self._packed.configure_train if kind == "train" else self._packed.configure_evaluate
-        # Of a Grid strategies use no more than the node ids when they sample.
-        messages = list(configure(server_round, model, ConfigRecord(dict(config)), cast(Grid, clients)))
+        vars(clients)["send_and_receive"] = send_again  # strategies use no more of a Grid than this and the node ids
+        configure = getattr(self._packed, f"configure_{kind}")
+        messages = list(configure(server_round, model, ConfigRecord(dict(config)), clients))
         self._asked[kind] = {message.metadata.dst_node_id: message for message in messages}
         hosted = call["proxies"] is not None
         by_node = call["proxies"] if hosted else {node_of(proxy): proxy for proxy in clients.all().values()}
-        asked = []
-        for message in messages:
-            if (proxy := by_node.get(message.metadata.dst_node_id)) is not None:  # it may have left meanwhile
-                sent = next(iter(message.content.array_records.values()), model)
-                # Clients of the old API keep no estimate: they send whole updates.
-                configs = [record for name, record in message.content.config_records.items() if name != ESTIMATE]
-                node_config = {name: x for record in configs for name, x in record.items()}
-                if _ROUND not in (message.content["config"] if hosted else config):
-                    node_config.pop(_ROUND, None)  # the new API's; an old client may take no key that it does not know
-                same = parameters if same_model(sent, model) else parameters_in(sent)
-                asked.append((proxy, same, cast(dict[str, Scalar], node_config)))
-        return asked
+        present = [message for message in messages if message.metadata.dst_node_id in by_node]  # some may have left meanwhile
+        return [(by_node[message.metadata.dst_node_id], instruction(message)) for message in present]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import time
 import weakref
@@ -12,12 +13,12 @@ from dataclasses import dataclass
 from flwr.app import Message
 from flwr.serverapp import Grid
 
+from flwr_robustcomp.bundles import unbundled
 from flwr_robustcomp.flower import LOG, Metadata
 from flwr_robustcomp.flower.announced import Announced, Most, announced
 from flwr_robustcomp.flower.grids import PassingGrid, grids_in, is_simulated
 from flwr_robustcomp.strategies.report import UNAVAILABLE, listed
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
-from flwr_robustcomp.strategies.streaming.bundling import Bundling
 from flwr_robustcomp.strategies.streaming.stream import Stream
 
 __all__ = ["Downloads", "GridStream", "LateReply", "Overdue", "StreamingGrid", "kind_of"]
@@ -232,7 +233,8 @@ _RETRY = 3600.0
 class StreamingGrid(PassingGrid):
     """Any Grid; `send_and_receive` returns as soon as the messages are sent, and its replies come as they are iterated over.
 
-    ``deliver`` turns the stream of replies into what `send_and_receive` returns, and ``largest`` is as in `Downloads`.
+    ``deliver`` turns the stream of replies into what `send_and_receive` returns, ``bundle`` turns messages into what is
+    pushed, and ``largest`` is as in `Downloads`.
 
     A Grid is asked by its own `send_and_receive`, with the deadline for a timeout, where that does more than push and pull: a
     class that overrides it alone, or one that says so by an attribute ``whole_rounds``.
@@ -245,11 +247,12 @@ class StreamingGrid(PassingGrid):
         *,
         largest: Callable[[], Most] = Most,
         deliver: Callable[[GridStream], Iterable[Message]] = lambda stream: stream,
+        bundle: Callable[[Sequence[Message]], list[Message]] = list,
     ) -> None:
         super().__init__(grid)
         self.overdue = Overdue(keeps=arrivals.late == "next")
         self._downloads = Downloads(grid, largest)
-        self._bundling = Bundling(largest)
+        self._bundle = bundle
         self._arrivals = arrivals
         self._deliver = deliver
         self._first = True
@@ -283,7 +286,7 @@ class GridStream(Stream):
     """
 
     def __init__(self, grid: StreamingGrid, timeout: float | None) -> None:
-        self._grid, self._downloads, self._bundling, self._overdue = grid._grid, grid._downloads, grid._bundling, grid.overdue
+        self._grid, self._downloads, self._bundle, self._overdue = grid._grid, grid._downloads, grid._bundle, grid.overdue
         arrivals, simulated = grid._arrivals, is_simulated(self._grid)  # there a node is slow because the machine is busy
         self._factor = None if simulated else arrivals.straggler_factor
         self._retry_after = 0.0 if simulated else max(timeout or 0.0, _RETRY)
@@ -320,7 +323,7 @@ class GridStream(Stream):
         pending, self.held = self.held, []
         for message in pending:
             (self.held if self._overdue.busy(message.metadata.dst_node_id, self._retry_after) else messages).append(message)
-        ids = list(self._grid.push_messages(self._bundling.outgoing(messages))) if messages else []
+        ids = list(self._grid.push_messages(self._bundle(messages))) if messages else []
         if len(ids) != len(messages):  # some were left out, and the others have their ids
             by_id = {message.metadata.message_id: message for message in messages}
             messages = [by_id[key] for key in ids]
@@ -365,11 +368,10 @@ class GridStream(Stream):
         self._waiting = {}
 
     def _look(self) -> Iterator[list[Message]]:
-        requests = {**self._waiting, **self._overdue.requests()}
-        for there in self._downloads.pull(requests):
+        for there in self._downloads.pull({**self._waiting, **self._overdue.requests()}):
             for reply in there:
-                if (request := requests.get(reply.metadata.reply_to_message_id)) is not None:
-                    self._bundling.incoming(request, reply)
+                with contextlib.suppress(Exception):  # foreign: what cannot be opened stays, for screening to reject
+                    reply.content = unbundled(reply.content, self._downloads._largest().besides)
             came = [reply for reply in there if not self._overdue.took(reply)]
             if came:
                 now = time.monotonic()

@@ -7,13 +7,13 @@ from flwr.supercore.inflatable.inflatable_object import get_all_nested_objects
 from flwr.supercore.inflatable.inflatable_utils import inflate_object_from_contents
 
 from flwr_robustcomp import Settings, configured_mod, to_arrays
-from flwr_robustcomp.clients import bundling
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.attacks import HiddenAscent
 from flwr_robustcomp.simulations.attacks.accomplice import Accomplice
 from flwr_robustcomp.simulations.attacks.colluding_grid import ColludingGrid
 from flwr_robustcomp.simulations.scenario.setup import knowledge_of
 from flwr_robustcomp.strategies import Reason
+from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
 from flwr_robustcomp.wire import bundle
 from tests.support.apps import app
 
@@ -62,7 +62,7 @@ def test_after_the_first_round_every_message_is_a_handful_of_objects_and_the_mod
     link, config = Link(), {"robustcomp.downlink": downlink}
     bundled = play([link, configured_mod], config)
     assert len(link.objects) == 10 and all(first > 50 and max(later) <= 12 for first, *later in link.objects.values())
-    monkeypatch.setattr(bundling, "is_offered", lambda message: False)  # as clients of earlier releases
+    monkeypatch.setattr(Outgoing, "bundle", lambda self, messages: messages)
     link = Link()
     assert play([link, configured_mod], config) == bundled and not any(bundled[1])
     assert min(link.objects[0, "train"]) > 50
