@@ -35,6 +35,7 @@ READS_BYTES = {
     "ast.literal_eval": {"wire/npy.py"},
     # Foreign bodies are checked by `wire` before a compressor looks at them; the parcels of Ray and random bytes are our own.
     "np.frombuffer": {
+        "wire/rounded.py",
         *("wire/npy.py", "simulations/engines/parcel.py", _FOLDER, "randomness.py", "compressors/arraywise/form.py"),
         *("compressors/coding/bits.py", "compressors/coding/entropy.py", "compressors/coding/ternary.py"),
         *("compressors/coding/levels.py", "compressors/_rotated.py", "compressors/coding/positions.py"),
@@ -57,6 +58,7 @@ TOUCHES_ARRAY_DATA = {
         "wire/packed.py",
         "wire/dense.py",
         "wire/npy.py",
+        "wire/rounded.py",
         "wire/shared.py",
         "downlink/records.py",
         "strategies/replies/common.py",

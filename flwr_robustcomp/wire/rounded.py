@@ -1,6 +1,6 @@
-"""Arrays of the downlink that are rounded to eight significant bits, as bfloat16 is, with Huffman-coded exponents.
+"""Arrays of the downlink that are rounded to seven significant bits and Huffman-coded: under ten bits an entry.
 
-The error is relative, so signs, zeros and tiny rows survive. The first byte is a `Kind`; docs/wire-format.md has the layout.
+The error is relative, so signs, zeros and tiny rows survive. A `Kind` is followed by one zlib stream of byte planes.
 """
 
 from __future__ import annotations
@@ -26,35 +26,35 @@ class Kind(IntEnum):
 
     VALUES = 0
     ROUND = 1  # nothing: the node rounds its array
-    REST = 2  # the lower half of each float32, which makes a rounded array exact
+    REST = 2  # the lower 17 bits of each float32, which make a rounded array exact
 
 
 def nearest(values: Values) -> Values:
-    """Return the values rounded to float32 and then to eight significant bits, ties away from zero."""
+    """Return the values rounded to float32 and then to seven significant bits, ties away from zero; bfloat16 stays whole."""
     with np.errstate(over="ignore"):
         bits = values.astype(np.float32).view(np.uint32)
-    bits += 0x8000
-    bits &= 0xFFFF0000
+    if bits.astype(np.uint16).any():
+        bits += 0x10000
+        bits &= 0xFFFE0000
     return bits.view(np.float32).astype(values.dtype, copy=False)
 
 
 def write(values: Values, dtype: str, kind: Kind = Kind.VALUES) -> Array:
     """Write what a node needs to get these values; `Kind.VALUES` rounds them."""
-    parts = [bytes([kind])]
-    if kind is Kind.REST:
-        parts.append(values.view(np.uint32).astype("<u2").tobytes())
-    elif kind is Kind.VALUES:
-        upper = (nearest(values).astype(np.float32, copy=False).view(np.uint32) >> 16).astype(np.uint16)
-        coder = zlib.compressobj(memLevel=9, strategy=zlib.Z_HUFFMAN_ONLY)
-        parts.append((upper >> 8 & 0x80 | upper & 0x7F).astype(np.uint8).tobytes())
-        parts += [coder.compress((upper >> 7).astype(np.uint8).tobytes()), coder.flush()]
+    parts, coder = [bytes([kind])], zlib.compressobj(memLevel=9, strategy=zlib.Z_HUFFMAN_ONLY)
+    if kind is not Kind.ROUND:
+        bits = (values if kind is Kind.REST else nearest(values).astype(np.float32, copy=False)).view(np.uint32)
+        planes = (bits, bits >> 8, bits >> 16 & 1) if kind is Kind.REST else (bits >> 23, bits >> 24 & 0x80 | bits >> 16 & 0x7F)
+        for plane in planes:  # each gets its own codes
+            parts += [coder.compress(plane.astype(np.uint8).tobytes()), coder.flush(zlib.Z_BLOCK)]
+        parts.append(coder.flush())
     return Array(dtype, values.shape, STYPE, b"".join(parts))
 
 
 def read(array: Array, old: Values | None = None) -> Values:
     """Return the values of a foreign Array in working precision, given the array that the node has; or raise `WireError`.
 
-    Nothing is allocated for more entries than ``old`` has, or than there are bytes.
+    A Huffman code takes a bit for each symbol, so the bytes that came bound what is allocated.
     """
     shape, data = tuple(array.shape), array.data
     if array.dtype not in DTYPE_NAMES or not 0 < len(shape) <= 32 or not all(type(n) is int and n > 0 for n in shape):
@@ -62,27 +62,28 @@ def read(array: Array, old: Values | None = None) -> Values:
     size, working = math.prod(shape), working_name(array.dtype)
     if old is not None and (old.shape, old.dtype.name) != (shape, working):
         raise WireError(f"a rounded array must be {old.shape[:8]} of {old.dtype}, got {shape[:8]} of {array.dtype}")
-    if len(data) > size + 1 and data[0] == Kind.VALUES:
-        values = _values(data, size)
+    if data[:1] == bytes([Kind.VALUES]):
+        exponent, rest = (plane.astype(np.uint16) for plane in _planes(data, 2, size))
+        values = (((rest & 0x80) << 8 | exponent << 7 | rest & 0x7F).astype(np.uint32) << 16).view(np.float32)
     elif old is not None and data == bytes([Kind.ROUND]):
         values = nearest(old)
-    elif old is not None and array.dtype == "float32" and len(data) == 1 + 2 * size and data[0] == Kind.REST:
-        values = (old.view(np.int32).ravel() + np.frombuffer(data, "<i2", offset=1)).view(np.float32)
+    elif old is not None and array.dtype == "float32" and data[:1] == bytes([Kind.REST]):
+        low, middle, negative = (plane.astype(np.int32) for plane in _planes(data, 3, size))
+        values = (old.view(np.int32).ravel() + (low | middle << 8) - (negative << 16)).view(np.float32)
     else:
         raise WireError(f"{len(data)} bytes of kind {list(data[:1])} are no rounded array of the shape {shape[:8]}")
-    if not np.isfinite(values).all() or (array.dtype == "float16" and (rounded(values, "float16") != values).any()):
+    if not np.isfinite(values).all() or (array.dtype != working and (rounded(values, array.dtype) != values).any()):
         raise WireError(f"a rounded array must hold finite numbers of {array.dtype}")
     return values.astype(working, copy=False).reshape(shape)
 
 
-def _values(data: bytes, size: int) -> Values:
-    coder = zlib.decompressobj()
+def _planes(data: bytes, count: int, size: int) -> Values:
+    if (total := count * size) > 8 * len(data):
+        raise WireError(f"a rounded array of {len(data)} bytes has at most {8 * len(data) // count} entries, got {size}")
     try:
-        exponents = coder.decompress(memoryview(data)[1 + size :], size + 1)
+        planes = (coder := zlib.decompressobj()).decompress(memoryview(data)[1:], total + 1)
     except zlib.error as error:
-        raise WireError(f"the exponents of a rounded array cannot be decoded: {error}") from error
-    if len(exponents) != size or not coder.eof or coder.unused_data:
-        raise WireError(f"a rounded array must end with one zlib stream of {size} exponents")
-    low = np.frombuffer(data, np.uint8, size, 1).astype(np.uint16)
-    upper = (low & 0x80) << 8 | np.frombuffer(exponents, np.uint8).astype(np.uint16) << 7 | low & 0x7F
-    return (upper.astype(np.uint32) << 16).view(np.float32)
+        raise WireError(f"a rounded array cannot be decoded: {error}") from error
+    if len(planes) != total or not coder.eof or coder.unused_data:
+        raise WireError(f"a rounded array must end with one zlib stream of {total} bytes")
+    return np.frombuffer(planes, np.uint8).reshape(count, size)

@@ -28,6 +28,10 @@ class Superlink:
         Ids of requests whose replies the SuperLink cannot put into an answer: what else would be in it is lost.
     open : Event
         While it is not set, no object is handed out, nor said to be missing.
+    offline : set of int
+        Nodes that it does not list. As in Flower 1.43, it makes no error replies for them.
+    confirmed : list of str
+        Ids of the replies that it may delete.
     sent : int
         Bytes of the objects that were asked for.
     """
@@ -38,6 +42,8 @@ class Superlink:
         self.open = Event()
         self.open.set()
         self.sent = 0
+        self.offline: set[int] = set()
+        self.confirmed: list[str] = []
         self._replies: dict[str, tuple[Message, ObjectTree]] = {}
         self._objects: dict[str, bytes] = {}
 
@@ -49,6 +55,7 @@ class Superlink:
             module, name = importlib.import_module("flwr.superlink.grid.grpc_grid"), "GrpcGrid"
         grid: Grid = getattr(module, name)(token="token")
         grid.set_run(empty_run(1))
+        vars(grid)["get_node_ids"] = lambda: set(range(1000)) - self.offline
         if name == "HttpGrid":
             vars(grid)["_client"] = self
         else:
@@ -94,7 +101,8 @@ class Superlink:
         return PullObjectResponse(object_found=True, object_available=there, object_content=content)
 
     def ConfirmMessageReceived(self, request: Any) -> None:
-        """Do nothing."""
+        """Note the reply."""
+        self.confirmed.append(request.message_object_id)
 
 
 def _without_content(message: Message) -> Message:

@@ -75,6 +75,19 @@ def test_replies_come_as_flower_reads_them(link: Superlink) -> None:
     assert [one.metadata.src_node_id for one in came] == [1, 2, 3]
 
 
+def test_a_node_that_is_offline_gets_an_error_unless_it_has_replied(link: Superlink) -> None:
+    requests, link.offline = _ask(3), {1, 2}
+    link.announce(_reply(requests["request-2"]))
+    assert _answered(Downloads(link.grid()).pull(_metadata(requests))) == {"request-1": True, "request-2": False}
+
+
+def test_a_refused_reply_does_not_stay_on_the_superlink(link: Superlink) -> None:
+    requests = _ask(1)
+    link.announce(reply := _reply(requests["request-1"]))
+    assert _answered(Downloads(link.grid(), lambda: Most(1, 1)).pull(_metadata(requests))) == {"request-1": True}
+    assert link.confirmed == [reply.metadata.message_id]
+
+
 def test_who_never_uploads_holds_up_nobody(link: Superlink) -> None:
     requests = _ask(4)
     for key, request in requests.items():

@@ -38,11 +38,14 @@ def deaf(message, context, call_next):
 
 
 @pytest.mark.parametrize("dtype", [np.float16, np.float32, np.float64])
-def test_both_directions_are_packed_and_what_is_frozen_arrives_exactly(dtype):
+def test_with_an_exact_first_model_what_is_frozen_arrives_exactly_and_later_messages_are_packed(dtype):
     def fit(model, node, round_):
         return model | {"w": np.vstack([descend(model, node, round_)["w"][:100], model["w"][100:]])}
 
-    start, federation = {"w": noise(0).astype(dtype), "table": noise(8, shape=(50, 50)).astype(dtype)}, Federation(fit)
+    start, federation = (
+        {"w": noise(0).astype(dtype), "table": noise(8, shape=(50, 50)).astype(dtype)},
+        Federation(fit, downlink={"exact": True}),
+    )
     federation.run(start, fraction_evaluate=1.0)
     for (kind, round_, node), model in federation.received.items():
         np.testing.assert_array_equal(model["table"], start["table"], strict=True)
@@ -57,7 +60,7 @@ def test_without_an_offer_on_either_side_the_run_is_that_of_drive(fraction):
     expected = Federation(nodes=12, compressor="drive", strategy={"filters": RECIPE}).run(fraction_train=fraction)
     silent = RobustCompressed(compressor=Drive(), filters=RECIPE, fraction_train=fraction, fraction_evaluate=0.0)
     np.testing.assert_array_equal(Federation(nodes=12).run(strategy=silent)["w"], expected["w"])
-    old_clients = Federation(nodes=12, mod=deaf, strategy={"filters": RECIPE})
+    old_clients = Federation(nodes=12, mod=deaf, strategy={"filters": RECIPE}, downlink={"exact": True})
     np.testing.assert_array_equal(old_clients.run(fraction_train=fraction)["w"], expected["w"])
 
 
@@ -65,7 +68,7 @@ def test_a_site_upgrades_in_the_middle_of_a_run():
     def upgrading(message, context, call_next):
         return (deaf if message.content["config"]["server-round"] < 3 else configured_mod)(message, context, call_next)
 
-    federation = Federation(mod=on_node_0(upgrading))
+    federation = Federation(mod=on_node_0(upgrading), downlink={"exact": True})
     federation.run()
     assert not federation.faults
     assert [federation.form_up(t, 0) for t in (2, 3)] == ["drive", "arraywise"]
@@ -90,7 +93,7 @@ def test_an_outer_mod_that_reads_the_model_gets_it_dense():
 
     federation = Federation(mod=on_node_0(reading))
     federation.run()
-    assert [(len(r.rejected), len(r.resent)) for r in federation.strategy.reports] == [(0, 0), (0, 1), (0, 0), (0, 0)]
+    assert [(len(r.rejected), len(r.resent)) for r in federation.strategy.reports] == [(0, 1), (0, 1), (0, 0), (0, 0)]
 
 
 def test_rarely_sampled_nodes_keep_pace_and_never_receive_more_than_the_model():
@@ -98,7 +101,7 @@ def test_rarely_sampled_nodes_keep_pace_and_never_receive_more_than_the_model():
     ours, theirs = federation.run(**sampling)["w"], Federation(nodes=40, mod=None).run(**sampling)["w"]
     assert np.linalg.norm(ours - noise(1)) < 1.15 * np.linalg.norm(theirs - noise(1))
     sizes = [federation.bytes_down(*key) for key in federation.wire]
-    assert not federation.faults and max(sizes) == DENSE and np.mean(sizes) < 0.8 * DENSE
+    assert not federation.faults and max(sizes) < DENSE / 3 and min(sizes) < DENSE / 15
 
 
 def test_a_node_that_keeps_losing_its_state_is_rarely_sent_changes():
@@ -123,7 +126,7 @@ def test_a_lost_acknowledgement_costs_no_second_exchange():
     assert not federation.faults
 
 
-def test_a_model_that_the_server_swaps_in_arrives_exactly():
+def test_a_model_that_the_server_swaps_in_arrives_whole():
     class Swapping(RobustCompressed):
         def aggregate_train(self, server_round, replies):
             arrays, metrics = super().aggregate_train(server_round, replies)
@@ -131,7 +134,7 @@ def test_a_model_that_the_server_swaps_in_arrives_exactly():
 
     federation = Federation()
     federation.run(strategy=Swapping(compressor=Arraywise(), downlink=Settings().make_downlink()))
-    np.testing.assert_array_equal(federation.received["train", 3, 0]["w"], noise(6))
+    np.testing.assert_allclose(federation.received["train", 3, 0]["w"], noise(6), rtol=2**-7)
 
 
 def test_the_step_before_privacy_noise_does_not_choose_the_form():

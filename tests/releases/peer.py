@@ -45,7 +45,7 @@ def evaluate(message, context):
 
 
 def distance(arrays):
-    """Return the distance of a model from the target; that of the initial model is 1."""
+    """Return the distance of a model from the target; that of the initial model is about 1."""
     squares = sum(np.sum((arrays[name].numpy() - target) ** 2) for name, target in TARGET.items())
     return float(np.sqrt(squares / sum(np.sum(target**2) for target in TARGET.values())))
 
@@ -96,7 +96,8 @@ class Peer:
 
         def pass_on(message, context):
             node, kind = context.node_config["partition-id"], message.metadata.message_type
-            request = (table, node + 1, kind, stored.to_text(message.content))
+            sent = {key: record.sent() if hasattr(record, "sent") else record for key, record in message.content.items()}
+            request = (table, node + 1, kind, stored.to_text(RecordDict(sent)))  # bundled, as in a deployment
             reply = self.call("answer", *request) if node < remote else self.answer(*request)
             if "error" in reply:
                 errors.append(reply["error"])
@@ -112,11 +113,12 @@ class Peer:
         self.call("reset")
         strategy = Settings.from_run_config(stored.run_config(table)).make_strategy()
         with DeployedGrid(relay, NODES) as grid:
-            initial = ArrayRecord({name: torch.zeros(target.shape) for name, target in TARGET.items()})
+            initial = ArrayRecord({name: torch.from_numpy(-0.01 * target).float() for name, target in TARGET.items()})
             model = strategy.start(grid, initial, rounds).arrays
         return {
             "faults": errors
             + [str(report.rejected or report.skipped) for report in strategy.reports if report.rejected or report.skipped],
+            "resent": [[grid.partition_of[node] for node in report.resent] for report in strategy.reports],
             "server": distance(model),
             "nodes": distances[-NODES:],
             "ids": sorted(grid.partition_of, key=grid.partition_of.get),

@@ -44,6 +44,8 @@ def noted(release, name, file=""):
 def test_a_new_run_gives_what_the_last_release_gave_with_its_stages(release, name, monkeypatch):
     if getattr(entries.build(name, entries.LARGE), "weighting", None) == "vouched" or name in OLD_MEANS:
         monkeypatch.setitem(entries.ENTRIES[name][0], "robustcomp.strategy.filters", FORMER)
+    if entries.ENTRIES[name][0].get("robustcomp.compressor") is None:
+        monkeypatch.setitem(entries.ENTRIES[name][0], "robustcomp.downlink.exact", True)
     monkeypatch.setattr("flwr_robustcomp.compressors.by_array.FLOOR", 0)  # that release's ranges had none
     expected, strategy = noted(release, name), entries.build(name, entries.LARGE)
     assert entries.run(name, strategy, entries.LARGE) == pytest.approx(expected["large"], **COMPRESSION)

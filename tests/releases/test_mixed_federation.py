@@ -46,6 +46,8 @@ def test_the_federation_trains_and_every_node_gets_the_model(current, name, serv
     assert run["faults"] == []
     assert run["server"] < 0.4
     assert run["nodes"] == pytest.approx([run["server"]] * peer.NODES, abs=0.1)
+    if server == "new server" and name == "default":  # an older node costs one more exchange, once
+        assert [sorted(nodes) for nodes in run["resent"]] == [list(range(remote)), [], [], []]
     if server == "new server":
         lines = [message for message in caplog.messages if __version__ in message]
         assert [[node for node in run["ids"] if str(node) in line] for line in lines] == [

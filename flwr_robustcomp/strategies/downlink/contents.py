@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, cast
 
@@ -78,6 +79,9 @@ class Shot:
     dense model.
     """
 
+    _ring: NegotiatedRing | None = None
+    rounded: Sequence[str] = ()
+
     def __init__(self, downlink: Downlink | None, arrays: ArrayRecord, ring: NegotiatedRing | None = None) -> None:
         self._ring, self.rounded = ring, [] if ring is None else ring.roundable()
         self.compressor = None if downlink is None else downlink.model
@@ -87,7 +91,7 @@ class Shot:
         self.size: int | None = None
         if ring is not None and self.rounded:  # an estimate, because most rounds send no whole model
             entries = {name: ring.replica.values[name].size for name in self.rounded}
-            self.size = self.dense - sum(array_bytes(ArrayRecord({n: arrays[n]})) - d * 21 // 16 for n, d in entries.items())
+            self.size = self.dense - sum(array_bytes(ArrayRecord({n: arrays[n]})) - d * 6 // 5 for n, d in entries.items())
         elif self.compressor is not None:
             model = wire.shared_tensors(arrays)
             packed = {name: packed_size(model[name], name, self.compressor, self.uncompressed) for name in arrays}

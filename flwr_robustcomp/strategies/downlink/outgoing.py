@@ -305,6 +305,8 @@ class Outgoing:
                 return None
             content = reply.content
             nodes.answered(sent, reads_bundles=(reads_bundles := content.pop(bundles.READS, None) is not None))
+            if self.downlink is None:
+                return None
             if self.negotiates and sent.base is not None:
                 nodes.built_on_replica(node, could=RESEND not in content)
             if RESEND in content:

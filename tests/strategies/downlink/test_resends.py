@@ -62,7 +62,7 @@ def test_an_app_that_errs_for_itself_gets_the_packed_model_once_it_recovers() ->
     for round_ in range(1, 6):
         replies = run_round(outgoing, party, random_model(round_), [1, 2] if round_ == 1 else [1])
         assert all(reply.has_error() for reply in replies)
-        assert party.models[1] == 2
+        assert party.models[1] == (2 if round_ == 1 else 1), "the dense model has shown that the error is the app's"
     party.tricks = {}
     run_round(outgoing, party, random_model(6), [1, 2])
     assert "dense" not in outgoing.traffic.forms, "a crash says nothing of the app"

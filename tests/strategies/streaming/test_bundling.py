@@ -2,11 +2,11 @@
 
 import pytest
 import torch
-from flwr.app import Array, ArrayRecord
+from flwr.app import Array, ArrayRecord, RecordDict
 from flwr.supercore.inflatable.inflatable_object import get_all_nested_objects
 from flwr.supercore.inflatable.inflatable_utils import inflate_object_from_contents
 
-from flwr_robustcomp import Settings, configured_mod, to_arrays
+from flwr_robustcomp import Settings, bundles, configured_mod, to_arrays
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.attacks import HiddenAscent
 from flwr_robustcomp.simulations.attacks.accomplice import Accomplice
@@ -61,7 +61,8 @@ def on_first_node(mod):
 def test_after_the_first_round_every_message_is_a_handful_of_objects_and_the_model_is_the_same(downlink, monkeypatch):
     link, config = Link(), {"robustcomp.downlink": downlink}
     bundled = play([link, configured_mod], config)
-    assert len(link.objects) == 10 and all(first > 50 and max(later) <= 12 for first, *later in link.objects.values())
+    assert len(link.objects) == 10 and all(max(later) <= 12 for _, *later in link.objects.values())
+    assert all((first <= 12) == (downlink == "replica") for first, *_ in link.objects.values())  # it alone packs these
     monkeypatch.setattr(Outgoing, "bundle", lambda self, messages: messages)
     link = Link()
     assert play([link, configured_mod], config) == bundled and not any(bundled[1])
@@ -93,15 +94,15 @@ def test_a_malformed_bundle_rejects_its_sender_alone(key):
     assert play([Link(), on_first_node(spoiling), configured_mod], rounds=1)[1] == [[(0, Reason.WIRE)]]
 
 
-@pytest.mark.parametrize(("downlink", "missed"), [("dense", [2]), ("auto", [3])])
-def test_a_node_that_fails_on_its_first_bundle_gets_no_more(downlink, missed, caplog):
+@pytest.mark.parametrize("downlink", ["dense", "auto"])
+def test_a_node_that_fails_on_its_first_bundle_misses_no_round_and_is_tried_once_more(downlink, caplog):
     def reading(message, context, call_next):
         message.content["arrays"]["0.weight"].numpy()
         return call_next(message, context)
 
     rejected = play([Link(), on_first_node(reading), configured_mod], {"robustcomp.downlink": downlink}, rounds=8)[1]
-    assert [number for number, nodes in enumerate(rejected, 1) if nodes] == missed
-    assert caplog.text.count("fails on its first bundle (train)") == 1
+    assert not any(rejected)
+    assert 1 <= caplog.text.count("(train): it fails on its first packed message") <= 2
 
 
 def test_a_node_that_fails_once_gets_bundles_again():
@@ -111,6 +112,29 @@ def test_a_node_that_fails_once_gets_bundles_again():
 
     play([link := Link(), on_first_node(failing), configured_mod], {"robustcomp.downlink": "dense"}, rounds=5)
     assert [count <= 12 for count in link.objects[0, "train"]] == [False, True, False, True]
+
+
+def test_a_rounded_model_is_bundled_from_the_first_message_on_even_after_an_error_of_the_app():
+    def failing(message, context, call_next):
+        assert (message.metadata.message_type, message.content["config"]["server-round"]) != ("train", 1)
+        return call_next(message, context)
+
+    model = {f"layer{i}": torch.randn(2000, generator=GENERATOR) for i in range(10)}
+    client = app(lambda w: {k: v * 0.9 for k, v in w.items()}, [link := Link(), configured_mod, on_first_node(failing)])
+    with InProcessGrid(client, 5) as grid:
+        Settings().make_strategy().start(grid, to_arrays(model), 2)
+    assert len(link.objects) == 10 and max(map(max, link.objects.values())) <= 12
+
+
+def test_per_node_models_with_one_backbone_upload_it_once():
+    def size(*heads):
+        contents = [RecordDict({"arrays": ArrayRecord({**backbone, "head": Array(torch.ones(4) * head)})}) for head in heads]
+        sent = bundles.offering([(content, True) for content in contents])
+        objects = {key: one for content in sent for key, one in get_all_nested_objects(content).items()}
+        return sum(len(one.deflate()) for one in objects.values())
+
+    backbone = to_arrays(MODEL)
+    assert size(1, 2, 3, 4) < 1.5 * size(1)
 
 
 def test_flower_sees_no_record_change_its_type(caplog):

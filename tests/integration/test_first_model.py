@@ -1,0 +1,141 @@
+"""A node without a replica gets a rounded model, and one that cannot read it gets the dense one."""
+
+import numpy as np
+import pytest
+from flwr.server.strategy import FedAvg as OldFedAvg
+
+from flwr_robustcomp import Checkpointed, configured_mod, configured_strategy
+from flwr_robustcomp.downlink.records import UNPACKED
+from tests.integration.test_negotiation import DENSE, on_node_0
+from tests.support import old_apps
+from tests.support.federation import Federation, descend, noise
+
+
+def sizes(federation, node=0):
+    """Return the bits for each weight of "w" that a node got in each round of training."""
+    rounds = range(1, len(federation.strategy.reports) + 1)
+    return [
+        round(32 * federation.bytes_down("train", t, node) / DENSE) for t in rounds if ("train", t, node) in federation.wire
+    ]
+
+
+def restarting(*rounds):
+    def mod(message, context, call_next):
+        if message.content["config"]["server-round"] in rounds:
+            context.state.clear()
+        return configured_mod(message, context, call_next)
+
+    return on_node_0(mod)
+
+
+def test_changes_remove_the_rounding_error_and_the_server_never_has_it():
+    federation = Federation(lambda model, node, round_: model | {"w": np.vstack([model["w"][:1] + 1, model["w"][1:]])}, nodes=3)
+    np.testing.assert_array_equal(federation.run(rounds=6)["w"][1:], noise(0)[1:])
+    first, last = (abs(federation.received["train", t, 0]["w"] - noise(0))[64:].mean() for t in (1, 6))
+    assert sizes(federation) == [10, 2, 2, 2, 2, 2] and 0 < 50 * last < first < 2**-8
+
+
+def test_what_must_be_exact_is_so_in_the_first_model():
+    exact = {
+        "small": noise(3, shape=(30, 30)),
+        "variance": noise(4, shape=(50, 50)) ** 2,
+        "mean": noise(5, shape=(50, 50)),
+        "bn.running_mean": noise(6, shape=(2000,)),
+        "integers": np.rint(1000 * noise(7, shape=(50, 51))),
+        "infinite": np.where(noise(8, shape=(50, 52)) > 2, -np.inf, noise(9, shape=(50, 52))),
+        "mask": np.where(noise(8, shape=(50, 53)) > 0, 0.3, -0.7),
+        "huge": 1e200 * noise(8, shape=(50, 54)).astype(float),
+        "count": np.arange(2000),
+    }
+    federation = Federation(nodes=2)
+    federation.run({"w": noise(0), **exact}, rounds=1)
+    received = federation.received["train", 1, 0]
+    assert [name for name, x in {"w": noise(0), **exact}.items() if x.tobytes() != received[name].tobytes()] == ["w"]
+
+
+@pytest.mark.parametrize("dtype", [np.float16, np.float32, np.float64])
+def test_a_frozen_array_is_exact_from_the_second_message_on_and_for_later_newcomers_at_once(dtype):
+    start, federation = {"w": noise(0).astype(dtype), "frozen": noise(8).T.astype(dtype)}, Federation(nodes=6)
+    np.testing.assert_array_equal(federation.run(start, fraction_train=0.5)["frozen"], start["frozen"])
+    exact = {(t, (model["frozen"] == start["frozen"]).all()) for (_, t, _), model in federation.received.items()}
+    assert exact == {(1, False), (2, True), (3, True), (4, True)}
+    assert len({node for *_, node in federation.received}) > 3
+
+
+def test_a_frozen_array_costs_less_than_a_dense_one_in_all():
+    federation = Federation(nodes=2)
+    federation.run({"w": noise(0), "frozen": noise(8).T}, rounds=3)
+    assert sizes(federation) == [19, 19, 2]
+
+
+def test_a_restarted_node_joins_the_replica_without_a_dense_model():
+    federation = Federation(mod=restarting(3))
+    federation.run(rounds=5)
+    assert sizes(federation) == [10, 2, 12, 10, 2] and sizes(federation, 1) == [10, 2, 2, 2, 2]
+
+
+def test_one_node_cannot_keep_the_others_rounded():
+    def silent(message, context, call_next):
+        reply = configured_mod(message, context, call_next)
+        del reply.content["robustcomp.replica"]
+        return reply
+
+    federation = Federation(mod=on_node_0(silent), nodes=3)
+    federation.run(rounds=11)
+    assert [t for t in range(1, 12) if not federation.received["train", t, 1]["w"].view(np.uint16)[:, ::2].any()] == [1, 2, 10]
+
+
+def test_a_resumed_run_rounds_as_the_uninterrupted_one(tmp_path):
+    start = {"w": noise(0), "frozen": noise(8).T}
+    for rounds in (2, 5):
+        final = Federation(mod=restarting(2)).run(start, rounds, wrap=lambda strategy: Checkpointed(strategy, tmp_path))
+    np.testing.assert_array_equal(final["w"], Federation(mod=restarting(2)).run(start, 5)["w"])
+
+
+@pytest.mark.parametrize("error", [MemoryError("the GPU is full"), OSError(28, "the GPU is full"), KeyError("the GPU is full")])
+@pytest.mark.parametrize(("when", "bits"), [(1, [10, 2, 2]), (2, [10, 4, 2])])
+def test_an_error_of_the_app_is_logged_as_such_and_costs_at_most_one_whole_model(error, when, bits, caplog):
+    def fit(model, node, round_):
+        if (node, round_) == (0, when):
+            raise type(error)(*error.args)
+        return descend(model, node, round_)
+
+    federation = Federation(fit, nodes=3)
+    federation.run()
+    (rejection,) = federation.strategy.reports[when - 1].rejected
+    assert "the GPU is full" in rejection.detail and UNPACKED not in rejection.detail and "List the" not in caplog.text
+    assert sizes(federation) == bits and not any(report.resent for report in federation.strategy.reports)
+
+
+def test_a_node_without_the_mod_gets_the_exact_model_in_the_same_round_and_one_line(caplog):
+    def mod(message, context, call_next):
+        training = message.metadata.message_type == "train"
+        return configured_mod(message, context, call_next) if training else call_next(message, context)
+
+    federation = Federation(mod=on_node_0(mod), nodes=3)
+    final = federation.run(rounds=3, fraction_evaluate=1.0)
+    np.testing.assert_array_equal(federation.received["evaluate", 3, 0]["w"], final["w"])
+    assert ("evaluate", 1, 0) in federation.received and caplog.text.count("gets the model again") == 1
+
+
+@pytest.mark.parametrize("older", [False, True])
+def test_the_old_api_gets_the_rounded_model_unless_a_client_cannot_read_it(older):
+    class Client(old_apps.Client):
+        def fit(self, parameters, config):
+            assert not config
+            got.append((self.partition, (parameters[0] == noise(0)).all()))
+            return [parameters[0], parameters[1] + 1], 1, {}
+
+    def unable(message, context, call_next):
+        for record in message.content.array_records.values():
+            assert all(array.stype == "numpy.ndarray" for array in record.values())
+        return configured_mod(message, context, call_next)
+
+    got, start = [], old_apps.parameters([noise(0), np.zeros(3, np.float32)])
+    client = old_apps.client_app([on_node_0(unable) if older else configured_mod], lambda node: Client(node, {}))
+    strategy = old_apps.run(client, lambda: configured_strategy(OldFedAvg(initial_parameters=start, accept_failures=False), {}))
+    assert sorted(got[:4]) == [(0, older), (1, False), (2, False), (3, False)] and len(got) == 8
+    assert [(len(r.kept), len(r.resent)) for r in strategy.reports] == [(4, older), (4, 0)]
+    assert strategy.reports[0].bytes_sent < (4 / 3 + older) * DENSE
+    np.testing.assert_array_equal(strategy.models[-1][0], noise(0))
+    np.testing.assert_allclose(strategy.models[-1][1], 2)
