@@ -177,7 +177,7 @@ def change_record(change: Change, version: int | None = None) -> ArrayRecord:
 def _array_of(part: Part) -> Array:
     if isinstance(part, Added):
         return wire.pack(part.payload, part.compressor)
-    if part.kind is not None:
+    if isinstance(part, Replaced) and part.kind is not None:
         return wire.rounded.write(part.values, part.dtype, part.kind)
     return npy.write(npy.Stored.of(part.values, part.dtype))
 

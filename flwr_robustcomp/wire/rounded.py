@@ -62,6 +62,7 @@ def read(array: Array, old: Values | None = None) -> Values:
     size, working = math.prod(shape), working_name(array.dtype)
     if old is not None and (old.shape, old.dtype.name) != (shape, working):
         raise WireError(f"a rounded array must be {old.shape[:8]} of {old.dtype}, got {shape[:8]} of {array.dtype}")
+    values: Values
     if data[:1] == bytes([Kind.VALUES]):
         exponent, rest = (plane.astype(np.uint16) for plane in _planes(data, 2, size))
         values = (((rest & 0x80) << 8 | exponent << 7 | rest & 0x7F).astype(np.uint32) << 16).view(np.float32)

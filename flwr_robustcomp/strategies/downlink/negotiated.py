@@ -65,7 +65,7 @@ class NegotiatedRing(Ring):
         resting = {name for name, now, last in zip(model, checksums, self._checksums.arrays, strict=False) if now == last}
         before = self.replica if self.replica.version else Replica.of(0, model)
         self._note(arrays=checksums, lossy=tuple(lossy_arrays(model, before, self.downlink.uncompressed, resting)))
-        if not (usable := self._digests.keys() & self.in_use - {0}):
+        if not (usable := (self._digests.keys() - {0}).intersection(self.in_use)):
             self.replica = Replica.of(self.replica.version + 1, model)
             self._changes, self._digests = {}, {self.replica.version: self.replica.digest}
             self._note(gap=0.0)
