@@ -66,17 +66,8 @@ STYPES_METRIC = f"{wire.NORM_RECORD}.stypes"
 def array_names(tensors: Iterable[Tensor]) -> list[str]:
     """Return a name for each array of a model: its number, and what a batch normalisation's statistics are.
 
-    Parameters
-    ----------
-    tensors : iterable of Tensor
-        The model, in the order of its arrays.
-
-    Returns
-    -------
-    list of str
-        ``"0"``, ``"1"``, ... Where an integer scalar follows two floating vectors of one length, as the counter of batches
-        follows the running mean and variance in PyTorch's ``state_dict``, these two get ``".running_mean"`` and
-        ``".running_var"`` behind their number. So they travel uncompressed by default, as they do in the new API.
+    Where an integer scalar follows two floating vectors of one length, as in PyTorch's ``state_dict``, these two get
+    ``".running_mean"`` and ``".running_var"`` behind their number. So they travel uncompressed, as they do in the new API.
 
     Examples
     --------
@@ -102,13 +93,7 @@ def _is_integer(tensor: Tensor) -> bool:
 
 
 def named(arrays: Iterable[Array]) -> ArrayRecord:
-    """Return a dense model's Arrays under `array_names`.
-
-    Raises
-    ------
-    ConfigurationError
-        If one of them is not a dense array of numbers; an XGBoost model is not.
-    """
+    """Return a dense model's Arrays under `array_names`; `ConfigurationError` for others, such as XGBoost's."""
     record = ArrayRecord()
     for number, array in enumerate(arrays):
         record[str(number)] = array
@@ -142,19 +127,7 @@ def stypes_to_text(stypes: Sequence[str]) -> str:
 def stypes_from_text(text: object, first: str, count: int) -> list[str]:
     """Return the stype of each Array, from a client's own text.
 
-    Parameters
-    ----------
-    text : object
-        What the client tells, if anything.
-    first : str
-        The stype that the old API kept.
-    count : int
-        How many Arrays there are.
-
-    Returns
-    -------
-    list of str
-        ``count`` of them: ``first`` for all where the text tells nothing that fits.
+    ``first`` is the stype that the old API kept. All ``count`` Arrays get it unless the text fits.
 
     Examples
     --------

@@ -47,27 +47,13 @@ def allow_time_to_save(context: Context) -> None:
 
 @dataclass(frozen=True)
 class Exchange:
-    """What a node received and what it replied.
+    """What a node received and what it replied."""
 
-    Attributes
-    ----------
-    message : Message
-        The server's.
-    answer : Message
-        The node's; no error. A mod rewrites its content.
-    received, key : str
-        Where the model stands in the server's message, and in the answer.
-    model : mapping of str to Tensor
-        w_t; shared with other nodes of the process, and not to be written to.
-    layout : Layout
-        Of the model.
-    """
-
-    message: Message
-    answer: Message
-    received: str
-    key: str
-    model: Mapping[str, Tensor]
+    message: Message  # the server's
+    answer: Message  # the node's, and no error; a mod rewrites its content
+    received: str  # the model's key in the server's message
+    key: str  # and in the answer
+    model: Mapping[str, Tensor]  # w_t; shared with other nodes of the process, and not to be written to
     layout: Layout
 
     @functools.cached_property

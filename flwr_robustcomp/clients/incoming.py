@@ -46,24 +46,12 @@ ARRAYS = "robustcomp.replica.arrays"
 
 @dataclass(frozen=True)
 class Received:
-    """A model that came packed.
+    """A model that came packed."""
 
-    Attributes
-    ----------
-    key : str
-        Of its ArrayRecord in the message.
-    model : ArrayRecord
-        Dense; shared with other nodes of the process, and not to be written to.
-    held : Held
-        What the node holds from now on, to be told to the server.
-    kept : mapping of str to record
-        What the node keeps of it, by the names in `Context.state`.
-    """
-
-    key: str
-    model: ArrayRecord
-    held: Held
-    kept: Mapping[str, ArrayRecord | ConfigRecord]
+    key: str  # of its ArrayRecord in the message
+    model: ArrayRecord  # dense; shared with other nodes of the process, and not to be written to
+    held: Held  # what the node holds from now on, to be told to the server
+    kept: Mapping[str, ArrayRecord | ConfigRecord]  # what the node keeps of it, by the names in `Context.state`
 
 
 class Unreadable(Exception):
@@ -140,10 +128,7 @@ def with_model(message: Message, context: Context, handle: Callable[[Message], M
 def receive(content: RecordDict, state: RecordDict) -> Received | None:
     """Read the model of a message; None where it is neither packed nor to be kept. Neither argument is changed.
 
-    Raises
-    ------
-    Unreadable
-        If the node does not hold what the message builds on, or the message is not one that an honest server sends.
+    Raises `Unreadable` if the node does not hold what the message builds on, or if no honest server sends such a message.
     """
     if HEADER not in content:
         return _read_kept(content) if has_downlink(content) else None

@@ -57,27 +57,11 @@ def through_old_api(
 ) -> Message:
     """Let a mod work on a message of the old API.
 
-    Parameters
-    ----------
-    mod : callable
-        Reads ``arrays`` and ``config`` of the message, and ``arrays`` and ``metrics`` of the reply.
-    message : Message
-        One for which `is_old` is true.
-    context : Context
-        The node's.
-    call_next : callable
-        What the mod is listed before; it gets the message as it came, without the config keys that the mod hides.
+    The mod sees ``arrays`` and ``config`` in the message, and ``arrays`` and ``metrics`` in the reply. ``call_next`` gets the
+    message as it came, without the config keys that the mod hides. The reply's ``fitres.metrics`` has what the mod added, the
+    norms that it reports, and `STYPES_METRIC`. An error, and a ``FitRes`` whose status is not OK, pass as they are.
 
-    Returns
-    -------
-    Message
-        A reply of the old API. ``fitres.metrics`` has what the mod added to the metrics, norms that it reports, and
-        `STYPES_METRIC`. An error, and a ``FitRes`` whose status is not OK, pass as they are: the mod is left at that point.
-
-    Raises
-    ------
-    ConfigurationError
-        If the message does not tell its round, or the reply has another number of arrays than the model.
+    Raises `ConfigurationError` if the message does not tell its round, or the reply has another number of arrays.
     """
     received = named(_arrays(message.content, FIT_MODEL).values())
     config = _values(message.content, FIT_CONFIG)

@@ -121,30 +121,16 @@ class Kept(Held):
 
 
 class Header(TypedRecord):
-    """What a server's message says of the model in it.
-
-    Attributes
-    ----------
-    form : Form
-        How it travels.
-    key : str
-        Of its ArrayRecord.
-    base, base_digest : int, str
-        The version that the node must hold to read it; 0 for none.
-    version, digest : int, str
-        The version that the node then holds; 0 where it keeps nothing.
-    dtypes : tuple of str
-        Of a dense replica: the model's dtype of each array, where one is kept in another.
-    """
+    """What a server's message says of the model in it."""
 
     format: Literal[1] = 1
     form: Annotated[Form, Field(strict=False)]
-    key: str
-    base: Version = 0
+    key: str  # of its ArrayRecord
+    base: Version = 0  # what the node must hold to read it; 0 for none
     base_digest: Digest = ""
-    version: Version = 0
+    version: Version = 0  # what the node then holds; 0 where it keeps nothing
     digest: Digest = ""
-    dtypes: Names = ()
+    dtypes: Names = ()  # of a dense replica: the model's dtype of each array, where one is kept in another
 
     @classmethod
     def between(cls, key: str, base: Held, target: Held) -> Self:
@@ -244,13 +230,7 @@ def has_downlink(content: RecordDict) -> bool:
 
 
 def read_changes(arrays: Mapping[str, Array], header: Header) -> list[dict[str, Array]]:
-    """Return the Arrays of the changes from the base to the target, in order.
-
-    Raises
-    ------
-    WireError
-        If an Array is not of one of these changes.
-    """
+    """Return the Arrays of the changes from the base to the target, in order; `WireError` for any other Array."""
     first, last = header.base + 1, header.version
     if not 0 <= last + 1 - first <= len(arrays):  # no change is empty, and so the Arrays that came bound their number
         raise WireError(f"version must be {first - 1} to {first - 1 + len(arrays)}, got {last}")
@@ -308,22 +288,7 @@ def _is_shape(shape: Sequence[object]) -> bool:
 
 
 def read_snapshot(arrays: Mapping[str, Array], version: int, narrow: Sequence[str]) -> Replica:
-    """Read a whole replica.
-
-    Parameters
-    ----------
-    arrays : mapping of str to Array
-        Dense, as they are kept.
-    version : int
-        Its version.
-    narrow : sequence of str
-        The model's dtype of each array, as `narrow_dtypes` returns it.
-
-    Raises
-    ------
-    WireError
-        If an Array is not dense, or is kept in another dtype than it is said to be.
-    """
+    """Read a dense replica whose dtypes are as `narrow_dtypes` returns them; `WireError` for any other Arrays."""
     kept = {name: npy.read(array) for name, array in arrays.items()}
     if narrow and len(narrow) != len(kept):
         raise WireError(f"dtypes must be {len(kept)} names, got {len(narrow)}")

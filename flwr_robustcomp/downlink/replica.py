@@ -132,21 +132,11 @@ Change = Mapping[str, Part]
 
 @dataclass(frozen=True)
 class Replica:
-    """One version of v.
+    """One version of v."""
 
-    Attributes
-    ----------
-    version : int
-        How many changes made it; 0 is the replica without arrays, which a node holds at first.
-    values : mapping of str to numpy.ndarray
-        In the model's order, and in working precision; not to be written to.
-    dtypes : mapping of str to str
-        The model's own.
-    """
-
-    version: int
-    values: Mapping[str, Values]
-    dtypes: Mapping[str, str]
+    version: int  # how many changes made it; 0 is the replica without arrays, which a node holds at first
+    values: Mapping[str, Values]  # in the model's order, and in working precision; not to be written to
+    dtypes: Mapping[str, str]  # the model's own
 
     @classmethod
     def empty(cls) -> Replica:
@@ -170,13 +160,7 @@ class Replica:
         return sum(values.nbytes for values in self.values.values())
 
     def after(self, change: Change) -> Replica:
-        """Return the next version.
-
-        Raises
-        ------
-        WireError
-            For an array that the replica does not have, or of another shape or dtype. Version 0 takes any.
-        """
+        """Return the next version; `WireError` for an unknown array, or another shape or dtype. Version 0 takes any."""
         for name, part in change.items():
             known = self.values.get(name)
             if known is None and self.version:
@@ -206,22 +190,8 @@ def change_to(
 ) -> dict[str, Part]:
     """Return the change that brings a replica towards a model.
 
-    Parameters
-    ----------
-    model : mapping of str to Tensor
-        w, with the arrays of the replica unless that is version 0.
-    replica : Replica
-        v.
-    compressor : Compressor or None
-        What differences go through; None to replace every array that is not the same.
-    uncompressed : sequence of str
-        Shell patterns of floating arrays that are replaced.
-
-    Returns
-    -------
-    dict of str to Part
-        Nothing for an array that is the same in both. A difference is packed where that is smaller than the array itself and
-        it can be: integers, and numbers that are not finite, replace the old ones.
+    An array that is the same in both has no part. A difference is packed where there is a compressor and that saves bytes.
+    Integers, numbers that are not finite, and arrays that match ``uncompressed`` replace the old ones.
     """
     parts: dict[str, Part] = {}
     exact = exact_arrays(model, uncompressed)

@@ -33,13 +33,7 @@ class TypedRecord(BaseModel):
 
     @classmethod
     def read(cls, record: object) -> Self:
-        """Read a record.
-
-        Raises
-        ------
-        WireError
-            In one line, for anything else than `record` returns.
-        """
+        """Read a record; `WireError`, in one line, for anything else than `record` returns."""
         if not isinstance(record, ConfigRecord):
             raise WireError(f"a ConfigRecord is expected, got {type(record).__name__}")
         try:
@@ -49,13 +43,7 @@ class TypedRecord(BaseModel):
 
     @classmethod
     def in_checkpoint(cls, state: RecordDict, name: str) -> Self | None:
-        """Read a record of a checkpoint; None where there is none of that name.
-
-        Raises
-        ------
-        ConfigurationError
-            For a record that `record` did not return.
-        """
+        """Read a record of a checkpoint, if there is one of that name; `ConfigurationError` for a malformed one."""
         if name not in state:
             return None
         try:

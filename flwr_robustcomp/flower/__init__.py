@@ -179,15 +179,7 @@ def sent_again(message: Message, content: RecordDict) -> Message:
 
 
 def answering(reply: Message, first: Mapping[str, Metadata]) -> Message:
-    """Let a reply to a message that was sent again be one to the first message, in place; return it.
-
-    Parameters
-    ----------
-    reply : Message
-        Whatever came back.
-    first : mapping of str to Metadata
-        By the ids of the messages that were sent again, what was sent first.
-    """
+    """Let a reply to a resent message answer the ``first`` one, which is listed under the resent id; in place."""
     if (asked := first.get(reply.metadata.reply_to_message_id)) is not None:
         reply.metadata.__dict__["_reply_to_message_id"] = asked.message_id
     return reply
@@ -236,12 +228,7 @@ def wanted_ids(reply_to_message_ids: Iterable[str] | None, message_ids: Iterable
     """Return the ids that `Grid.pull_messages` was asked for, under either name; None where it was asked for all replies.
 
     Until 1.42 the parameter is ``message_ids``. In 1.43 it is ``reply_to_message_ids``, None asks for all replies, and the old
-    name is left as a keyword.
-
-    Raises
-    ------
-    TypeError
-        If both are given, as in Flower.
+    name is left as a keyword. Giving both raises `TypeError`, as in Flower.
     """
     if reply_to_message_ids is not None and message_ids is not None:
         raise TypeError("pull_messages takes reply_to_message_ids or message_ids, got both")
@@ -250,13 +237,7 @@ def wanted_ids(reply_to_message_ids: Iterable[str] | None, message_ids: Iterable
 
 
 def start_options(should_stop: Callable[[int, Result], bool] | None) -> dict[str, Any]:
-    """Return the options of `Strategy.start` that not every Flower has, to be passed on to it.
-
-    Raises
-    ------
-    ConfigurationError
-        If ``should_stop`` is given and this Flower has none (before 1.43).
-    """
+    """Return ``should_stop`` as an option of `Strategy.start`; `ConfigurationError` if this Flower has none."""
     if should_stop is None:
         return {}
     if "should_stop" not in inspect.signature(Strategy.start).parameters:

@@ -60,15 +60,7 @@ _PIECE = f"{ArrayChunk.__qualname__} ".encode()
 
 
 class Most(NamedTuple):
-    """How many bytes a reply may have on its way.
-
-    Attributes
-    ----------
-    total : float
-        Altogether; and in its arrays, once they are put together.
-    besides : float
-        Of these, outside of the data of arrays: Python needs thirty times as much for a list of numbers.
-    """
+    """Bytes that a reply may have in all, and ``besides`` array data: Python needs thirty times as much for a list."""
 
     total: float = math.inf
     besides: float = math.inf
@@ -78,23 +70,7 @@ class Most(NamedTuple):
 
 
 class Announced:
-    """A reply on its way from the SuperLink.
-
-    Parameters
-    ----------
-    grid : Grid
-        Of a deployment.
-    client : object
-        What it talks to the SuperLink with.
-    object_id : str
-        Of the reply.
-    request : Metadata
-        What the reply is to; kept as an attribute.
-    most : Most
-        Bytes that it may have.
-    pause : float
-        The most seconds between two requests for an object that is not uploaded yet.
-    """
+    """A reply on its way from the SuperLink. An object that is not uploaded yet is asked for every ``pause`` seconds."""
 
     def __init__(self, grid: Any, client: Any, object_id: str, request: Metadata, most: Most, pause: float = _PAUSE) -> None:
         self._pause = pause
@@ -200,20 +176,8 @@ class _Question:
 def announced(grid: Grid, requests: Mapping[str, Metadata], most: Most) -> Iterator[Announced | Message] | None:
     """Ask the SuperLink which replies it has, one node after the other; each is downloaded as it is iterated over.
 
-    Parameters
-    ----------
-    grid : Grid
-        Any.
-    requests : mapping of str to Metadata
-        What has no reply yet, by message id.
-    most : Most
-        Bytes that a reply may have. The download of a larger one ends there.
-
-    Returns
-    -------
-    iterator of Announced or Message, or None
-        A message is an error, where a node is offline or its replies cannot be listed. None where `Grid.pull_messages` has
-        to fetch them: in a simulation, or, with a warning, where the Grid's client is out of reach.
+    A download ends at ``most`` bytes. A plain message is an error: the node is offline, or its replies cannot be listed.
+    Returns None where `Grid.pull_messages` has to fetch them: in a simulation, or where the Grid's client is out of reach.
     """
     name = next((name for name in _CLIENTS if vars(grid).get(name) is not None), None)
     if name is not None and hasattr(grid, "node") and (not requests or all(hasattr(vars(grid)[name], call) for call in _CALLS)):

@@ -13,21 +13,7 @@ __all__ = ["callers"]
 
 
 def callers(package: str, functions: Collection[str]) -> Iterator[tuple[str, object]]:
-    """Yield the functions of a package that are at work above the function that calls this one, the nearest first.
-
-    Parameters
-    ----------
-    package : str
-        Import name; functions of its subpackages count.
-    functions : collection of str
-        Their names.
-
-    Yields
-    ------
-    name : str
-        Of the function.
-    owner : object
-        Its ``self``, None for a function that is no method.
+    """Yield the name and ``self`` of each of a package's ``functions`` that is on the call stack, the nearest first.
 
     Examples
     --------

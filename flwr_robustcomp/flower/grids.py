@@ -14,13 +14,7 @@ __all__ = ["PassingGrid", "grids_in", "is_simulated"]
 
 
 class PassingGrid(Grid):
-    """Passes everything on to a Grid, its own attributes included, such as a simulation's partitions.
-
-    Parameters
-    ----------
-    grid : Grid
-        The Grid.
-    """
+    """Passes everything on to a Grid, its own attributes included, such as a simulation's partitions."""
 
     def __init__(self, grid: Grid) -> None:
         self._grid = grid

@@ -28,20 +28,7 @@ def quick_reply(
 ) -> Message:
     """Return the reply to a message: ``arrays`` and ``metrics`` under their usual names, and further records behind them.
 
-    Parameters
-    ----------
-    message : Message
-        The request.
-    arrays : mapping of str to (dtype, shape, stype, data)
-        The packed Arrays.
-    metrics : MetricRecord
-        Copied.
-    records : mapping of str to ConfigRecord
-        Such as reported norms; taken as they are.
-    created_at : float
-        Unix time of the batch.
-    more : mapping of str to float, optional
-        Metrics of this reply alone.
+    ``metrics`` is copied, and ``more`` is added to the copy. ``created_at`` is the Unix time of the batch.
     """
     record = ArrayRecord()
     record.__dict__["_data"].update({name: _quick_array(*fields) for name, fields in arrays.items()})

@@ -84,13 +84,8 @@ class Outgoing:
         Whether the nodes clip for differential privacy. A wrapper may then add noise to the model, and the length of the step
         before the noise must not show in the choice of a form.
 
-    Notes
-    -----
-    *A node that cannot read* what it got says what it holds. It is sent the model again in the same round, ``resends`` times
-    at most, within the timeout. It counts as a node that has not replied until it does, and never as a faulty one.
-
-    *A node that lies* about its version gets changes that it cannot use, and nothing else changes: the server keeps a few
-    integers a node, and sends it at most ``1 + resends`` models in a round.
+    A node that cannot read what it got is sent the model again, ``resends`` times at most and within the timeout. It never
+    counts as faulty for that. One that lies about its version gets changes that it cannot use.
     """
 
     private = False

@@ -73,13 +73,7 @@ def refuse_secure_aggregation() -> None:
 
 
 def node_of(proxy: ClientProxy) -> int:
-    """Return the id of a client's node.
-
-    Raises
-    ------
-    ConfigurationError
-        If it has none: the client was not started by a SuperLink.
-    """
+    """Return the id of a client's node; `ConfigurationError` if it was not started by a SuperLink."""
     node = getattr(proxy, "node_id", None)
     if not isinstance(node, int):
         raise ConfigurationError(
@@ -118,20 +112,8 @@ def trained(
 ) -> list[Message]:
     """Return a round's replies to training as the new API has them.
 
-    Parameters
-    ----------
-    requests : mapping of int to Message
-        By node id, what was asked.
-    results, failures
-        What Flower hands to ``aggregate_fit``.
-    expected : RoundRequest
-        The round's. Of a packed reply the old API keeps the bytes and the first Array's ``stype``; shapes, dtypes and names are
-        therefore the server's own. The length of the bytes is held against them, as in the new API.
-
-    Returns
-    -------
-    list of Message
-        One for each result, and an error for each node that was asked and has none.
+    Of a packed reply the old API keeps the bytes and the first Array's ``stype``, so shapes, dtypes and names are those of
+    ``expected``. A node that was asked and has no result gets an error.
     """
     replies = [
         Message(_fit_content(result, expected.of(node_of(proxy))), reply_to=_request(requests, node_of(proxy), "train"))
@@ -240,15 +222,7 @@ Available = Callable[[Iterable[int], int], Iterable[int]]
 
 
 class AvailableClients(ClientManager):
-    """Any ClientManager with fewer clients; all else is the manager's own.
-
-    Parameters
-    ----------
-    manager : ClientManager
-        The manager.
-    available : callable
-        Node ids of its clients, and how many of them are needed, to those that may be sampled.
-    """
+    """Any ClientManager with only the ``available`` clients; all else is the manager's own."""
 
     def __init__(self, manager: ClientManager, available: Available) -> None:
         self._manager = manager
