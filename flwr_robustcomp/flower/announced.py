@@ -211,7 +211,7 @@ def _of_each_node(grid: Grid, name: str, requests: Mapping[str, Metadata], most:
             continue
         found = [] if question.answer is None else question.answer.messages_list
         if not found and node not in online:  # until 1.42 the SuperLink answers for such a node
-            yield from [_reply(Error(_OFFLINE, "the node is offline"), requests[one]) for one in ids]
+            yield from [_reply(Error(_OFFLINE, "Error: Node Unavailable"), requests[one]) for one in ids]
         for message in found:
             if (asked := requests.get(message.metadata.reply_to_message_id)) is not None:
                 yield Announced(grid, client, message.metadata.message_id, asked, most, max(_PAUSE, len(of_node) / _RATE))
