@@ -164,7 +164,7 @@ def _array_of(part: Part) -> Array:
     if isinstance(part, Added):
         return wire.pack(part.payload, part.compressor)
     if isinstance(part, Replaced) and part.kind is not None:
-        return wire.rounded.write(part.values, part.dtype, part.kind)
+        return wire.rounded.write(part.values, part.dtype, wire.rounded.Kind(part.kind))
     return npy.write(npy.Stored.of(part.values, part.dtype))
 
 

@@ -27,8 +27,6 @@ from flwr_robustcomp.packing.spared import is_fragile, spared_arrays
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from flwr_robustcomp.wire.rounded import Kind
-
 __all__ = [
     "Added",
     "Change",
@@ -85,7 +83,7 @@ class Replaced:
 
     values: Values
     dtype: str
-    kind: Kind | None = None  # how it travels, if the node can make it of the old one
+    kind: int | None = None  # of `wire.rounded`, unless it travels dense
 
     @classmethod
     def by(cls, tensor: Tensor) -> Replaced:
