@@ -14,8 +14,7 @@ from flwr.clientapp.typing import ClientAppCallable
 
 from flwr_robustcomp import wire
 from flwr_robustcomp._internal.device import on_cpu
-from flwr_robustcomp.clients import bundling
-from flwr_robustcomp.clients.incoming import with_model
+from flwr_robustcomp.clients.incoming import with_arrays, with_model
 from flwr_robustcomp.clients.node import array_records, is_training, model_keys
 from flwr_robustcomp.clients.state.folder import with_vectors
 from flwr_robustcomp.clients.state.training import in_training, remember_model
@@ -48,27 +47,13 @@ def allow_time_to_save(context: Context) -> None:
 
 @dataclass(frozen=True)
 class Exchange:
-    """What a node received and what it replied.
+    """What a node received and what it replied."""
 
-    Attributes
-    ----------
-    message : Message
-        The server's.
-    answer : Message
-        The node's; no error. A mod rewrites its content.
-    received, key : str
-        Where the model stands in the server's message, and in the answer.
-    model : mapping of str to Tensor
-        w_t; shared with other nodes of the process, and not to be written to.
-    layout : Layout
-        Of the model.
-    """
-
-    message: Message
-    answer: Message
-    received: str
-    key: str
-    model: Mapping[str, Tensor]
+    message: Message  # the server's
+    answer: Message  # the node's, and no error; a mod rewrites its content
+    received: str  # the model's key in the server's message
+    key: str  # and in the answer
+    model: Mapping[str, Tensor]  # w_t; shared with other nodes of the process, and not to be written to
     layout: Layout
 
     @functools.cached_property
@@ -124,9 +109,7 @@ class TrainingMod(ABC):
         ConfigurationError
             If the model cannot be found in the message or in the reply.
         """
-        if bundling.is_offered(message):
-            return bundling.with_bundles(message, lambda plain: self._with_state(plain, context, call_next))
-        return self._with_state(message, context, call_next)
+        return with_arrays(message, lambda plain: self._with_state(plain, context, call_next))
 
     def _with_state(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
         try:

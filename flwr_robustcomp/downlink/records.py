@@ -33,6 +33,7 @@ __all__ = [
     "HELD",
     "NOTHING",
     "RESEND",
+    "UNPACKED",
     "Header",
     "Held",
     "Kept",
@@ -45,6 +46,7 @@ __all__ = [
     "narrow_dtypes",
     "objects_of",
     "part_of",
+    "read_change",
     "read_changes",
     "read_model",
     "read_snapshot",
@@ -60,6 +62,9 @@ HELD = "robustcomp.replica"
 
 RESEND = "robustcomp.resend"
 """Name of the ConfigRecord in a node's reply that asks for the message again, in a form that it can read."""
+
+UNPACKED = " (raised after the model was unpacked)"
+"""What a node adds to the text of its app's error. An error reply has no records, and one without it may mean no mod."""
 
 Version = Annotated[int, Field(ge=0, lt=2**32)]
 """Rotations are numbered by 32 bits."""
@@ -116,30 +121,16 @@ class Kept(Held):
 
 
 class Header(TypedRecord):
-    """What a server's message says of the model in it.
-
-    Attributes
-    ----------
-    form : Form
-        How it travels.
-    key : str
-        Of its ArrayRecord.
-    base, base_digest : int, str
-        The version that the node must hold to read it; 0 for none.
-    version, digest : int, str
-        The version that the node then holds; 0 where it keeps nothing.
-    dtypes : tuple of str
-        Of a dense replica: the model's dtype of each array, where one is kept in another.
-    """
+    """What a server's message says of the model in it."""
 
     format: Literal[1] = 1
     form: Annotated[Form, Field(strict=False)]
-    key: str
-    base: Version = 0
+    key: str  # of its ArrayRecord
+    base: Version = 0  # what the node must hold to read it; 0 for none
     base_digest: Digest = ""
-    version: Version = 0
+    version: Version = 0  # what the node then holds; 0 where it keeps nothing
     digest: Digest = ""
-    dtypes: Names = ()
+    dtypes: Names = ()  # of a dense replica: the model's dtype of each array, where one is kept in another
 
     @classmethod
     def between(cls, key: str, base: Held, target: Held) -> Self:
@@ -172,6 +163,8 @@ def change_record(change: Change, version: int | None = None) -> ArrayRecord:
 def _array_of(part: Part) -> Array:
     if isinstance(part, Added):
         return wire.pack(part.payload, part.compressor)
+    if isinstance(part, Replaced) and part.kind is not None:
+        return wire.rounded.write(part.values, part.dtype, wire.rounded.Kind(part.kind))
     return npy.write(npy.Stored.of(part.values, part.dtype))
 
 
@@ -237,13 +230,7 @@ def has_downlink(content: RecordDict) -> bool:
 
 
 def read_changes(arrays: Mapping[str, Array], header: Header) -> list[dict[str, Array]]:
-    """Return the Arrays of the changes from the base to the target, in order.
-
-    Raises
-    ------
-    WireError
-        If an Array is not of one of these changes.
-    """
+    """Return the Arrays of the changes from the base to the target, in order; `WireError` for any other Array."""
     first, last = header.base + 1, header.version
     if not 0 <= last + 1 - first <= len(arrays):  # no change is empty, and so the Arrays that came bound their number
         raise WireError(f"version must be {first - 1} to {first - 1 + len(arrays)}, got {last}")
@@ -258,27 +245,22 @@ def read_changes(arrays: Mapping[str, Array], header: Header) -> list[dict[str, 
     return changes
 
 
-def part_of(array: Array, name: str, replica: Replica) -> Part:
-    """Read one array's part of a change.
+def read_change(arrays: Mapping[str, Array], replica: Replica) -> Replica:
+    """Return a replica after a foreign change; `WireError` for anything that no honest server sends.
 
-    Parameters
-    ----------
-    array : Array
-        Foreign.
-    name : str
-        Of the array.
-    replica : Replica
-        What the change is to be added to. Where it has no arrays yet, the Array itself says shape and dtype; then only
-        compressors whose size follows from the shape are read, so that the bytes that came bound what is allocated.
-
-    Raises
-    ------
-    WireError
-        For anything that no honest server sends.
+    Where the replica has no arrays yet, each Array says its shape and dtype. Then only codecs whose size follows from the shape
+    are read, so that the bytes that came bound what is allocated.
     """
+    return replica.after({name: part_of(array, name, replica) for name, array in arrays.items()})
+
+
+def part_of(array: Array, name: str, replica: Replica) -> Part:
+    """Read one array's part of `read_change`."""
     old = replica.values.get(name)
     if old is None and replica.version:
         raise WireError(f"the replica has no array {name[:64]!r}")
+    if array.stype == wire.rounded.STYPE:
+        return Replaced(wire.rounded.read(array, old), array.dtype)
     if not wire.is_packed(array):
         stored = npy.read(array, None if old is None else old.shape, replica.dtypes.get(name))
         return Replaced(stored.values, stored.dtype)
@@ -306,22 +288,7 @@ def _is_shape(shape: Sequence[object]) -> bool:
 
 
 def read_snapshot(arrays: Mapping[str, Array], version: int, narrow: Sequence[str]) -> Replica:
-    """Read a whole replica.
-
-    Parameters
-    ----------
-    arrays : mapping of str to Array
-        Dense, as they are kept.
-    version : int
-        Its version.
-    narrow : sequence of str
-        The model's dtype of each array, as `narrow_dtypes` returns it.
-
-    Raises
-    ------
-    WireError
-        If an Array is not dense, or is kept in another dtype than it is said to be.
-    """
+    """Read a dense replica whose dtypes are as `narrow_dtypes` returns them; `WireError` for any other Arrays."""
     kept = {name: npy.read(array) for name, array in arrays.items()}
     if narrow and len(narrow) != len(kept):
         raise WireError(f"dtypes must be {len(kept)} names, got {len(narrow)}")

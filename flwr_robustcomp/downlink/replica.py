@@ -37,6 +37,7 @@ __all__ = [
     "arraywise_change",
     "change_to",
     "exact_arrays",
+    "lossy_arrays",
     "packed_size",
 ]
 
@@ -82,6 +83,7 @@ class Replaced:
 
     values: Values
     dtype: str
+    kind: int | None = None  # of `wire.rounded`, unless it travels dense
 
     @classmethod
     def by(cls, tensor: Tensor) -> Replaced:
@@ -128,21 +130,11 @@ Change = Mapping[str, Part]
 
 @dataclass(frozen=True)
 class Replica:
-    """One version of v.
+    """One version of v."""
 
-    Attributes
-    ----------
-    version : int
-        How many changes made it; 0 is the replica without arrays, which a node holds at first.
-    values : mapping of str to numpy.ndarray
-        In the model's order, and in working precision; not to be written to.
-    dtypes : mapping of str to str
-        The model's own.
-    """
-
-    version: int
-    values: Mapping[str, Values]
-    dtypes: Mapping[str, str]
+    version: int  # how many changes made it; 0 is the replica without arrays, which a node holds at first
+    values: Mapping[str, Values]  # in the model's order, and in working precision; not to be written to
+    dtypes: Mapping[str, str]  # the model's own
 
     @classmethod
     def empty(cls) -> Replica:
@@ -166,13 +158,7 @@ class Replica:
         return sum(values.nbytes for values in self.values.values())
 
     def after(self, change: Change) -> Replica:
-        """Return the next version.
-
-        Raises
-        ------
-        WireError
-            For an array that the replica does not have, or of another shape or dtype. Version 0 takes any.
-        """
+        """Return the next version; `WireError` for an unknown array, or another shape or dtype. Version 0 takes any."""
         for name, part in change.items():
             known = self.values.get(name)
             if known is None and self.version:
@@ -202,22 +188,8 @@ def change_to(
 ) -> dict[str, Part]:
     """Return the change that brings a replica towards a model.
 
-    Parameters
-    ----------
-    model : mapping of str to Tensor
-        w, with the arrays of the replica unless that is version 0.
-    replica : Replica
-        v.
-    compressor : Compressor or None
-        What differences go through; None to replace every array that is not the same.
-    uncompressed : sequence of str
-        Shell patterns of floating arrays that are replaced.
-
-    Returns
-    -------
-    dict of str to Part
-        Nothing for an array that is the same in both. A difference is packed where that is smaller than the array itself and
-        it can be: integers, and numbers that are not finite, replace the old ones.
+    An array that is the same in both has no part. A difference is packed where there is a compressor and that saves bytes.
+    Integers, numbers that are not finite, and arrays that match ``uncompressed`` replace the old ones.
     """
     parts: dict[str, Part] = {}
     exact = exact_arrays(model, uncompressed)
@@ -231,20 +203,28 @@ def change_to(
     return parts
 
 
-def arraywise_change(
-    model: Mapping[str, Tensor], replica: Replica, compressor: Arraywise, uncompressed: Sequence[str], resting: Collection[str]
-) -> dict[str, Part]:
-    """Return `change_to` under `Arraywise`; it also replaces `spared_arrays`, and those ``resting`` since the last model."""
-    old = replica.arrays
-    moved = {name: tensor for name, tensor in model.items() if not _is_kept_as(tensor, old[name])}
+def lossy_arrays(
+    model: Mapping[str, Tensor], replica: Replica, uncompressed: Sequence[str], resting: Collection[str]
+) -> list[str]:
+    """Return the arrays that need not be exact under `Arraywise`: neither `spared_arrays` nor ``resting`` ones."""
     shapes = {name: tuple(tensor.shape) for name, tensor in model.items() if _is_compressible(tensor)}
-    exact = spared_arrays(shapes, moved.keys() & shapes, lambda name: is_fragile(old[name].numpy(), as_numpy(model[name])))
-    exact = exact.union(resting, exact_arrays(model, uncompressed), model.keys() - shapes)
+
+    def fragile(name: str) -> bool:  # a layer that begins at zero says nothing of the others of its shape
+        before, after = replica.values[name], as_numpy(model[name])
+        return is_fragile(before, after) and bool(before.any() or after.any())
+
+    exact = spared_arrays(shapes, shapes.keys() - resting, fragile).union(resting, exact_arrays(model, uncompressed))
+    return [name for name in shapes if name not in exact and not any(fnmatchcase(name, pattern) for pattern in uncompressed)]
+
+
+def arraywise_change(
+    model: Mapping[str, Tensor], replica: Replica, compressor: Arraywise, lossy: Collection[str]
+) -> dict[str, Part]:
+    """Return `change_to` under `Arraywise`, which only the ``lossy`` arrays go through."""
     parts: dict[str, Part] = {}
-    for name, tensor in moved.items():
-        rounds = name not in exact and not any(fnmatchcase(name, pattern) for pattern in uncompressed)
-        packed = _packed(tensor, old[name], compressor.for_feedback()) if rounds else None
-        parts[name] = packed or Replaced.by(tensor)
+    for name, tensor in model.items():
+        if not _is_kept_as(tensor, old := replica.arrays[name]):
+            parts[name] = (_packed(tensor, old, compressor.for_feedback()) if name in lossy else None) or Replaced.by(tensor)
     return parts
 
 

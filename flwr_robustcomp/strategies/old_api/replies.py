@@ -9,6 +9,7 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, MetricRec
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import dtype_name
+from flwr_robustcomp.downlink.records import UNPACKED
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower import (
     ClientManager,
@@ -72,13 +73,7 @@ def refuse_secure_aggregation() -> None:
 
 
 def node_of(proxy: ClientProxy) -> int:
-    """Return the id of a client's node.
-
-    Raises
-    ------
-    ConfigurationError
-        If it has none: the client was not started by a SuperLink.
-    """
+    """Return the id of a client's node; `ConfigurationError` if it was not started by a SuperLink."""
     node = getattr(proxy, "node_id", None)
     if not isinstance(node, int):
         raise ConfigurationError(
@@ -117,20 +112,8 @@ def trained(
 ) -> list[Message]:
     """Return a round's replies to training as the new API has them.
 
-    Parameters
-    ----------
-    requests : mapping of int to Message
-        By node id, what was asked.
-    results, failures
-        What Flower hands to ``aggregate_fit``.
-    expected : RoundRequest
-        The round's. Of a packed reply the old API keeps the bytes and the first Array's ``stype``; shapes, dtypes and names are
-        therefore the server's own. The length of the bytes is held against them, as in the new API.
-
-    Returns
-    -------
-    list of Message
-        One for each result, and an error for each node that was asked and has none.
+    Of a packed reply the old API keeps the bytes and the first Array's ``stype``, so shapes, dtypes and names are those of
+    ``expected``. A node that was asked and has no result gets an error.
     """
     replies = [
         Message(_fit_content(result, expected.of(node_of(proxy))), reply_to=_request(requests, node_of(proxy), "train"))
@@ -209,7 +192,7 @@ def _failed(requests: Mapping[int, Message], heard: set[int], failures: Sequence
     """Return an error for each node without a result. Of an exception Flower does not say whose it is."""
     by_node = {node_of(failure[0]): failure[1] for failure in failures if isinstance(failure, tuple)}
     errors = [
-        Message(Error(_RAISED, str(result.status.message)), reply_to=_request(requests, node, "train"))
+        Message(Error(_RAISED, f"{result.status.message}{UNPACKED}"), reply_to=_request(requests, node, "train"))
         for node, result in by_node.items()
     ]
     raised = [failure for failure in failures if isinstance(failure, BaseException)]
@@ -239,15 +222,7 @@ Available = Callable[[Iterable[int], int], Iterable[int]]
 
 
 class AvailableClients(ClientManager):
-    """Any ClientManager with fewer clients; all else is the manager's own.
-
-    Parameters
-    ----------
-    manager : ClientManager
-        The manager.
-    available : callable
-        Node ids of its clients, and how many of them are needed, to those that may be sampled.
-    """
+    """Any ClientManager with only the ``available`` clients; all else is the manager's own."""
 
     def __init__(self, manager: ClientManager, available: Available) -> None:
         self._manager = manager
