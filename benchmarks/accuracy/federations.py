@@ -78,6 +78,7 @@ _BACKDOOR: Fields = {"name": "backdoor", "size": 4, "share": 0.3}
 _REVERSED: Fields = {"name": "scaling", "factor": -3.0}
 UNTARGETED: dict[str, Fields] = {
     "reversed": _REVERSED,
+    "reversed-short": _REVERSED | {"factor": -1.5},
     "late-reversed": _REVERSED | {"start": 31},
     "late-reversed-short": _REVERSED | {"factor": -1.5, "start": 31},
     "late-inner-product": {"name": "inner-product", "epsilon": 2.0, "start": 31},
@@ -91,7 +92,12 @@ ATTACKS: dict[str, Fields] = UNTARGETED | {
     # Without weight the attackers do not count: FedAvg over the honest nodes, and the success of a backdoor never planted.
     "absent": _BACKDOOR | {"claimed_examples": 0},
 }
-ABLATED = (("silos", "none"), ("dirichlet-0.5", "late-reversed"), ("dirichlet-0.1", "late-inner-product"), ("equal", "backdoor"))
+ABLATED = (
+    ("silos", "none"),
+    ("dirichlet-0.5", "late-reversed"),
+    ("dirichlet-0.1", "late-inner-product"),
+    ("equal", "backdoor"),
+)
 """The federations and attacks on which each part of the default is left out."""
 
 

@@ -110,7 +110,7 @@ class NodeWatch(BaseModel):
         unchanged = f" Arrays that only they train stay unchanged: {listed(arrays)}." if arrays else ""
         shares, sure = _shares(self.sizes), " and these sizes are true" * with_sizes
         return (
-            f"these nodes hold {sum(shares[node] for node in suspects):.0%} of the data, and were dropped or clipped hard "
+            f"these nodes report {sum(shares[node] for node in suspects):.0%} of the data, and were dropped or clipped hard "
             f"{_STREAK} times in a row: {_with_shares(suspects, shares, roster)}.{unchanged} They are Byzantine, or have data "
             f"unlike the others'. If you know that they are honest{sure}, {fix}"
         )
@@ -159,6 +159,7 @@ def _shares(sizes: Mapping[int, float]) -> dict[int, float]:
 
 def _with_shares(nodes: Collection[int], shares: Mapping[int, float], roster: Roster) -> str:
     labels = {node: printable(str(roster[node].name or roster.key(node))) for node in nodes}
+    labels = {node: label if label == str(node) else f"{label} [{node}]" for node, label in labels.items()}
     ranked = sorted(nodes, key=lambda node: (-shares.get(node, 0), node))
     return listed([labels[node] + (f" ({shares[node]:.0%})" if node in shares else "") for node in ranked])
 

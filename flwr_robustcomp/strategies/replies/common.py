@@ -126,7 +126,8 @@ def _error_of(message: Message) -> str:
     try:
         reason, code = message.error.reason, message.error.code
         if isinstance(reason, str) and reason:
-            return reason
+            _, from_ray, words = reason.partition("ClientAppException occurred. Message: ")  # after Ray's own traceback
+            return "the ClientApp failed: " + words.removesuffix("'>") if from_ray else reason
         return f"code {shown(code)}" if reason is None or reason == "" else f"reason {shown(reason)}, code {shown(code)}"
     except Exception:  # noqa: BLE001 - an error of a foreign class is an error all the same
         return "an error that cannot be read"

@@ -200,3 +200,15 @@ def test_two_of_a_hundred_that_registered_late_stop_no_run() -> None:
     assert len(messages) == 2
     strategy.aggregate_train(1, [*map(_garbage, messages)])
     _evaluates(strategy)
+
+
+def test_rays_traceback_does_not_hide_the_apps_error():
+    reason = (
+        "<class 'ray.exceptions.RayTaskError(ClientAppException)'>:<'\x1b[36mray::ClientAppActor.run()\x1b[39m (pid=1)\n"
+        + '  File "ray_actor.py", line 65, in run\n' * 20
+        + "Exception ClientAppException occurred. Message: bad batch'>"
+    )
+    strategy = _strategy()
+    strategy.aggregate_train(1, [Message(Error(2, reason), reply_to=ask(strategy, 5)[0])])
+    detail = strategy.reports[-1].rejected[0].detail
+    assert detail.endswith("bad batch") and "ray" not in detail

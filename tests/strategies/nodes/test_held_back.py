@@ -124,7 +124,7 @@ def test_the_line_fits_the_cause_and_keeps_the_roster(claims, factor, key, caplo
     for _ in range(6):
         step_of(strategy, rows, claims)
     (warning,), line = warnings_in(caplog), pasted(caplog)["strategy"]
-    assert f"partition-0 ({claims[0] / sum(claims):.0%})" in warning and list(line) == [key]
+    assert f"partition-0 [{FIRST}] ({claims[0] / sum(claims):.0%})" in warning and list(line) == [key]
     strategy = Settings.from_run_config(flatten({"robustcomp": table | {"strategy": table["strategy"] | line}})).make_strategy()
     assert step_of(strategy, rows, claims) == mean_of(rows, claims)
     assert strategy.reports[-1].names == {FIRST + 3: "Saint Mary's"}
