@@ -53,8 +53,8 @@ def test_adams_moments_stay_usable_in_a_large_model(table):
     start = {"a": noise(7), "b": 0 * noise(0), "c": 0 * noise(0)}
     ours, theirs = Federation(fit, **table).run(start), Federation(fit, mod=None).run(start)
     assert ours["c"].min() > 0 and np.linalg.norm(ours["a"] - theirs["a"]) < 0.05 * np.linalg.norm(start["a"] - theirs["a"])
-    if "strategy" not in table:
-        ours = Federation(fit, **table, strategy={"trim": 0}).run(start)
+    # A rounded first model would turn the sign of a gradient near zero, and Adam takes a full step along it.
+    ours = Federation(fit, **{"strategy": {"trim": 0}, "downlink": {"exact": True}} | table).run(start)
     np.testing.assert_allclose(ours["a"], theirs["a"], atol=1e-3)
 
 
