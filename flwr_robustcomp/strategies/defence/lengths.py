@@ -103,7 +103,7 @@ class LengthClipping(Stage):
         coherence, stretch = float(state["coherence"]) / self.fading, 1.0
         if trim and np.count_nonzero(terms := lengths * judged * (survivors.shares > 0)) > 2 * trim:
             terms /= terms.max()
-            coherence = max(self.cancelling[0], min(coherence, terms @ vectors.cosines @ terms / (terms @ terms)))
+            coherence = max(self.cancelling[0], min(coherence, float(terms @ vectors.cosines @ terms / (terms @ terms))))
             belief = float(np.interp(coherence, self.cancelling, (0.0, 1.0)))
             survivors = replace(survivors, updates=survivors.updates.evened(belief))
             counted = np.where(counted < 1, counted * (belief + (1 - belief) / self.margin), 1.0)

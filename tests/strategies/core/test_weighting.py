@@ -117,7 +117,7 @@ def test_zero_examples_abstain_whether_declared_or_reported():
 @pytest.mark.parametrize("trusted", [(), (0,)])
 def test_a_node_too_heavy_for_the_guarantee_is_named_before_it_trains(trusted, caplog):
     ask(strategy_of(SIZES, trusted), 7)
-    assert ["site 0 (74%)" in line for line in warnings_in(caplog)] == ([] if trusted else [True])
+    assert [f"site 0 [{FIRST}] (74%)" in line for line in warnings_in(caplog)] == ([] if trusted else [True])
 
 
 @pytest.mark.parametrize(
@@ -132,7 +132,7 @@ def test_a_loss_is_warned_of_once_even_across_checkpoints(claims, factor, named,
         state = strategy.state()
         if warning := strategy.reports[-1].roster_warning:
             warned[round_] = warning
-    assert list(warned) == [3] and f"partition-0 {named}" in warned[3] and f"strategy.{key} = " in warned[3]
+    assert list(warned) == [3] and f"partition-0 [{FIRST}] {named}" in warned[3] and f"strategy.{key} = " in warned[3]
 
 
 def test_a_rule_that_cannot_weight_is_refused():
