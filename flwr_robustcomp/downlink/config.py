@@ -123,7 +123,7 @@ class Downlink:
     not.
 
     *The default of `Settings`* is ``Downlink(Arraywise(), model=None)``. With that compressor a whole model is rounded to
-    about ten bits a weight, and a change that would leave more than ``lag`` is sent exactly.
+    about ten bits a weight, and is sent in place of a change that would leave more than ``lag``.
 
     *Rotations* are those of the version that is sent, which its bytes name. A compressor that draws from a generator of its
     own is refused: it is no contraction for every draw, and a run that goes on from a checkpoint would draw anew.
@@ -156,12 +156,7 @@ class Downlink:
         alike = len({isinstance(rung, Arraywise) for rung in rungs}) < 2
         require(alike, "downlink.replica", [rung.name for rung in rungs], "all arraywise, or none of them")
         if self.model is not None:
-            require(
-                not self.negotiates,
-                "downlink.model",
-                self.model.name,
-                "None with arraywise, which rounds the whole model itself",
-            )
+            require(not self.negotiates, "downlink.model", self.model.name, "None with arraywise, which rounds the model")
             allowed = "a compressor whose size follows from the shape alone (drive, eden): nothing else bounds the model"
             require(self.model.exact_size and not self.model.sparse, "downlink.model", self.model.name, allowed)
             for rung in rungs:  # else every node would get the whole model, and never hold a replica again
@@ -171,6 +166,7 @@ class Downlink:
         require(real and 0 < self.lag < math.inf, "downlink.lag", self.lag, "positive and finite")
         require(self.keep is None or _is_count(self.keep, 1), "downlink.keep", self.keep, "an integer from 1, or None")
         require(isinstance(self.exact, bool), "downlink.exact", self.exact, "True or False")
+        require(self.negotiates or not self.exact, "downlink.exact", self.exact, "False unless the replica is arraywise")
         require(_is_count(self.resends, 0), "downlink.resends", self.resends, "an integer from 0")
 
     def sparing(self, patterns: Sequence[str]) -> Downlink:

@@ -169,6 +169,6 @@ def all_but(vectors: Vectors, suspicion: Matrix | None, trim: int) -> Matrix:
     return kept_rows(np.delete(np.arange(len(vectors)), dropped), len(vectors))
 
 
-def shortening(lengths: Matrix, radius: float) -> Matrix:
-    """Return min(1, radius / length) for lengths of shape (m,), without dividing by zero or overflowing."""
+def shortening(lengths: Matrix, radius: float | Matrix) -> Matrix:
+    """Return min(1, radius / length) for each length, without dividing by zero or overflowing."""
     return np.divide(radius, lengths, out=np.ones_like(lengths), where=lengths > radius)

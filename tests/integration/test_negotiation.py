@@ -9,6 +9,7 @@ from flwr.serverapp.strategy import DifferentialPrivacyClientSideFixedClipping
 from flwr_robustcomp import (
     Arraywise,
     Checkpointed,
+    ConfigurationError,
     DecompressedFit,
     Drive,
     RobustCompressed,
@@ -17,8 +18,10 @@ from flwr_robustcomp import (
     configured_strategy,
     wire,
 )
+from flwr_robustcomp.downlink import Downlink
 from flwr_robustcomp.downlink.records import HELD
 from flwr_robustcomp.strategies.robust_compressed import RECIPE
+from flwr_robustcomp.wire.rounded import nearest
 from tests.support import old_apps
 from tests.support.federation import Federation, descend, noise, record, values
 
@@ -126,15 +129,21 @@ def test_a_lost_acknowledgement_costs_no_second_exchange():
     assert not federation.faults
 
 
-def test_a_model_that_the_server_swaps_in_arrives_whole():
+@pytest.mark.parametrize("exact", [False, True])
+def test_a_model_that_the_server_swaps_in_arrives_whole(exact):
     class Swapping(RobustCompressed):
         def aggregate_train(self, server_round, replies):
             arrays, metrics = super().aggregate_train(server_round, replies)
             return record({"w": noise(6)}) if server_round == 2 else arrays, metrics
 
     federation = Federation()
-    federation.run(strategy=Swapping(compressor=Arraywise(), downlink=Settings().make_downlink()))
-    np.testing.assert_allclose(federation.received["train", 3, 0]["w"], noise(6), rtol=2**-7)
+    federation.run(strategy=Swapping(compressor=Arraywise(), downlink=Downlink(Arraywise(), model=None, exact=exact)))
+    np.testing.assert_array_equal(federation.received["train", 3, 0]["w"], noise(6) if exact else nearest(noise(6)))
+
+
+def test_an_exact_first_model_is_refused_where_it_would_change_nothing():
+    with pytest.raises(ConfigurationError, match=r"downlink\.exact must be False"):
+        Downlink(Drive(), exact=True)
 
 
 def test_the_step_before_privacy_noise_does_not_choose_the_form():

@@ -14,7 +14,7 @@ from torch import Tensor
 from flwr_robustcomp.compressors.by_array import Clipping, PackedArrays, unmasked_norms
 from flwr_robustcomp.compressors.ops.norms import vector_norm
 from flwr_robustcomp.filters import Matrix, Vectors
-from flwr_robustcomp.filters.base import all_but
+from flwr_robustcomp.filters.base import all_but, shortening
 from flwr_robustcomp.filters.vectors import agreement_of
 from flwr_robustcomp.packing.spared import is_small_model
 from flwr_robustcomp.strategies.defence.stage import Stage
@@ -57,8 +57,7 @@ class ArrayClipping(Stage):
             radii = state["radii"]
         if (_unmasked(survivors) > radii)[:, norms.any(axis=0)].any():  # with factors, the sum applies each update's own mask
             survivors = replace(survivors, array_factors={self.name: np.ones_like(norms), **survivors.array_factors})
-        factors = np.divide(radii, norms, out=np.ones_like(norms), where=norms > radii)
-        return survivors.scaled(factors, self.name), {"radii": radii}
+        return survivors.scaled(shortening(norms, radii), self.name), {"radii": radii}
 
     def load(self, records: RecordDict) -> Any:
         """Return the state in a checkpoint."""
@@ -186,9 +185,9 @@ def _summed(survivors: Survivors, terms: Tensor | None) -> Clipped:
                 out, judged[:, None] * factors, weights / judged, spared, clipping, rows
             )
     if clipping is not None:
-        shortening = _shortening(survivors, vector_norm(total, 2), clipping.trim)
+        factor = _shortening(survivors, vector_norm(total, 2), clipping.trim)
         for tensor in (total,) if terms is None else (total, terms):
-            tensor.mul_(shortening)
+            tensor.mul_(factor)
     left, causes = by_array * by_coordinate, {}
     by_stage = {**survivors.array_factors, CoordinateClipping.name: by_coordinate}
     for i in kept[left[kept].min(axis=1) < REPORTED].tolist():

@@ -107,7 +107,7 @@ class LengthClipping(Stage):
             belief = float(np.interp(coherence, self.cancelling, (0.0, 1.0)))
             survivors = replace(survivors, updates=survivors.updates.evened(belief))
             counted = np.where(counted < 1, counted * (belief + (1 - belief) / self.margin), 1.0)
-            stretch += max(0.0, 1 - 1 / coherence) * (_lost(survivors, counted, trim) - 1)
+            stretch += max(0.0, 1 - 1 / coherence) * (_shortfall(survivors, counted, trim) - 1)
         survivors = replace(survivors, lengths=ClippedLengths(counted, judged, trim, radius, stretch))
         return survivors, {"radii": np.array([radius, allowance]), "coherence": np.array(coherence)}
 
@@ -121,11 +121,11 @@ def _claims(survivors: Survivors) -> Matrix:
     return np.array([update.weight or 1.0 for update in survivors.round_.updates])
 
 
-def _lost(survivors: Survivors, counted: Matrix, trim: int) -> float:
-    """Return how many times as long the updates are on average under the claimed sizes as they are counted.
+def _shortfall(survivors: Survivors, counted: Matrix, trim: int) -> float:
+    """Return the factor by which capped sizes and clipping have shortened the mean length.
 
-    That is believed only as far as t + 1 nodes are both larger and longer than the median. So attackers cannot raise the
-    learning rate of equal nodes, or of nodes that take the same number of steps.
+    The factor is at most the (t + 1)-th largest size over the median, and at most the same ratio of the norms. So it is 1 where
+    the honest nodes have one size, or their updates one length.
     """
     updates, kept = survivors.updates, np.flatnonzero(survivors.weights * survivors.updates.norms)
     if updates.believed.all() or kept.size <= 2 * trim:

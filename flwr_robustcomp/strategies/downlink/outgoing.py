@@ -64,7 +64,7 @@ _PERHAPS_BLIND = (
 _OLDER = "it cannot read the packed model, so it seems to run an older release (%s)"
 
 _ROUNDS_AFTER = 8
-"""Changes after which the replica may be rounded again for a minority. Each leaves about a third of the rounding error."""
+"""Changes after which the replica may be rounded again for a minority. They remove most of the rounding error."""
 
 
 class Outgoing:

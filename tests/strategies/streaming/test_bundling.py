@@ -102,7 +102,7 @@ def test_a_node_that_fails_on_its_first_bundle_misses_no_round_and_is_tried_once
 
     rejected = play([Link(), on_first_node(reading), configured_mod], {"robustcomp.downlink": downlink}, rounds=8)[1]
     assert not any(rejected)
-    assert 1 <= caplog.text.count("(train): it fails on its first packed message") <= 2
+    assert caplog.text.count("(train): it fails on its first packed message") == 2
 
 
 def test_a_node_that_fails_once_gets_bundles_again():
