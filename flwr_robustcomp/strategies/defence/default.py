@@ -32,7 +32,7 @@ def default_defence() -> tuple[Filter | Stage, ...]:
     """
     return (
         Opposition(deviations=3.0),
-        LengthClipping(margin=1.5, fading=0.95, cancelling=(0.4, 0.8)),
+        LengthClipping(margin=1.5, fading=0.95, cancelling=(0.4, 2.0)),
         ArrayClipping(margins=(1.1, 2.0), small_model_margin=20.0),
         CoordinateClipping(widest=4.0, shortest=0.85),
         Excess(share=0.15),

@@ -78,14 +78,15 @@ class LengthClipping(Stage):
     How far sizes and lengths are believed depends on the updates' coherence, the squared norm of their sum over the sum of
     their squared norms. It is 1 for orthogonal updates, and the stage goes by the lowest of the last rounds.
 
-    Below 1 the updates cancel, as on non-IID data near the optimum. The model then settles where the pulls balance, and nothing
-    tells an attacker from an honest node. So over the range ``cancelling``, claimed sizes give way to equal weights, and what
-    is clipped loses the margin. Above 1 the updates agree, and the step makes up for what the largest nodes lost.
+    Near the optimum the updates cancel. The model then settles where the pulls balance, and little tells an attacker from an
+    honest node. So over the range ``cancelling``, claimed sizes give way to equal weights, and what is clipped loses the
+    margin. Above that range the updates agree, and the step makes up for what the largest nodes lost. The range reaches beyond
+    1, because updates also agree a little when they only undo an attacker's overshoot.
     """
 
     margin: float = 1.5
     fading: float = 0.95
-    cancelling: tuple[float, float] = (0.4, 0.8)
+    cancelling: tuple[float, float] = (0.4, 2.0)
 
     name: ClassVar[str] = "length-clipping"
 
@@ -107,7 +108,7 @@ class LengthClipping(Stage):
             belief = float(np.interp(coherence, self.cancelling, (0.0, 1.0)))
             survivors = replace(survivors, updates=survivors.updates.evened(belief))
             counted = np.where(counted < 1, counted * (belief + (1 - belief) / self.margin), 1.0)
-            stretch += max(0.0, 1 - 1 / coherence) * (_shortfall(survivors, counted, trim) - 1)
+            stretch += max(0.0, 1 - self.cancelling[1] / coherence) * (_shortfall(survivors, counted, trim) - 1)
         survivors = replace(survivors, lengths=ClippedLengths(counted, judged, trim, radius, stretch))
         return survivors, {"radii": np.array([radius, allowance]), "coherence": np.array(coherence)}
 

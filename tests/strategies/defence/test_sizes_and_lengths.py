@@ -113,6 +113,16 @@ def test_attackers_cannot_raise_the_learning_rate_of_nodes_that_are_alike(alike,
     assert np.linalg.norm(step) <= weights_of(report) @ clipped * (1 + 1e-5)
 
 
+@pytest.mark.parametrize(("cosine", "lengthened"), [(0.15, False), (0.8, True)])
+def test_the_step_is_lengthened_only_where_updates_clearly_agree(cosine, lengthened):
+    sizes = np.array([10**6, 2800, 900, 600, 400, 100])
+    rows = np.sqrt(1 - cosine) * np.eye(6, D) + np.sqrt(cosine) * np.eye(1, D, 6)
+    lengths = np.array([2.0, 1.5, 1, 1, 1, 1])
+    step, report = play(strategy_of(filters="length-clipping"), lengths[:, None] * rows, sizes.tolist())
+    pull = step[:6].sum() / np.sqrt(1 - cosine)
+    assert (pull > 1.01 * weights_of(report) @ lengths) == lengthened
+
+
 def cancelling(count):
     return np.eye(count, D) - np.eye(count, D).mean(axis=0)
 
@@ -145,7 +155,7 @@ def test_where_updates_cancel_a_long_one_loses_the_margin_but_is_not_dropped():
 def test_sizes_count_again_only_some_rounds_after_updates_have_cancelled_even_across_checkpoints():
     play(strategy := strategy_of(), cancelling(10), SIZES)
     ratios = []
-    for round_ in range(2, 17):
+    for round_ in range(2, 35):
         state = strategy.state()
         (strategy := strategy_of()).restore(state)
         weights = weights_of(play(strategy, similar(10), SIZES, round_)[1])
