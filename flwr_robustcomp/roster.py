@@ -32,6 +32,8 @@ _TRUTH = {"true": True, "yes": True, "y": True, "x": True, "1": True, "false": F
 # As German, French, Spanish and Italian spreadsheets save a boolean cell.
 _TRUTH |= dict.fromkeys(("wahr", "vrai", "verdadero", "vero"), True) | dict.fromkeys(("falsch", "faux", "falso"), False)
 _SPREADSHEET_DIGITS = 15
+_MOST_UNPACKED = 2**21
+"""The bytes that a compressed roster may unpack to, enough for some 50,000 nodes."""
 
 
 @dataclass(frozen=True)
@@ -167,7 +169,7 @@ def load_roster(source: RosterSource | None) -> Roster:
         return _from_csv(path)
     from flwr_robustcomp._internal.tables import read_text  # noqa: PLC0415 - most servers read no file
 
-    entries = _parsed(read_text(path), str(path))
+    entries = _parsed(read_text(path, _MOST_UNPACKED), str(path))
     require(bool(entries), str(path), entries, "a table for each node, headed by its id")
     return _from_mapping(entries, str(path))
 
@@ -196,7 +198,7 @@ def _from_mapping(entries: Mapping[Any, Any], origin: str) -> Roster:
 def _from_csv(path: Path) -> Roster:
     from flwr_robustcomp._internal.tables import column_key, is_missing, read_table  # noqa: PLC0415 - most servers read no file
 
-    table = read_table(path, expect=_ID_COLUMNS)
+    table = read_table(path, expect=_ID_COLUMNS, most=_MOST_UNPACKED)
     columns = [column_key(name) for name in table.columns]
     id_column = next((name for name in _ID_COLUMNS if name in columns), "node_id")
     ids = table.texts(id_column)

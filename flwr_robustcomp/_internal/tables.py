@@ -16,7 +16,7 @@ from pathlib import Path
 from flwr_robustcomp._internal.user_files import decode_text, read_bytes, user_path
 from flwr_robustcomp.errors import ConfigurationError, did_you_mean, printable
 
-__all__ = ["Table", "bare_numbers", "column_key", "is_missing", "is_number", "read_table", "read_text"]
+__all__ = ["Table", "bare_numbers", "column_key", "is_missing", "is_number", "plain_text", "read_table", "read_text"]
 
 _DELIMITERS = "\t;|,"
 """In order of preference: rows with decimal commas split evenly at commas too."""
@@ -29,6 +29,12 @@ _NO_NUMBER = re.compile(r"unknown|missing|n\.a\.?|<na>|\\n|\.+|-+|[\u2013\u2014]
 _UNIT = re.compile(r"\s*([$%\u00a2-\u00a5\u20a0-\u20bf])\s*")
 """A sign of currency, or percent."""
 
+_INVISIBLE = dict.fromkeys(map(ord, "\u00ad\u200b\u200e\u200f\u2060\ufeff"))
+"""The soft hyphen, spaces of no width and marks of direction. The joiners stay, because some scripts spell with them."""
+
+_CELLS, _CELLS_PER_CHARACTER = 10**6, 10
+"""Short rows are padded up to so many cells, or so many for each character of the file if that is more."""
+
 _GROUPING = " '\u2019\u00a0\u202f"
 _NUMBER = {
     mark: re.compile(rf"[+-]?(?=[{mark}]?\d)(\d*|[1-9]\d{{0,2}}([{other}{_GROUPING}]\d{{3}})+)([{mark}]\d*)?([eE][+-]?\d+)?")
@@ -38,7 +44,7 @@ _NUMBER = {
 
 @dataclass(frozen=True)
 class Table:
-    """The cells of a CSV file, as text without surrounding space.
+    """The cells of a CSV file, as `plain_text`.
 
     Attributes
     ----------
@@ -126,7 +132,7 @@ class Table:
         return _proven_mark(cell for row in self.rows for cell in row) or ("." if self.delimiter == "," else ".,")
 
 
-def read_table(path: str | Path, *, header: bool | None = True, expect: Collection[str] = ()) -> Table:
+def read_table(path: str | Path, *, header: bool | None = True, expect: Collection[str] = (), most: int | None = None) -> Table:
     """Read a CSV file, without its titles, empty rows and empty columns.
 
     Parameters
@@ -138,6 +144,8 @@ def read_table(path: str | Path, *, header: bool | None = True, expect: Collecti
     expect : collection of str
         Column names. The first row with one of them is the header, and all above it is a title. Otherwise titles are the
         leading rows without a number that are at most half filled.
+    most : int, optional
+        The bytes that a compressed file may unpack to.
 
     Raises
     ------
@@ -145,7 +153,7 @@ def read_table(path: str | Path, *, header: bool | None = True, expect: Collecti
         If the file cannot be read, has no data, or has a row that does not fit the header.
     """
     path = user_path(path)
-    text = unicodedata.normalize("NFC", read_text(path))  # or "é" from macOS and from Windows would be two classes
+    text = read_text(path, most)
     if declared := re.match(r'"?sep=(.)"?(?=[\r\n])', text):  # Excel's own hint
         text = text[declared.end() :]
     delimiter = declared[1] if declared else _delimiter(text)
@@ -159,6 +167,8 @@ def read_table(path: str | Path, *, header: bool | None = True, expect: Collecti
         raise ConfigurationError(f"{path} must have rows of data, got none")
     top = rows[0][1]
     width = max(i for i, cell in enumerate(top, 1) if cell) if header else len(top)
+    if len(rows) * width > max(_CELLS, _CELLS_PER_CHARACTER * len(text)):
+        raise ConfigurationError(f"{path}: rows must fill the {width:,} columns of line {rows[0][0]}, got far shorter ones")
     truncated = not text.endswith("\n") and len(rows[-1][1]) < min((len(cells[:width]) for _, cells in rows[:-1]), default=0)
     for line, cells in rows:
         if any(cells[width:]):
@@ -175,9 +185,9 @@ def read_table(path: str | Path, *, header: bool | None = True, expect: Collecti
     )
 
 
-def read_text(path: Path) -> str:
+def read_text(path: Path, most: int | None = None) -> str:
     """Return a text file, compressed or not, in any encoding of `decode_text`; `ConfigurationError` otherwise."""
-    data = read_bytes(path)
+    data = read_bytes(path, most)
     try:
         return decode_text(data)
     except ValueError as error:
@@ -203,9 +213,16 @@ def bare_numbers(cells: Sequence[str]) -> list[str]:
     return [bare[cell] for cell in cells]
 
 
+def plain_text(text: str) -> str:
+    """Return the one form of texts that look alike: accents composed, nothing invisible, and plain spaces, none around it."""
+    if not text.isascii():
+        text = re.sub(r"[^\S\t\n]", " ", unicodedata.normalize("NFC", text.translate(_INVISIBLE)))
+    return text.strip()
+
+
 def column_key(name: str) -> str:
     """Return a column's name in the form in which names are compared."""
-    return re.sub(r"[\s_-]", "", unicodedata.normalize("NFC", name)).casefold()
+    return re.sub(r"[\s_-]", "", plain_text(name)).casefold()
 
 
 def is_missing(cell: str) -> bool:
@@ -242,7 +259,7 @@ def _split(path: Path, text: str, delimiter: str) -> list[tuple[int, list[str]]]
             rows = [(reader.line_num, cells) for cells in reader]
         except csv.Error as error:
             raise ConfigurationError(f"{path}, line {reader.line_num}: {error}; check the quotation marks") from error
-    stripped = ((line, [cell.strip() for cell in cells]) for line, cells in rows)
+    stripped = ((line, [plain_text(cell) for cell in cells]) for line, cells in rows)
     return [(line, cells) for line, cells in stripped if any(cells)]
 
 

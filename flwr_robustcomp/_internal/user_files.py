@@ -12,23 +12,26 @@ import re
 import tomllib
 import zipfile
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 from flwr_robustcomp._internal.files import open_regular
 from flwr_robustcomp.errors import ConfigurationError
 
-__all__ = ["COMPRESSED", "MAX_NESTING", "decode_text", "parse_toml", "plain_name", "read_bytes", "user_path"]
+__all__ = ["COMPRESSED", "MAX_NESTING", "check_unpacked", "decode_text", "parse_toml", "plain_name", "read_bytes", "user_path"]
 
 COMPRESSED = (".gz", ".bz2", ".xz", ".zip")
 
 _SIGNATURES = {"gzip": rb"\x1f\x8b", "bz2": rb"BZh\d1AY&SY", "lzma": rb"\xfd7zXZ"}
 """By module, which is imported on demand: some builds of Python lack bz2 and lzma."""
 
+_UNPACKED_BYTES, _UNPACKED_RATIO = 2**25, 100
+"""A compressed data file may unpack to so many bytes, or to so many times its size if that is more."""
+
 MAX_NESTING = 32
 """Levels of tables and lists in a configuration."""
 
 _TOO_DEEP = f"tables and lists must be nested at most {MAX_NESTING} deep"
-_DEEP_KEY = re.compile(rf"(\.[\w\"'-]+){{{MAX_NESTING}}}")
+_DEEP_KEY = re.compile(rf"""(?:\.[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+){{{MAX_NESTING}}}""")
 
 
 def user_path(path: str | os.PathLike[str]) -> Path:
@@ -41,37 +44,51 @@ def plain_name(path: Path) -> Path:
     return path.with_suffix("") if path.suffix.lower() in COMPRESSED else path
 
 
-def read_bytes(path: Path) -> bytes:
+def read_bytes(path: Path, most: int | None = None) -> bytes:
     """Read a file, and decompress it by its content: browsers unpack downloads without renaming them.
 
     Raises
     ------
     ConfigurationError
-        If it is unreadable, truncated or damaged.
+        If it is unreadable, truncated or damaged, or unpacks to over ``most`` bytes, by default the limit for data files.
     """
     try:
         with open_regular(path) as file:
             data = file.read()
     except OSError as error:
         raise ConfigurationError(f"{path.absolute()} cannot be read: {error.strerror}") from error
+    unpacked = io.BytesIO()
     try:
-        return _decompressed(data)
-    except (ImportError, MemoryError):
+        if (stream := _unpacking(data)) is None:
+            return data
+        with stream:
+            while chunk := stream.read(2**20):
+                check_unpacked(path, len(data), unpacked.tell() + unpacked.write(chunk), most)
+    except (ConfigurationError, ImportError, MemoryError):
         raise
     except Exception as error:  # each format has errors of its own
         raise ConfigurationError(f"{path} is truncated or damaged: {error}") from error
+    return unpacked.getvalue()
 
 
-def _decompressed(data: bytes) -> bytes:
+def check_unpacked(path: Path, packed: int, unpacked: int, most: int | None = None) -> None:
+    """Refuse a compressed file that is far larger than it looks, before it fills the memory."""
+    if unpacked > (most := most or max(_UNPACKED_BYTES, _UNPACKED_RATIO * packed)):
+        raise ConfigurationError(f"{path} must unpack to at most {most:,} bytes, got more: store it without compression")
+
+
+def _unpacking(data: bytes) -> IO[bytes] | None:
+    """Return the content of compressed data as a stream; None for other data."""
     for module, signature in _SIGNATURES.items():
         if re.match(signature, data):
-            return bytes(importlib.import_module(module).decompress(data))
+            stream: IO[bytes] = importlib.import_module(module).open(io.BytesIO(data))
+            return stream
     if data.startswith(b"PK\x03\x04"):
-        with zipfile.ZipFile(io.BytesIO(data)) as archive:
-            names = [name for name in archive.namelist() if not name.endswith("/") and not name.startswith("__MACOSX/")]
-            if len(names) == 1:
-                return archive.read(names[0])
-    return data
+        archive = zipfile.ZipFile(io.BytesIO(data))
+        names = [name for name in archive.namelist() if not name.endswith("/") and not name.startswith("__MACOSX/")]
+        if len(names) == 1:
+            return archive.open(names[0])
+    return None
 
 
 def decode_text(data: bytes) -> str:

@@ -1,9 +1,11 @@
 """CSV files from spreadsheets."""
 
+import numpy as np
 import pytest
 
 from flwr_robustcomp._internal.tables import read_table
 from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.simulations.problems.arrays import images_from_arrays
 
 
 def table_of(tmp_path, text, encoding="utf-8", **options):
@@ -54,3 +56,18 @@ def test_whole_numbers_settle_the_decimal_mark(tmp_path):
 def test_a_bad_file_gets_its_cause(tmp_path, text, cause):
     with pytest.raises(ConfigurationError, match=cause):
         table_of(tmp_path, text).numbers("n")
+
+
+ALIKE = ["Unité A", "Unite\u0301 A", "Unité\u00a0A", "Unité\u202fA", "\u3000Unité\u2009A", "\ufeffUni\u00adté A\u200b"]
+
+
+def test_texts_that_look_alike_are_the_same(tmp_path):
+    table = table_of(tmp_path, "the\u00a0ward,n\n" + "".join(f"{text},1\n" for text in ALIKE))
+    assert set(table.texts("the ward")) == {"Unité A"}
+
+
+@pytest.mark.parametrize("dtype", [str, bytes])
+def test_labels_that_look_alike_are_one_class(dtype):
+    labels = np.array([text if dtype is str else text.encode() for text in [*ALIKE, "Unité B"]])
+    pixels = np.zeros((len(labels), 4, 4), np.uint8)
+    assert images_from_arrays(pixels, labels, pixels, labels).train.labels.tolist() == [0] * len(ALIKE) + [1]

@@ -9,6 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from flwr_robustcomp._internal.tables import plain_text
 from flwr_robustcomp.errors import ConfigurationError, require, require_one_of
 from flwr_robustcomp.simulations.problems.images import Images, Split
 
@@ -90,7 +91,8 @@ def _labels(name: str, y: np.ndarray, count: int) -> np.ndarray:
     if y.dtype.kind in "SU":
         with contextlib.suppress(ValueError, OverflowError):
             return y.astype(np.int64)  # "10" comes after "9"
-        return np.char.decode(y, "utf-8", "backslashreplace") if y.dtype.kind == "S" else y
+        texts = np.char.decode(y, "utf-8", "backslashreplace") if y.dtype.kind == "S" else y
+        return np.array([plain_text(text) for text in texts.tolist()], str)
     if y.dtype.kind == "f":
         _require_all(np.isfinite(y) & (y == y.round()), name, y, "whole numbers")
     return y.astype(np.int64)

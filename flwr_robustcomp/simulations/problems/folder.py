@@ -14,7 +14,7 @@ from pathlib import Path
 
 import numpy as np
 
-from flwr_robustcomp._internal.user_files import plain_name, read_bytes
+from flwr_robustcomp._internal.user_files import check_unpacked, plain_name, read_bytes
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.simulations.problems.arrays import images_from_arrays
 from flwr_robustcomp.simulations.problems.images import Images
@@ -107,10 +107,13 @@ def _read_npz(files: Sequence[Path]) -> Images | None:
     (path,) = archives
     try:
         with path.open("rb") as file, np.lib.npyio.NpzFile(file, allow_pickle=False) as archive:
+            check_unpacked(path, path.stat().st_size, sum(member.file_size for member in archive.zip.infolist()))
             names = {name.lower(): name for name in archive}
             arrays = [archive[name] for key, alias in _KEYS.items() if (name := names.get(key, names.get(alias)))]
             data_format = str(archive["data_format"]) if "data_format" in archive else None
-    except (OSError, ValueError, EOFError, zipfile.BadZipFile, zlib.error) as error:
+    except ConfigurationError:
+        raise
+    except (OSError, ValueError, MemoryError, EOFError, zipfile.BadZipFile, zlib.error) as error:
         if "allow_pickle" in str(error):
             raise ConfigurationError(f"{path} holds pickled objects: save text labels as y.astype(str)") from error
         raise ConfigurationError(f"{path} is truncated or unreadable: {error}") from error
@@ -137,7 +140,9 @@ def _read_cifar(files: Sequence[Path]) -> Images | None:
 def _untar(path: Path) -> dict[str, bytes]:
     try:
         with tarfile.TarFile(fileobj=io.BytesIO(read_bytes(path))) as archive:
-            return {Path(member.name).name: file.read() for member in archive if (file := archive.extractfile(member))}
+            members = {Path(member.name).name: member for member in archive if member.isfile()}
+            check_unpacked(path, path.stat().st_size, sum(member.size for member in members.values()))  # files may be sparse
+            return {name: file.read() for name, member in members.items() if (file := archive.extractfile(member))}
     except tarfile.TarError as error:
         raise ConfigurationError(f"{path} is truncated or damaged: {error}") from error
 

@@ -110,10 +110,11 @@ class Scenario(BaseModel):
     A scenario has at most 10^6 nodes. A built-in model has at most 10^9 parameters and 1,000 ResNet ``blocks``, and a Hessian
     10^9 entries. LIBSVM and synthetic data have at most 10^8 features, and 10^10 examples times features.
 
-    IDX, LIBSVM and CSV files may be compressed with gzip, bzip2 or xz, or be a zip of one file, and ``~`` works in paths. NaN
-    is an error in arrays and LIBSVM files, and a missing value in a CSV feature. Sites are numbered by their sorted names.
+    IDX, LIBSVM and CSV files may be compressed with gzip, bzip2 or xz, or be a zip of one file, and ``~`` works in paths. A
+    compressed file may unpack to 32 MiB, or to 100 times its size. NaN is an error in arrays and LIBSVM files, and a missing
+    value in a CSV feature. Sites are numbered by their sorted names.
 
-    Text files may be in UTF-8, UTF-16, UTF-32 or Windows-1252.
+    Text files may be in UTF-8, UTF-16, UTF-32 or Windows-1252. Categories are the same whatever their kind of space or accent.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True)
