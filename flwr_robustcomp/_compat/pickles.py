@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import pkgutil
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Callable
 from types import ModuleType, SimpleNamespace
 from typing import Any
@@ -88,9 +88,9 @@ def _compression_mod(mod: Any) -> None:
 
 
 def _nodes(nodes: Any) -> None:
-    if "_versions" in (state := vars(nodes)):
-        state["versions"] = state.pop("_versions")
-    _add(nodes, _losses=Counter(), _pauses=Counter(), _errors={})
+    if (versions := vars(nodes).get("_versions")) is not None:
+        node = _ours("strategies.downlink.nodes:Node")
+        _add(nodes, by_id=defaultdict(node, {id_: node(version) for id_, version in versions.items()}))
 
 
 def _history(history: Any) -> None:

@@ -211,10 +211,11 @@ def _received(header: Header, make: Callable[[], _Version]) -> Received:
 
 def _checked(replica: Replica, header: Header) -> _Version:
     """Return a replica to be kept, if it is the server's."""
-    held = Held(version=replica.version, digest=replica.digest)
-    if held != (target := header.target):
-        raise WireError(f"the message makes {target}, this node got {held}")
-    arrays = shared_record(snapshot_record(replica).items())
+    same = replica.digest == header.digest if header.checksum is None else replica.checksum == header.checksum
+    if not same or replica.version != header.version:
+        got = Held(version=replica.version, digest=replica.digest)
+        raise WireError(f"the message makes {header.target}, this node got {got}")
+    arrays = shared_record(snapshot_record(replica))
     dtypes = narrow_dtypes(replica)
     return _Version(arrays, dtypes, model_record(replica) if dtypes else arrays)
 

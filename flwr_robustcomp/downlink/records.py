@@ -21,11 +21,12 @@ from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.coding.values import rounded
 from flwr_robustcomp.compressors.payload import DTYPE_NAMES, torch_dtype, working_name
 from flwr_robustcomp.downlink.config import Form
-from flwr_robustcomp.downlink.replica import Added, Change, Part, Replaced, Replica, Unpacked
+from flwr_robustcomp.downlink.replica import Added, Change, Part, Replaced, Replica, plus
 from flwr_robustcomp.downlink.typed_record import TypedRecord
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.flower.sent_as import SentAs
 from flwr_robustcomp.wire import npy
+from flwr_robustcomp.wire.dense import record_of
 from flwr_robustcomp.wire.packed import unpack_values
 
 __all__ = [
@@ -123,7 +124,7 @@ class Kept(Held):
 class Header(TypedRecord):
     """What a server's message says of the model in it."""
 
-    format: Literal[1] = 1
+    format: Literal[1, 2] = 1
     form: Annotated[Form, Field(strict=False)]
     key: str  # of its ArrayRecord
     base: Version = 0  # what the node must hold to read it; 0 for none
@@ -131,6 +132,7 @@ class Header(TypedRecord):
     version: Version = 0  # what the node then holds; 0 where it keeps nothing
     digest: Digest = ""
     dtypes: Names = ()  # of a dense replica: the model's dtype of each array, where one is kept in another
+    checksum: int | None = None  # in format 2: what the node checks in the place of the digest
 
     @classmethod
     def between(cls, key: str, base: Held, target: Held) -> Self:
@@ -154,10 +156,8 @@ class Header(TypedRecord):
 
 def change_record(change: Change, version: int | None = None) -> ArrayRecord:
     """Return a change as Arrays; where it makes a version of the replica, their names begin with that."""
-    record = ArrayRecord()
-    for name, part in change.items():
-        record[name if version is None else f"{version}:{name}"] = _array_of(part)
-    return record
+    prefix = "" if version is None else f"{version}:"
+    return record_of((prefix + name, _array_of(part)) for name, part in change.items())
 
 
 def _array_of(part: Part) -> Array:
@@ -170,18 +170,13 @@ def _array_of(part: Part) -> Array:
 
 def snapshot_record(replica: Replica) -> ArrayRecord:
     """Return a whole replica as dense Arrays."""
-    record = ArrayRecord()
-    for name, values in replica.values.items():
-        record[name] = npy.write(npy.Stored(values, working_name(replica.dtypes[name])))
-    return record
+    return record_of((name, npy.write(npy.Stored(v, working_name(replica.dtypes[name])))) for name, v in replica.values.items())
 
 
 def model_record(replica: Replica) -> ArrayRecord:
     """Return a replica as dense Arrays of the model's dtypes."""
-    record = ArrayRecord()
-    for name, dtype in replica.dtypes.items():
-        record[name] = npy.write(npy.Stored.of(rounded(replica.values[name], dtype), dtype))
-    return record
+    values, dtypes = replica.values, replica.dtypes
+    return record_of((n, npy.write(npy.Stored.of(rounded(values[n], dtypes[n]), dtypes[n]))) for n in values)
 
 
 def narrow_dtypes(replica: Replica) -> tuple[str, ...]:
@@ -272,7 +267,7 @@ def part_of(array: Array, name: str, replica: Replica) -> Part:
         if dtype not in DTYPE_NAMES or not old.size:
             raise WireError(f"array {name[:64]!r} is {old.shape[:8]} of {dtype}, which is not packed")
         if type(compressor) is Arraywise:  # the default needs no torch
-            return Unpacked(unpack_values(array, compressor, old.shape, dtype), dtype)
+            return Replaced(plus(old, unpack_values(array, compressor, old.shape, dtype), dtype), dtype)
         return Added(compressor, wire.read_packed(array, compressor, old.shape, torch_dtype(dtype)))
     if not compressor.exact_size or compressor.sparse:
         raise WireError(f"a whole model is not sent by {compressor.codec!r}")

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import functools
 import hashlib
-from collections.abc import Collection, Mapping, Sequence
+import zlib
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING
@@ -27,19 +28,7 @@ from flwr_robustcomp.packing.spared import is_fragile, spared_arrays
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = [
-    "Added",
-    "Change",
-    "Part",
-    "Replaced",
-    "Replica",
-    "Unpacked",
-    "arraywise_change",
-    "change_to",
-    "exact_arrays",
-    "lossy_arrays",
-    "packed_size",
-]
+__all__ = ["Added", "Change", "Part", "Replaced", "Replica", "change_of", "change_to", "lossy_arrays", "packed_sizes", "plus"]
 
 
 def _kept(tensor: Tensor) -> Values:
@@ -49,6 +38,15 @@ def _kept(tensor: Tensor) -> Values:
 
 def _is_compressible(tensor: Tensor) -> bool:
     return dtype_name(tensor.dtype) in DTYPE_NAMES
+
+
+def plus(old: Values | None, x: Values, dtype: str) -> Values:
+    """Return the sum with a decoded difference, whose memory it takes. It is rounded, so that v can travel as a model."""
+    x = rounded(x, dtype).astype(x.dtype, copy=False)
+    if old is not None:
+        with np.errstate(over="ignore", invalid="ignore"):
+            x += old
+    return rounded(x, dtype).astype(x.dtype, copy=False)
 
 
 @dataclass(frozen=True)
@@ -72,7 +70,7 @@ class Added:
         """Return old + Q(x), elementwise in working precision."""
         x = as_numpy(self.compressor.decompress(self.payload))
         if isinstance(self.compressor, Arraywise):
-            return Unpacked(x, self.dtype).onto(old)
+            return plus(old, x, self.dtype)
         with np.errstate(over="ignore", invalid="ignore"):
             return x if old is None else np.asarray(old + x)
 
@@ -100,28 +98,7 @@ class Replaced:
         return self.values.astype(working_name(self.dtype), copy=False)
 
 
-@dataclass(frozen=True)
-class Unpacked:
-    """A decoded difference of `Arraywise`. It can be added once, because the sum takes its memory."""
-
-    values: Values
-    dtype: str
-
-    @property
-    def shape(self) -> tuple[int, ...]:
-        """Of the array."""
-        return self.values.shape
-
-    def onto(self, old: Values | None) -> Values:
-        """Return the sum, rounded to the model's dtype: v stays a model, so that it can travel as one."""
-        x = rounded(self.values, self.dtype).astype(self.values.dtype, copy=False)
-        if old is not None:
-            with np.errstate(over="ignore", invalid="ignore"):
-                x += old
-        return rounded(x, self.dtype).astype(x.dtype, copy=False)
-
-
-Part = Added | Replaced | Unpacked
+Part = Added | Replaced
 """What a change does to one array."""
 
 Change = Mapping[str, Part]
@@ -176,31 +153,50 @@ class Replica:
     @functools.cached_property
     def digest(self) -> str:
         """Hash of version and content, 16 hexadecimal digits."""
-        digest = hashlib.blake2b(str(self.version).encode(), digest_size=8)
-        for name, values in self.values.items():
-            digest.update(f"\0{name}\0torch.{self.dtypes[name]}\0{values.shape}\0".encode())  # the prefix is in the format
-            digest.update(memoryview(values.ravel().view(np.uint8)))  # type: ignore[arg-type]  # as numpy is typed
+        digest = hashlib.blake2b(digest_size=8)
+        for piece in self._hashed():
+            digest.update(piece)
         return digest.hexdigest()
+
+    @functools.cached_property
+    def checksum(self) -> int:
+        """CRC-32 of the same bytes. It finds faults, not forgeries, in a fraction of the time."""
+        return functools.reduce(lambda crc, piece: zlib.crc32(piece, crc), self._hashed(), 0)
+
+    def _hashed(self) -> Iterator[bytes | memoryview]:
+        yield str(self.version).encode()
+        for name, values in self.values.items():
+            yield f"\0{name}\0torch.{self.dtypes[name]}\0{values.shape}\0".encode()  # the prefix is in the format
+            yield values.ravel().view(np.uint8).data
+
+
+def change_of(model: Mapping[str, Tensor], replica: Replica, compressors: Mapping[str, Compressor]) -> dict[str, Part]:
+    """Return the change that brings a replica towards a model, given the compressors of the arrays that may be lossy.
+
+    An array that is the same in both has no part. One without a compressor replaces the old one.
+    """
+    parts: dict[str, Part] = {}
+    for name, tensor in model.items():
+        old = replica.arrays.get(name)
+        if old is None or not same_values(old.numpy(), tensor.detach().to(old.dtype).numpy()):
+            parts[name] = (_packed(tensor, old, compressors[name]) if name in compressors else None) or Replaced.by(tensor)
+    return parts
 
 
 def change_to(
     model: Mapping[str, Tensor], replica: Replica, compressor: Compressor | None, uncompressed: Sequence[str]
 ) -> dict[str, Part]:
-    """Return the change that brings a replica towards a model.
+    """Return `change_of` with one compressor, if any, for the arrays of `packed_sizes`."""
+    lossy = {} if compressor is None else dict.fromkeys(packed_sizes(model, compressor, uncompressed), compressor)
+    return change_of(model, replica, lossy)
 
-    An array that is the same in both has no part. A difference is packed where there is a compressor and that saves bytes.
-    Integers, numbers that are not finite, and arrays that match ``uncompressed`` replace the old ones.
-    """
-    parts: dict[str, Part] = {}
-    exact = exact_arrays(model, uncompressed)
-    for name, tensor in model.items():
-        old = replica.arrays.get(name)
-        if old is not None and _is_kept_as(tensor, old):
-            continue
-        small = compressor is not None and name not in exact and packed_size(tensor, name, compressor, uncompressed) is not None
-        packed = _packed(tensor, old, compressor) if compressor is not None and small else None
-        parts[name] = Replaced.by(tensor) if packed is None else packed
-    return parts
+
+def packed_sizes(model: Mapping[str, Tensor], compressor: Compressor, uncompressed: Sequence[str]) -> dict[str, int]:
+    """Return the bytes of the arrays that a compressor may round and makes smaller. They are finite, unlike attention masks."""
+    exact = _exact_arrays(model, uncompressed)
+    floating = {name: x for name, x in model.items() if name not in exact and x.numel() and is_finite(x.detach().reshape(-1))}
+    sizes = {name: compressor.encoded_size(x.numel(), x.dtype) for name, x in floating.items()}
+    return {name: size for name, size in sizes.items() if size < model[name].nbytes}
 
 
 def lossy_arrays(
@@ -213,44 +209,16 @@ def lossy_arrays(
         before, after = replica.values[name], as_numpy(model[name])
         return is_fragile(before, after) and bool(before.any() or after.any())
 
-    exact = spared_arrays(shapes, shapes.keys() - resting, fragile).union(resting, exact_arrays(model, uncompressed))
-    return [name for name in shapes if name not in exact and not any(fnmatchcase(name, pattern) for pattern in uncompressed)]
+    exact = spared_arrays(shapes, shapes.keys() - resting, fragile).union(resting, _exact_arrays(model, uncompressed))
+    return [name for name in shapes if name not in exact]
 
 
-def arraywise_change(
-    model: Mapping[str, Tensor], replica: Replica, compressor: Arraywise, lossy: Collection[str]
-) -> dict[str, Part]:
-    """Return `change_to` under `Arraywise`, which only the ``lossy`` arrays go through."""
-    parts: dict[str, Part] = {}
-    for name, tensor in model.items():
-        if not _is_kept_as(tensor, old := replica.arrays[name]):
-            parts[name] = (_packed(tensor, old, compressor.for_feedback()) if name in lossy else None) or Replaced.by(tensor)
-    return parts
-
-
-def _is_kept_as(tensor: Tensor, old: Tensor) -> bool:
-    return same_values(old.numpy(), tensor.detach().to(old.dtype).numpy())
-
-
-def exact_arrays(model: Mapping[str, Tensor], uncompressed: Sequence[str]) -> set[str]:
-    """Return the statistics and masks, which travel as they are without being named; none if ``uncompressed`` is empty."""
-    if not uncompressed:
-        return set()
-    return statistics_of(model).union(name for name, tensor in model.items() if _is_compressible(tensor) and is_mask(tensor))
-
-
-def packed_size(tensor: Tensor, name: str, compressor: Compressor, uncompressed: Sequence[str]) -> int | None:
-    """Return how many bytes an array takes through a compressor; None where it goes as it is.
-
-    That is: where it must not be rounded or is not finite, or the array itself is as small.
-    """
-    named = any(fnmatchcase(name, pattern) for pattern in uncompressed)
-    if named or not _is_compressible(tensor) or not tensor.numel():
-        return None
-    if not is_finite(tensor.detach().reshape(-1)):  # such as the mask of a transformer
-        return None
-    size = compressor.encoded_size(tensor.numel(), tensor.dtype)
-    return size if size < tensor.numel() * tensor.element_size() else None
+def _exact_arrays(model: Mapping[str, Tensor], uncompressed: Sequence[str]) -> set[str]:
+    """Return the arrays that are not floating or match ``uncompressed``; unless that is empty, statistics and masks too."""
+    exact = {name for name, x in model.items() if not _is_compressible(x) or any(fnmatchcase(name, p) for p in uncompressed)}
+    if uncompressed:
+        exact |= statistics_of(model) | {name for name, x in model.items() if name not in exact and is_mask(x)}
+    return exact
 
 
 def _packed(tensor: Tensor, old: Tensor | None, compressor: Compressor) -> Added | None:

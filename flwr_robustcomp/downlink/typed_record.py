@@ -29,7 +29,7 @@ class TypedRecord(BaseModel):
 
     def record(self) -> ConfigRecord:
         """Return it as a record."""
-        return ConfigRecord(self.model_dump(mode="json"))
+        return ConfigRecord(self.model_dump(mode="json", exclude_none=True))
 
     @classmethod
     def read(cls, record: object) -> Self:

@@ -14,7 +14,16 @@ import numpy.typing as npt
 from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY
 from flwr_robustcomp.compressors.ops.norms import array_norm
 
-__all__ = ["SMALL_MODEL", "is_fragile", "is_non_negative", "is_replaced", "is_small_model", "replaced_arrays", "spared_arrays"]
+__all__ = [
+    "SMALL_MODEL",
+    "is_fragile",
+    "is_non_negative",
+    "is_replaced",
+    "is_small_model",
+    "replaced_arrays",
+    "size_beyond",
+    "spared_arrays",
+]
 
 SMALL_MODEL = 16_384
 """Entries up to which a whole model travels exactly. In single precision they take 52 ms at 10 Mbit/s."""
@@ -77,6 +86,12 @@ def replaced_arrays(moved: Iterable[tuple[str, npt.NDArray[Any], npt.NDArray[Any
     return {name for name, (_, replaced) in found.items() if (zeros == others if replaced is None else replaced)}
 
 
+def size_beyond(sizes: Collection[int], share: float) -> float:
+    """Return the largest of these sizes below which the others add up to at most a share of all; infinity if there are none."""
+    ordered = sorted(sizes)
+    return ordered[bisect_right(list(accumulate(ordered)), share * sum(sizes))] if sizes else math.inf
+
+
 def spared_arrays(shapes: Mapping[str, tuple[int, ...]], moved: Collection[str], fragile: Callable[[str], bool]) -> set[str]:
     """Return the arrays that are small, or that have the shape of a moved, fragile one.
 
@@ -87,7 +102,6 @@ def spared_arrays(shapes: Mapping[str, tuple[int, ...]], moved: Collection[str],
     """
     if is_small_model(shapes.values()):
         return set(shapes)
-    sizes = sorted(size for name in moved if (size := math.prod(shapes[name])) > SMALL_ARRAY)
-    large = sizes[bisect_right(list(accumulate(sizes)), sum(sizes) / 256)] if sizes else math.inf
+    large = size_beyond([size for name in moved if (size := math.prod(shapes[name])) > SMALL_ARRAY], 1 / 256)
     ranged = {shapes[name] for name in moved if math.prod(shapes[name]) >= large and fragile(name)}
     return {name for name, shape in shapes.items() if math.prod(shape) < large or shape in ranged}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING
 
 from flwr.app import Array, ArrayRecord
@@ -25,6 +25,7 @@ __all__ = [
     "from_arrays",
     "last_bytes",
     "read_dense",
+    "record_of",
     "same_bytes",
     "shared_tensors",
     "stored_bytes",
@@ -144,9 +145,13 @@ def dense_values(array: Array, shape: tuple[int, ...], dtype: torch.dtype) -> Va
 
 def to_arrays(tensors: Mapping[str, Tensor]) -> ArrayRecord:
     """Write tensors (a ``state_dict``) as an ArrayRecord; without bfloat16 it reads like ``ArrayRecord(state_dict)``."""
+    return record_of((name, to_array(tensor)) for name, tensor in tensors.items())
+
+
+def record_of(arrays: Iterable[tuple[str, Array]]) -> ArrayRecord:
+    """Return a record of these very Arrays; its constructor would copy each."""
     record = ArrayRecord()
-    for name, tensor in tensors.items():
-        record[name] = to_array(tensor)
+    record.update(arrays)
     return record
 
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
 from flwr.app import Array, ArrayRecord
 
-from flwr_robustcomp.wire.dense import to_array
+from flwr_robustcomp.wire.dense import record_of, to_arrays
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -57,16 +57,9 @@ def _the_one(dtype: str, shape: tuple[int, ...], stype: str, data: bytes) -> Sha
 
 def shared_arrays(tensors: Mapping[str, Tensor]) -> ArrayRecord:
     """Return tensors as such Arrays."""
-    shared = ArrayRecord()
-    for name, tensor in tensors.items():
-        array = to_array(tensor)
-        shared[name] = _the_one(array.dtype, tuple(array.shape), array.stype, array.data)
-    return shared
+    return record_of((name, _the_one(a.dtype, tuple(a.shape), a.stype, a.data)) for name, a in to_arrays(tensors).items())
 
 
-def shared_record(arrays: Iterable[tuple[str, Array]]) -> ArrayRecord:
-    """Return named Arrays as such Arrays. They are not hashed: a deployed node, which never pickles them, would pay for it."""
-    shared = ArrayRecord()  # filled by item: its constructor copies Arrays
-    for name, array in arrays:
-        shared[name] = SharedArray(array.dtype, tuple(array.shape), array.stype, array.data)
-    return shared
+def shared_record(arrays: ArrayRecord) -> ArrayRecord:
+    """Return a record of such Arrays. They are not hashed: a deployed node, which never pickles them, would pay for it."""
+    return record_of((name, SharedArray(a.dtype, tuple(a.shape), a.stype, a.data)) for name, a in arrays.items())

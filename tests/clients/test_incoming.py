@@ -184,7 +184,7 @@ def test_nodes_of_a_process_share_a_version() -> None:
 @pytest.mark.parametrize(
     ("field", "value", "said"),
     [
-        ("format", 2, "format"),
+        ("format", 3, "format"),
         ("form", "sparse", "form"),
         ("key", "weights", "'weights' must be an ArrayRecord"),
         ("base", 5, "builds on version 5"),
@@ -192,6 +192,7 @@ def test_nodes_of_a_process_share_a_version() -> None:
         ("version", 2**40, "version"),
         ("digest", "0" * 16, "this node got version 2"),
         ("digest", "0" * 99, "digest"),
+        ("checksum", 1, "this node got version 2"),
         ("more", 1, "more"),
     ],
 )

@@ -5,10 +5,12 @@ import pytest
 from flwr.server.strategy import FedAvg as OldFedAvg
 
 from flwr_robustcomp import Checkpointed, configured_mod, configured_strategy
-from flwr_robustcomp.downlink.records import UNPACKED
+from flwr_robustcomp.clients.incoming import ARRAYS
+from flwr_robustcomp.downlink.records import HEADER, UNPACKED
+from flwr_robustcomp.wire.rounded import nearest
 from tests.integration.test_negotiation import DENSE, on_node_0
 from tests.support import old_apps
-from tests.support.federation import Federation, descend, noise
+from tests.support.federation import Federation, descend, noise, record
 
 
 def sizes(federation, node=0):
@@ -29,10 +31,57 @@ def restarting(*rounds):
 
 
 def test_changes_remove_the_rounding_error_and_the_server_never_has_it():
-    federation = Federation(lambda model, node, round_: model | {"w": np.vstack([model["w"][:1] + 1, model["w"][1:]])}, nodes=3)
-    np.testing.assert_array_equal(federation.run(rounds=6)["w"][1:], noise(0)[1:])
-    first, last = (abs(federation.received["train", t, 0]["w"] - noise(0))[64:].mean() for t in (1, 6))
-    assert sizes(federation) == [10, 2, 2, 2, 2, 2] and 0 < 50 * last < first < 2**-8
+    federation = Federation(lambda model, node, round_: model | {"w": model["w"] + (round_ == 1), "b": model["b"] + 1}, nodes=3)
+    final = federation.run({"w": noise(0), "b": np.zeros(3, np.float32)}, rounds=3)
+    assert 0 < abs(federation.received["train", 1, 0]["w"] - noise(0)).mean() < 2**-8
+    np.testing.assert_array_equal(federation.received["train", 3, 0]["w"], final["w"])
+
+
+def train_rows(rows_in):
+    def fit(model, node, round_):
+        w, rows = model["w"].copy(), rows_in(round_)
+        w[rows] += 0.02 * 0.3**round_ * noise(round_)[rows]
+        return model | {"w": w}
+
+    return fit
+
+
+@pytest.mark.parametrize("restarts", [(), (3,)])
+def test_rows_that_nobody_trains_cost_nothing_even_if_their_error_exceeds_the_step(restarts):
+    federation = Federation(train_rows(lambda _: slice(20)), mod=restarting(*restarts), nodes=3)
+    np.testing.assert_array_equal(federation.run(rounds=7)["w"][20:], noise(0)[20:])
+    assert max(federation.bytes_down("train", t, 1) for t in range(2, 8)) < DENSE / 16 / 3
+    np.testing.assert_array_equal(federation.received["train", 7, 1]["w"][20:], nearest(noise(0))[20:])
+
+
+def test_a_row_loses_its_rounding_error_once_it_has_moved():
+    federation = Federation(train_rows(lambda round_: slice(None) if round_ == 1 else slice(1)), nodes=3)
+    final = federation.run(rounds=7)["w"]
+    first, last = (abs(federation.received["train", t, 0]["w"] - w)[64:].mean() for t, w in ((1, noise(0)), (7, final)))
+    assert 0 < 50 * last < first
+
+
+def test_the_smallest_arrays_of_a_whole_model_are_exact_and_their_changes_are_not():
+    start = {"w": noise(0, shape=(256, 256)), "first": noise(3, shape=(40, 40)), "second": noise(4, shape=(40, 80))}
+    federation = Federation(lambda model, node, round_: {name: 0.9 * x for name, x in model.items()}, nodes=2)
+    federation.run(start, rounds=2)
+    assert [name for name, x in start.items() if (x == federation.received["train", 1, 0][name]).all()] == ["first"]
+    assert federation.bytes_down("train", 2, 0) < sum(x.nbytes for x in start.values()) / 15
+
+
+@pytest.mark.parametrize("arrays", [1, 3])
+def test_a_node_checks_the_checksum_and_mends_a_damaged_replica_in_the_same_round(arrays, caplog):
+    def damaged(message, context, call_next):
+        formats.append(message.content[HEADER]["format"] if HEADER in message.content else None)
+        if len(formats) in (5, 6):
+            context.state[ARRAYS] = record({name: array.numpy() + 1 for name, array in context.state[ARRAYS].items()})
+        return configured_mod(message, context, call_next)
+
+    formats, start = [], {f"w{i}": noise(i) for i in range(arrays)}
+    federation = Federation(lambda model, node, round_: {n: 0.9 * x for n, x in model.items()}, mod=damaged, nodes=2)
+    federation.run(start, rounds=4)
+    assert formats[:6] == [2] * 6 and "older release" not in caplog.text
+    assert [(len(r.kept), len(r.resent)) for r in federation.strategy.reports] == [(2, 0), (2, 0), (2, 2), (2, 0)]
 
 
 def test_what_must_be_exact_is_so_in_the_first_model():
@@ -127,8 +176,8 @@ def test_the_old_api_gets_the_rounded_model_unless_a_client_cannot_read_it(older
             return [parameters[0], parameters[1] + 1], 1, {}
 
     def unable(message, context, call_next):
-        for record in message.content.array_records.values():
-            assert all(array.stype == "numpy.ndarray" for array in record.values())
+        for arrays in message.content.array_records.values():
+            assert all(array.stype == "numpy.ndarray" for array in arrays.values())
         return configured_mod(message, context, call_next)
 
     got, start = [], old_apps.parameters([noise(0), np.zeros(3, np.float32)])

@@ -1,116 +1,55 @@
-"""The model in each downlink form, encoded once for all nodes that get it."""
+"""The model in each downlink form, encoded once for all nodes that get it, and the choice of a node's form."""
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
-from typing import Any, cast
+from typing import Any, ClassVar
 
 from flwr.app import ArrayRecord, Message, RecordDict
+from torch import Tensor
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.downlink import Downlink, Form
-from flwr_robustcomp.downlink.records import (
-    HEADER,
-    NOTHING,
-    Header,
-    Held,
-    array_bytes,
-    arrays_digest,
-    change_record,
-    model_record,
-    narrow_dtypes,
-    read_change,
-    shares_data,
-    snapshot_record,
-)
-from flwr_robustcomp.downlink.replica import Replica, change_to, exact_arrays, packed_size
+from flwr_robustcomp.compressors import Compressor
+from flwr_robustcomp.downlink import Downlink, Form, cheapest, records
+from flwr_robustcomp.downlink.records import HEADER, NOTHING, Header, Held, array_bytes
+from flwr_robustcomp.downlink.replica import Replica, change_to, packed_sizes
 from flwr_robustcomp.flower import LOG
-from flwr_robustcomp.strategies.downlink.negotiated import NegotiatedRing
+from flwr_robustcomp.strategies.downlink.nodes import Node, Nodes
 from flwr_robustcomp.strategies.downlink.ring import Ring
 
-__all__ = ["Contents", "Sent", "Shot", "carries"]
+__all__ = ["Contents", "Shot"]
 
 
 @dataclass
-class Sent:
-    """What a node was sent in a round."""
-
-    message: Message  # the last one that it got
-    plain: RecordDict  # the content that the strategy had for it
-    base: Held | None  # the version that the changes in the message build on, if it has any
-    again: int = 0  # how many times the model was sent again
-    bundled: bool = False  # whether the last message travels in bundles
-
-    @property
-    def node(self) -> int:
-        """The node's id."""
-        return self.message.metadata.dst_node_id
-
-    @property
-    def kind(self) -> str:
-        """What the message asks for: ``train``, ``evaluate``, ..."""
-        return self.message.metadata.message_type.partition(".")[0]
-
-    @property
-    def packed(self) -> bool:
-        """Whether the last message has a model that must be unpacked."""
-        return HEADER in self.message.content
-
-
-def carries(content: RecordDict, key: str, arrays: ArrayRecord) -> bool:
-    """Whether a message carries this very model under the key."""
-    record = content.get(key)
-    return isinstance(record, ArrayRecord) and HEADER not in content and shares_data(record, arrays)
-
-
-def _with_model(content: RecordDict, header: Header, arrays: ArrayRecord) -> RecordDict:
-    """Return a message's content with other Arrays in the place of the model, and what they are."""
-    other = RecordDict({name: arrays if name == header.key else record for name, record in content.items()})
-    other[HEADER] = header.record()
-    return other
-
-
 class Shot:
-    """A round's model in the quantised form: through ``downlink.model``, or the rounded replica of a ``ring``.
+    """A round's model in the quantised form, which is encoded when a node first needs it."""
 
-    ``size`` is the bytes of Array data in this form, or None where the downlink does not use it. ``dense`` is those of the
-    dense model.
-    """
-
-    _ring: NegotiatedRing | None = None
-    rounded: Sequence[str] = ()
-
-    def __init__(self, downlink: Downlink | None, arrays: ArrayRecord, ring: NegotiatedRing | None = None) -> None:
-        self._ring, self.rounded = ring, [] if ring is None else ring.roundable()
-        self.compressor = None if downlink is None else downlink.model
-        self.uncompressed = () if downlink is None else downlink.uncompressed
-        self._arrays = arrays
-        self.dense = array_bytes(arrays)
-        self.size: int | None = None
-        if ring is not None and self.rounded:  # an estimate, because most rounds send no whole model
-            entries = {name: ring.replica.values[name].size for name in self.rounded}
-            self.size = self.dense - sum(array_bytes(ArrayRecord({n: arrays[n]})) - d * 6 // 5 for n, d in entries.items())
-        elif self.compressor is not None:
-            model = wire.shared_tensors(arrays)
-            packed = {name: packed_size(model[name], name, self.compressor, self.uncompressed) for name in arrays}
-            packed |= dict.fromkeys(exact_arrays(model, self.uncompressed))
-            self.size = sum(array_bytes(ArrayRecord({name: arrays[name]})) if n is None else n for name, n in packed.items())
+    size: int | None = None  # bytes of Array data; None where the downlink does not use this form
+    encode: Callable[[], ArrayRecord] = ArrayRecord
 
     @functools.cached_property
     def record(self) -> ArrayRecord:
-        """The packed model. Another model gets another rotation, and one model the same, also after a resume."""
-        if self._ring is not None:
-            return self._ring.whole(self.rounded)
-        number = int(arrays_digest(self._arrays), 16) % 2**32
-        compressor = None if self.compressor is None else self.compressor.for_round(number)
-        return change_record(change_to(wire.shared_tensors(self._arrays), Replica.empty(), compressor, self.uncompressed))
+        """The packed model."""
+        return self.encode()
 
     @functools.cached_property
     def unpacked(self) -> ArrayRecord:
         """The dense model that a node gets from `record`."""
-        return model_record(read_change(self.record, Replica.empty()))
+        return records.model_record(records.read_change(self.record, Replica.empty()))
+
+
+def _quantised(arrays: ArrayRecord, compressor: Compressor, uncompressed: tuple[str, ...]) -> Shot:
+    """Return a model through a compressor. Another model gets another rotation, and one model the same, also after a resume."""
+    model = wire.shared_tensors(arrays)
+    packed = packed_sizes(model, compressor, uncompressed)
+
+    def encode() -> ArrayRecord:
+        rotated = compressor.for_round(int(records.arrays_digest(arrays), 16) % 2**32)
+        return records.change_record(change_to(model, Replica.empty(), rotated, uncompressed))
+
+    return Shot(sum(packed.values()) + array_bytes(ArrayRecord({n: arrays[n] for n in arrays if n not in packed})), encode)
 
 
 _MOST_FOR_A_REPLICA = 1.5
@@ -120,82 +59,96 @@ _MOST_FOR_A_REPLICA = 1.5
 class Contents:
     """The model of a round in the forms that a downlink allows; ``key`` names its ArrayRecord in the messages."""
 
+    ring_class: ClassVar[type[Ring]] = Ring
+    _dense_size = 0
+
     def __init__(self, downlink: Downlink | None, key: str) -> None:
         self.key = key
         self._downlink = downlink
-        self._shot = Shot(None, ArrayRecord())
+        self._shot = Shot()
         self._snapshot: ArrayRecord | None = None  # the dense form, made once for all nodes of a round
-        self.ring: Ring | None = None
         self.forget()
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave out the forms of the round's model; `take` makes those of the next."""
-        return vars(self) | {"_shot": Shot(None, ArrayRecord()), "_snapshot": None}
+        return vars(self) | {"_shot": Shot(), "_snapshot": None}
 
     def forget(self) -> None:
         """Begin a replica that no node holds, if the downlink has one."""
-        if self._downlink is not None and self._downlink.rungs:
-            self.ring = (NegotiatedRing if self._downlink.negotiates else Ring)(self._downlink)
+        self.ring = self.ring_class(self._downlink) if self._downlink is not None and self._downlink.rungs else None
 
-    def take(self, arrays: ArrayRecord, *, moved: bool, step: float | None) -> bool:
-        """Take the model of a round; return whether the replica begins anew, because the model has other arrays than it had.
+    def take(self, arrays: ArrayRecord, nodes: Nodes, asked: Collection[int], step: float | None) -> dict[int, Form]:
+        """Let the replica follow a round's model, with a lag that is measured in ``step``; return each asked node's form."""
+        model = self._begin(arrays, nodes)
+        if self._downlink is not None and self._downlink.model is not None:
+            self._shot = _quantised(arrays, self._downlink.model, self._downlink.uncompressed)
+        if self.ring is not None and nodes.moves(arrays):
+            self.ring.advance(model, step, self._shot.size or self._dense_size)
+        return {id_: self._rented_or_bought(nodes.by_id[id_]) for id_ in asked}
 
-        The replica follows a model that has ``moved``, and its lag is measured in ``step``.
-        """
-        self._shot = Shot(self._downlink, arrays)
-        self._snapshot = None
-        if self.ring is None or not moved:
-            return False
-        if anew := not self.ring.fits(model := wire.shared_tensors(arrays)):
+    def _begin(self, arrays: ArrayRecord, nodes: Nodes) -> Mapping[str, Tensor]:
+        self._dense_size, self._shot, self._snapshot = array_bytes(arrays), Shot(), None
+        model = wire.shared_tensors(arrays)
+        if self.ring is not None and not self.ring.fits(model):
             LOG.warning("\t> the model has other arrays than it had: the replica begins anew")
             self.forget()
-        self.ring.advance(model, step, self._shot.size or self._shot.dense)
-        if isinstance(self.ring, NegotiatedRing) and not self.ring.downlink.exact:
-            self._shot = Shot(self._downlink, arrays, self.ring)
-        return anew
+            for node in nodes.by_id.values():
+                node.version = 0
+        return model
 
-    def round(self, arrays: ArrayRecord) -> None:
-        """Round the replica of the default downlink, so that nodes can keep the quantised form."""
-        cast("NegotiatedRing", self.ring).round(self._shot.rounded, wire.shared_tensors(arrays))
+    def held(self, version: int) -> Held:
+        """Return a version as nodes name it, as far as it is known and of use."""
+        return NOTHING if self.ring is None else self.ring.at(version)
 
-    def sizes(self, base: Held) -> dict[Form, int | None]:
+    def _sizes(self, version: int) -> dict[Form, int | None]:
         """Return the bytes of each form for a node that holds a version, as `cheapest` wants them."""
-        chain = None if self.ring is None else self.ring.chain(base)
+        chain = None if self.ring is None else self.ring.chain(self.held(version))
         changes = None if chain is None else array_bytes(chain)
-        return {Form.REPLICA: changes, Form.QUANTISED: self._shot.size, Form.DENSE: self._shot.dense}
+        return {Form.REPLICA: changes, Form.QUANTISED: self._shot.size, Form.DENSE: self._dense_size}
 
-    def of(self, content: RecordDict, form: Form, base: Held | None) -> RecordDict:
-        """Return a strategy's content with the model in a form that `sizes` offers; changes build on ``base``."""
-        chain = None if self.ring is None or base is None else self.ring.chain(base)
-        if self.ring is not None and base is not None and chain is not None:
-            return _with_model(content, Header.between(self.key, base, self.ring.held), chain)
+    def _rented_or_bought(self, node: Node) -> Form:
+        """Return the cheapest form, or the dense replica once the node has paid for that.
+
+        A node that missed too many changes gets the quantised model, keeps nothing of it, and would get it for ever. A dense
+        replica costs more once, and changes from then on. Whether the node will be asked often enough is not known, so it rents
+        until the rents are the price, and then buys: at most twice what the best choice in hindsight costs, and one whole model
+        more (ski rental). A node that is asked so rarely that the changes in between are as large as the model never buys.
+        """
+        form = cheapest(sizes := self._sizes(node.version))
+        if self.ring is None:
+            return form
+        before, node.asked = node.asked, self.ring.replica.version
+        if form is Form.REPLICA:
+            node.debt = 0
+            return form
+        paid = sizes[form] or 0
+        changes = None if self.held(before) == NOTHING else self._sizes(before)[Form.REPLICA]
+        return Form.DENSE if node.buys(0 if changes is None else paid - changes, self.ring.replica.size - paid) else form
+
+    def second_form(self, node: Node) -> Form:
+        """Return the form for a node that has asked for the model again."""
+        return cheapest(self._sizes(node.version) | {Form.QUANTISED: None})
+
+    def of(self, content: RecordDict, form: Form, node: Node) -> RecordDict:
+        """Return a strategy's content with the model in a form that was chosen for a node."""
         if form is Form.QUANTISED:
-            kept = self.ring.held if isinstance(self.ring, NegotiatedRing) and not self.ring.age else NOTHING
-            return _with_model(content, Header(form=form, key=self.key, **kept.model_dump()), self._shot.record)
-        return self._dense(content)
-
-    def _dense(self, content: RecordDict) -> RecordDict:
-        """Return the replica for the node to keep; ``content`` itself where there is none, or it costs too much."""
-        if isinstance(self.ring, NegotiatedRing):
-            return self._offered(content, self.ring)
+            return self._with_model(content, Header(form=form, key=self.key), self._shot.record, node)
         if self.ring is None or not self.ring.held.version:
             return content
-        self._snapshot = self._snapshot or snapshot_record(self.ring.replica)
-        if array_bytes(self._snapshot) > _MOST_FOR_A_REPLICA * self._shot.dense:
-            return content
-        header = Header(form=Form.DENSE, key=self.key, dtypes=narrow_dtypes(self.ring.replica), **self.ring.held.model_dump())
-        return _with_model(content, header, self._snapshot)
+        if form is Form.REPLICA and (chain := self.ring.chain(base := self.held(node.version))) is not None:
+            return self._with_model(content, Header.between(self.key, base, self.ring.held), chain, node)
+        return self._dense(content, self.ring, node)
 
-    def _offered(self, content: RecordDict, ring: Ring) -> RecordDict:
-        """Return the replica as a plain model that any app can read, with the offer to keep it."""
-        if self._snapshot is None:
-            self._snapshot = content.array_records[self.key].copy()
-            model = wire.shared_tensors(self._snapshot)
-            lagging = {name: v for name, v in ring.replica.model().items() if v.data_ptr() != model[name].data_ptr()}
-            self._snapshot.update(wire.to_arrays(lagging))
-        header = Header(form=Form.DENSE, key=self.key, **ring.held.model_dump())
-        offer = {wire.offer.KEEP: header.model_dump_json(exclude_defaults=True)}
-        return wire.offer.with_offer(RecordDict({**content, self.key: self._snapshot}), offer)
+    def _with_model(self, content: RecordDict, header: Header, arrays: ArrayRecord, node: Node) -> RecordDict:
+        return RecordDict({**content, self.key: arrays, HEADER: header.record()})
+
+    def _dense(self, content: RecordDict, ring: Ring, node: Node) -> RecordDict:
+        """Return the replica for the node to keep; ``content`` itself where that costs too much."""
+        self._snapshot = self._snapshot or records.snapshot_record(ring.replica)
+        if array_bytes(self._snapshot) > _MOST_FOR_A_REPLICA * self._dense_size:
+            return content
+        header = Header(form=Form.DENSE, key=self.key, dtypes=records.narrow_dtypes(ring.replica), **ring.held.model_dump())
+        return self._with_model(content, header, self._snapshot, node)
 
     def lose_snapshot(self) -> None:
         """Let go of the dense copy that a round may have made."""
@@ -203,10 +156,8 @@ class Contents:
 
     def model_of(self, message: Message) -> ArrayRecord | None:
         """Return the dense model that a node gets from a message of this round, if any; for a simulation's adversary."""
-        content = message.content
-        if HEADER not in content:
-            plain = content.get(self.key)
-            return plain if isinstance(plain, ArrayRecord) else None
+        if HEADER not in (content := message.content):
+            return content.array_records.get(self.key)
         if self.ring is None or Header.read(content[HEADER]).form is Form.QUANTISED:
             return self._shot.unpacked
         return self.ring.model

@@ -15,15 +15,26 @@ from flwr.app import ArrayRecord, RecordDict
 from pydantic import Field
 from torch import Tensor
 
+from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Arraywise
-from flwr_robustcomp.compressors.coding.values import Values, values_in_bytes
-from flwr_robustcomp.downlink.records import Names, Version, change_record
-from flwr_robustcomp.downlink.replica import Change, Replaced, Replica, arraywise_change, change_to, lossy_arrays
+from flwr_robustcomp.compressors.coding.values import Values, as_numpy, as_tensor, values_in_bytes
+from flwr_robustcomp.downlink import Form, cheapest
+from flwr_robustcomp.downlink.records import Header, Names, Version, array_bytes, change_record
+from flwr_robustcomp.downlink.replica import Change, Replaced, Replica, change_of, lossy_arrays
 from flwr_robustcomp.downlink.typed_record import TypedRecord
+from flwr_robustcomp.packing.spared import size_beyond
+from flwr_robustcomp.strategies.downlink.contents import Contents, Shot
+from flwr_robustcomp.strategies.downlink.nodes import Node, Nodes
 from flwr_robustcomp.strategies.downlink.ring import Ring, distance
 from flwr_robustcomp.wire.rounded import Kind, nearest
 
-__all__ = ["NegotiatedRing"]
+__all__ = ["NegotiatedContents", "NegotiatedRing"]
+
+_EXACT_SHARE = 1 / 32
+"""Of a whole model: its smallest arrays. In ResNet-18 they are the first layers, whose rounding disturbs the gradient most."""
+
+_ROUNDS_AFTER = 8
+"""Changes after which the replica may be rounded again for a minority. They remove most of the rounding error."""
 
 _CHECKSUMS = "robustcomp.downlink.checksums"
 """Name of the record in a checkpoint."""
@@ -42,7 +53,6 @@ class _Checksums(TypedRecord):
 class NegotiatedRing(Ring):
     """A replica that is the model itself wherever that costs little: in small and frozen arrays, and after a jump."""
 
-    in_use: Collection[int] = ()  # the versions that nodes hold, to be set before `advance`
     _checksums = _Checksums()
 
     def _note(self, **fields: object) -> None:
@@ -53,50 +63,58 @@ class NegotiatedRing(Ring):
         """How many changes the replica has had since it was rounded."""
         return self.replica.version - self._checksums.rounded_at
 
+    @property
+    def was_rounded(self) -> bool:
+        """Whether any version was rounded."""
+        return self._checksums.rounded_at > 0
+
     def is_plain_since(self, version: int) -> bool:
         """Whether releases without `wire.rounded` can read the changes after a version."""
         return version >= self._checksums.coded_at
 
-    def advance(self, model: Mapping[str, Tensor], step: float | None, whole: int) -> None:
-        """Follow the model if it has moved, and keep only the changes that a node can use."""
+    def follow(self, model: Mapping[str, Tensor], step: float | None, whole: int, in_use: Collection[int]) -> None:
+        """`advance` if the model has moved, and keep only the changes after the versions that are ``in_use``."""
         checksums = tuple(zlib.crc32(values_in_bytes(tensor.reshape(-1))) for tensor in model.values())
         if checksums == self._checksums.arrays:
             return
         resting = {name for name, now, last in zip(model, checksums, self._checksums.arrays, strict=False) if now == last}
         before = self.replica if self.replica.version else Replica.of(0, model)
         self._note(arrays=checksums, lossy=tuple(lossy_arrays(model, before, self.downlink.uncompressed, resting)))
-        if not (usable := (self._digests.keys() - {0}).intersection(self.in_use)):
+        if not (usable := (self._digests.keys() - {0}).intersection(in_use)):
             self.replica = Replica.of(self.replica.version + 1, model)
             self._changes, self._digests = {}, {self.replica.version: self.replica.digest}
             self._note(gap=0.0)
             return
-        super().advance(model, step, whole)
+        self.advance(model, step, whole)
         for version in [version for version in self._changes if version < min(usable)]:  # one spare, for unsaved states
             del self._changes[version], self._digests[version - 1]
 
     def _change(self, model: Mapping[str, Tensor], step: float | None) -> tuple[Change, Replica]:
+        old, lossy = self.replica.values, self._checksums.lossy
+        aim = {**model, **{name: _moved_rows(model[name], old[name]) for name in lossy if self.was_rounded}}
         for rung in self.downlink.rungs:
             compressor = cast("Arraywise", rung).for_round(2**32 - 1 - self.replica.version)  # no rotation of the uplink's
-            change = arraywise_change(model, self.replica, compressor, self._checksums.lossy)
+            change = change_of(aim, self.replica, dict.fromkeys(lossy, compressor.for_feedback()))
             replica = self.replica.after(change)
-            gap = 0.0 if step is None else distance(model, replica.arrays)
+            gap = 0.0 if step is None else distance(aim, replica.arrays)
             if step is None or gap <= self.downlink.lag * (step + self._checksums.gap):  # rounding may exceed many steps
                 break
         else:
-            change, gap = change_to(model, self.replica, None, ()), 0.0
+            change, gap = change_of(model, self.replica, {}), 0.0
             replica = self.replica.after(change)
         self._note(gap=gap)
-        for name, part in change.items() if self._checksums.rounded_at else ():
+        for name, part in change.items() if self.was_rounded else ():
             plain = isinstance(part, Replaced) and part.dtype == "float32" and _is_roundable(part.values, part.dtype)
-            if plain and nearest(new := replica.values[name]).tobytes() == self.replica.values[name].tobytes():
+            if plain and nearest(new := replica.values[name]).tobytes() == old[name].tobytes():
                 change[name] = Replaced(new, part.dtype, Kind.REST)
                 self._note(coded_at=replica.version)
         return change, replica
 
     def roundable(self) -> list[str]:
         """Return the arrays that a whole model has rounded."""
-        values, dtypes = self.replica.values, self.replica.dtypes
-        return [name for name in self._checksums.lossy if _is_roundable(values[name], dtypes[name])]
+        values, dtypes, lossy = self.replica.values, self.replica.dtypes, () if self.downlink.exact else self._checksums.lossy
+        large = size_beyond([values[name].size for name in lossy], _EXACT_SHARE)
+        return [name for name in lossy if values[name].size >= large and _is_roundable(values[name], dtypes[name])]
 
     def whole(self, names: Collection[str]) -> ArrayRecord:
         """Return the replica with these arrays rounded."""
@@ -120,9 +138,85 @@ class NegotiatedRing(Ring):
         self._checksums = checksums or _Checksums()
 
 
+def _moved_rows(tensor: Tensor, old: Values) -> Tensor:
+    """Return an array of the model, with the replica's rows wherever those are still the rounded ones of the model.
+
+    Such a row, as of an embedding that nobody trains, is as good as in a whole model, and costs nothing until it moves.
+    """
+    if old.ndim < 2:
+        return tensor
+    new, old = as_numpy(tensor).reshape(len(old), -1), old.reshape(len(old), -1)
+    if not (nearest(new[:, :16]) == old[:, :16]).all(axis=1).any():  # most arrays are told by their first columns
+        return tensor
+    resting = (nearest(new) == old).all(axis=1, keepdims=True)
+    return as_tensor(np.where(resting, old, new)).to(tensor.dtype).reshape(tensor.shape)
+
+
 def _is_roundable(values: Values, dtype: str) -> bool:
     """Whether an array is finite, well within the range of its dtype and of float32, and no table of integers."""
     largest = max(-float(values.min(initial=0)), float(values.max(initial=0)))
     if not values.ndim or not 1e-30 < largest < (6e4 if dtype == "float16" else 1e30):
         return largest == 0 and values.ndim > 0 and values.size > 0
     return any((part != np.rint(part)).any() for part in (values.flat[:64], values))
+
+
+class NegotiatedContents(Contents):
+    """Contents whose quantised form is the rounded replica, and whose dense form any app can read."""
+
+    ring_class = NegotiatedRing
+    ring: NegotiatedRing
+
+    def take(self, arrays: ArrayRecord, nodes: Nodes, asked: Collection[int], step: float | None) -> dict[int, Form]:
+        """As for any contents; the replica is then rounded if nodes lack it, so that they can keep what they get."""
+        model, ring, known = self._begin(arrays, nodes), self.ring, nodes.by_id
+        ring.follow(model, step, self._dense_size, {node.version for node in known.values()})
+        if names := ring.roundable():  # the size is an estimate, because most rounds send no whole model
+            saved = array_bytes(ArrayRecord({n: arrays[n] for n in names})) - sum(model[n].numel() * 6 // 5 for n in names)
+            self._shot = Shot(self._dense_size - saved, lambda: ring.whole(names))
+        lacking = [known[id_] for id_ in asked if not known[id_].pause and self._cheapest(known[id_]) is Form.QUANTISED]
+        if lacking and ring.age and self._may_round(lacking, len(asked)):
+            ring.round(names, model)
+        forms = {}
+        for id_ in asked:
+            forms[id_] = self._cheapest(known[id_], whole=known[id_].pause > 0)
+            known[id_].pause = max(known[id_].pause - 1, 0)
+        return forms
+
+    def _may_round(self, lacking: Collection[Node], asked: int) -> bool:
+        """Whether all nodes round the replica for those that lack it. A minority must not keep it rounded for good."""
+        if 2 * len(lacking) > asked:
+            return True
+        first_time = not all(node.rounded_for for node in lacking)
+        for node in lacking:
+            node.rounded_for = True
+        return first_time or self.ring.age >= _ROUNDS_AFTER
+
+    def _cheapest(self, node: Node, *, whole: bool = False) -> Form:
+        """Return the cheapest form that a node can read; with ``whole``, one that builds on no replica."""
+        sizes = self._sizes(node.version)
+        if whole or (node.older and not self.ring.is_plain_since(node.version)):
+            sizes[Form.REPLICA] = None
+        return cheapest(sizes | {Form.QUANTISED: None} if node.older else sizes)
+
+    def second_form(self, node: Node) -> Form:
+        """Return the form for a node that has asked for the model again."""
+        return self._cheapest(node)
+
+    def _with_model(self, content: RecordDict, header: Header, arrays: ArrayRecord, node: Node) -> RecordDict:
+        """Let a node keep a rounded model that is the replica. One that reads such models checks by the fast checksum."""
+        if header.form is Form.QUANTISED and not self.ring.age:
+            header = header.model_copy(update=self.ring.held.model_dump())
+        if header.version and self.ring.was_rounded and not node.older:
+            header = header.model_copy(update={"format": 2, "checksum": self.ring.replica.checksum})
+        return super()._with_model(content, header, arrays, node)
+
+    def _dense(self, content: RecordDict, ring: Ring, node: Node) -> RecordDict:
+        """Return the replica as a plain model, with the offer to keep it."""
+        if self._snapshot is None:
+            self._snapshot = content.array_records[self.key].copy()
+            model = wire.shared_tensors(self._snapshot)
+            lagging = {name: v for name, v in ring.replica.model().items() if v.data_ptr() != model[name].data_ptr()}
+            self._snapshot.update(wire.to_arrays(lagging))
+        header = Header(form=Form.DENSE, key=self.key, **ring.held.model_dump())
+        offer = {wire.offer.KEEP: header.model_dump_json(exclude_defaults=True)}
+        return wire.offer.with_offer(RecordDict({**content, self.key: self._snapshot}), offer)

@@ -1,38 +1,83 @@
-"""Per-node downlink state: the replica that a node holds, and when one that holds none gets one."""
+"""Per-node downlink state: the replica that a node holds, and the forms that it can read."""
 
 from __future__ import annotations
 
-from collections import Counter
-from typing import Annotated, Any
+from collections import defaultdict
+from dataclasses import dataclass, field
+from typing import Annotated, Any, Self
 
 from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 from pydantic import Field
 
-from flwr_robustcomp.downlink import Form, cheapest
-from flwr_robustcomp.downlink.records import NOTHING, Held, Version, arrays_digest
+from flwr_robustcomp.downlink.records import Version, arrays_digest
 from flwr_robustcomp.downlink.typed_record import TypedRecord
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.flower import LOG
-from flwr_robustcomp.strategies.downlink.contents import Contents, Sent
 
-__all__ = ["BUNDLES", "KEEPS", "OLDER", "ROUNDED_FOR", "Debts", "Nodes"]
+__all__ = ["Handler", "Node", "Nodes"]
 
-BUNDLES, KEEPS, RETRIED = ".bundles", ".dense", ".retried"
-"""Traits, after a kind of message: the node reads bundles, has kept a dense model, or had its second try at unpacking."""
 
-OLDER, ROUNDED_FOR = "older", "rounded-for"
-"""Traits: the node's release lacks a form that it got, or the others have rounded the replica for its sake."""
+@dataclass
+class Handler:
+    """What a node's replies to one kind of message have shown. A message is ``packed`` if it is compressed or bundled."""
+
+    unpacks: bool = False  # it has answered a packed message
+    bundles: bool = False  # its last reply said that it reads bundles
+    blind: bool = False  # it failed on its first packed message, and gets plain ones
+    retried: bool = False  # it was blind, and got a second try
+    error: str | None = None  # what it failed with on the plain model too, so that unpacking is not the cause
+
+    def erred(self, reason: str, *, packed: bool, again: bool) -> bool:
+        """Record an error that is not marked as the app's; return whether the handler now counts as blind."""
+        self.bundles = False  # it may have been downgraded
+        if packed and not self.unpacks and reason != self.error:
+            self.blind = True
+        elif again and self.blind:
+            self.blind, self.error = False, reason
+        return packed and self.blind
+
+    def answered(self, *, packed: bool, bundles: bool) -> None:
+        """Record a reply. A blind handler that turns out to have the mod may have crashed, so it is tried once more."""
+        self.bundles = bundles
+        if packed:
+            self.unpacks = True
+        elif bundles and self.blind and not self.retried:
+            self.blind, self.retried = False, True
+
+
+_UNUSED = 3
+"""Prices that are taken off the debt of a node that bought a replica, until it holds that."""
+
+
+@dataclass
+class Node:
+    """What the server knows of one node."""
+
+    version: int = 0  # of the replica that it holds
+    logged: int = 0  # the version with which the log last named it
+    older: bool = False  # its release lacks a form that it got
+    rounded_for: bool = False  # the others have rounded the replica for its sake
+    losses: int = 0  # how many times in a row it had lost the replica that changes built on
+    pause: int = 0  # how many of its next messages build on no replica
+    asked: int = 0  # the server's version when it last got a message
+    debt: int = 0  # the bytes that whole models have cost it more than changes would have
+    handlers: defaultdict[str, Handler] = field(default_factory=lambda: defaultdict(Handler))  # by the kind of message
+
+    def built_on_replica(self, *, could: bool) -> None:
+        """Record whether it could read changes. A node that keeps losing its replica is tried ever more rarely."""
+        self.pause, self.losses = (0, 0) if could else (4**self.losses - 1, self.losses + 1)
+
+    def buys(self, rent: int, price: int) -> bool:
+        """Add a rent to the debt; return whether that has reached the price of a replica, which is then paid.
+
+        A node that buys one and then does not hold it, a Byzantine client, waits four times as long for the next.
+        """
+        debt = self.debt + max(rent, 0)
+        self.debt = -_UNUSED * price if debt >= price else debt
+        return debt >= price
+
 
 _NODES, _DEBTS = "robustcomp.downlink.nodes", "robustcomp.downlink.debts"
 """Names of the records in a checkpoint."""
-
-_REPORTED_LOSSES = 2
-"""In a row; a restart costs one."""
-
-_LOSES_STATE = (
-    "\t> node %d keeps losing its state, so it mostly gets the whole model. Unless restarts are the cause, give it a "
-    "robustcomp.state_folder that lasts"
-)
 
 _Pair = Annotated[str, Field(pattern=r"^\S+ -?[0-9]{1,20}$")]
 """A kind of message and a node."""
@@ -44,6 +89,8 @@ class _NodesRecord(TypedRecord):
     versions: list[Version]
     seen: list[_Pair]
     blind: list[_Pair]
+    older: list[int] = Field(default=[])
+    rounded_for: list[int] = Field(default=[])
 
 
 class _DebtsRecord(TypedRecord):
@@ -52,31 +99,13 @@ class _DebtsRecord(TypedRecord):
     owed: list[int]
 
 
-def _by_node(name: str, nodes: list[int], values: list[int]) -> dict[int, int]:
-    require(len(values) == len(nodes), f"the length of a list in {name!r}", len(values), f"{len(nodes)}, that of its nodes")
-    return dict(zip(nodes, values, strict=True))
-
-
 class Nodes:
-    """The version that each node holds, and what it has shown that it can read.
+    """Every `Node` by its id; ``model`` is the digest of the model that the replica last followed."""
 
-    It goes on from the ``state`` of a checkpoint, and raises `ConfigurationError` for a record that `state` did not return.
-    """
-
-    def __init__(self, state: RecordDict) -> None:
-        self.model = ""  # digest of the model that the replica last followed: a model moves the replica once
-        self.versions: dict[int, int] = {}
+    def __init__(self) -> None:
+        self.model = ""
+        self.by_id: defaultdict[int, Node] = defaultdict(Node)
         self._last: ArrayRecord | None = None
-        self._read: dict[str, set[int]] = {}
-        self._blind: dict[str, set[int]] = {}
-        self._errors: dict[tuple[str, int], str] = {}  # by kind and node, what the dense model failed with
-        self._losses: Counter[int] = Counter()
-        self._pauses: Counter[int] = Counter()
-        if (kept := _NodesRecord.in_checkpoint(state, _NODES)) is not None:
-            self.model, self.versions = kept.model, _by_node(_NODES, kept.nodes, kept.versions)
-            for pairs, kinds in ((kept.seen, self._read), (kept.blind, self._blind)):
-                for kind, node in (pair.rpartition(" ")[::2] for pair in pairs):
-                    kinds.setdefault(kind, set()).add(int(node))
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave out the last model; its digest stands for it."""
@@ -89,111 +118,45 @@ class Nodes:
         before, self._last, self.model = self.model, arrays, arrays_digest(arrays)
         return before != self.model
 
-    def is_blind(self, sent: Sent) -> bool:
-        """Whether a node is known not to unpack messages of this kind."""
-        return sent.node in self._blind.get(sent.kind, ())
-
-    def has(self, trait: str, node: int) -> bool:
-        """Whether a node was seen with a trait: a kind of message that it unpacked, or one of the constants above."""
-        return node in self._read.get(trait, ())
-
-    def note(self, trait: str, node: int, *, has: bool = True) -> None:
-        """Record a trait."""
-        nodes = self._read.setdefault(trait, set())
-        (nodes.add if has else nodes.discard)(node)
-
-    def built_on_replica(self, node: int, *, could: bool) -> None:
-        """Record whether a node could read changes. One that keeps losing its replica is tried ever more rarely."""
-        self._pauses[node] = 0 if could else 4 ** self._losses[node] - 1
-        self._losses[node] = 0 if could else self._losses[node] + 1
-        if self._losses[node] == _REPORTED_LOSSES:
-            LOG.warning(_LOSES_STATE, node)
-
-    def is_paused(self, node: int) -> bool:
-        """Whether a node that keeps losing its replica gets no changes this time; to be asked once for each message."""
-        self._pauses[node] -= 1
-        return self._pauses[node] >= 0
-
-    def erred(self, sent: Sent, reason: str) -> bool:
-        """Record an error that is not marked as the app's; return whether the node now counts as unable to unpack.
-
-        Where it then fails with the dense model, too, neither its first error nor a repetition is about unpacking.
-        """
-        node, kind = sent.node, sent.kind
-        self.note(kind + BUNDLES, node, has=False)  # it may have been downgraded
-        if (sent.packed or sent.bundled) and not self.has(kind, node) and self._errors.get((kind, node)) != reason:
-            self._blind.setdefault(kind, set()).add(node)
-            return True
-        if sent.again and self.is_blind(sent):
-            self._blind[kind].discard(node)
-            self._errors[kind, node] = reason
-        return False
-
-    def answered(self, sent: Sent, *, reads_bundles: bool) -> None:
-        """Record a reply. A node that failed to unpack but has the mod may have crashed, so it is tried once more."""
-        node, kind = sent.node, sent.kind
-        self.note(kind + BUNDLES, node, has=reads_bundles)
-        if sent.packed or sent.bundled:
-            self.note(kind, node)
-        elif reads_bundles and self.is_blind(sent) and not self.has(kind + RETRIED, node):
-            self.note(kind + RETRIED, node)
-            self._blind[kind].discard(node)
-
     def state(self) -> dict[str, ConfigRecord]:
         """Return what a checkpoint keeps."""
-        seen, blind = (
-            [f"{kind} {node}" for kind, nodes in kinds.items() for node in sorted(nodes)] for kinds in (self._read, self._blind)
+        ids, nodes = [*self.by_id], self.by_id.values()
+        handlers = {f"{kind} {id_}": one for id_, node in self.by_id.items() for kind, one in node.handlers.items()}
+        known = _NodesRecord(
+            model=self.model,
+            nodes=ids,
+            versions=[node.version for node in nodes],
+            seen=[pair for pair, handler in handlers.items() if handler.unpacks],
+            blind=[pair for pair, handler in handlers.items() if handler.blind],
+            older=[id_ for id_ in ids if self.by_id[id_].older],
+            rounded_for=[id_ for id_ in ids if self.by_id[id_].rounded_for],
         )
-        kept = _NodesRecord(
-            model=self.model, nodes=[*self.versions], versions=[*self.versions.values()], seen=seen, blind=blind
-        )
-        return {_NODES: kept.record()}
+        debts = _DebtsRecord(nodes=ids, versions=[node.asked for node in nodes], owed=[node.debt for node in nodes])
+        return {_NODES: known.record(), _DEBTS: debts.record()}
+
+    @classmethod
+    def restored(cls, state: RecordDict) -> Self:
+        """Return what `state` left in a checkpoint; `ConfigurationError` for a record that it cannot have left."""
+        nodes = cls()
+        if (known := _NodesRecord.in_checkpoint(state, _NODES)) is not None:
+            nodes.model = known.model
+            for id_, version in _rows(_NODES, known.nodes, known.versions):
+                nodes.by_id[id_] = Node(version, older=id_ in known.older, rounded_for=id_ in known.rounded_for)
+            for pair in known.seen:
+                nodes._handler(pair).unpacks = True
+            for pair in known.blind:
+                nodes._handler(pair).blind = True
+        if (debts := _DebtsRecord.in_checkpoint(state, _DEBTS)) is not None:
+            for id_, asked, debt in _rows(_DEBTS, debts.nodes, debts.versions, debts.owed):
+                nodes.by_id[id_].asked, nodes.by_id[id_].debt = asked, debt
+        return nodes
+
+    def _handler(self, pair: str) -> Handler:
+        kind, id_ = pair.split(" ")
+        return self.by_id[int(id_)].handlers[kind]
 
 
-_UNUSED = 3
-"""Prices that are taken off the debt of a node that bought a replica, until it holds that."""
-
-
-class Debts:
-    """What whole models cost each node more than the changes would have, had it held the replica; restored as `Nodes` is.
-
-    The cheapest form of one message is not the cheapest of all: a node that missed too many changes gets the quantised model,
-    keeps nothing of it, and would get it for ever. A dense replica costs more once, and changes from then on. Whether the node
-    will be asked often enough is not known, so it rents until the rents are the price, and then buys: at most twice what the
-    best choice in hindsight costs, and one whole model more (ski rental). A node that is asked so rarely that the changes in
-    between are as large as the model runs up no debt, and never gets a replica. A node that buys one and then does not hold it,
-    a Byzantine client, waits four times as long for the next.
-    """
-
-    def __init__(self, state: RecordDict) -> None:
-        kept = _DebtsRecord.in_checkpoint(state, _DEBTS) or _DebtsRecord(nodes=[], versions=[], owed=[])
-        self._asked = _by_node(_DEBTS, kept.nodes, kept.versions)  # the version at which a node was last sent something
-        self._owed = _by_node(_DEBTS, kept.nodes, kept.owed)
-
-    def form(self, node: int, base: Held, contents: Contents) -> Form:
-        """Return the cheapest form for a node that holds a version; the dense replica, though, once it has paid for it."""
-        sizes = contents.sizes(base)
-        form, ring = cheapest(sizes), contents.ring
-        if ring is None:
-            return form
-        before = ring.at(self._asked.get(node, 0))
-        self._asked[node] = ring.replica.version
-        if form is Form.REPLICA:
-            self._owed.pop(node, None)
-            return form
-        paid = sizes[form] or 0
-        changes = None if before == NOTHING else contents.sizes(before)[Form.REPLICA]
-        keeps = self.owe(node, 0 if changes is None else paid - changes, ring.replica.size - paid)
-        return Form.DENSE if keeps else form
-
-    def owe(self, node: int, extra: int, price: int) -> bool:
-        """Add what this whole model costs more than changes; whether all of it is the price, which is then paid."""
-        owed = self._owed.get(node, 0) + max(extra, 0)
-        buys = owed >= price
-        self._owed[node] = -_UNUSED * price if buys else owed
-        return buys
-
-    def state(self) -> dict[str, ConfigRecord]:
-        """Return what a checkpoint keeps."""
-        owed = [self._owed.get(node, 0) for node in self._asked]
-        return {_DEBTS: _DebtsRecord(nodes=[*self._asked], versions=[*self._asked.values()], owed=owed).record()}
+def _rows(name: str, *columns: list[int]) -> list[tuple[int, ...]]:
+    lengths = [*map(len, columns)]
+    require(len(set(lengths)) == 1, f"the lengths of the lists in {name!r}", lengths, "equal")
+    return [*zip(*columns, strict=True)]

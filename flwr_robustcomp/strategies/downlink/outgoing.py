@@ -16,20 +16,51 @@ from flwr.app import ArrayRecord, Error, Message, MetricRecord, RecordDict
 from flwr.serverapp import Grid
 
 from flwr_robustcomp import bundles, wire
-from flwr_robustcomp.downlink import Downlink, Form, cheapest
-from flwr_robustcomp.downlink.records import HELD, NOTHING, RESEND, UNPACKED, Held, Resend, array_bytes
+from flwr_robustcomp.downlink import Downlink, Form
+from flwr_robustcomp.downlink.records import HEADER, HELD, RESEND, UNPACKED, Held, Resend, array_bytes, shares_data
 from flwr_robustcomp.errors import printable, require
 from flwr_robustcomp.flower import LOG, Metadata, addressed, answering, sent_again
 from flwr_robustcomp.packing.spared import is_small_model
-from flwr_robustcomp.strategies.downlink.contents import Contents, Sent, carries
-from flwr_robustcomp.strategies.downlink.negotiated import NegotiatedRing
-from flwr_robustcomp.strategies.downlink.nodes import BUNDLES, KEEPS, OLDER, ROUNDED_FOR, Debts, Nodes
+from flwr_robustcomp.strategies.downlink.contents import Contents
+from flwr_robustcomp.strategies.downlink.negotiated import NegotiatedContents
+from flwr_robustcomp.strategies.downlink.nodes import Handler, Nodes
 from flwr_robustcomp.strategies.nodes.history import RunHistory
 from flwr_robustcomp.strategies.replies.common import sender
 from flwr_robustcomp.strategies.report import UNAVAILABLE, RoundReport, listed
 from flwr_robustcomp.strategies.streaming.stream import Given, Stream
 
-__all__ = ["Outgoing", "Traffic"]
+__all__ = ["Outgoing", "Sent", "Traffic"]
+
+
+@dataclass
+class Sent:
+    """What a node was sent in a round."""
+
+    message: Message  # the last one that it got
+    plain: RecordDict  # the content that the strategy had for it
+    base: Held | None = None  # the version that the changes in the message build on, if it has any
+    again: int = 0  # how many times the model was sent again
+    bundled: bool = False  # whether the last message travels in bundles
+
+    @property
+    def node(self) -> int:
+        """The node's id."""
+        return self.message.metadata.dst_node_id
+
+    @property
+    def kind(self) -> str:
+        """What the message asks for: ``train``, ``evaluate``, ..."""
+        return self.message.metadata.message_type.partition(".")[0]
+
+    @property
+    def compressed(self) -> bool:
+        """Whether the last message has a model that must be decoded."""
+        return HEADER in self.message.content
+
+    @property
+    def packed(self) -> bool:
+        """Whether only the mod can read the last message."""
+        return self.compressed or self.bundled
 
 
 @dataclass
@@ -62,9 +93,13 @@ _PERHAPS_BLIND = (
     "it fails on its first packed message (%s). List the mod for these messages, and before any mod that reads their arrays"
 )
 _OLDER = "it cannot read the packed model, so it seems to run an older release (%s)"
+_LOSES_STATE = (
+    "\t> node %d keeps losing its state, so it mostly gets the whole model. Unless restarts are the cause, give it a "
+    "robustcomp.state_folder that lasts"
+)
 
-_ROUNDS_AFTER = 8
-"""Changes after which the replica may be rounded again for a minority. They remove most of the rounding error."""
+_REPORTED_LOSSES = 2
+"""In a row; a restart costs one."""
 
 
 class Outgoing:
@@ -97,13 +132,12 @@ class Outgoing:
         self.history = history
         self.timeout: float | None = 3600.0  # as Flower's
         self.traffic = Traffic()  # of the last messages that were packed
-        self.contents = Contents(downlink, key)
+        self.contents = (NegotiatedContents if self.negotiates else Contents)(downlink, key)
         self.paused = False
         self._restored = False
-        self._nodes, self._debts = Nodes(RecordDict()), Debts(RecordDict())
+        self._nodes = Nodes()
         self._grid: Grid | None = None
         self._sent: dict[int, Sent] = {}
-        self._behind: dict[int, int] = {}  # the version with which the log last named a node
         self._deadline: float | None = None
 
     def __getstate__(self) -> dict[str, Any]:
@@ -120,7 +154,7 @@ class Outgoing:
         self.timeout = timeout
         if not self._restored:
             self.contents.forget()
-            self._nodes, self._debts = Nodes(RecordDict()), Debts(RecordDict())
+            self._nodes = Nodes()
         self._restored = False
 
     def pack(self, arrays: ArrayRecord, messages: Iterable[Message], grid: object) -> list[Message]:
@@ -133,35 +167,28 @@ class Outgoing:
             return plain
         self.traffic, self._grid = Traffic(), cast("Grid", grid) if hasattr(grid, "send_and_receive") else None
         self._deadline = None if self.timeout is None else time.monotonic() + self.timeout
-        every = [Sent(message, message.content, None) for message in plain]
+        every = [Sent(message, message.content) for message in plain]
         self._sent = {sent.node: sent for sent in reversed(every)}  # of more messages to a node, only the first is packed
-        readers = [s for s in self._sent.values() if carries(s.plain, self.key, arrays) and not self._nodes.is_blind(s)]
         if plain and self._packs(arrays):
-            forms = self._forms(arrays, readers)
-            contents: dict[tuple[int, Form, Held | None], RecordDict] = {}  # nodes that get the same share it
-            for sent in readers:
-                if (which := (id(sent.plain), forms[sent.node], sent.base)) not in contents:
-                    contents[which] = self.contents.of(sent.plain, *which[1:])
-                if forms[sent.node] is Form.QUANTISED or isinstance(grid, Grid):
-                    sent.message = addressed(contents[which], sent.message.metadata)
-            self.traffic.forms.update([*forms.values(), *[Form.DENSE] * (len(every) - len(forms))])
+            forms = self._pack_model(arrays)
+            self.traffic.forms.update([*forms, *[Form.DENSE] * (len(every) - len(forms))])
         packed = [sent.message for sent in every]
         self.traffic.count(packed, plain)
         return packed
 
     def bundle(self, messages: Sequence[Message]) -> list[Message]:
         """Return messages as they travel: those of `pack` with the offer of bundles, and bundled where that should be read."""
-        offered, has = {}, self._nodes.has
+        offered = {}
         for index, message in enumerate(messages):
             sent = self._sent.get(message.metadata.dst_node_id)
             if sent is None or sent.message.metadata is not message.metadata:
                 continue
-            node, blind = sent.node, self._nodes.is_blind(sent)
-            reads = has(sent.kind + BUNDLES, node) or (sent.packed and not has(OLDER, node))
+            node, handler = self._nodes.by_id[sent.node], self._handler(sent)
+            reads = handler.bundles or (sent.compressed and not node.older)
             # An app without the mod would see the offer, so it joins one that is there.
-            known = reads or wire.ROUND_RECORD in message.content or has("train" + BUNDLES, node)
-            sent.bundled = reads and not blind and bundles.saves_requests(message.content)
-            if sent.again if blind else known and bundles.saves_requests(sent.plain):
+            known = reads or wire.ROUND_RECORD in message.content or node.handlers["train"].bundles
+            sent.bundled = reads and not handler.blind and bundles.saves_requests(message.content)
+            if sent.again if handler.blind else known and bundles.saves_requests(sent.plain):
                 offered[index] = message.content, sent.bundled
         contents = dict(zip(offered, bundles.offering(list(offered.values())), strict=True))
         return [addressed(contents[i], message.metadata) if i in contents else message for i, message in enumerate(messages)]
@@ -186,11 +213,10 @@ class Outgoing:
         for reply in replies:
             try:
                 reply.content.pop(bundles.READS, None)
-                node, said = reply.metadata.src_node_id, self._known(Held.read(reply.content.pop(HELD)))
+                node, said = self._nodes.by_id[reply.metadata.src_node_id], Held.read(reply.content.pop(HELD))
             except Exception:  # noqa: BLE001 (foreign: it names none, or one that cannot be read)
                 continue
-            if said > self._nodes.versions.get(node, 0):
-                self._nodes.versions[node] = said
+            node.version = max(node.version, self._known(said))
         return replies
 
     def _answered(self, stream: Stream) -> Iterator[list[Message]]:
@@ -224,58 +250,37 @@ class Outgoing:
         small = is_small_model(stored.shape for stored in wire.npy.shared_model(arrays).stored.values())
         return not small and (isinstance(self._grid, Grid) or not self.downlink.exact)
 
-    def _forms(self, arrays: ArrayRecord, readers: Sequence[Sent]) -> dict[int, Form]:
-        """Let the replica follow the model; return each node's form, and set the ``base`` of those that get changes."""
-        if isinstance(ring := self.contents.ring, NegotiatedRing):
-            ring.in_use = set(self._nodes.versions.values())
+    def _pack_model(self, arrays: ArrayRecord) -> list[Form]:
+        """Put the model into its form in each message that carries it, unless its handler is blind; return these forms."""
+        asked = [id_ for id_, sent in self._sent.items() if self._carries(sent, arrays) and not self._handler(sent).blind]
         step = None if self.private and self.negotiates else self.history.longest_step
-        moved = self.negotiates or self._nodes.moves(arrays)  # a negotiated ring tells that itself
-        if self.contents.take(arrays, moved=moved, step=step):
-            self._nodes.versions.clear()  # they are of another replica
-        version = 0 if (ring := self.contents.ring) is None else ring.replica.version
-        if isinstance(ring, NegotiatedRing):
-            paused = {sent.node for sent in readers if self._nodes.is_paused(sent.node)}
-            lacking = [s.node for s in readers if s.node not in paused and self._form(s, self._held(s.node)) is Form.QUANTISED]
-            if lacking and ring.age and self._may_round(ring, lacking, len(readers)):
-                self.contents.round(arrays)
-            forms = {s.node: self._form(s, NOTHING if s.node in paused else self._held(s.node)) for s in readers}
-        else:
-            forms = {sent.node: self._debts.form(sent.node, self._held(sent.node), self.contents) for sent in readers}
-        for sent in readers:
-            sent.base = self._held(sent.node) if forms[sent.node] is Form.REPLICA else None
-        self._log_missed(forms, version)
-        return forms
+        forms = self.contents.take(arrays, self._nodes, asked, step)
+        shared: dict[object, RecordDict] = {}
+        for id_, form in forms.items():
+            sent, node = self._sent[id_], self._nodes.by_id[id_]
+            sent.base = self.contents.held(node.version) if form is Form.REPLICA else None
+            if (which := (id(sent.plain), form, sent.base, node.older)) not in shared:
+                shared[which] = self.contents.of(sent.plain, form, node)
+            if form is Form.QUANTISED or isinstance(self._grid, Grid):
+                sent.message = addressed(shared[which], sent.message.metadata)
+        self._log_missed(forms)
+        return [*forms.values()]
 
-    def _may_round(self, ring: NegotiatedRing, lacking: Sequence[int], asked: int) -> bool:
-        """Whether all nodes round the replica for those that lack it. A minority must not keep it rounded for good."""
-        if 2 * len(lacking) > asked:
-            return True
-        first_time = [node for node in lacking if not self._nodes.has(ROUNDED_FOR, node)]
-        for node in first_time:
-            self._nodes.note(ROUNDED_FOR, node)
-        return bool(first_time) or ring.age >= _ROUNDS_AFTER
+    def _carries(self, sent: Sent, arrays: ArrayRecord) -> bool:
+        record = sent.plain.get(self.key)
+        return isinstance(record, ArrayRecord) and HEADER not in sent.plain and shares_data(record, arrays)
 
-    def _form(self, sent: Sent, held: Held) -> Form:
-        """Return the cheapest form of the default downlink that a node can read."""
-        sizes, older = self.contents.sizes(held), self._nodes.has(OLDER, sent.node)
-        if older or sizes[Form.QUANTISED] is None:  # it got the dense model, which it may not have kept
-            keeps = self._nodes.has(sent.kind + KEEPS, sent.node) or (not older and self._nodes.has(sent.kind, sent.node))
-            if not keeps or (older and not cast("NegotiatedRing", self.contents.ring).is_plain_since(held.version)):
-                return Form.DENSE
-        return cheapest({**sizes, Form.QUANTISED: None} if older else sizes)
+    def _handler(self, sent: Sent) -> Handler:
+        return self._nodes.by_id[sent.node].handlers[sent.kind]
 
-    def _held(self, node: int) -> Held:
-        """Return the version that a node holds, as far as that is known and of use."""
-        ring = self.contents.ring
-        return NOTHING if ring is None else ring.at(self._nodes.versions.get(node, 0))
-
-    def _log_missed(self, forms: Mapping[int, Form], version: int) -> None:
+    def _log_missed(self, forms: Mapping[int, Form]) -> None:
         """Name the nodes that missed more than the last change, the most first; one that stays at its version only once."""
-        held = {node: known for node in forms if 0 < (known := self._nodes.versions.get(node, 0)) < version - 1}
-        behind = sorted((known, node) for node, known in held.items() if self._behind.get(node) != known)
-        self._behind |= held
-        if behind:
-            missed = [f"node {node} missed {version - known} ({forms[node]})" for known, node in behind]
+        version, missed = 0 if self.contents.ring is None else self.contents.ring.replica.version, []
+        for id_ in sorted(forms, key=lambda id_: (self._nodes.by_id[id_].version, id_)):
+            if 0 < (node := self._nodes.by_id[id_]).version < version - 1 and node.logged != node.version:
+                node.logged = node.version
+                missed.append(f"node {id_} missed {version - node.version} ({forms[id_]})")
+        if missed:
             LOG.info("\t> changes of the model to catch up with: %s", listed(missed))
 
     # -- what a node says -------------------------------------------------------------------------------------------------
@@ -289,37 +294,40 @@ class Outgoing:
 
     def _unread(self, reply: Message, sent: Sent) -> str | None:
         """Return why a node could not read what it got, in words; None where it could. Take what it says out of the reply."""
-        node, kind, nodes = sent.node, sent.kind, self._nodes
         try:
-            if reply.has_error():
-                code, reason = reply.error.code, str(reply.error.reason)
-                if UNPACKED in reason:
-                    reply.error = Error(code, reason.replace(UNPACKED, ""))
-                elif code not in UNAVAILABLE and nodes.erred(sent, reason[-200:]):  # one that is gone says nothing
-                    return _PERHAPS_BLIND % printable(reason, 200)
-                return None
-            content = reply.content
-            nodes.answered(sent, reads_bundles=(reads_bundles := content.pop(bundles.READS, None) is not None))
-            if self.downlink is None:
-                return None
-            if self.negotiates and sent.base is not None:
-                nodes.built_on_replica(node, could=RESEND not in content)
-            if RESEND in content:
-                asks = Resend.read(content[RESEND])
-                nodes.versions[node], why = self._known(asks), printable(asks.why, 200)
-                lost = sent.base is not None and sent.base.version != nodes.versions[node]
-                if (sent.bundled and not reads_bundles) or (self.negotiates and sent.packed and not lost):
-                    nodes.note(OLDER, node)
-                    return _OLDER % why
-                return why
-            if HELD in content:
-                nodes.versions[node] = self._known(said := Held.read(content.pop(HELD)))
-                if not sent.packed:
-                    nodes.note(kind + KEEPS, node)
-                if (ring := self.contents.ring) is not None and not ring.made(said):
-                    LOG.warning("\t> node %d says that it holds %s, which was never sent: it gets the whole model", node, said)
+            return self._read_error(reply, sent) if reply.has_error() else self._read_content(reply.content, sent)
         except Exception:  # noqa: BLE001 (as above)
-            LOG.debug("a reply of node %d says nothing of the model that can be read", node)
+            LOG.debug("a reply of node %d says nothing of the model that can be read", sent.node)
+            return None
+
+    def _read_error(self, reply: Message, sent: Sent) -> str | None:
+        code, reason = reply.error.code, str(reply.error.reason)
+        if UNPACKED in reason:
+            reply.error = Error(code, reason.replace(UNPACKED, ""))
+        elif code not in UNAVAILABLE and self._handler(sent).erred(reason[-200:], packed=sent.packed, again=sent.again > 0):
+            return _PERHAPS_BLIND % printable(reason, 200)
+        return None
+
+    def _read_content(self, content: RecordDict, sent: Sent) -> str | None:
+        node, reads_bundles = self._nodes.by_id[sent.node], content.pop(bundles.READS, None) is not None
+        self._handler(sent).answered(packed=sent.packed, bundles=reads_bundles)
+        if self.downlink is None:
+            return None
+        if self.negotiates and sent.base is not None:
+            node.built_on_replica(could=RESEND not in content)
+            if node.losses == _REPORTED_LOSSES:
+                LOG.warning(_LOSES_STATE, sent.node)
+        if RESEND in content:
+            asks = Resend.read(content[RESEND])
+            node.version, why = self._known(asks), printable(asks.why, 200)
+            if (sent.bundled and not reads_bundles) or (self.negotiates and sent.compressed and sent.base is None):
+                node.older = True
+                return _OLDER % why
+            return why
+        if HELD in content:
+            node.version = self._known(said := Held.read(content.pop(HELD)))
+            if self.contents.ring is not None and not self.contents.ring.made(said):
+                LOG.warning("\t> node %d says that it holds %s, which was never sent: it gets the whole model", sent.node, said)
         return None
 
     def _known(self, said: Held) -> int:
@@ -333,7 +341,7 @@ class Outgoing:
         most = (1 if self.downlink is None else self.downlink.resends) if in_time else 0
         now: list[Sent] = []
         for sent, why in asking:
-            if at_once := (sent.packed or sent.bundled) and sent.again < most:
+            if at_once := sent.packed and sent.again < most:
                 self.traffic.again[sent.node] = why
                 now.append(sent)
             when = "" if at_once else "when it is next asked "
@@ -360,14 +368,14 @@ class Outgoing:
 
     def _second(self, sent: Sent) -> RecordDict:
         """Return the content that a node gets that could not read the first one."""
-        if self._nodes.is_blind(sent) or not sent.packed:
-            sent.base = None
+        node, failed, sent.base = self._nodes.by_id[sent.node], sent.base, None
+        if self._handler(sent).blind or not sent.compressed:
             return sent.plain
-        held = self._held(sent.node)
-        form = self._form(sent, held) if self.negotiates else cheapest({**self.contents.sizes(held), Form.QUANTISED: None})
-        form = Form.DENSE if form is Form.REPLICA and held == sent.base else form
+        form, held = self.contents.second_form(node), self.contents.held(node.version)
+        if form is Form.REPLICA and held == failed:
+            form = Form.DENSE
         sent.base = held if form is Form.REPLICA else None
-        return self.contents.of(sent.plain, form, sent.base)
+        return self.contents.of(sent.plain, form, node)
 
     # -- checkpoints ------------------------------------------------------------------------------------------------------
 
@@ -376,13 +384,13 @@ class Outgoing:
         if self.downlink is None:
             return RecordDict()
         ring = RecordDict() if self.contents.ring is None else self.contents.ring.state()
-        return RecordDict({**ring, **self._nodes.state(), **self._debts.state()})
+        return RecordDict({**ring, **self._nodes.state()})
 
     def restore(self, state: RecordDict) -> None:
         """Go on from what `state` returned; `ConfigurationError` for what it cannot have left behind."""
         if self.downlink is None:
             return
-        nodes, debts = Nodes(state), Debts(state)
+        nodes = Nodes.restored(state)
         if self.contents.ring is not None:
             self.contents.ring.restore(state)
-        self._nodes, self._debts, self._restored = nodes, debts, True
+        self._nodes, self._restored = nodes, True

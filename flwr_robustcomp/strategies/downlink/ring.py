@@ -31,6 +31,7 @@ from flwr_robustcomp.downlink.replica import Change, Replica, change_to
 from flwr_robustcomp.downlink.typed_record import TypedRecord
 from flwr_robustcomp.errors import ConfigurationError, WireError, require
 from flwr_robustcomp.strategies.flower.stateful import arrays_in
+from flwr_robustcomp.wire.dense import record_of
 
 __all__ = ["Ring", "distance"]
 
@@ -170,7 +171,7 @@ class _Known(TypedRecord):
 
 
 def _joined(changes: Iterable[ArrayRecord]) -> ArrayRecord:
-    return ArrayRecord({label: array for change in changes for label, array in change.items()})
+    return record_of(item for change in changes for item in change.items())
 
 
 def _by_version(changes: ArrayRecord, kept: _Known) -> dict[int, ArrayRecord]:

@@ -6,9 +6,10 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, cast
 
-from flwr.app import ConfigRecord, Message
+from flwr.app import ConfigRecord, Message, RecordDict
 from flwr.serverapp.strategy import Strategy
 
+from flwr_robustcomp._internal.one_slot import OneSlot
 from flwr_robustcomp.downlink.records import HEADER
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.estimates import ESTIMATE
@@ -118,7 +119,7 @@ class OldStrategy(OldApiStrategy):
     def _call(self) -> dict[str, Any]:
         """Where a hosted strategy of the old API finds what messages cannot hold (`OldHost`)."""
         host = getattr(getattr(self._packed, "_server", None), "host", None)
-        return {} if host is None else cast("dict[str, Any]", host.call)
+        return {"results": [], "failures": []} if host is None else cast("dict[str, Any]", host.call)
 
     def initialize_parameters(self, client_manager: ClientManager) -> Parameters | None:
         """Return the initial parameters; log the configuration."""
@@ -171,12 +172,11 @@ class OldStrategy(OldApiStrategy):
     ) -> tuple[Any, dict[str, Scalar]]:
         """Return what the strategy makes of the results, and the metrics of a hosted one."""
         (call := self._call).update(results=list(results), failures=list(failures), metrics={})
-        vars(self)["_open"] = call  # for `send_again`
         try:
             aggregate = getattr(self._packed, f"aggregate_{kind}")
             return aggregate(server_round, self._replies(kind, self._asked[kind], results, failures)), call["metrics"] or {}
         finally:
-            del call["results"], vars(self)["_open"]
+            del call["results"]
 
     def _replies(self, kind: str, requests: Mapping[int, Message], results: list[Any], failures: list[Any]) -> list[Message]:
         if kind == "train":
@@ -187,47 +187,59 @@ class OldStrategy(OldApiStrategy):
         self, kind: str, server_round: int, parameters: Parameters, manager: ClientManager
     ) -> list[tuple[ClientProxy, Any]]:
         """Return who is asked, and its instruction; remember the messages that the strategy would send."""
-        model, config = model_of(parameters), self._config(kind, server_round)
         (call := self._call).update(manager=manager, proxies=None)
-        models = {id(model): parameters}
-
-        def instruction(message: Message) -> Any:
-            content = message.content
-            if id(sent := next(iter(content.array_records.values()), model)) not in models:
-                bundled = HEADER in content and Parameters([bundle.join(bundle.entries_of(sent))], bundle.STYPE)
-                models[id(sent)] = bundled or parameters_in(sent)
-            # Clients of the old API keep neither an estimate nor a replica.
-            configs = [record for name, record in content.config_records.items() if name not in (ESTIMATE, HEADER)]
-            node_config: dict[str, Any] = {name: x for record in configs for name, x in record.items()}
-            if _ROUND not in (content["config"] if hosted else config):
-                node_config.pop(_ROUND, None)  # the new API's; an old client may take no key that it does not know
-            return (FitIns if kind == "train" else EvaluateIns)(models[id(sent)], node_config)
-
-        def send_again(messages: Sequence[Message], *, timeout: float | None) -> list[Message]:
-            """Ask the clients that could not unpack; the outcomes take the place of their failures, which name no client."""
-            requests, method = {m.metadata.dst_node_id: m for m in messages}, "fit" if kind == "train" else kind
-            with ThreadPoolExecutor() as pool:
-                asked = {
-                    n: pool.submit(getattr(by_node[n], method), instruction(m), timeout, server_round)
-                    for n, m in requests.items()
-                }
-            came = [(by_node[node], future.result()) for node, future in asked.items() if future.exception() is None]
-            results = [pair for pair in came if pair[1].status.code == Code.OK]
-            failures = [
-                *filter(None, (future.exception() for future in asked.values())),
-                *(p for p in came if p not in results),
-            ]
-            raised = [failure for failure in self._open["failures"] if isinstance(failure, BaseException)][: len(asked)]
-            self._open["failures"] = [failure for failure in self._open["failures"] if failure not in raised] + failures
-            self._open["results"] += results
-            return self._replies(kind, requests, results, failures)
-
-        clients = AvailableClients(manager, lambda nodes, _needed: nodes)
-        vars(clients)["send_and_receive"] = send_again  # strategies use no more of a Grid than this and the node ids
+        config, grid = self._config(kind, server_round), _OldGrid(self, kind, server_round, parameters, manager)
         configure = getattr(self._packed, f"configure_{kind}")
-        messages = list(configure(server_round, model, ConfigRecord(dict(config)), clients))
+        messages = list(configure(server_round, model_of(parameters), ConfigRecord(dict(config)), grid))
         self._asked[kind] = {message.metadata.dst_node_id: message for message in messages}
-        hosted = call["proxies"] is not None
-        by_node = call["proxies"] if hosted else {node_of(proxy): proxy for proxy in clients.all().values()}
-        present = [message for message in messages if message.metadata.dst_node_id in by_node]  # some may have left meanwhile
-        return [(by_node[message.metadata.dst_node_id], instruction(message)) for message in present]
+        if call["proxies"] is None:
+            grid.proxies, grid.config = {node_of(proxy): proxy for proxy in grid.all().values()}, config
+        else:
+            grid.proxies = call["proxies"]
+        return grid.instructions(messages)
+
+
+class _OldGrid(AvailableClients):
+    """The clients of one round as a Grid, of which strategies use no more than the node ids and `send_and_receive`."""
+
+    proxies: Mapping[int, ClientProxy]  # by node, once the strategy has sampled
+    config: Mapping[str, Scalar] | None = None  # the app's own, unless a hosted strategy has put one into each message
+
+    def __init__(self, adapter: OldStrategy, kind: str, server_round: int, model: Parameters, manager: ClientManager) -> None:
+        super().__init__(manager, lambda nodes, _needed: nodes)
+        self._adapter, self._kind, self._round, self._model = adapter, kind, server_round, model
+        self._bundle: OneSlot[Parameters] = OneSlot()
+
+    def instructions(self, messages: Sequence[Message]) -> list[tuple[ClientProxy, Any]]:
+        """Return each message's client and instruction, unless that client has left meanwhile."""
+        kind = FitIns if self._kind == "train" else EvaluateIns
+        asked = [(self.proxies.get(message.metadata.dst_node_id), message.content) for message in messages]
+        return [(proxy, kind(self._parameters(one), self._config(one))) for proxy, one in asked if proxy is not None]
+
+    def _parameters(self, content: RecordDict) -> Parameters:
+        if (arrays := next(iter(content.array_records.values()), None)) is None:
+            return self._model
+        if HEADER not in content:
+            return parameters_in(arrays)
+        return self._bundle.get([arrays], None, lambda: Parameters([bundle.join(bundle.entries_of(arrays))], bundle.STYPE))
+
+    def _config(self, content: RecordDict) -> dict[str, Any]:
+        # Clients of the old API keep neither an estimate nor a replica.
+        records = [record for name, record in content.config_records.items() if name not in (ESTIMATE, HEADER)]
+        config = {name: value for record in records for name, value in record.items()}
+        if _ROUND not in (content["config"] if self.config is None else self.config):
+            config.pop(_ROUND, None)  # the new API's; an old client may take no key that it does not know
+        return config
+
+    def send_and_receive(self, messages: Sequence[Message], *, timeout: float | None) -> list[Message]:
+        """Ask the clients that could not unpack; the outcomes take the place of their failures, which name no client."""
+        method, call = "fit" if self._kind == "train" else self._kind, self._adapter._call
+        with ThreadPoolExecutor() as pool:
+            asked = [(p, pool.submit(getattr(p, method), ins, timeout, self._round)) for p, ins in self.instructions(messages)]
+        came = [(proxy, future.result()) for proxy, future in asked if future.exception() is None]
+        results = [pair for pair in came if pair[1].status.code == Code.OK]
+        failures = [*filter(None, (future.exception() for _, future in asked)), *(p for p in came if p not in results)]
+        replaced = [failure for failure in call["failures"] if isinstance(failure, BaseException)][: len(asked)]
+        call["failures"] = [failure for failure in call["failures"] if failure not in replaced] + failures
+        call["results"] += results
+        return self._adapter._replies(self._kind, {one.metadata.dst_node_id: one for one in messages}, results, failures)

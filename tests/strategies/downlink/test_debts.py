@@ -11,7 +11,7 @@ from flwr_robustcomp import to_arrays
 from flwr_robustcomp.compressors import Compressor, Drive, Eden
 from flwr_robustcomp.downlink import Downlink, Form
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.strategies.downlink.nodes import Debts
+from flwr_robustcomp.strategies.downlink.nodes import Node, Nodes
 from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
 from flwr_robustcomp.strategies.nodes.history import RunHistory
 from tests.strategies.downlink.party import Party, random_model
@@ -65,17 +65,17 @@ def test_where_the_replica_costs_no_more_than_the_model_it_is_what_is_sent() -> 
 
 def test_debts_are_in_checkpoints() -> None:
     kept = {"robustcomp.downlink.debts": ConfigRecord({"nodes": [7], "versions": [3], "owed": [0]})}
-    debts = Debts(RecordDict(dict(kept)))
-    assert debts.state() == kept
-    assert not debts.owe(7, 10, 25)
-    assert Debts(RecordDict(dict(debts.state()))).owe(7, 15, 25)
+    nodes = Nodes.restored(RecordDict(dict(kept)))
+    assert kept.items() <= nodes.state().items()
+    assert not nodes.by_id[7].buys(10, 25)
+    assert Nodes.restored(RecordDict(dict(nodes.state()))).by_id[7].buys(15, 25)
     with pytest.raises(ConfigurationError, match="debts"):
-        Debts(RecordDict({"robustcomp.downlink.debts": ConfigRecord({"nodes": [1], "versions": [], "owed": [0]})}))
+        Nodes.restored(RecordDict({"robustcomp.downlink.debts": ConfigRecord({"nodes": [1], "versions": [], "owed": [0]})}))
 
 
 def test_a_liar_waits_longer_for_the_next() -> None:
-    debts = Debts(RecordDict())
-    bought = [debts.owe(7, 10, 30) for _ in range(40)]
+    node = Node()
+    bought = [node.buys(10, 30) for _ in range(40)]
     assert [i for i, buys in enumerate(bought) if buys] == [2, 14, 26, 38]
 
 
@@ -91,10 +91,10 @@ def test_a_node_that_holds_the_replica_owes_nothing_and_is_owed_nothing() -> Non
 
 @given(st.integers(1, 1000), st.lists(st.integers(0, 400), min_size=1, max_size=40))
 def test_it_costs_at_most_twice_the_best_in_hindsight_and_one_model(price: int, extras: list[int]) -> None:
-    debts, cost = Debts(RecordDict()), 0
+    node, cost = Node(), 0
     for extra in extras:
         cost += extra
-        if debts.owe(7, extra, price):
+        if node.buys(extra, price):
             cost += price
             break
     best = min([sum(extras), *(sum(extras[: k + 1]) + price for k in range(len(extras)))])
