@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
@@ -73,11 +72,7 @@ class Rotated(Compressor):
     def for_round(self, round_: int) -> Self:
         """Return this compressor with the rotation of a round."""
         require(0 <= round_ < 2**32, "round", round_, "in [0, 2**32)")
-        if round_ == self.round_:
-            return self
-        other = copy.copy(self)
-        object.__setattr__(other, "round_", round_)
-        return other
+        return self._with("round_", round_)
 
     @property
     def pointwise(self) -> bool:

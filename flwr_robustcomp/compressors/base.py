@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import copy
 import math
 import struct
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, ClassVar, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 import numpy as np
 import numpy.typing as npt
@@ -24,7 +25,7 @@ from flwr_robustcomp.errors import WireError, require
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["Compressor", "Scalars"]
+__all__ = ["Composed", "Compressor", "Scalars", "ShapeAware"]
 
 Scalars = tuple[int | float, ...]
 """The header fields of a payload."""
@@ -419,3 +420,39 @@ class Compressor(ABC):
     def sent_as(self, payload: Payload) -> tuple[Compressor, Payload]:
         """Return what travels for a payload, and the compressor under whose name it does; the inverse of `adopted`."""
         return self, payload
+
+    def _with(self, name: str, value: object) -> Self:
+        """Return this compressor with another value in a field that its constructor does not take, such as the round."""
+        if getattr(self, name) == value:
+            return self
+        other = copy.copy(self)
+        object.__setattr__(other, name, value)
+        return other
+
+
+class ShapeAware(Compressor):
+    """Base of the compressors that override `body_size_of` and `encode_array`; a vector is one more shape to them."""
+
+    def body_size(self, d: int, dtype: torch.dtype) -> int:
+        """Return that of a vector."""
+        return self.body_size_of((d,), dtype)
+
+    def encode(self, flat: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
+        """Pack a vector."""
+        return self.encode_array(flat, rng)
+
+
+def _of_values(name: str) -> Any:
+    return property(lambda self: getattr(self.values, name), doc="As for ``values``.")
+
+
+class Composed(Compressor):
+    """Base of the compressors that choose some entries, and hand them to the compressor ``values``."""
+
+    values: Compressor
+
+    embeds_norm = _of_values("embeds_norm")
+    randomized = _of_values("randomized")
+    exact_decode = _of_values("exact_decode")
+    pointwise = _of_values("pointwise")
+    projects = _of_values("projects")  # <x, Q(x)> is that of the chosen entries

@@ -12,7 +12,7 @@ import numpy.typing as npt
 
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.base import Compressor, Scalars
-from flwr_robustcomp.compressors.coding.bits import pack_uints, packed_size, padding_is_zero, unpack_uints
+from flwr_robustcomp.compressors.coding.bits import check_padding, pack_uints, packed_size, unpack_uints
 from flwr_robustcomp.compressors.coding.values import as_numpy
 from flwr_robustcomp.compressors.ops.columns import Reader, entries_reader
 from flwr_robustcomp.compressors.payload import Payload
@@ -107,8 +107,7 @@ class CrossPolytope(Compressor):
             raise WireError(f"parameter word must be {self._word} (repetitions={self.repetitions}), got {word}")
         if not math.isfinite(norm * payload.size) or math.copysign(1.0, norm) < 0:
             raise WireError(f"the norm must be finite and non-negative, got {norm!r}")
-        if not padding_is_zero(payload.body, self.repetitions * _width(payload.size)):
-            raise WireError("padding bits must be zero")
+        check_padding(payload.body, self.repetitions * _width(payload.size))
         codes = self._codes(payload)
         steps = np.diff(codes)
         if (steps < 0).any() or codes[-1] >= 2 * payload.size or ((steps == 1) & (codes[1:] % 2 == 1)).any():

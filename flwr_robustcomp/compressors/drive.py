@@ -14,7 +14,7 @@ import numpy.typing as npt
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors._rotated import COMFORTABLE, ScaledBlocks
 from flwr_robustcomp.compressors.base import Scalars
-from flwr_robustcomp.compressors.coding.bits import packed_size, padding_is_zero, unpack_bits, view_bytes
+from flwr_robustcomp.compressors.coding.bits import check_padding, packed_size, unpack_bits, view_bytes
 from flwr_robustcomp.compressors.coding.values import as_numpy, values_to_bytes
 from flwr_robustcomp.compressors.ops.columns import Columns, Signs
 from flwr_robustcomp.compressors.ops.hadamard import (
@@ -129,8 +129,7 @@ class Drive(ScaledBlocks):
     def check(self, payload: Payload) -> None:
         """Ask for the configured header, zero padding, admissible scales, and positive signs where a scale is zero."""
         self._check_header(payload, self._word, "rotate + 2 unbiased_scale")
-        if not padding_is_zero(payload.body, payload.size):
-            raise WireError("padding bits must be zero")
+        check_padding(payload.body, payload.size)
         scales, sizes = self._scales(payload), self._lengths(payload.size)
         least, most = float(scales.min()), float(scales.max())
         if not most < math.inf or (least <= 0 and np.signbit(scales).any()):

@@ -15,7 +15,7 @@ from flwr_robustcomp import kernels
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors._rotated import PART, ScaledBlocks, scale_blocks
 from flwr_robustcomp.compressors.base import Scalars
-from flwr_robustcomp.compressors.coding.bits import look_up, pack_codes, packed_size, padding_is_zero, view_bytes
+from flwr_robustcomp.compressors.coding.bits import check_padding, look_up, pack_codes, packed_size, view_bytes
 from flwr_robustcomp.compressors.coding.values import values_to_bytes
 from flwr_robustcomp.compressors.drive import Drive
 from flwr_robustcomp.compressors.ops.hadamard import block_sizes, runs_of_blocks, set_codes, unrotate
@@ -305,8 +305,7 @@ class Eden(ScaledBlocks):
     def check(self, payload: Payload) -> None:
         """Ask for the configured header, zero padding, admissible scales, and codes that a vector of mean square 1 has."""
         self._check_header(payload, self.bits, "bits")
-        if not padding_is_zero(payload.body, payload.size * self.bits):
-            raise WireError("padding bits must be zero")
+        check_padding(payload.body, payload.size * self.bits)
         scales = self._scales(payload)
         if not np.isfinite(scales).all() or np.signbit(scales).any():
             raise WireError("scales must be finite and non-negative")

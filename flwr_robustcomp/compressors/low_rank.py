@@ -13,7 +13,7 @@ import numpy.typing as npt
 from flwr_robustcomp._compat.compressors import delegates_vectors
 from flwr_robustcomp._compat.deprecation import warn
 from flwr_robustcomp._internal.lazy import torch
-from flwr_robustcomp.compressors.base import Compressor, Scalars
+from flwr_robustcomp.compressors.base import Compressor, Scalars, ShapeAware
 from flwr_robustcomp.compressors.choice import is_matrix
 from flwr_robustcomp.compressors.coding.values import as_numpy, values_from_bytes, values_to_bytes
 from flwr_robustcomp.compressors.ops.columns import Reader, aligned
@@ -158,7 +158,7 @@ _STACKED = 2**22  # entries of the factors that `accumulate` stacks at a time: 1
 
 @delegates_vectors(is_matrix)
 @dataclass(frozen=True)
-class LowRank(Compressor):
+class LowRank(ShapeAware):
     """Send a matrix as P Q^T with r columns in each factor.
 
     Parameters
@@ -272,10 +272,6 @@ class LowRank(Compressor):
 
     # -- packing ----------------------------------------------------------------------------------------------------------
 
-    def body_size(self, d: int, dtype: torch.dtype) -> int:
-        """Return that of a matrix of d rows and one column."""
-        return self.body_size_of((d,), dtype)
-
     def body_size_of(self, shape: Sequence[int], dtype: torch.dtype) -> int:
         """Return (n + c) r times the size of an entry."""
         return sum(_sides(shape)) * self.rank * dtype.itemsize
@@ -315,10 +311,6 @@ class LowRank(Compressor):
         if self.method == "atomo":
             return atomic_sample(x, rank, cast(np.random.Generator, rng))
         return subspace_iteration(x, rank, self.iterations, cast(np.random.Generator, rng))
-
-    def encode(self, flat: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
-        """Pack a matrix of d rows and one column."""
-        return self.encode_array(flat, rng)
 
     def decode(self, payload: Payload) -> Tensor:
         """Multiply the factors."""

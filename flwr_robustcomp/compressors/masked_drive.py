@@ -281,14 +281,6 @@ class MaskedDrive(AsValues):
         """Read the parameters of `Drive`."""
         return cls(replace(Drive.from_scalars(scalars[:_PLAIN]), rotate=True).for_round(int(scalars[1])))
 
-    def for_round(self, round_: int) -> Self:
-        """Return this compressor with the rotation of a round."""
-        return replace(self, values=self.values.for_round(round_))
-
-    def for_shapes(self, shapes: Sequence[Sequence[int]]) -> Self:
-        """Return this compressor for arrays of these shapes, laid end to end."""
-        return replace(self, shapes=tuple(tuple(shape) for shape in shapes))
-
     @property
     def other_forms(self) -> tuple[Compressor, ...]:
         """`Drive` for updates that touch every segment, and `NonZeros` of it for earlier clients."""
@@ -297,10 +289,6 @@ class MaskedDrive(AsValues):
     def sent_as(self, payload: Payload) -> tuple[Compressor, Payload]:
         """Return the compressor whose form a payload has."""
         return {_PLAIN: self.values, _NON_ZEROS: self._non_zeros, _MASKED: self}[len(payload.scalars)], payload
-
-    def body_size(self, d: int, dtype: torch.dtype) -> int:
-        """Return that of a vector."""
-        return self.body_size_of((d,), dtype)
 
     def body_size_of(self, shape: Sequence[int], dtype: torch.dtype) -> int:
         """Return the bytes of `Drive`, and a bit for each segment."""
@@ -320,10 +308,6 @@ class MaskedDrive(AsValues):
         full, x = self.values.compress(array), as_numpy(array.reshape(-1))
         touched = self._segments(full.shape).touched(x)
         return (full.scalars, full.body) if touched.all() else self._form(full).write(x, touched, full)
-
-    def encode(self, flat: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
-        """Pack a vector."""
-        return self.encode_array(flat, rng)
 
     def decode(self, payload: Payload) -> Tensor:
         """Return M u."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import functools
 import itertools
 import math
@@ -15,7 +14,7 @@ import numpy.typing as npt
 
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors._sparse import Sparsified
-from flwr_robustcomp.compressors.base import Compressor, Scalars
+from flwr_robustcomp.compressors.base import Composed, Compressor, Scalars, ShapeAware
 from flwr_robustcomp.compressors.coding.bits import pack_bits, packed_size, unpack_bits, view_bytes
 from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.coding.nested import Unspoken, check_length, no_scalars, upgraded_with
@@ -35,46 +34,24 @@ if TYPE_CHECKING:
 __all__ = ["AsValues", "NonZeros", "OneSupport", "after_signs", "joined", "mixed_products", "signs_among_zeros"]
 
 
-class AsValues(Compressor):
-    """A compressor whose guarantee is that of ``values``, on fewer entries.
+class AsValues(Composed, ShapeAware):
+    """A compressor whose guarantee is that of ``values``, on fewer entries of arrays of these ``shapes``."""
 
-    Attributes
-    ----------
-    values : Compressor
-        The other.
-    """
-
-    values: Compressor
-
-    @property
-    def embeds_norm(self) -> bool:  # type: ignore[override]
-        """Whether ``values`` does."""
-        return self.values.embeds_norm
-
-    @property
-    def randomized(self) -> bool:  # type: ignore[override]
-        """Whether ``values`` draws."""
-        return self.values.randomized
-
-    @property
-    def exact_decode(self) -> bool:  # type: ignore[override]
-        """Whether that of ``values`` is."""
-        return self.values.exact_decode
-
-    @property
-    def projects(self) -> bool:  # type: ignore[override]
-        """Whether ``values`` projects: <x, Q(x)> is that of the non-zero entries."""
-        return self.values.projects
+    shapes: tuple[Shape, ...]
 
     @property
     def unbiased(self) -> bool:
         """Whether ``values`` is."""
         return self.values.unbiased
 
-    @property
-    def pointwise(self) -> bool:
-        """Whether the delta of ``values`` is."""
-        return self.values.pointwise
+    def for_round(self, round_: int) -> Self:
+        """Return this compressor with the ``values`` of a round."""
+        values = self.values.for_round(round_)
+        return self if values is self.values else replace(self, values=values)  # type: ignore[type-var]
+
+    def for_shapes(self, shapes: Sequence[Sequence[int]]) -> Self:
+        """Return this compressor for arrays of these shapes, laid end to end."""
+        return replace(self, shapes=tuple(map(tuple, shapes)))  # type: ignore[type-var]
 
     def delta(self, d: int) -> float | None:
         """Return that of ``values``, which fewer entries make no smaller."""
@@ -249,15 +226,6 @@ class NonZeros(AsValues):
         """``values``: a vector without zeros is sent as its payload."""
         return self.values
 
-    def for_round(self, round_: int) -> Self:
-        """Return this compressor with the ``values`` of a round."""
-        values = self.values.for_round(round_)
-        return self if values is self.values else dataclasses.replace(self, values=values)
-
-    def for_shapes(self, shapes: Sequence[Sequence[int]]) -> Self:
-        """Return this compressor for arrays of these shapes, laid end to end."""
-        return dataclasses.replace(self, shapes=tuple(tuple(shape) for shape in shapes))
-
     @classmethod
     def from_payload(cls, scalars: Scalars, body: bytes, inner: Sequence[type[Compressor]]) -> Self:
         """Read the parameters of ``values`` behind the support; a zero vector says nothing of them."""
@@ -266,10 +234,6 @@ class NonZeros(AsValues):
         if not any(scalars[1:]) and len(body) == scalars[0]:
             return cls(Unspoken(inner))
         return cls(inner[0].from_payload(scalars[1:], body[int(scalars[0]) :], inner[1:]))
-
-    def body_size(self, d: int, dtype: torch.dtype) -> int:
-        """Return that of a vector."""
-        return self.body_size_of((d,), dtype)
 
     def body_size_of(self, shape: Sequence[int], dtype: torch.dtype) -> int:
         """Return the most bytes of a support and of ``values``."""
@@ -298,7 +262,7 @@ class NonZeros(AsValues):
         if inner.size:
             inner = upgraded_with(inner, self._fitted(inner.size, payload.size))
         support = write_support(mask, arrays)
-        return dataclasses.replace(payload, scalars=(len(support), *inner.scalars), body=support + inner.body)
+        return replace(payload, scalars=(len(support), *inner.scalars), body=support + inner.body)
 
     def check(self, payload: Payload) -> None:
         """Ask for the one code of the support, and for what ``values`` asks on so many entries."""
@@ -466,10 +430,6 @@ class NonZeros(AsValues):
             return (len(support), *no_scalars(self.values)), support
         inner = self._fitted(count, d).compress(torch.from_numpy(as_numpy(flat)[mask]).to(flat.dtype), rng)
         return (len(support), *inner.scalars), support + inner.body
-
-    def encode(self, flat: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
-        """Pack a vector."""
-        return self.encode_array(flat, rng)
 
     def decode(self, payload: Payload) -> Tensor:
         """Put the entries on their support."""

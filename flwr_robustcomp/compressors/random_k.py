@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, ClassVar, Self, cast
 
@@ -110,11 +109,7 @@ class RandomK(Sparsified):
 
     def for_round(self, round_: int) -> Self:
         """Return this compressor with the shared choice of a round."""
-        if not self.shared or round_ == self.round_:
-            return self
-        other = copy.copy(self)
-        object.__setattr__(other, "round_", round_)
-        return other
+        return self._with("round_", round_) if self.shared else self
 
     @classmethod
     def from_scalars(cls, scalars: Scalars) -> RandomK:

@@ -13,7 +13,7 @@ import numpy.typing as npt
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors._rotated import Rotated
 from flwr_robustcomp.compressors.base import Scalars
-from flwr_robustcomp.compressors.coding.bits import pack_uints, packed_size, padding_is_zero, unpack_uints
+from flwr_robustcomp.compressors.coding.bits import check_padding, pack_uints, packed_size, unpack_uints
 from flwr_robustcomp.compressors.coding.values import values_from_bytes, values_to_bytes
 from flwr_robustcomp.compressors.ops.columns import Reader, aligned
 from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, largest_block, unrotate
@@ -111,8 +111,7 @@ class RotatedQuantizer(Rotated):
     def check(self, payload: Payload) -> None:
         """Ask for the configured header, zero padding, ordered extremes, and codes that reach them."""
         self._check_header(payload, self._word, "2 levels + contraction")
-        if not padding_is_zero(payload.body, payload.size * self._width):
-            raise WireError("padding bits must be zero")
+        check_padding(payload.body, payload.size * self._width)
         extremes = self._extremes(payload)
         low, high = extremes.T
         if not np.isfinite(extremes).all() or (low > high).any() or (np.signbit(extremes) & (extremes == 0)).any():

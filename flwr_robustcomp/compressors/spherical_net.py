@@ -13,7 +13,7 @@ import numpy.typing as npt
 
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors.base import Compressor, Scalars
-from flwr_robustcomp.compressors.coding.bits import pack_uints, packed_size, padding_is_zero, unpack_uints
+from flwr_robustcomp.compressors.coding.bits import check_padding, pack_uints, packed_size, unpack_uints
 from flwr_robustcomp.compressors.coding.values import as_numpy, check_scale, round_to
 from flwr_robustcomp.compressors.ops.columns import Reader, aligned
 from flwr_robustcomp.compressors.payload import Payload, working_dtype
@@ -138,8 +138,7 @@ class SphericalNet(Compressor):
         check_scale(scale, payload.dtype)
         if not math.isfinite(scale * payload.size):
             raise WireError(f"the norm overflows, got a scale of {scale!r}")
-        if not padding_is_zero(payload.body, self._blocks(payload.size) * self.bits):
-            raise WireError("padding bits must be zero")
+        check_padding(payload.body, self._blocks(payload.size) * self.bits)
         codes = self._codes(payload)
         single = codes if self.block == 1 else codes[-1:] if payload.size % self.block == 1 else codes[:0]
         if (single > 1).any():

@@ -13,7 +13,7 @@ import numpy.typing as npt
 
 from flwr_robustcomp._internal.lazy import torch
 from flwr_robustcomp.compressors._sparse import Sparsified, check_sparsity, check_values, largest_entries
-from flwr_robustcomp.compressors.base import Compressor, Scalars
+from flwr_robustcomp.compressors.base import Composed, Compressor, Scalars
 from flwr_robustcomp.compressors.coding.legacy import read_older_positions
 from flwr_robustcomp.compressors.coding.nested import nest, nested_compressor, unnest, upgraded_with
 from flwr_robustcomp.compressors.coding.positions import Coding, check_coding, largest_size, read_positions, write_positions
@@ -34,7 +34,7 @@ _CODINGS: dict[bool, Coding] = {False: "fixed", True: "entropy"}
 
 
 @dataclass(frozen=True)
-class TopK(Sparsified):
+class TopK(Composed, Sparsified):
     """Keep the k entries of largest magnitude, by count or as a share of d.
 
     Parameters
@@ -87,31 +87,6 @@ class TopK(Sparsified):
     def codec(self) -> str:
         """``top-k``, or ``top-k+`` and the codec of ``values``."""
         return f"{self.name}+{self.values.codec}" if self._composed else self.name
-
-    @property
-    def projects(self) -> bool:  # type: ignore[override]
-        """Whether ``values`` projects: <x, Q(x)> = <x_S, Q(x_S)>."""
-        return self.values.projects
-
-    @property
-    def randomized(self) -> bool:  # type: ignore[override]
-        """Whether ``values`` draws."""
-        return self.values.randomized
-
-    @property
-    def embeds_norm(self) -> bool:  # type: ignore[override]
-        """Whether ``values`` does."""
-        return self.values.embeds_norm
-
-    @property
-    def pointwise(self) -> bool:
-        """Whether the delta of ``values`` is."""
-        return self.values.pointwise
-
-    @property
-    def exact_decode(self) -> bool:  # type: ignore[override]
-        """Whether that of ``values`` is."""
-        return self.values.exact_decode
 
     @property
     def exact_size(self) -> bool:  # type: ignore[override]

@@ -14,18 +14,9 @@ import numpy.typing as npt
 from flwr_robustcomp.compressors.arraywise.blocks import SMALL_ARRAY
 from flwr_robustcomp.compressors.ops.norms import array_norm
 
-__all__ = [
-    "SMALL_MODEL",
-    "is_fragile",
-    "is_non_negative",
-    "is_replaced",
-    "is_small_model",
-    "replaced_arrays",
-    "size_beyond",
-    "spared_arrays",
-]
+__all__ = ["is_fragile", "is_non_negative", "is_replaced", "is_small_model", "replaced_arrays", "size_beyond", "spared_arrays"]
 
-SMALL_MODEL = 16_384
+_SMALL_MODEL = 16_384
 """Entries up to which a whole model travels exactly. In single precision they take 52 ms at 10 Mbit/s."""
 
 _SAMPLE = np.arange(2048) * 2_654_435_761
@@ -34,7 +25,7 @@ _SAMPLE = np.arange(2048) * 2_654_435_761
 
 def is_small_model(shapes: Iterable[Sequence[int]]) -> bool:
     """Whether compressing arrays of these shapes would save no time."""
-    return sum(map(math.prod, shapes)) <= SMALL_MODEL
+    return sum(map(math.prod, shapes)) <= _SMALL_MODEL
 
 
 def is_non_negative(values: npt.NDArray[Any]) -> bool:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import functools
 import math
 from collections.abc import Iterable, Sequence
@@ -17,7 +16,7 @@ from flwr_robustcomp.compressors.arraywise import queries
 from flwr_robustcomp.compressors.arraywise.blocks import blocks_of
 from flwr_robustcomp.compressors.arraywise.form import QUIET, Coded, Form, exact_numbers
 from flwr_robustcomp.compressors.arraywise.planes import STEPS, Doubles, worst_error
-from flwr_robustcomp.compressors.base import Compressor, Scalars
+from flwr_robustcomp.compressors.base import Compressor, Scalars, ShapeAware
 from flwr_robustcomp.compressors.coding.bits import packed_size
 from flwr_robustcomp.compressors.coding.masks import Floats
 from flwr_robustcomp.compressors.coding.values import as_numpy
@@ -38,7 +37,7 @@ _FIELDS = 6
 
 
 @dataclass(frozen=True)
-class Arraywise(Compressor):
+class Arraywise(ShapeAware):
     """Rotate and quantise each array of a model by itself; send small arrays exactly, and untouched rows not at all.
 
     Parameters
@@ -138,10 +137,6 @@ class Arraywise(Compressor):
         """Return what rounding and quiet rows leave; it holds for each array by itself."""
         return 1 - worst_error(self.bits) - 2 * QUIET
 
-    def body_size(self, d: int, dtype: torch.dtype) -> int:
-        """Return that of a vector."""
-        return self.body_size_of((d,), dtype)
-
     def body_size_of(self, shape: Sequence[int], dtype: torch.dtype) -> int:
         """Return the most bytes, which are those of exact arrays and a mask."""
         shapes = self._shapes(shape)
@@ -170,10 +165,6 @@ class Arraywise(Compressor):
         form = self._form(shape, dtype)
         self._check_header(scalars, shape)
         return queries.decode(form, _finite(form.read(int(scalars[4]), int(scalars[5]), body))).reshape(shape)
-
-    def encode(self, flat: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
-        """Pack a vector."""
-        return self.encode_array(flat, rng)
 
     def check(self, payload: Payload) -> None:
         """Ask for the configured header, the one form of every field, and finite numbers."""
@@ -286,13 +277,6 @@ class Arraywise(Compressor):
 
     def _parameters(self, shape: Sequence[int]) -> Scalars:
         return self.seed, self.round_, self.bits, len(self._shapes(shape))
-
-    def _with(self, name: str, value: object) -> Self:
-        if getattr(self, name) == value:
-            return self
-        other = copy.copy(self)
-        object.__setattr__(other, name, value)
-        return other
 
 
 @functools.lru_cache(maxsize=4)

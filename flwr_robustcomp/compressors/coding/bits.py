@@ -12,9 +12,11 @@ import numpy as np
 import numpy.typing as npt
 
 from flwr_robustcomp import kernels
+from flwr_robustcomp.errors import WireError
 
 __all__ = [
     "bitmap_rows",
+    "check_padding",
     "choose_by_bits",
     "count_bits",
     "look_up",
@@ -46,6 +48,12 @@ def padding_is_zero(body: bytes, bits: int) -> bool:
     """Whether the unused high bits of the last byte are zero, as in every canonical encoding."""
     used = bits % 8
     return used == 0 or body[-1] >> used == 0
+
+
+def check_padding(body: bytes, bits: int) -> None:
+    """Raise `WireError` unless `padding_is_zero`."""
+    if not padding_is_zero(body, bits):
+        raise WireError("padding bits must be zero")
 
 
 def pack_bits(mask: npt.NDArray[np.bool_]) -> bytes:

@@ -27,10 +27,10 @@ import numpy as np
 import numpy.typing as npt
 
 from flwr_robustcomp.compressors.coding.bits import (
+    check_padding,
     pack_bits,
     pack_uints,
     packed_size,
-    padding_is_zero,
     unpack_bits,
     unpack_uints,
 )
@@ -172,8 +172,7 @@ def read_older_signs(body: bytes, k: int) -> tuple[npt.NDArray[np.bool_], bytes]
     if not length:
         positive = np.full(k, count == k)
     elif length == packed_size(k):
-        if not padding_is_zero(signs, k):
-            raise WireError("padding bits must be zero")
+        check_padding(signs, k)
         positive = unpack_bits(signs, k).astype(np.bool_)
     elif 0 < count < k:
         positive = np.concatenate([ones for _, ones in decode_ranks(signs, np.array([k - count, count]))]).astype(np.bool_)

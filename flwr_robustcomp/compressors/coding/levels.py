@@ -12,6 +12,7 @@ import numpy.typing as npt
 
 from flwr_robustcomp import kernels
 from flwr_robustcomp.compressors.coding.bits import (
+    check_padding,
     pack_bits,
     pack_uints,
     packed_size,
@@ -208,8 +209,7 @@ class CodedLevels:
         stop, count = start + packed_size(span, BITS), -(-d // SEGMENT)
         if len(body) < stop + 2 * (count - 1):
             raise WireError("truncated frequencies of levels")
-        if not padding_is_zero(body[start:stop], span * BITS):
-            raise WireError("padding bits must be zero")
+        check_padding(body[start:stop], span * BITS)
         frequencies = np.zeros(span + 1, np.uint16)
         frequencies[:-1] = unpack_uints(body[start:stop], span, BITS)
         last = (1 << BITS) - int(frequencies.sum())

@@ -23,9 +23,9 @@ import numpy as np
 import numpy.typing as npt
 
 from flwr_robustcomp.compressors.coding.bits import (
+    check_padding,
     pack_uints,
     packed_size,
-    padding_is_zero,
     unpack_uints,
 )
 from flwr_robustcomp.compressors.coding.legacy import read_older_positions
@@ -190,8 +190,7 @@ class _Reader:
 
     def uints(self, count: int, width: int) -> npt.NDArray[np.uint32]:
         data = self._take(packed_size(count, width))
-        if not padding_is_zero(data, count * width):
-            raise WireError("padding bits must be zero")
+        check_padding(data, count * width)
         return unpack_uints(data, count, width)
 
     def left(self, n: int) -> Mask:
