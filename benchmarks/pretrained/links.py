@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import itertools
 import json
+import math
 import os
 import re
 import shutil
@@ -44,6 +45,7 @@ _COMPLETE = re.compile(rf"aggregate_train: (?:Received {NODES} results and 0 fai
 _STOPWATCH = (
     ("client_app.py", "@app.train()", "app.query()(lambda message, _: Message(RecordDict(), reply_to=message))\n@app.train()"),
     ("server_app.py", "import torch\n", "import torch\nfrom benchmarks.pretrained.stopwatch import timed_start\n"),
+    ("server_app.py", 'config["num-server-rounds"]', 'config["timed-rounds"]'),
     ("server_app.py", "result = ", "result = timed_start("),
     ("server_app.py", ".start(", ', config["times"], '),
 )
@@ -84,7 +86,7 @@ def measure(config: dict[str, Any], recipe: str, mbit: float) -> list[dict[str, 
             return run.process.poll() is not None
 
         wait_for(is_over, "the run", patience=7200)
-        if not times.exists() or len(_COMPLETE.findall(run.log)) != config["num-server-rounds"]:
+        if not times.exists() or len(_COMPLETE.findall(run.log)) != config["timed-rounds"]:
             raise RuntimeError(f"the run failed or lacks replies:\n{run.log[-3000:]}")
         rounds = json.loads(times.read_text(encoding="utf-8"))
     ends = [record.pop("end") for record in rounds]
@@ -95,9 +97,10 @@ def measure(config: dict[str, Any], recipe: str, mbit: float) -> list[dict[str, 
     ]
 
 
-def estimate(data: Path) -> dict[str, Any]:
+def estimate(data: Path, rounds: int) -> dict[str, Any]:
     """Simulate both recipes on seed 0, as `robustcomp trial` does; return its estimate of the saving, and the accuracies."""
-    trial = plan({"path": str(APP.folder), "run_config": APP.run_config(data) | _SCHEDULE}, NODES, seeds=1)
+    config = APP.run_config(data) | _SCHEDULE | {"num-server-rounds": rounds}
+    trial = plan({"path": str(APP.folder), "run_config": config}, NODES, seeds=1)
     scenarios = {cell.group.strategy: cell.scenario for cell in trial.suite.cells() if not cell.scenario.byzantine}
     dense, packed = (run_scenario(scenarios[label]) for label in ("your FedAvg", "default"))
     return {
@@ -110,10 +113,18 @@ def _overhead(record: dict[str, float]) -> float:
     return record["seconds"] - record["training"] - record["testing"]
 
 
+def _reached(run: dict[str, Any]) -> int | None:
+    return next((number for number, record in enumerate(run["rounds"], 1) if record["accuracy"] >= TARGET), None)
+
+
+def _seconds_to_target(runs: list[dict[str, Any]]) -> float:
+    """Return the mean time to the target accuracy; NaN unless every run reaches it."""
+    return fmean(sum(r["seconds"] for r in run["rounds"][:count]) if (count := _reached(run)) else math.nan for run in runs)
+
+
 def show(run: dict[str, Any]) -> None:
     """Print where the time went, until the target accuracy and in the whole run."""
-    rounds = run["rounds"]
-    reached = next((number for number, record in enumerate(rounds, 1) if record["accuracy"] >= TARGET), None)
+    rounds, reached = run["rounds"], _reached(run)
     print(f"{run['recipe']} at {run['mbit']:g} Mbit/s, seed {run['seed']}, reaches {TARGET:.0%} in round {reached}")
     for count in sorted({reached or len(rounds), len(rounds)}):
         total = {field: sum(record[field] for record in rounds[:count]) for field in rounds[0]}
@@ -138,16 +149,20 @@ def main() -> None:
     parser.add_argument("--out", type=Path, default=RESULTS / "links.jsonl")
     parser.add_argument("--mbit", type=float, nargs="+", default=[10, 100], help="of each node, in each direction")
     parser.add_argument("--seeds", type=int, nargs="+", default=[FIRST_SEED])
+    parser.add_argument("--rounds", type=int, default=_SCHEDULE["num-server-rounds"], help="stop the schedule early")
     options = parser.parse_args()
     for seed, mbit, recipe in itertools.product(options.seeds, options.mbit, RECIPES):
         case = {"recipe": recipe, "mbit": mbit, "seed": seed}
         if not read_runs(options.out, **case):
-            config = APP.run_config(options.data) | _SCHEDULE | {"seed": seed}
+            config = APP.run_config(options.data) | _SCHEDULE | {"seed": seed, "timed-rounds": options.rounds}
             machine = {"machine": describe(), "load": round(os.getloadavg()[0], 1)}
             append_run(options.out, case | machine | {"rounds": measure(config, recipe, mbit)})
         show(*read_runs(options.out, **case))
+    for mbit in options.mbit:
+        dense, packed = (_seconds_to_target(read_runs(options.out, recipe=recipe, mbit=mbit)) for recipe in RECIPES)
+        print(f"{mbit:g} Mbit/s, to {TARGET:.0%}: {packed:.0f} s against {dense:.0f} s, {dense / packed:.1f} times sooner")
     if not read_runs(options.out, recipe="trial"):
-        append_run(options.out, {"recipe": "trial"} | estimate(options.data))
+        append_run(options.out, {"recipe": "trial"} | estimate(options.data, options.rounds))
     predicted = Saving(**read_runs(options.out, recipe="trial")[0]["saving"])
     for mbit in options.mbit:
         runs = {recipe: read_runs(options.out, recipe=recipe, mbit=mbit) for recipe in RECIPES}

@@ -167,7 +167,7 @@ class Replica:
         yield str(self.version).encode()
         for name, values in self.values.items():
             yield f"\0{name}\0torch.{self.dtypes[name]}\0{values.shape}\0".encode()  # the prefix is in the format
-            yield values.ravel().view(np.uint8).data
+            yield memoryview(values.ravel().view(np.uint8))  # type: ignore[arg-type]  # as numpy is typed
 
 
 def change_of(model: Mapping[str, Tensor], replica: Replica, compressors: Mapping[str, Compressor]) -> dict[str, Part]:
