@@ -198,7 +198,7 @@ UPGRADES: dict[str, dict[str, _Upgrade]] = {
     "strategies.packed_strategy": {"PackedStrategy": _packed_strategy},
     "strategies.protected": {"Protected": _protected},
     "strategies.replies.evaluation": {"EvaluationReceiver": lambda receiver: _add(receiver, _limits={})},
-    "strategies.replies.receiver": {"UpdateReceiver": _adding(_checked=None, _round=None, _statistics_checked=False)},
+    "strategies.replies.receiver": {"UpdateReceiver": _adding(_checked=None, _statistics_checked=False)},
     "strategies.report": dict.fromkeys(("Rejection", "RoundReport", "Verdict"), _default_fields),
     "strategies.robust_compressed": {"RobustCompressed": _robust_compressed},
 }

@@ -33,7 +33,8 @@ sent which form of it, ``resent``, who was sent it again, ``skipped``, ``delta``
 smallest, median and largest of the ``honest`` and of the ``byzantine``, ``spread`` where filters looked at inner products,
 ``excess``, the norm of each trimmed update over the threshold, and ``minority_warning`` and ``alarm`` in the rounds that raised
 one. Older records have nothing of what was sent to the nodes. Where they apply, there are also ``roster_warning``,
-``abstained_nodes``, the roster's ``node_names``, and the reported ``node_examples`` (in simulations only if they are unequal).
+``abstained_nodes``, the roster's ``node_names``, the reported ``node_examples`` (in simulations only if they are unequal), the
+``staleness`` of stand-ins, and a simulation's ``virtual_seconds``.
 
 All of it follows from the scenario; what depends on the machine stands in files of its own (`cost`, `provenance`). In a
 deployment nobody repeats a round: its records also have ``kept_nodes``, ``late``, and the seconds of `RoundReport`, ``arrived``

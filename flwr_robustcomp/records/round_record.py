@@ -75,6 +75,8 @@ def _record(report: RoundReport, names: Mapping[int, int]) -> RoundRecord:
         record["node_names"] = {str(names.get(node, node)): name for node, name in report.names.items()}
     if report.abstained:
         record["abstained_nodes"] = sorted(names.get(node, node) for node in report.abstained)
+    if report.staleness:
+        record["staleness"] = {str(names.get(node, node)): age for node, age in report.staleness.items()}
     if report.alarm is not None:
         record["alarm"] = report.alarm
     if report.threshold and report.trimmed:

@@ -74,6 +74,8 @@ class RoundLine(_Line):
     excess: dict[_Node, _Number | None] = {}
     kept_nodes: list[_NodeId] | None = None
     late: list[_NodeId] = []
+    staleness: dict[_Node, _Count] = {}
+    virtual_seconds: _Seconds | None = None
     arrived: dict[_Node, _Seconds] = {}
     seconds: dict[Annotated[str, Field(max_length=20)], _Seconds] = {}
 

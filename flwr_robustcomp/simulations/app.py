@@ -24,6 +24,7 @@ from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.records.round_record import simulated_record
 from flwr_robustcomp.simulations.attacks.colluding_grid import ColludingGrid
 from flwr_robustcomp.simulations.engines.batch import BatchClientApp, train_batch
+from flwr_robustcomp.simulations.engines.clocked_grid import ClockedGrid
 from flwr_robustcomp.simulations.problems import StampedProblem, draws_minibatches, true_labels
 from flwr_robustcomp.simulations.records.resolved import resolved
 from flwr_robustcomp.simulations.scenario import Scenario
@@ -159,6 +160,14 @@ def serve(
         grid = ColludingGrid(
             grid, setup.collusion, adversary=scenario.adversary, reply=setup.problem.reply, seed=scenario.seed, **knowledge
         )
+    timed, clock = setup.scenario.is_timed, ClockedGrid(grid, setup.scenario.seconds_of)
+    require(bool(partition_of) or not timed, "node_seconds and node_mbit", "a value", "0 on a Grid that is not this package's")
+    if partition_of and (timed or setup.scenario.asynchronous):
+        grid = clock
+
+    @functools.cache
+    def resumed_at() -> float:
+        return float(kept.notes[-1]["virtual_seconds"]) if kept is not None and kept.notes else 0.0
 
     def evaluate(server_round: int, arrays: ArrayRecord) -> MetricRecord:
         model = wire.shared_tensors(arrays)
@@ -166,6 +175,8 @@ def serve(
         if setup.backdoor is not None and isinstance(setup.problem, StampedProblem):
             metrics["backdoor"] = setup.problem.backdoor(model, setup.backdoor.size, setup.backdoor.target)
         record: RoundRecord = {"round": server_round, **metrics}
+        if timed:
+            record["virtual_seconds"] = round(resumed_at() + clock.virtual_clock(), 6)
         reports = strategy.reports
         if reports and reports[-1].round_ == server_round:
             record |= simulated_record(reports[-1], partition_of, liars)

@@ -329,7 +329,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
     ) -> list[Message]:
         check_wrapped(self)
         transport = self._server.transport
-        transport.check_begun(grid, type(self).__name__)
+        transport.check_begun(grid, type(self).__name__, private=self._server.private)
         messages = transport.ask_to_train(server_round, arrays, grid, self, lambda view: self.told(sample(view)), need)
         self._check_shapes()
         return messages

@@ -159,7 +159,7 @@ class Decompressed(StandsFor, PackedStrategy):
         check_wrapped(self)
         config.update(self._train_config)
         transport, host = self._server.transport, self._host
-        transport.check_begun(grid, type(self).__name__)
+        transport.check_begun(grid, type(self).__name__, private=host.private)
         sampling: Any = SimpleNamespace(**{"fraction_train": 1.0, "configrecord_key": "config", **host.sampling()})
         sample = functools.partial(host.train_messages, server_round, arrays, config)
         return transport.ask_to_train(

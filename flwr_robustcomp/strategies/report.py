@@ -41,11 +41,9 @@ def drops_in_words(dropped: Mapping[str, int]) -> str:
     return f"metrics dropped, not finite: {listed(names)}"
 
 
-def late_in_words(late: Sequence[int], stand_ins: Sequence[int] = (), names: Mapping[int, str] | None = None) -> str:
-    """Return one line on the nodes that a round went on without, and on those whose last update stood in for them."""
-    absent, replaced = (listed([node_label(node, names) for node in nodes]) for nodes in (late, stand_ins))
-    instead = f"; the updates of their last round stand in for {replaced}" if stand_ins else ""
-    return f"late, the round went on without them: {absent}{instead}"
+def late_in_words(late: Sequence[int], names: Mapping[int, str] | None = None) -> str:
+    """Return one line on the nodes that a round went on without."""
+    return f"late, the round went on without them: {listed([node_label(node, names) for node in late])}"
 
 
 def listed(items: Sequence[str], most: int = 8) -> str:
@@ -227,7 +225,7 @@ class RoundReport:
     late : tuple of int
         The nodes that had not replied when the round went on.
     stand_ins : tuple of int
-        Those of them whose reply to the last round was accepted in their place.
+        Those of them for which an update of an earlier round stood in.
     overdue : dict of int to float
         The nodes whose reply to an earlier round came meanwhile, and how many seconds after that round had gone on.
     arrived : dict of int to float
@@ -247,6 +245,8 @@ class RoundReport:
         Once in a run: the nodes that the defence keeps holding back, their share of the data, and the setting that helps.
     weights : mapping of int to float
         Each update's normalised weight before clipping; empty where all are equal.
+    staleness : dict of int to int
+        For each of the ``stand_ins``, how many rounds ago its node got the model. All other updates are of this round's.
 
     Examples
     --------
@@ -292,6 +292,7 @@ class RoundReport:
     names: dict[int, str] = field(default_factory=dict)
     roster_warning: str | None = None
     weights: Mapping[int, float] = field(default_factory=dict)
+    staleness: dict[int, int] = field(default_factory=dict)
 
     def metrics(self) -> MetricRecord:
         """Return the report as metrics of the round, under names that start with ``robustcomp.``."""
@@ -323,6 +324,7 @@ class RoundReport:
             "rejected-nodes": [rejection.node_id for rejection in self.rejected],
             "waited": self.waited,
             "late-nodes": list(self.late),
+            "staleness": max(self.staleness.values(), default=None),
         }
         return MetricRecord(
             {f"robustcomp.{name}": value for name, value in values.items() if value is not None and value != []}
@@ -357,8 +359,11 @@ class RoundReport:
             LOG.info("\t> %s", listed([f"{label(node)} {verdict}" for node, verdict in ranked]))
         if self.abstained:
             LOG.info("\t> abstained, with zero examples: %s", listed([label(node) for node in self.abstained]))
-        if self.late:
-            LOG.warning("\t> %s", late_in_words(self.late, self.stand_ins, self.names))
+        if absent := [node for node in self.late if node not in self.staleness]:
+            LOG.warning("\t> %s", late_in_words(absent, self.names))
+        if self.staleness:
+            ages = [f"{label(node)} (of round {self.round_ - age})" for node, age in self.staleness.items()]
+            LOG.info("\t> earlier updates stand in for: %s", listed(ages))
         if self.overdue:
             delays = [f"{label(node)} ({late:.1f} s)" for node, late in _largest_first(self.overdue)]
             LOG.info("\t> replies to earlier rounds, after these had gone on: %s", listed(delays))

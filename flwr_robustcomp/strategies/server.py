@@ -70,6 +70,11 @@ class Server:
     transport: Transport
     host: Host | None = None
 
+    @property
+    def private(self) -> bool:
+        """Whether the app's strategy is wrapped for differential privacy."""
+        return self.host is not None and self.host.private
+
     def aggregate_train(self, server_round: int, replies: Iterable[Message], defence: Defence) -> RoundResult:
         """Make the next model of a round's replies. Nothing that a client sends raises."""
         screened = self.transport.receive(replies)
@@ -78,7 +83,7 @@ class Server:
             warn = not self.transport.history.reports and defence.step_size == 1
             self.host.screen(screened, self.transport.receiver.expected, trim, warn=warn)
             if self.host.may_sum and defence.step_size == 1 and not self.transport.outgoing.private:
-                self.transport.receiver.rebase(screened, self.transport.outgoing.model_of)
+                self.transport.rebase(screened)
         report = self.transport.outgoing.traffic.account(RoundReport(server_round))
         if (why := self.transport.policy.shortfall(len(screened.accepted), screened.voters)) is not None:
             return RoundResult(replace(report, skipped=why, quorum=False), screened)
@@ -100,7 +105,7 @@ class Server:
 
     def _round(self, server_round: int, screened: Screened) -> Round:
         transport, receiver = self.transport, self.transport.receiver
-        expected, private = receiver.expected, self.host is not None and self.host.private
+        expected, private = receiver.expected, self.private
         missing = screened.missing if transport.arrivals.cuts else 0
         garbage = {rejection.node_id for rejection in screened.rejected if rejection.reason not in NO_GARBAGE}
         asked = {*screened.asked, *screened.late}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -12,13 +13,15 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg, Strategy
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.downlink import Downlink
-from flwr_robustcomp.downlink.records import array_bytes
+from flwr_robustcomp.compressors import Arraywise
+from flwr_robustcomp.downlink import Downlink, Form
+from flwr_robustcomp.downlink.records import HEADER, HELD, Header, array_bytes
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.flower import LOG, check_internals
+from flwr_robustcomp.flower import LOG, Metadata, check_internals, reply_to
 from flwr_robustcomp.flower.callers import callers
 from flwr_robustcomp.flower.grids import grids_in, is_simulated
 from flwr_robustcomp.packing import Packing
+from flwr_robustcomp.randomness import secret_seed
 from flwr_robustcomp.strategies.downlink.outgoing import Outgoing
 from flwr_robustcomp.strategies.flower.dense_replies import mark_packed
 from flwr_robustcomp.strategies.nodes.history import LEDGER_RECORD, RunHistory
@@ -29,14 +32,17 @@ from flwr_robustcomp.strategies.replies.common import Timing
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation, EvaluationReceiver
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.replies.screening import Screened
+from flwr_robustcomp.strategies.replies.stand_ins import StandIns
 from flwr_robustcomp.strategies.report import RoundReport
-from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
+from flwr_robustcomp.strategies.streaming.arrivals import GRACE, Arrivals
 from flwr_robustcomp.strategies.streaming.grid import GridStream, Overdue, StreamingGrid
 
 __all__ = ["Transport"]
 
 _OFFERS = "robustcomp.offers"
 """Name of the record in the checkpoint of a run that offers `Arraywise`."""
+
+_PRIVATE = "under a wrapper for differential privacy, whose noise is meant for an update that counts once"
 
 Reader = Callable[[str], str | None]
 """Given a kind of message, names the user's class that reads its replies before they are screened, if there is one."""
@@ -47,6 +53,7 @@ class Transport:
 
     _configured: tuple[Packing, Outgoing] | None = None  # while the forms of a checkpoint stand in their place
     _overdue: Overdue | None = None
+    _stand_ins: StandIns | None = None
     _asking: str | None = None  # the kind of the messages that are about to be sent
     _stream: GridStream | None = None  # of their replies, until they are aggregated
     _listed = False  # whether those were handed out as a list
@@ -63,9 +70,10 @@ class Transport:
         require(arrivals is None or isinstance(arrivals, Arrivals), "arrivals", arrivals, "an Arrivals")
         self.arrivals = Arrivals() if arrivals is None else arrivals
         self.receiver, self.packing = receiver, receiver.packing
-        changing = ", ".join(compressor.name for compressor in self.packing.changing)
-        allowed = f"'drop' with the compressor {changing}, which changes in every round"
-        require(self.arrivals.late == "drop" or not changing, "arrivals.late", self.arrivals.late, allowed)
+        name = "asynchronous" if self.arrivals.asynchronous else "late"
+        changing = ", ".join(q.name for q in self.packing.changing if not isinstance(q, Arraywise))  # it can be repacked
+        allowed = f"{getattr(Arrivals, name)!r} with the compressor {changing}, which changes in every round"
+        require(not (self.arrivals.staleness_limit and changing), f"arrivals.{name}", getattr(self.arrivals, name), allowed)
         self.evaluation = EvaluationReceiver(receiver.weight_key, weight_required=False)
         self.history = RunHistory(on_round, policy, self.arrivals)
         self.policy = self.history.policy
@@ -74,7 +82,8 @@ class Transport:
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave out what belongs to the Grid of a run."""
-        return {name: value for name, value in vars(self).items() if name not in ("_overdue", "_asking", "_stream", "_listed")}
+        of_the_run = ("_overdue", "_stand_ins", "_asking", "_stream", "_listed")
+        return {name: value for name, value in vars(self).items() if name not in of_the_run}
 
     def begin(self, grid: Grid, timeout: float | None, *, whole: bool | None, reader: Reader) -> Grid:
         """Return a Grid that applies `Arrivals` and the download limits; see `PackedStrategy.begin`."""
@@ -92,6 +101,8 @@ class Transport:
         largest, bundle = self.receiver.largest_reply, lambda messages: self.outgoing.bundle(messages)
         streaming = StreamingGrid(grid, self.arrivals, largest=largest, deliver=deliver, bundle=bundle)
         self._overdue = streaming.overdue
+        if self.arrivals.staleness_limit:
+            self._stand_ins = StandIns(self.arrivals, 0 if is_simulated(grid) else secret_seed())
         return streaming
 
     def _deliver(self, stream: GridStream, *, whole: bool, reader: Reader) -> Iterable[Message]:
@@ -99,6 +110,8 @@ class Transport:
         if (kind := self._asking) is None or kind not in stream.kinds:  # the user's own messages
             return list(stream)
         self._asking, self._stream = None, stream
+        if self._stand_ins is not None:
+            self._expect_late(stream, kind, self._stand_ins)
         self._listed = whole or reader(kind) is not None
         if not self._listed:
             return stream
@@ -114,8 +127,24 @@ class Transport:
             mark_packed(replies, name)
         return replies
 
-    def check_begun(self, grid: Grid, strategy: str) -> None:
-        """Say, in the first round, what is off because `begin` was not called."""
+    def _expect_late(self, stream: GridStream, kind: str, stand_ins: StandIns) -> None:
+        """Tell a stream which nodes it need not wait for, and where their replies go."""
+        round_ = self.receiver.round_
+
+        def on_late(request: Metadata, reply: Message) -> bool:
+            self.outgoing.learn([reply])
+            return kind != "train" or stand_ins.take_late(round_, request, reply)
+
+        if kind == "train":
+            stand_ins.enter_round(round_, self.receiver.expected)
+            stream.patience, stream.on_reply, stream.on_late = stand_ins.patience, stand_ins.forget, on_late
+        elif self.arrivals.asynchronous:
+            stream.patience, stream.on_late = lambda node: GRACE, on_late
+
+    def check_begun(self, grid: Grid, strategy: str, *, private: bool) -> None:
+        """Say, in the first round, what is off because `begin` was not called. ``private`` is for a DP wrapper inside."""
+        self._refuse_asynchronous(private, _PRIVATE)
+        self._refuse_asynchronous(self._overdue is None, "unless the rounds run on strategy.begin(grid), in the new API")
         if self._overdue is not None or self.history.reports or not isinstance(grid, Grid):
             return
         wrapper = next((type(owner).__name__ for _, owner in callers("flwr", {"start"}) if isinstance(owner, Strategy)), None)
@@ -126,6 +155,9 @@ class Transport:
         if wrapper is not None and self.arrivals.cuts:
             raise ConfigurationError(f"arrivals.deadline and arrivals.surplus cannot apply, because {remedy}")
         LOG.warning("Deadlines, the straggler cut-off and download limits are off, because %s", remedy)
+
+    def _refuse_asynchronous(self, refused: bool, where: str) -> None:
+        require(not (refused and self.arrivals.asynchronous), "arrivals.asynchronous", True, f"false {where}")
 
     def ask_to_train(
         self,
@@ -143,6 +175,7 @@ class Transport:
         self.receiver.training = training_on(grid).enter_round(server_round, arrays)
         self.receiver.resumed = isinstance(grid, Grid) and training_on(grid).resumed  # the old API counts from 1
         self.outgoing.private = any(wire.offer.offered(message.content, "clipping_norm") for message in asked[:1])
+        self._refuse_asynchronous(self.outgoing.private, _PRIVATE)
         self._asking = "train" if asked else None
         asked = self.receiver.ask(server_round, arrays, asked)
         if isinstance(grid, Grid) and not any(map(is_simulated, grids_in(grid))):  # the old API has no Grid
@@ -150,10 +183,14 @@ class Transport:
         return self.outgoing.pack(arrays, asked, grid)
 
     def ask_to_evaluate(self, arrays: ArrayRecord, grid: Grid, sample: Callable[[], Iterable[Message]]) -> list[Message]:
-        """Sample and pack, unless no reply to training can ever be accepted (`RunHistory.check`)."""
+        """Sample and pack, unless no reply to training can ever be accepted (`RunHistory.check`).
+
+        An asynchronous run leaves out the nodes that were late for the round: evaluating would keep them from training.
+        """
         self.history.check()
         training_on(grid).model = arrays
-        asked = self.evaluation.ask(sample())
+        late = {*self.history.reports[-1].late} if self.arrivals.asynchronous and self.history.reports else ()
+        asked = self.evaluation.ask(message for message in sample() if message.metadata.dst_node_id not in late)
         self._asking = "evaluate" if asked else None
         return self.outgoing.pack(arrays, asked, grid)
 
@@ -164,14 +201,18 @@ class Transport:
         screened.came = {node: arrived.get(node, read_at) for node, read_at in screened.came.items()}
         screened.timing = timing = Timing(self.receiver.asked_at, time.monotonic(), screened.came)
         screened.waited = timing.read_at - timing.asked_at if self.arrivals.cuts else None
-        late = [] if self._overdue is None else self._overdue.came()
-        screened.overdue = {reply.node_id: reply.seconds for reply in late}
-        if messages := [reply.message for reply in late if reply.message is not None]:
-            self.receiver.stand_in(screened, self.outgoing.learn(messages))
+        screened.overdue = {} if self._overdue is None else self._overdue.came()
+        if self._stand_ins is not None:
+            self._stand_ins.fill(screened)
         if (roster := self.history.roster) is not None:
             screened.abstentions += [update for update in screened.accepted if roster[update.node_id].examples == 0]
             screened.accepted = [update for update in screened.accepted if roster[update.node_id].examples != 0]
         return screened
+
+    def rebase(self, screened: Screened) -> None:
+        """Apply `UpdateReceiver.rebase`. It needs the model that a node got, so no such update can stand in later."""
+        if self.receiver.rebase(screened, self.outgoing.model_of) and self._stand_ins is not None:
+            self._stand_ins.suspend("the nodes replace some of the model's arrays")
 
     def receive_evaluations(self, replies: Iterable[Message]) -> list[Evaluation]:
         """Return the replies to evaluation that pass screening."""
@@ -192,6 +233,10 @@ class Transport:
             traffic = self.outgoing.traffic
             traffic.sent -= sum(array_bytes(message.content) for message in stream.held)
             traffic.dense -= traffic.dense * len(stream.held) // stream.asked
+            traffic.forms -= Counter(_header(message).form for message in stream.held)
+        if self.arrivals.asynchronous:  # a busy node's next message is packed before its reply says what it holds
+            held = [(message.metadata, _header(message).target.record()) for message in stream.unanswered.values()]
+            self.outgoing.learn([reply_to(request, RecordDict({HELD: record})) for request, record in held])
         return stream.arrived
 
     def state(self) -> RecordDict:
@@ -213,3 +258,8 @@ class Transport:
         self.packing = self.receiver.packing = packing
         self.outgoing, self._configured = outgoing, None if packing is configured[0] else configured
         self.history.restore(state.get(LEDGER_RECORD))
+
+
+def _header(message: Message) -> Header:
+    """Return what one of our messages says of the model in it."""
+    return Header.read(message.content[HEADER]) if HEADER in message.content else Header(form=Form.DENSE, key="")

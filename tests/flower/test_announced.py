@@ -205,7 +205,7 @@ def test_a_node_whose_download_takes_long_holds_up_one_round(link: Superlink, mo
 
 
 def test_who_never_uploads_is_lost_although_the_superlink_answers_for_it() -> None:
-    overdue = Overdue(keeps=False)
+    overdue = Overdue()
     for round_ in range(3):
         assert not overdue.lost(1)
         requests = _ask(1, f"round {round_}")

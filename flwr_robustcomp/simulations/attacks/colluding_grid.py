@@ -235,7 +235,8 @@ class ColludingGrid(Grid):
         known = self._known(round_of(messages[0]), frozenset(message.metadata.dst_node_id for message in messages))
         known.liars |= attackers
         complete = all(not reply.has_error() and RESEND not in reply.content for reply in replies)
-        self._round = None if complete else known  # nobody gets the model again
+        complete = complete and len(known.nodes) >= len(self.partition_of)  # a busy node is asked later
+        self._round = None if complete else known
         if complete and not attackers:
             return
         forms = self._forms(messages)
@@ -254,9 +255,9 @@ class ColludingGrid(Grid):
             self._write(known, fresh)
 
     def _known(self, round_: int, nodes: frozenset[int]) -> KnownRound:
-        """Return what is known of a round: of the last messages' where these are sent again to some that gave no update."""
+        """Return what is known of a round: of the last messages' if these go to nodes that gave no update in it yet."""
         last = self._round
-        if last is not None and last.number == round_ and nodes <= last.nodes - last.read.keys():
+        if last is not None and last.number == round_ and nodes.isdisjoint(last.read):
             return last
         return KnownRound(round_, nodes, self._state)
 

@@ -1,4 +1,4 @@
-"""The metric against rounds, with one block for each compressor, and against traffic, with a mark for each combination."""
+"""The metric against rounds, with a block for each compressor, against virtual time, and against traffic."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from flwr_robustcomp.simulations.report.estimate import Estimate
 from flwr_robustcomp.simulations.report.section import Run, Section, Setting
 from flwr_robustcomp.simulations.report.tables import MISSING, Table
 
-__all__ = ["against_bytes", "against_rounds", "lone_compressors"]
+__all__ = ["against_bytes", "against_rounds", "against_time", "lone_compressors"]
 
 _CHECKPOINTS = (0.25, 0.5, 0.75, 1.0)
 """Shares of the rounds whose values stand in the tables."""
@@ -53,6 +53,22 @@ def against_rounds(section: Section) -> list[Block[Chart]]:
         charts = _panels(section, lines, name=f"rounds-{compressor}")
         blocks.append(Block(compressor, charts, _checkpoints(section, compressor, runs), compressor))
     return blocks
+
+
+def against_time(section: Section) -> list[Block[Chart]]:
+    """Return a block with a panel for each setting, if the runs have a virtual clock."""
+    runs = [run for run in section.runs if all(record.get("virtual_seconds") is not None for record in run.records)]
+    lines: dict[Setting, list[Series]] = {}
+    looks: dict[str, int] = {}
+    rows = []
+    for setting, strategy, compressor, seeds in _lines(section, runs):
+        label = strategy if len(section.compressors) == 1 else f"{strategy} ({compressor})"
+        series = _series(section, label, looks.setdefault(label, len(looks)), seeds, "virtual_seconds")
+        lines.setdefault(setting, []).append(series)
+        rows.append([section.name_of(setting), strategy, compressor, f"{series.x[-1]:,.0f}", str(_final(section, seeds))])
+    header = ["attack", "defence", "compressor", "seconds", f"final {section.metric}"]
+    table = Table("time", f"{section.title}: the time on the virtual clock", header, rows, labels=3)
+    return [Block("all defences and compressors", _panels(section, lines, name="time", x="seconds"), table)] if runs else []
 
 
 def against_bytes(section: Section) -> list[Block[Points]]:
@@ -101,31 +117,31 @@ def _lines(section: Section, runs: Sequence[Run]) -> Iterator[tuple[Setting, str
         yield setting, strategy, compressor, own
 
 
-def _series(section: Section, label: str, look: int, runs: Sequence[Run]) -> Series:
+def _series(section: Section, label: str, look: int, runs: Sequence[Run], field: str = "round") -> Series:
     """Return the mean over the seeds, and the band from the smallest to the largest."""
     columns = list(zip(*([section.value(record) for record in run.records] for run in runs), strict=False))
     at = thinned(len(columns))
-    rounds = [float(runs[0].records[i]["round"]) for i in at]
+    x = [statistics.fmean(run.records[i][field] for run in runs) for i in at]
     mid = [statistics.fmean(columns[i]) for i in at]
     if len(runs) == 1:
-        return Series(label, look, rounds, mid)
-    return Series(label, look, rounds, mid, [min(columns[i]) for i in at], [max(columns[i]) for i in at])
+        return Series(label, look, x, mid)
+    return Series(label, look, x, mid, [min(columns[i]) for i in at], [max(columns[i]) for i in at])
 
 
 def _final(section: Section, runs: Sequence[Run]) -> Estimate:
     return Estimate(section.metric, tuple(section.value(run.records[-1]) for run in runs))
 
 
-def _panels(section: Section, lines: dict[Setting, list[Series]], *, name: str) -> list[Chart]:
+def _panels(section: Section, lines: dict[Setting, list[Series]], *, name: str, x: str = "round") -> list[Chart]:
     """Return one panel for each setting; all have the same axes, so that they can be compared at a glance."""
     every = [series for members in lines.values() for series in members]
     percent = section.metric == "accuracy"
     y = axis_of(
         section.metric, (v for s in every for v in (*s.mid, *s.low, *s.high)), log=_is_logarithmic(section), percent=percent
     )
-    x = replace(axis_of("round", [value for series in every for value in series.x]), low=0.0)
+    axis = replace(axis_of(x, [value for series in every for value in series.x]), low=0.0)
     return [
-        Chart(f"{name}-{section.name_of(setting)}", section.name_of(setting), members, x, y)
+        Chart(f"{name}-{section.name_of(setting)}", section.name_of(setting), members, axis, y)
         for setting, members in lines.items()
     ]
 

@@ -17,7 +17,7 @@ from flwr_robustcomp.errors import ConfigurationError, printable
 from flwr_robustcomp.simulations.report.block import Block
 from flwr_robustcomp.simulations.report.cards import Card, cards
 from flwr_robustcomp.simulations.report.contraction import contraction
-from flwr_robustcomp.simulations.report.curves import against_bytes, against_rounds
+from flwr_robustcomp.simulations.report.curves import against_bytes, against_rounds, against_time
 from flwr_robustcomp.simulations.report.details import details
 from flwr_robustcomp.simulations.report.differences import Pair
 from flwr_robustcomp.simulations.report.estimate import quantity
@@ -67,6 +67,12 @@ TOPICS = (
         "{metric} against rounds",
         "Lines are means over the seeds; bands reach from the smallest to the largest. "
         "Ctrl and the wheel zoom, dragging moves, a double click goes back.",
+    ),
+    Topic(
+        "time",
+        "Against time",
+        "{metric} against time",
+        "The clock is virtual: nodes take the time that the scenario gives them for training and for their links.",
     ),
     Topic(
         "bytes",
@@ -233,6 +239,7 @@ def chapters(study: Study) -> list[Chapter]:
         verdicts = judge(section)
         blocks: dict[str, Sequence[Block[charts.Panel]]] = {
             "rounds": against_rounds(section),
+            "time": against_time(section),
             "bytes": against_bytes(section),
             "found": detection(section),
             "nodes": nodes(section),

@@ -7,7 +7,7 @@ import json
 from collections.abc import Collection, Mapping
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, Literal, Self
+from typing import Annotated, Any, Literal, Self
 
 from pydantic import (
     BaseModel,
@@ -36,12 +36,16 @@ __all__ = ["RunConfig", "Scenario", "check_keys", "load_toml"]
 RunConfig = dict[str, str | int | float | bool]
 """Flower's run config: flat, with dots for nesting."""
 
+_TIMING = ("asynchronous", "node_seconds", "node_mbit")
 
 _YOUNGER = (
     *("client_momentum", "double_momentum", "root_samples", "root_epochs", "downlink", "sampled", "step", "privacy"),
-    "page_probability",
+    *("page_probability", *_TIMING),
 )
 """Fields that are younger than the first records, which are to be found."""
+
+_Amount = Annotated[float, Field(ge=0, le=1e6)]
+_ByNode = _Amount | Annotated[list[_Amount], Field(min_length=1)]
 
 
 class Scenario(BaseModel):
@@ -100,6 +104,12 @@ class Scenario(BaseModel):
         and site names, and ``trusted`` lists the partitions that this roster trusts.
     step : Component
         What the server does with the aggregate, one of `STEPS`; a strategy with a ``step_size`` of its own has "plain" alone.
+    asynchronous : bool
+        Whether rounds go at the pace of the faster nodes (`Arrivals`).
+    node_seconds : float or list of float
+        How long a node trains, on a virtual clock. A list goes by partition, and its last entry holds for all further ones.
+    node_mbit : float or list of float
+        The Mbit/s of a node's link, given in the same way; 0 for a link that takes no time.
     rounds : int
         T.
     seed : int
@@ -139,6 +149,9 @@ class Scenario(BaseModel):
     step: Component = Component(name="plain")
     rounds: int = Field(default=200, ge=1)
     seed: int = Field(default=0, ge=0)
+    asynchronous: bool = False
+    node_seconds: _ByNode = 0.0
+    node_mbit: _ByNode = 0.0
 
     @model_validator(mode="before")
     @classmethod
@@ -159,7 +172,7 @@ class Scenario(BaseModel):
 
     @model_validator(mode="after")
     def _consistent(self) -> Self:
-        for field in ("problem", "sampled", "root_samples", "page_probability") if self.app else ():
+        for field in ("problem", "sampled", "root_samples", "page_probability", *_TIMING) if self.app else ():
             if getattr(self, field) != type(self).model_fields[field].default:
                 raise ConfigurationError(f"{field} must be left out with an app, which has its own data, training and sampling")
         if self.byzantine > self.nodes:
@@ -196,6 +209,17 @@ class Scenario(BaseModel):
     def asked(self) -> int:
         """How many nodes a round asks."""
         return self.sampled or self.nodes
+
+    @property
+    def is_timed(self) -> bool:
+        """Whether the nodes take time on a virtual clock."""
+        return bool(self.node_seconds or self.node_mbit)
+
+    def seconds_of(self, partition: int, size: int) -> float:
+        """Return how long a node takes to train, and to move so many bytes over its link."""
+        given = (values if isinstance(values, list) else [values] for values in (self.node_seconds, self.node_mbit))
+        seconds, mbit = (values[min(partition, len(values) - 1)] for values in given)
+        return seconds + (8e-6 * size / mbit if mbit else 0.0)
 
     @classmethod
     def parse(cls, data: Any) -> Self:

@@ -45,7 +45,7 @@ from flwr_robustcomp.simulations.attacks.size_claim import SizeClaim
 from flwr_robustcomp.simulations.problems import PROBLEMS, Problem, RootedProblem, StampedProblem
 from flwr_robustcomp.simulations.scenario.flower_app import PEER, UNCHANGED, FlowerApp
 from flwr_robustcomp.simulations.scenario.scenario import RunConfig, Scenario
-from flwr_robustcomp.strategies import CompressedStrategy, Decompressed, RobustCompressed, TrustedRoot
+from flwr_robustcomp.strategies import Arrivals, CompressedStrategy, Decompressed, RobustCompressed, TrustedRoot
 from flwr_robustcomp.strategies.flower.builtin import NEED_CLIENTS
 from flwr_robustcomp.strategies.registry import STEPS, STRATEGIES, build_strategy, find_strategy, reported_norm
 
@@ -232,6 +232,7 @@ def make_strategy(scenario: Scenario) -> CompressedStrategy | Decompressed:
         **_step(scenario),
         packing=make_packing(scenario),
         downlink=build("downlink", DOWNLINKS, scenario.downlink),
+        arrivals=Arrivals(asynchronous=True) if scenario.asynchronous else None,
         fraction_train=scenario.asked / scenario.nodes,  # Flower rounds down, and then takes the larger of this and the next
         fraction_evaluate=0.0,
         min_train_nodes=scenario.asked,

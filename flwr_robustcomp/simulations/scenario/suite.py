@@ -34,7 +34,7 @@ _AXES = {"strategy": "strategies", "compressor": "compressors", "attack": "attac
 
 _OWN_FIELDS = (
     *("error_feedback", "granularity", "client_momentum", "double_momentum", "page_probability"),
-    *("privacy", "root_samples", "downlink", "step"),
+    *("privacy", "root_samples", "downlink", "step", "asynchronous"),
 )
 """Of a scenario, which a strategy of a suite may have in its own way."""
 
@@ -90,6 +90,8 @@ class SuiteStrategy(Component):
         By default the base scenario's.
     step : Component, optional
         By default the base scenario's.
+    asynchronous : bool, optional
+        By default the base scenario's.
     problem : dict
         Parameters of the base scenario's problem that are others here, as ``training`` is for Newton directions.
     """
@@ -106,6 +108,7 @@ class SuiteStrategy(Component):
     downlink: Component | None = None
     step: Component | None = None
     problem: dict[str, Any] = Field(default_factory=dict)
+    asynchronous: bool | None = None
 
 
 class Suite(BaseModel):

@@ -59,7 +59,7 @@ class Releases:
         asked, self._asked = self._asked - self._known, set()
         self._tries.update(asked)
         replied = {update.node_id for update in (*screened.accepted, *screened.abstentions) if update.payloads}
-        answered = asked & replied - set(screened.stand_ins)
+        answered = asked & replied - screened.staleness.keys()
         self._known |= answered
         self._unnamed |= answered & screened.older
         if self._unnamed and not self._named_in <= server_round < 2 * self._named_in:

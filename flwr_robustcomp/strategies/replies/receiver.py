@@ -67,6 +67,7 @@ class UpdateReceiver:
         The order of the norm that the strategy sorts updates by, None where it sorts by none: as `models_per_reply`.
     """
 
+    round_ = 0
     training = 0  # how many trainings came before this one on the same nodes
     resumed = False  # whether this run took over an earlier run's training
 
@@ -89,9 +90,7 @@ class UpdateReceiver:
         self.asked_at = 0.0  # when the round began, by `time.monotonic`
         self.model: dict[str, Tensor] = {}
         self._expected: RoundRequest | None = None
-        self._last: RoundRequest | None = None
         self._statistics_checked = False
-        self._round: int | None = None
         self._checked: Layout | None = None
 
     @property
@@ -131,10 +130,7 @@ class UpdateReceiver:
         }
         personal = {node: others[id(model)] for node, model in models.items() if id(model) in others}
         expected = replace(self._request(server_round, common, requests), personal=personal)
-        if server_round != self._round and self._expected is not None:
-            # Late replies move the new model, so the old one need not stay in memory.
-            self._last = replace(self._expected, model=expected.model) if not self._expected.personal else None
-        self._expected, self._round, self.model = expected, server_round, dict(expected.model)
+        self._expected, self.round_, self.model = expected, server_round, dict(expected.model)
         self.asked_at = time.monotonic()
         return sent
 
@@ -182,17 +178,17 @@ class UpdateReceiver:
         self._warn_of_compressed_statistics(screened)
         return screened
 
-    def rebase(self, screened: Screened, model_of: Callable[[int], ArrayRecord | None]) -> None:
+    def rebase(self, screened: Screened, model_of: Callable[[int], ArrayRecord | None]) -> bool:
         """Measure every update from zero, in place, in the arrays that most nodes replace; ``model_of`` is what a node got.
 
         Otherwise whatever shortens an update adds a share of the model's array to the reply, and so does the replica's lag.
-        Such arrays mirror the weights, so there are none unless one of the largest is among them.
+        Such arrays mirror the weights, so there are none unless one of the largest is among them. Return whether there are.
         """
         expected, updates, layout = self.expected, screened.accepted, self.expected.layout
         if expected.personal or self.packing.granularity != "model" or self.norm_order is not None:
-            return
+            return False
         if not isinstance(q := expected.spans[0].compressor, Arraywise):
-            return
+            return False
 
         def replaced(number: int) -> bool:
             w = as_numpy(expected.model[layout.compressed[number].name])
@@ -201,7 +197,7 @@ class UpdateReceiver:
 
         sizes = [slot.stop - slot.start for slot in layout.compressed]
         if not any(size == max(sizes) and replaced(number) for number, size in enumerate(sizes)):
-            return
+            return False
         slots = [slot for number, slot in enumerate(layout.compressed) if replaced(number)]
         for index, update in enumerate(updates):
             got, x = model_of(update.node_id), q.decode(update.payloads[0])
@@ -211,6 +207,7 @@ class UpdateReceiver:
             updates[index] = replace(update, payloads=(q.sparing(range(len(sizes))).compress(x.nan_to_num_()),))
         self.model, screened.norms = self.model | {slot.name: torch.zeros_like(self.model[slot.name]) for slot in slots}, {}
         self._expected = replace(expected, model=self.model)
+        return True
 
     def _warn_of_compressed_statistics(self, screened: Screened) -> None:
         """Say once if nodes do not send the model's statistics exactly, as clients of earlier releases cannot."""
@@ -225,19 +222,3 @@ class UpdateReceiver:
                     nodes[:8],
                     names[:8],
                 )
-
-    def stand_in(self, screened: Screened, replies: Iterable[Message]) -> None:
-        """Let late replies to the last round stand in for nodes that have not replied to this one, in place.
-
-        A node has one update in a round, and only if it was asked there. Otherwise Byzantine clients who reply late could meet
-        in a round that was sampled without them. What is older than the last round, or was taken of a model of other arrays, is
-        left out.
-        """
-        last, now = self._last, self.expected
-        if last is None or now.personal or (last.layout, last.spans) != (now.layout, now.spans):
-            return
-        stand_ins = screen(replies, last)
-        late = [update for update in stand_ins.accepted if update.node_id in screened.late]
-        screened.accepted = sorted([*screened.accepted, *late], key=lambda update: update.node_id)
-        screened.stand_ins = tuple(update.node_id for update in late)
-        screened.norms |= {node: stand_ins.norms[node] for node in screened.stand_ins if node in stand_ins.norms}

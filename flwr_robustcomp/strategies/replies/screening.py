@@ -74,6 +74,10 @@ class RoundRequest:
         """The arrays that a client may take for running statistics."""
         return possible_statistics(self.model)
 
+    def abstains(self, update: Update) -> bool:
+        """Whether an update counts zero examples."""
+        return update.metrics.get(self.weight_key) == 0
+
     def are_equal(self, first: str, second: str) -> bool:
         """Whether two arrays of the model are equal; each pair is compared once, however many nodes name it."""
         if (first, second) not in self._equal:
@@ -116,7 +120,7 @@ class Screened:
     bytes_received: int = 0
     asked: AbstractSet[int] = frozenset()
     late: tuple[int, ...] = ()
-    stand_ins: tuple[int, ...] = ()
+    staleness: dict[int, int] = field(default_factory=dict)
     norms: dict[int, float] = field(default_factory=dict)  # of `RoundRequest.sort_order`, computed as the updates came
     waited: float | None = None
     overdue: dict[int, float] = field(default_factory=dict)
@@ -138,7 +142,7 @@ class Screened:
     @property
     def missing(self) -> int:
         """How many nodes have no update, or fault, in the round."""
-        return len(self.late) - len(self.stand_ins)
+        return len(self.late) - len(self.staleness)
 
     @property
     def dropped_metrics(self) -> dict[str, int]:
@@ -168,14 +172,11 @@ def screen(
             outcome.norms[node_id] = sort_norm(packed, expected.sort_order, update.reported_norm)
         return overflow.put(update)
 
-    def abstains(update: Update) -> bool:
-        return update.metrics.get(expected.weight_key) == 0
-
-    inbox = Inbox(expected.requests, read, counts=lambda update: not abstains(update))
+    inbox = Inbox(expected.requests, read, counts=lambda update: not expected.abstains(update))
     inbox.take_all(replies, enough)
     accepted, outcome.rejected = inbox.close()
     for update in accepted:
-        (outcome.abstentions if abstains(update) else outcome.accepted).append(update)
+        (outcome.abstentions if expected.abstains(update) else outcome.accepted).append(update)
     outcome.late = tuple(sorted(expected.nodes - inbox.came.keys()))
     outcome.came = {node_id: when for node_id, when in inbox.came.items() if node_id in expected.nodes}
     return outcome

@@ -9,10 +9,16 @@ from typing import Literal, get_args
 from flwr_robustcomp._internal.numbers import is_number
 from flwr_robustcomp.errors import require
 
-__all__ = ["Arrivals", "LateReplies"]
+__all__ = ["GRACE", "Arrivals", "LateReplies"]
 
 LateReplies = Literal["drop", "next"]
 """What becomes of a reply whose round has gone on without it."""
+
+GRACE = 1.5
+"""An asynchronous round takes at most this many times as long as half of its nodes do, if the others have a stand-in."""
+
+_STALEST = 32
+"""Rounds for which an update stands in. That is enough for a node 16 times as slow as the others."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -30,10 +36,12 @@ class Arrivals:
     surplus : int or float
         How many sampled nodes need not reply: a count, or a fraction in [0, 0.5), rounded down.
     late : {"drop", "next"}
-        "drop" a late reply, or let it stand in for its node in the "next" round. That needs a compressor that is the same in
-        every round.
+        "drop" a late reply, or let it stand in for its node in the "next" round.
     memory_limit : float or None
         Gigabytes of packed replies to keep in memory; the rest wait in temporary files.
+    asynchronous : bool
+        Whether rounds go at the pace of the faster half of the nodes. A slower node's latest update stands in for it, for at
+        most 32 rounds.
 
     Notes
     -----
@@ -62,6 +70,7 @@ class Arrivals:
     surplus: int | float = 0
     late: LateReplies = "drop"
     memory_limit: float | None = None
+    asynchronous: bool = False
 
     def __post_init__(self) -> None:
         factor, deadline, surplus, limit = self.straggler_factor, self.deadline, self.surplus, self.memory_limit
@@ -73,6 +82,12 @@ class Arrivals:
         require(spare, "arrivals.surplus", surplus, "a count from 0, or a share in [0, 0.5)")
         require(self.late in get_args(LateReplies), "arrivals.late", self.late, f"one of {', '.join(get_args(LateReplies))}")
         require(limit is None or (is_number(limit) and limit >= 0), "arrivals.memory_limit", limit, "gigabytes from 0, or None")
+        require(isinstance(self.asynchronous, bool), "arrivals.asynchronous", self.asynchronous, "true or false")
+
+    @property
+    def staleness_limit(self) -> int:
+        """By how many rounds an update may be older than a round in which it counts."""
+        return _STALEST if self.asynchronous else int(self.late == "next")
 
     @property
     def cuts(self) -> bool:

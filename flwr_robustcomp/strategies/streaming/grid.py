@@ -14,6 +14,7 @@ from flwr.app import Message
 from flwr.serverapp import Grid
 
 from flwr_robustcomp.bundles import unbundled
+from flwr_robustcomp.errors import require
 from flwr_robustcomp.flower import LOG, Metadata
 from flwr_robustcomp.flower.announced import Announced, Most, announced
 from flwr_robustcomp.flower.grids import PassingGrid, grids_in, is_simulated
@@ -21,19 +22,15 @@ from flwr_robustcomp.strategies.report import UNAVAILABLE, listed
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.strategies.streaming.stream import Stream
 
-__all__ = ["Downloads", "GridStream", "LateReply", "Overdue", "StreamingGrid", "kind_of"]
+__all__ = ["Downloads", "GridStream", "Overdue", "StreamingGrid", "kind_of"]
 
 _LOST = 3
 """Rounds stop waiting for a node that was late so many times in a row."""
 
+_ASYNCHRONOUS = "robustcomp.arrivals.asynchronous = true lets slow nodes count without holding up the others"
 
-@dataclass(frozen=True, slots=True)
-class LateReply:
-    """A reply to a round that has gone on without it."""
-
-    node_id: int
-    seconds: float  # how long after the end of its round it was there, at most
-    message: Message | None  # None where late replies are dropped
+OnLate = Callable[[Metadata, Message], bool]
+"""Takes a request and its late reply, and returns whether that came in time to be of use."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,31 +41,35 @@ class _Request:
     sent_at: float
     left_at: float
     allowed: float
+    on_late: OnLate | None
 
 
 class Overdue:
     """Tracks unanswered requests: which nodes are busy, and which are too slow to wait for.
 
-    Late replies are fetched in any case, because the SuperLink would keep them for hours. Unless it ``keeps`` them, only their
-    sender and delay are remembered.
+    Late replies are fetched in any case, because the SuperLink would keep them for hours. ``clock`` tells the time.
     """
 
-    def __init__(self, *, keeps: bool) -> None:
-        self._keeps = keeps
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
         self._open: dict[str, _Request] = {}
-        self._came: list[LateReply] = []
+        self._came: dict[int, float] = {}
         self._queued: dict[int, list[_Request]] = {}
         # By node and kind of message: a quick evaluation does not show that a node trains in time.
         self._misses: defaultdict[int, Counter[str]] = defaultdict(Counter)
         self._reported: set[int] = set()
 
     def add(
-        self, requests: Mapping[str, Metadata], sent_at: Mapping[str, float] | None = None, allowed: float = math.inf
+        self,
+        requests: Mapping[str, Metadata],
+        sent_at: Mapping[str, float] | None = None,
+        allowed: float = math.inf,
+        on_late: OnLate | None = None,
     ) -> None:
         """Take the open requests of a round that ends now, by message id; ``allowed`` is how long it would have waited."""
-        now = time.monotonic()
+        now = self._clock()
         for message_id, metadata in requests.items():
-            self._open[message_id] = request = _Request(metadata, (sent_at or {}).get(message_id, now), now, allowed)
+            self._open[message_id] = request = _Request(metadata, (sent_at or {}).get(message_id, now), now, allowed, on_late)
             self._queued.setdefault(metadata.dst_node_id, []).append(request)
             self.missed(metadata)
 
@@ -95,7 +96,7 @@ class Overdue:
         request is given up after ``retry_after`` seconds, the next one after twice as many, and so on.
         """
         queued = self._queued.get(node_id, [])
-        return bool(queued) and time.monotonic() < queued[-1].left_at + retry_after * 2.0 ** (len(queued) - 1)
+        return bool(queued) and self._clock() < queued[-1].left_at + retry_after * 2.0 ** (len(queued) - 1)
 
     def requests(self) -> dict[str, Metadata]:
         """Return the requests that may still be answered, by message id: a message lives no longer than its TTL."""
@@ -109,21 +110,22 @@ class Overdue:
         """Whether a reply is to one of these requests; it is then recorded as late."""
         if reply.metadata.reply_to_message_id not in self._open:
             return False
-        request, now = self._close(reply.metadata.reply_to_message_id), time.monotonic()
+        request, now = self._close(reply.metadata.reply_to_message_id), self._clock()
         node, kind, seconds = request.metadata.dst_node_id, kind_of(request.metadata), now - request.sent_at
+        used = request.on_late is not None and request.on_late(request.metadata, reply)
         if not _is_of_the_node(reply):
             return True
-        if seconds <= request.allowed * (2 if self._keeps else 1):  # a kept reply counts in the next round
+        if used or seconds <= request.allowed:
             del self._misses[node][kind]
         elif node not in self._reported:
             self._reported.add(node)
             LOG.warning(
                 "\t> node %d took %.0f s to %s and rounds wait %.0f s, so it does not count. To wait for it, set "
-                "robustcomp.arrivals.straggler_factor = 0 (None in Python), and any deadline or timeout above its time",
-                *(node, seconds, kind, request.allowed),
+                "robustcomp.arrivals.straggler_factor = 0 (None in Python), and any deadline or timeout above its time%s",
+                *(node, seconds, kind, request.allowed, "" if request.on_late else f"; {_ASYNCHRONOUS}"),
             )
         if kind == "train" and not reply.has_error():
-            self._came.append(LateReply(node, now - request.left_at, reply if self._keeps else None))
+            self._came[node] = now - request.left_at
         return True
 
     def _close(self, message_id: str) -> _Request:
@@ -133,9 +135,9 @@ class Overdue:
             del self._queued[node]
         return request
 
-    def came(self) -> list[LateReply]:
-        """Return the late replies to training messages since this was last asked."""
-        came, self._came = self._came, []
+    def came(self) -> dict[int, float]:
+        """Return the nodes whose training reply came late since this was last asked, and how long after its round's end."""
+        came, self._came = self._came, {}
         return came
 
 
@@ -229,6 +231,9 @@ _LEAST = 60.0
 _RETRY = 3600.0
 """Seconds for which a silent node counts as busy, unless the run's timeout is longer."""
 
+_SLOW = 3.0
+"""The log names asynchronous rounds if one takes this many times as long as half of the nodes did, and over `_LEAST`."""
+
 
 class StreamingGrid(PassingGrid):
     """Any Grid; `send_and_receive` returns as soon as the messages are sent, and its replies come as they are iterated over.
@@ -250,12 +255,15 @@ class StreamingGrid(PassingGrid):
         bundle: Callable[[Sequence[Message]], list[Message]] = list,
     ) -> None:
         super().__init__(grid)
-        self.overdue = Overdue(keeps=arrivals.late == "next")
+        self.clock: Callable[[], float] = getattr(grid, "virtual_clock", time.monotonic)
+        self.overdue = Overdue(self.clock)
         self._downloads = Downloads(grid, largest)
-        self._bundle = bundle
+        self._bundle = list if hasattr(grid, "virtual_clock") else bundle  # a simulated adversary reads no bundles
         self._arrivals = arrivals
         self._deliver = deliver
-        self._first = True
+        self._first, self._advised = True, arrivals.asynchronous
+        allowed = f"false with {type(grid).__name__}, whose own send_and_receive waits for all: wrap strategy.begin(grid)"
+        require(not (arrivals.asynchronous and _has_its_own_way(grid)), "arrivals.asynchronous", True, allowed)
         if _has_its_own_way(grid) and (arrivals.surplus or not any(map(is_simulated, grids_in(grid)))):
             LOG.warning(
                 "%s has its own send_and_receive: download limits, arrivals.straggler_factor and arrivals.surplus are off, "
@@ -283,27 +291,43 @@ class GridStream(Stream):
     The wait for stragglers ends at `Arrivals.straggler_factor` times the time that most nodes took. While fewer than half of
     the nodes lie, an honest node is among the first half. So Byzantine clients can neither hold up a round for longer, nor end
     it before a node that takes less than that factor times as long as the fastest honest one.
+
+    Attributes
+    ----------
+    patience : callable
+        For a node that the round can do without, how many times as long as half of the nodes it may take; else None.
+    on_reply : callable
+        Gets each node that replies in time.
+    on_late : callable or None
+        Gets the replies that come after the end.
     """
 
     def __init__(self, grid: StreamingGrid, timeout: float | None) -> None:
         self._grid, self._downloads, self._bundle, self._overdue = grid._grid, grid._downloads, grid._bundle, grid.overdue
-        arrivals, simulated = grid._arrivals, is_simulated(self._grid)  # there a node is slow because the machine is busy
-        self._factor = None if simulated else arrivals.straggler_factor
-        self._retry_after = 0.0 if simulated else max(timeout or 0.0, _RETRY)
-        # A deadline or a surplus leaves nodes behind that are about to finish.
-        self._wait_for_busy = arrivals.cuts or arrivals.late == "next"
+        self._owner, self._clock, arrivals = grid, grid.clock, grid._arrivals
+        self.patience: Callable[[int], float | None] = lambda node: None
+        self.on_reply: Callable[[int], None] = lambda node: None
+        self.on_late: OnLate | None = None
+        untimed = is_simulated(self._grid) and not hasattr(self._grid, "virtual_clock")  # slow only if the machine is busy
+        self._factor = None if untimed else arrivals.straggler_factor
+        self._retry_after = 0.0 if untimed and not arrivals.asynchronous else max(timeout or 0.0, _RETRY)
+        # Such rounds leave nodes behind that are about to finish.
+        self._wait_for_busy = arrivals.cuts or arrivals.staleness_limit > 0
         limit = arrivals.limit(timeout)
         first = timeout if grid._first else limit
-        self._begun = time.monotonic()
+        self._begun = self._clock()
         self._timeout = math.inf if limit is None else limit
         self._end = self._begun + (math.inf if first is None else first)
         self._patience_ends = math.inf  # until most nodes have replied
         self._waiting: dict[str, Metadata] = {}
         self._sent_at: dict[str, float] = {}
         self._replied = 0
+        self._answered: set[int] = set()  # the nodes that replied without an error
+        self._half_took = math.inf  # seconds, once half of the nodes have answered
         self.asked = 0  # how many messages were pushed, the held ones included
         self.kinds: set[str] = set()  # of the messages, such as "train"
         self.held: list[Message] = []  # messages to busy nodes; each is sent when its node becomes free, or never
+        self.unanswered: dict[int, Message] = {}  # by node, what it was sent and has not answered
         self.arrived: dict[int, float] = {}  # when each node replied, by `time.monotonic`
 
     @property
@@ -329,7 +353,8 @@ class GridStream(Stream):
             messages = [by_id[key] for key in ids]
         sent = {key: message.metadata for key, message in zip(ids, messages, strict=True) if key}
         self._waiting.update(sent)
-        self._sent_at.update(dict.fromkeys(sent, time.monotonic()))
+        self.unanswered.update({message.metadata.dst_node_id: message for message in messages})
+        self._sent_at.update(dict.fromkeys(sent, self._clock()))
 
     def stop(self) -> None:
         """End with this look at what has come."""
@@ -339,10 +364,11 @@ class GridStream(Stream):
         """Yield what comes until nothing is missing or the time is over."""
         try:
             while self._awaits_replies():
-                looked, waiting, asked = time.monotonic(), len(self._waiting), self.asked
+                looked, waiting, asked = self._clock(), len(self._waiting), self.asked
                 over = looked >= self._end  # asked before the look, which finds all that came in time
                 yield from self._look()
-                in_vain = time.monotonic() - looked if len(self._waiting) == waiting else 0.0
+                self._time_half()
+                in_vain = self._clock() - looked if len(self._waiting) == waiting else 0.0
                 if over or self._end == -math.inf or not self._awaits_replies():
                     break
                 self._send_to_free_nodes()
@@ -351,20 +377,28 @@ class GridStream(Stream):
         finally:
             self._leave_behind()
 
+    def _time_half(self) -> None:
+        """Note when half of the nodes have answered. Those that failed, or got the model again, set no pace."""
+        pending = {request.dst_node_id for request in self._pending()}
+        if len(self._answered - pending) >= len(pending):
+            self._half_took = min(self._half_took, self._clock() - self._begun)
+
     def _leave_behind(self) -> None:
         """Log why the round goes on without some nodes, and hand their requests to `Overdue`."""
         if self._awaits_replies() and self._patience_ends == self._end < math.inf:
             waited = f"{self._end - self._begun:.0f} s, {self._factor:g} times what most nodes took and {_LEAST:g} s at least"
             LOG.warning("\t> the round went on after %s (arrivals.straggler_factor)", waited)
-        if self.held:
-            LOG.info(
-                "\t> sent nothing, still busy with an earlier round: %s", _nodes(message.metadata for message in self.held)
-            )
+        took = self._clock() - self._begun
+        if self._factor is not None and not self._owner._advised and took >= max(_LEAST, _SLOW * self._half_took):
+            self._owner._advised = True
+            LOG.info("\t> the round took %.0f s, and half of the nodes %.0f s: %s", took, self._half_took, _ASYNCHRONOUS)
+        if busy := [message.metadata for message in self.held if self.patience(message.metadata.dst_node_id) is None]:
+            LOG.info("\t> sent nothing, still busy with an earlier round: %s", _nodes(busy))
         if slow := list(filter(self._is_lost, self._waiting.values())):
             LOG.info("\t> not waited for, late three times in a row: %s", _nodes(slow))
-        for message in self.held if self._wait_for_busy else ():
-            self._overdue.missed(message.metadata)
-        self._overdue.add(self._waiting, self._sent_at, min(self._timeout, self._patience_ends - self._begun))
+        for request in busy if self._wait_for_busy else ():
+            self._overdue.missed(request)
+        self._overdue.add(self._waiting, self._sent_at, min(self._timeout, self._patience_ends - self._begun), self.on_late)
         self._waiting = {}
 
     def _look(self) -> Iterator[list[Message]]:
@@ -374,34 +408,47 @@ class GridStream(Stream):
                     reply.content = unbundled(reply.content, self._downloads._largest().besides)
             came = [reply for reply in there if not self._overdue.took(reply)]
             if came:
-                now = time.monotonic()
+                now = self._clock()
                 for reply in came:
                     if (request := self._waiting.pop(reply.metadata.reply_to_message_id, None)) is not None:
                         self._overdue.answered(request, reply)
                         self._replied += 1
-                        self.arrived[request.dst_node_id] = now
+                        self.arrived[node := request.dst_node_id] = time.monotonic()
+                        (self._answered.discard if reply.has_error() else self._answered.add)(node)
+                        self.unanswered.pop(node, None)
+                        self.on_reply(node)
                 if self._factor is not None and self._has_most and self._patience_ends == math.inf:
                     self._patience_ends = self._begun + max(_LEAST, self._factor * (now - self._begun))
                 begun = self._begun if now <= self._begun + self._timeout else now
                 self._end = min(self._end, begun + self._timeout, self._patience_ends)
                 yield came
 
+    def _pending(self, *, busy: bool = True) -> list[Metadata]:
+        return [*self._waiting.values(), *(message.metadata for message in self.held if busy)]
+
     def _awaits_replies(self) -> bool:
-        """Whether a reply is worth waiting for; any is, until most nodes have replied."""
-        if not self._has_most:
-            return bool(self._waiting or self.held)
-        busy = [message.metadata for message in self.held] if self._wait_for_busy else []
-        return not all(map(self._is_lost, [*self._waiting.values(), *busy]))
+        return self._awaited_until() > self._clock()
+
+    def _awaited_until(self) -> float:
+        """Return until when a reply is worth waiting for. Until most nodes have replied, that of a lost node is, too."""
+        until, has_most = -math.inf, self._has_most
+        for request in self._pending(busy=self._wait_for_busy or not has_most):
+            if (factor := self.patience(request.dst_node_id)) is not None:
+                until = max(until, self._begun + factor * self._half_took)
+            elif not (has_most and self._is_lost(request)):
+                return math.inf
+        return until
 
     def _is_lost(self, request: Metadata) -> bool:
         return self._factor is not None and self._overdue.lost(request.dst_node_id, kind_of(request))
 
     def _more_may_come(self, in_vain: float) -> bool:
         """Wait a while after a look that took so many seconds and found nothing; return whether to look again."""
-        now = time.monotonic()
-        left = max(0.0, self._end - now)
+        now = self._clock()
+        left = max(0.0, min(self._end, self._awaited_until()) - now)
         if (wait := getattr(self._grid, "wait_for_any", None)) is not None:
-            return bool(wait(list(self._waiting), None if left == math.inf else left))
+            timeout = None if left == math.inf else left
+            return bool(wait([*self._waiting, *self._overdue.requests()] if self.held else [*self._waiting], timeout))
         pause = max(_SHORTEST, _SHARE * (now - self._begun), _REST * self._downloads.requests)
         time.sleep(min(left, _LONGEST, max(pause, min(in_vain / _SHARE, _IDLE))))
         return True

@@ -29,6 +29,9 @@ SETTINGS = {
     "step": '"adam"',
     "rounds": "3",
     "seed": "7",
+    "asynchronous": "true",
+    "node_seconds": "[6, 1.5]",
+    "node_mbit": "2",
 }
 """A value other than the default for every field but ``app``, which replaces the problem."""
 
@@ -75,6 +78,7 @@ def test_a_run_config_may_have_dashes():
 ROOTED = {"root_samples": 4, "strategy": {"name": "robust-compressed", "filters": "fl-trust"}}
 NETWORK = {"name": "classification", "model": "logistic", "partition": "log-normal", "samples": 24, "training": "local"}
 PREREQUISITES = {
+    "asynchronous": {"node_seconds": [6, 1]},
     "double_momentum": {"client_momentum": 0.5},
     "granularity": {"problem": NETWORK},
     "page_probability": {"problem": {"name": "logistic-regression", "batch_size": 2}},
@@ -89,7 +93,7 @@ def test_every_field_changes_the_run(field):
     base = Scenario(nodes=8, byzantine=1, rounds=2, problem=small, strategy="robust-compressed")
     base = base.varied(**PREREQUISITES.get(field, {}))
     before, after = (
-        [[record.get(name) for name in ("error", "loss", "norms")] for record in run_scenario(scenario)]
+        [[record.get(name) for name in ("error", "loss", "norms", "virtual_seconds")] for record in run_scenario(scenario)]
         for scenario in (base, base.varied(**{field: VALUES[field]}))
     )
     assert before != after

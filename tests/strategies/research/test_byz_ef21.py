@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -20,11 +19,11 @@ from flwr_robustcomp.compressors import Compressor, RotatedQuantizer
 from flwr_robustcomp.estimates import ESTIMATE, Estimate, halved
 from flwr_robustcomp.packing.spans import parts_of
 from flwr_robustcomp.simulations import InProcessGrid
+from flwr_robustcomp.simulations.engines.clocked_grid import ClockedGrid
 from flwr_robustcomp.simulations.runs.run import run_scenario
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.setup import check_components
 from flwr_robustcomp.strategies import Arrivals, ByzEF21
-from flwr_robustcomp.strategies.streaming.grid import LateReply
 from tests.strategies.rounds import MODEL, SAMPLING, answer, answers, ask, moved, updates
 from tests.support.apps import Model, app, gaussian_model
 from tests.support.effort import effort
@@ -43,7 +42,6 @@ class Party:
         self.grid = InProcessGrid(app(self.train, [CompressionMod(compressor, reply="update", seed=0)]), NODES)
         self.strategy = ByzEF21(compressor=compressor, filters="", length_screen=None, **SAMPLING, **options)
         self.round = 0
-        self.late: list[Message] = []
         self.servers, self.nodes = [self.strategy.state()], [self.grid.node_states()]
 
     def draw(self) -> Model:
@@ -52,15 +50,12 @@ class Party:
     def train(self, model: Model) -> Model:
         return self.draw() if self.drawn else self.x
 
-    def play(self, lost: set[int], late: set[int] = frozenset()) -> dict[int, Message]:  # type: ignore[assignment]
-        """Play a round without the replies of some nodes; return the others. Those of late nodes come in the next round."""
+    def play(self, lost: set[int]) -> dict[int, Message]:
+        """Play a round without the replies of some nodes; return the others."""
         self.round += 1
-        overdue = [LateReply(reply.metadata.src_node_id, 0.0, reply) for reply in self.late]
-        self.strategy._server.transport._overdue = SimpleNamespace(came=lambda: overdue)  # type: ignore[assignment]
         asked = list(self.strategy.configure_train(self.round, to_arrays(self.model), ConfigRecord(), self.grid))
         replies = {r.metadata.src_node_id: r for r in self.grid.send_and_receive(asked)}
-        came = {node: r for node, r in replies.items() if self.grid.partition_of[node] not in lost | late}
-        self.late = [r for node, r in replies.items() if self.grid.partition_of[node] in late]
+        came = {node: r for node, r in replies.items() if self.grid.partition_of[node] not in lost}
         self.strategy.aggregate_train(self.round, list(came.values()))
         self.servers.append(self.strategy.state())
         self.nodes.append({node: RecordDict(dict(state)) for node, state in self.grid.node_states().items()})
@@ -127,16 +122,18 @@ def test_a_lost_reply_costs_nobody_the_estimate(precision: str) -> None:
     assert all(one is not None and one.digest and not one.anew for one in named)
 
 
-def test_a_node_that_is_always_late_keeps_its_estimate() -> None:
-    party = Party(L1Sign(), arrivals=Arrivals(late="next"))
-    node, estimates = next(node for node, partition in party.grid.partition_of.items() if partition == 0), []
-    for round_ in range(1, 13):
-        party.play(set(), late={0})
-        told = Estimate.told_by(party.late[0])
-        assert told is not None and not told.anew
-        assert round_ < 3 or told.digest
-        estimates.append(Estimate.of(None if (held := party.strategy.estimate_of(node)) is None else [held]))
-    assert len(set(estimates)) == 7  # none at first; then every other reply counts
+@pytest.mark.parametrize("arrivals", [Arrivals(deadline=60.0, late="next"), Arrivals(asynchronous=True)])
+def test_a_node_that_is_always_late_keeps_its_estimate(arrivals: Arrivals) -> None:
+    party, stood_in = Party(L1Sign()), []
+    strategy = ByzEF21(compressor=L1Sign(), filters="", length_screen=None, arrivals=arrivals, **SAMPLING)
+
+    def note(round_: int, arrays: ArrayRecord) -> None:
+        if round_ and strategy.reports[-1].stand_ins:
+            stood_in.append(Estimate.of([strategy.estimate_of(1000)]))
+
+    grid = ClockedGrid(party.grid, lambda partition, size: 10.0 if partition else 61.0)
+    strategy.start(grid, to_arrays(MODEL), 24, evaluate_fn=note)
+    assert 2 < len(set(stood_in)) < len(stood_in)  # a difference counts once, and only on the estimate that it was taken from
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float64], ids=str)

@@ -1,0 +1,54 @@
+"""`ClockedGrid`: nodes that take their time, on a virtual clock."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable
+
+from flwr.app import Message
+from flwr.serverapp import Grid
+
+from flwr_robustcomp.downlink.records import array_bytes
+from flwr_robustcomp.flower.grids import PassingGrid
+
+__all__ = ["ClockedGrid"]
+
+
+class ClockedGrid(PassingGrid):
+    """Computes each reply at once, and holds it back until it is due. So no result depends on the machine or the engine.
+
+    ``seconds`` takes a partition and the bytes of a message and its reply, and returns how long the node needs for them. The
+    clock moves only while the server waits.
+    """
+
+    whole_rounds = False  # whatever the Grid inside says
+
+    def __init__(self, grid: Grid, seconds: Callable[[int, int], float]) -> None:
+        super().__init__(grid)
+        self._seconds = seconds
+        self._now = 0.0
+        self._due: dict[str, tuple[float, Message]] = {}
+
+    def virtual_clock(self) -> float:
+        """Return the seconds since this Grid was made. A strategy reads this in place of the system's clock."""
+        return self._now
+
+    def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
+        """Run the nodes on their messages; return the messages' ids."""
+        sent = list(messages)
+        replies = {reply.metadata.reply_to_message_id: reply for reply in self._grid.send_and_receive(sent)}
+        for message in sent:
+            reply = replies[key := message.metadata.message_id]
+            size = array_bytes(message.content) + (0 if reply.has_error() else array_bytes(reply.content))
+            self._due[key] = self._now + self._seconds(self.partition_of[message.metadata.dst_node_id], size), reply
+        return [message.metadata.message_id for message in sent]
+
+    def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
+        """Return the replies that are due, each once."""
+        return [self._due.pop(key)[1] for key in message_ids if self._due[key][0] <= self._now]
+
+    def wait_for_any(self, message_ids: Iterable[str], timeout: float | None) -> bool:
+        """Move the clock to the next of these replies, by ``timeout`` at most."""
+        end = math.inf if timeout is None else self._now + timeout
+        self._now = max(self._now, min([end, *(self._due[key][0] for key in message_ids)]))
+        return True

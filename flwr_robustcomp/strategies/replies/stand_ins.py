@@ -1,0 +1,138 @@
+"""`StandIns`: a node's latest update counts in the rounds that go on without its reply."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+import numpy as np
+from flwr.app import Message
+from torch import Tensor
+
+from flwr_robustcomp.compressors import Arraywise, Compressor, Payload, vector_norm
+from flwr_robustcomp.compressors.ops.count_sketch import CountSketch
+from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.estimates import ESTIMATE
+from flwr_robustcomp.filters import Matrix
+from flwr_robustcomp.flower import LOG, Metadata
+from flwr_robustcomp.packing.spans import Span, compress_spans, decompress_spans
+from flwr_robustcomp.randomness import generator
+from flwr_robustcomp.strategies.replies.common import Update
+from flwr_robustcomp.strategies.replies.inbox import Overflow
+from flwr_robustcomp.strategies.replies.screening import RoundRequest, Screened, screen
+from flwr_robustcomp.strategies.streaming.arrivals import GRACE, Arrivals
+
+__all__ = ["StandIns"]
+
+_SKETCHED = 1 << 15
+"""Numbers that are kept of each round's model. They give a cosine to within 0.006."""
+
+
+class _Past(NamedTuple):
+    """A round within the staleness limit: its compressors, and a sketch of its model."""
+
+    spans: Sequence[Span]
+    model: Matrix
+
+
+class StandIns:
+    """Keeps at most one update for each node, for at most `Arrivals.staleness_limit` rounds.
+
+    An update stands in only in a round that asked its node. Otherwise Byzantine clients could time their replies to meet in a
+    round that was sampled without them. So a node has the one update in a round that it would have had by replying in time.
+
+    Counted once, a slow node's update would give its data less weight than a fast node's. Repeated in full, it would take the
+    model past the point where its node's training ended, and a slow node with most of the data would make the run diverge. So
+    in an asynchronous run it is shortened by the distance that the model has moved along it. That distance comes from
+    sketches, whose ``seed`` must be secret: whoever knows it can move the sketch much further than the model.
+    """
+
+    _now: RoundRequest  # of the current round
+
+    def __init__(self, arrivals: Arrivals, seed: int) -> None:
+        self._arrivals, self._seed = arrivals, seed
+        self._overflow = Overflow(np.inf if arrivals.memory_limit is None else 0)
+        self._round = 0
+        self._past: dict[int, _Past] = {}
+        self._latest: dict[int, tuple[int, Update]] = {}  # by node, with the round that asked for it
+
+    def enter_round(self, round_: int, now: RoundRequest) -> None:
+        """Remember a round, and forget those that are too old or had a model with other arrays."""
+        oldest = round_ - self._arrivals.staleness_limit if self._past and self._now.layout == now.layout else round_
+        self._past = {number: past for number, past in self._past.items() if oldest <= number < round_}
+        self._latest = {node: latest for node, latest in self._latest.items() if latest[0] in self._past}
+        self._round, self._now = round_, now
+        self._past[round_] = _Past(now.spans, self._sketch(now.layout.flatten(now.model).nan_to_num_(0.0, 0.0, 0.0)))
+        if now.personal:
+            self.suspend("the nodes get different models")
+
+    def suspend(self, why: str) -> None:
+        """Let no update of this round or an earlier one stand in."""
+        LOG.info("\t> no update stands in for a late node, because %s", why)
+        self._past, self._latest = {}, {}
+
+    def patience(self, node: int) -> float | None:
+        """Return how long to wait for a node, as in `GridStream`: briefly if it has kept up so far, or else not at all."""
+        if not self._arrivals.asynchronous or node not in self._latest:
+            return None
+        return GRACE if self._latest[node][0] == self._round - 1 else 1.0
+
+    def forget(self, node: int) -> None:
+        """Drop a node's update, because it has replied since."""
+        self._latest.pop(node, None)
+
+    def take_late(self, round_: int, request: Metadata, reply: Message) -> bool:
+        """Screen the late reply to a round's request, and keep its update; return whether it came within the limit."""
+        self.forget(node := request.dst_node_id)
+        if round_ not in self._past:
+            return False
+        screened = screen([reply], replace(self._now, spans=self._past[round_].spans, requests={node: request}))
+        for rejection in screened.rejected:
+            LOG.warning("\t> the late reply of node %d is not used (%s): %s", node, rejection.reason, rejection.detail)
+        self._keep(round_, screened)
+        return True
+
+    def _keep(self, round_: int, screened: Screened) -> None:
+        for update in (*screened.accepted, *screened.abstentions):
+            self._latest[update.node_id] = round_, self._overflow.put(update)
+
+    def fill(self, screened: Screened) -> None:
+        """Add an update for each late node that has one, in place; in an asynchronous run, keep those of the other nodes."""
+        if self._arrivals.asynchronous and self._past:
+            self._keep(self._round, screened)
+        for node in filter(self._latest.__contains__, screened.late):
+            round_, update = self._latest[node]
+            try:
+                update = self._overflow.put(self._repacked(update, self._past[round_]))
+            except ConfigurationError:  # it overflows when it is decoded
+                self.forget(node)
+                continue
+            (screened.abstentions if self._now.abstains(update) else screened.accepted).append(update)
+            screened.staleness[node] = self._round - round_
+        screened.accepted.sort(key=lambda update: update.node_id)
+
+    def _repacked(self, update: Update, then: _Past) -> Update:
+        """Return what is left of an update, under this round's rotation: sums and inner products need a common one."""
+        now, left = self._past[self._round], 1.0
+        x = decompress_spans(update.payloads, then.spans, self._now.layout.working_dtype)
+        # A difference from an estimate says nothing of where its node wants the model to go.
+        if self._arrivals.asynchronous and ESTIMATE not in update.message.content and (norm := vector_norm(x, 2)):
+            with np.errstate(all="ignore"):
+                left = float(np.nan_to_num(1 - (then.model - now.model) @ self._sketch(x) / norm / norm).clip(0, 1))
+        if left == 1 and then.spans == now.spans:
+            return update
+        pairs = zip(now.spans, update.payloads, strict=True)
+        spans = [replace(span, compressor=_sparing_as(span.compressor, payload)) for span, payload in pairs]
+        payloads = compress_spans(x * left, spans, generator(0, "stand-in", round_=self._round))
+        return replace(update, payloads=tuple(payloads), reported_norm=update.reported_norm and update.reported_norm * left)
+
+    def _sketch(self, x: Tensor) -> Matrix:
+        return CountSketch(len(x), _SKETCHED, self._seed)(x.numpy())
+
+
+def _sparing_as(compressor: Compressor, payload: Payload) -> Compressor:
+    """Return a compressor that keeps those arrays exact which are exact in a payload."""
+    if isinstance(compressor, Arraywise) and compressor.is_own(payload):
+        return compressor.sparing(compressor.coded(payload).exact)
+    return compressor
