@@ -85,11 +85,14 @@ def measure(scenario: Scenario) -> dict[str, Any]:
     }
 
 
+def mean_curve(runs: list[dict[str, Any]]) -> list[list[float]]:
+    """Return each round's time and accuracy, as means over the seeds."""
+    return [[*map(statistics.fmean, zip(*(run[key] for run in runs), strict=True))] for key in ("seconds", "accuracy")]
+
+
 def smoothed(runs: list[dict[str, Any]]) -> list[tuple[float, float]]:
-    """Return the time and the mean accuracy of the seeds, each over the last `SMOOTHED` rounds."""
-    seconds, accuracy = (
-        [*map(statistics.fmean, zip(*(run[key] for run in runs), strict=True))] for key in ("seconds", "accuracy")
-    )
+    """Return each round's time, and the mean accuracy of the `SMOOTHED` rounds up to it."""
+    seconds, accuracy = mean_curve(runs)
     return [(seconds[i - 1], statistics.fmean(accuracy[i - SMOOTHED : i])) for i in range(SMOOTHED, len(seconds) + 1)]
 
 

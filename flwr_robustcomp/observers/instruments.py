@@ -58,14 +58,14 @@ def _rounds(report: RoundReport) -> Iterator[Sample]:
 
 
 def _updates(report: RoundReport) -> Iterator[Sample]:
-    fates = {"kept": report.kept, "trimmed": report.trimmed, "rejected": report.rejected, "late": report.late}
+    fates = {"kept": report.kept, "trimmed": report.trimmed, "rejected": report.rejected, "late": report.missed}
     yield from (((fate,), len(nodes)) for fate, nodes in fates.items())
 
 
 def _drops(report: RoundReport) -> Iterator[Sample]:
     yield from (((str(node), "trimmed"), 1) for node in report.trimmed)
     yield from (((str(node), "rejected"), 1) for node in {rejection.node_id for rejection in report.rejected})
-    yield from (((str(node), "late"), 1) for node in report.late)
+    yield from (((str(node), "late"), 1) for node in report.missed)
 
 
 def _rejections(report: RoundReport) -> Iterator[Sample]:

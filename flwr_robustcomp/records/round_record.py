@@ -41,7 +41,7 @@ def deployed_record(report: RoundReport) -> RoundRecord:
     record |= {
         "kept_nodes": sorted(report.kept),
         "node_examples": {str(node): size for node, size in report.examples.items()},
-        "late": sorted(report.late),
+        "late": sorted(report.missed),
         "arrived": {str(node): round(seconds, 3) for node, seconds in sorted(report.arrived.items())},
         "seconds": {station: round(seconds, 6) for station, seconds in report.seconds.items()},
     }

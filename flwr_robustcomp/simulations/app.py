@@ -161,7 +161,8 @@ def serve(
             grid, setup.collusion, adversary=scenario.adversary, reply=setup.problem.reply, seed=scenario.seed, **knowledge
         )
     timed, clock = setup.scenario.is_timed, ClockedGrid(grid, setup.scenario.seconds_of)
-    require(bool(partition_of) or not timed, "node_seconds and node_mbit", "a value", "0 on a Grid that is not this package's")
+    if timed and not partition_of:
+        raise ConfigurationError("node_seconds and node_mbit must be left out, except on the engines inprocess and ray")
     if partition_of and (timed or setup.scenario.asynchronous):
         grid = clock
 

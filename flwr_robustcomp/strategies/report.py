@@ -294,6 +294,11 @@ class RoundReport:
     weights: Mapping[int, float] = field(default_factory=dict)
     staleness: dict[int, int] = field(default_factory=dict)
 
+    @property
+    def missed(self) -> list[int]:
+        """The late nodes for which nothing stood in."""
+        return [node for node in self.late if node not in self.stand_ins]
+
     def metrics(self) -> MetricRecord:
         """Return the report as metrics of the round, under names that start with ``robustcomp.``."""
         spread = self.spread
@@ -359,8 +364,8 @@ class RoundReport:
             LOG.info("\t> %s", listed([f"{label(node)} {verdict}" for node, verdict in ranked]))
         if self.abstained:
             LOG.info("\t> abstained, with zero examples: %s", listed([label(node) for node in self.abstained]))
-        if absent := [node for node in self.late if node not in self.staleness]:
-            LOG.warning("\t> %s", late_in_words(absent, self.names))
+        if self.missed:
+            LOG.warning("\t> %s", late_in_words(self.missed, self.names))
         if self.staleness:
             ages = [f"{label(node)} (of round {self.round_ - age})" for node, age in self.staleness.items()]
             LOG.info("\t> earlier updates stand in for: %s", listed(ages))

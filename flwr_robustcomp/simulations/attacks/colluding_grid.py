@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, get_args
 
 import torch
-from flwr.app import ArrayRecord, ConfigRecord, Message, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, Message
 from flwr.serverapp import Grid
 
 from flwr_robustcomp import wire
-from flwr_robustcomp.checkpoints.checkpointed import KeepsNodeStates
 from flwr_robustcomp.clients.node import is_training, round_of
 from flwr_robustcomp.clients.update import Reply, check_reply
 from flwr_robustcomp.compressors import NORM_ORDERS
 from flwr_robustcomp.downlink.records import HEADER, RESEND
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.estimates import Estimate
-from flwr_robustcomp.flower import LOG, Run, wanted_ids
+from flwr_robustcomp.flower import LOG, wanted_ids
+from flwr_robustcomp.flower.grids import PassingGrid
 from flwr_robustcomp.packing.layout import DEFAULT_UNCOMPRESSED, shared_layout
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.roster import Roster
@@ -71,7 +71,7 @@ class _Push:
     replies: list[Message] = field(default_factory=list)
 
 
-class ColludingGrid(Grid):
+class ColludingGrid(PassingGrid):
     """Any Grid, with an omniscient adversary on the wire; works against every Strategy.
 
     Parameters
@@ -133,7 +133,7 @@ class ColludingGrid(Grid):
         require(adversary in get_args(Adversary), "adversary", adversary, f"one of {', '.join(get_args(Adversary))}")
         require(norm_order in NORM_ORDERS, "norm_order", norm_order, "one of 1, 2, inf")
         check_reply(reply)
-        self._grid = grid
+        super().__init__(grid)
         self._attack = attack
         self._adversary = adversary
         self._trim = trim
@@ -150,42 +150,10 @@ class ColludingGrid(Grid):
         self._open: dict[str, _Push] = {}
         self._ready: dict[str, Message] = {}
 
-    # -- the Grid, as it was ----------------------------------------------------------------------------------------------
-
-    def set_run(self, run: Run) -> None:
-        """Set the run."""
-        self._grid.set_run(run)
-
-    @property
-    def run(self) -> Run:
-        """Return the run."""
-        return self._grid.run
-
     @property
     def partition_of(self) -> dict[int, int]:
         """Partition id by node id; empty where the grid inside does not know."""
         return getattr(self._grid, "partition_of", {})
-
-    def create_message(
-        self, content: RecordDict, message_type: str, dst_node_id: int, group_id: str, ttl: float | None = None
-    ) -> Message:
-        """Make an instruction message."""
-        return self._grid.create_message(content, message_type, dst_node_id, group_id, ttl)
-
-    def get_node_ids(self) -> Iterable[int]:
-        """Return the node ids."""
-        return self._grid.get_node_ids()
-
-    def node_states(self) -> dict[int, RecordDict]:
-        """Return `Context.state` of every node, for a checkpoint; nothing where the grid inside does not keep them."""
-        return self._grid.node_states() if isinstance(self._grid, KeepsNodeStates) else {}
-
-    def restore_node_states(self, states: Mapping[int, RecordDict]) -> None:
-        """Put back what `node_states` returned, where the grid inside keeps it."""
-        if isinstance(self._grid, KeepsNodeStates):
-            self._grid.restore_node_states(states)
-
-    # -- replies ----------------------------------------------------------------------------------------------------------
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
         """Send messages; return their ids."""

@@ -13,7 +13,7 @@ from flwr_robustcomp.records.traffic import volume
 from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions, metric_of
 from flwr_robustcomp.simulations.scenario.suite import Group, SuiteCell
 
-__all__ = ["Row", "curves_of", "format_metric", "headline", "summarize"]
+__all__ = ["Row", "curves_of", "format_metric", "headline", "or_infinite", "summarize"]
 
 
 @dataclass(frozen=True)
@@ -56,7 +56,7 @@ def curves_of(cells: Sequence[SuiteCell], curves: Curves) -> dict[Group, list[li
     result: dict[Group, list[list[float]]] = {}
     for cell in cells:
         metric = metric_of(cell.scenario)
-        values = [_value(record.get(metric)) for record in curves[cell.scenario.key]]
+        values = [or_infinite(record.get(metric)) for record in curves[cell.scenario.key]]
         result.setdefault(cell.group, []).append(values)
     return result
 
@@ -123,7 +123,8 @@ def _final(row: Row) -> str:
     return format_metric(row.metric, row.final) + backdoor
 
 
-def _value(value: float | None) -> float:
+def or_infinite(value: float | None) -> float:
+    """Return a recorded value; a record has None where a run diverged."""
     return math.inf if value is None else float(value)
 
 

@@ -15,6 +15,7 @@ from typing import Any
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.simulations.comparison.plots import Line, Panel, draw
+from flwr_robustcomp.simulations.comparison.summary import or_infinite
 from flwr_robustcomp.simulations.paper.figures import NODES, PAIRS, RECOMMENDED, THRESHOLD, recommended_strategy
 from flwr_robustcomp.simulations.paper.step_size import largest_descending_step
 from flwr_robustcomp.simulations.runs.sweep import Finished, run_cells
@@ -202,7 +203,7 @@ def _method(error_feedback: bool) -> str:
 
 
 def _drawn(panel: NetworkPanel, curves: Sequence[NetworkCurve], records: dict[NetworkCurve, list[list[RoundRecord]]]) -> Panel:
-    lines: list[Line] = [(c.label, [[_number(record["loss"]) for record in run] for run in records[c]]) for c in curves]
+    lines: list[Line] = [(c.label, [[or_infinite(record["loss"]) for record in run] for run in records[c]]) for c in curves]
     return panel.title, lines
 
 
@@ -216,7 +217,8 @@ def _verdict(
     clean, robust, vanilla = curves[0], curves[-2], curves[-1]
     shown = [curve for curve in curves if curve.byzantine in (0, robust.byzantine)]
     loss, accuracy = (
-        {c: statistics.fmean(_number(run[-1][metric]) for run in records[c]) for c in shown} for metric in ("loss", "accuracy")
+        {c: statistics.fmean(or_infinite(run[-1][metric]) for run in records[c]) for c in shown}
+        for metric in ("loss", "accuracy")
     )
     seeds = [s for c, s in cells if c == robust]
     pairs = zip(seeds, records[robust], strict=True)
@@ -245,7 +247,3 @@ def _all_caught_since(byzantine: frozenset[int], run: Sequence[RoundRecord]) -> 
     missed = [record["round"] for record in run[1:] if not byzantine <= set(record.get("trimmed") or ())]
     since = max(missed, default=0) + 1
     return since if since < len(run) else math.inf
-
-
-def _number(value: float | None) -> float:
-    return math.inf if value is None else value

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib.metadata
 import json
-import math
 import statistics
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
@@ -14,6 +13,7 @@ from typing import Any
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.simulations.comparison.plots import Panel, draw
+from flwr_robustcomp.simulations.comparison.summary import or_infinite
 from flwr_robustcomp.simulations.paper.step_size import best_step, inverse_smoothness
 from flwr_robustcomp.simulations.runs.sweep import Finished, run_cells
 from flwr_robustcomp.simulations.scenario import Scenario
@@ -211,7 +211,7 @@ def reproduce(
     (out / f"{name}.json").write_text(json.dumps(document) + "\n", encoding="utf-8")
     title = f"{figure.title}: {NODES} nodes, scaled sign"
     draw(out / f"{name}.png", title, _panels(errors), metric="error", first_round=1)
-    finals = {c: statistics.fmean(_number(run[-1]) for run in values) for c, values in errors.items()}
+    finals = {c: statistics.fmean(or_infinite(run[-1]) for run in values) for c, values in errors.items()}
     beside = f" The recommended filters end at {_at(finals, RECOMMENDED, 20):.2g}." if recommended else ""
     return figure.verdict(finals) + beside
 
@@ -258,16 +258,12 @@ def _panels(errors: dict[Curve, list[list[float | None]]]) -> list[Panel]:
     panels: list[Panel] = []
     for byzantine, trim in PAIRS:
         lines = [
-            (curve.label, [[_number(value) for value in run] for run in runs])
+            (curve.label, [[or_infinite(value) for value in run] for run in runs])
             for curve, runs in errors.items()
             if curve.byzantine in (0, byzantine)
         ]
         panels.append((f"{byzantine} Byzantine, {trim} trimmed", lines))
     return panels
-
-
-def _number(value: float | None) -> float:
-    return math.inf if value is None else value
 
 
 def _at(errors: dict[Curve, float], strategy: str, byzantine: int) -> float:

@@ -12,7 +12,7 @@ from torch import Tensor
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations.problems.base import Relabel
-from flwr_robustcomp.simulations.problems.limits import MAX_PARAMETERS, check_matrix, check_size
+from flwr_robustcomp.simulations.problems.limits import MAX_PARAMETERS, check_matrix, check_size, rows_per_node
 from flwr_robustcomp.simulations.problems.second_order import Order, SecondOrder
 
 __all__ = ["IllConditioned"]
@@ -58,13 +58,9 @@ class IllConditioned(SecondOrder):
         smoothness: float = 1.0,
     ) -> None:
         super().__init__(training, damping, smoothness)
-        require(dimension >= 1, "problem.dimension", dimension, "at least 1")
-        check_matrix(samples, dimension)
+        self.rows = rows_per_node(samples, dimension, nodes)
         check_size(f"problem.dimension = {dimension}", dimension**2, MAX_PARAMETERS, "entries of a Hessian")
         require(1 <= condition < math.inf, "problem.condition", condition, "at least 1 and finite")
-        divided = samples >= nodes and samples % nodes == 0
-        require(divided, "problem.samples", samples, f"a positive multiple of nodes ({nodes})")
-        self.rows = samples // nodes
         self._seed = seed
         self._variances = torch.logspace(0, -math.log10(condition), dimension, dtype=torch.float64)
         self._solution = torch.from_numpy(generator(seed, "ill-conditioned solution").standard_normal(dimension))

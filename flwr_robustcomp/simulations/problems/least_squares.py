@@ -8,10 +8,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from flwr_robustcomp.errors import require
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations.problems.base import FullBatch, Relabel
-from flwr_robustcomp.simulations.problems.limits import check_matrix
+from flwr_robustcomp.simulations.problems.limits import check_matrix, rows_per_node
 
 __all__ = ["LeastSquares"]
 
@@ -40,12 +39,7 @@ class LeastSquares(FullBatch):
     labelled = False
 
     def __init__(self, nodes: int, seed: int, *, samples: int = 4000, dimension: int = 1000) -> None:
-        require(dimension >= 1, "problem.dimension", dimension, "at least 1")
-        check_matrix(samples, dimension)
-        require(
-            samples >= nodes and samples % nodes == 0, "problem.samples", samples, f"a positive multiple of nodes ({nodes})"
-        )
-        self.rows = samples // nodes
+        self.rows = rows_per_node(samples, dimension, nodes)
         self.dimension = dimension
         self._seed = seed
         self._solution = generator(seed, "least-squares solution").standard_normal(dimension)

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.errors import ConfigurationError, require
 
-__all__ = ["MAX_FEATURES", "MAX_PARAMETERS", "MAX_VALUES", "check_matrix", "check_size"]
+__all__ = ["MAX_FEATURES", "MAX_PARAMETERS", "MAX_VALUES", "check_matrix", "check_size", "rows_per_node"]
 
 MAX_PARAMETERS = 10**9
 """Of a model, and entries of a Hessian."""
@@ -25,3 +25,11 @@ def check_matrix(samples: int, dimension: int) -> None:
     """Raise `ConfigurationError` if a synthetic data set is too large."""
     check_size(f"problem.dimension = {dimension}", dimension, MAX_FEATURES, "features")
     check_size(f"{samples} samples of dimension {dimension}", samples * dimension, MAX_VALUES, "values")
+
+
+def rows_per_node(samples: int, dimension: int, nodes: int) -> int:
+    """Return each node's equal share of a synthetic data set; `ConfigurationError` if there is none, or it is too large."""
+    require(dimension >= 1, "problem.dimension", dimension, "at least 1")
+    check_matrix(samples, dimension)
+    require(samples >= nodes and samples % nodes == 0, "problem.samples", samples, f"a positive multiple of nodes ({nodes})")
+    return samples // nodes

@@ -9,10 +9,9 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from flwr_robustcomp.errors import require
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.simulations.problems.base import Relabel
-from flwr_robustcomp.simulations.problems.limits import check_matrix
+from flwr_robustcomp.simulations.problems.limits import check_matrix, rows_per_node
 from flwr_robustcomp.simulations.problems.second_order import Order, SecondOrder
 
 __all__ = ["PhaseRetrieval"]
@@ -57,12 +56,8 @@ class PhaseRetrieval(SecondOrder):
         smoothness: float = 18.0,
     ) -> None:
         super().__init__(training, damping, smoothness)
-        require(dimension >= 1, "problem.dimension", dimension, "at least 1")
-        check_matrix(samples, dimension)
-        divided = samples >= nodes and samples % nodes == 0
-        require(divided, "problem.samples", samples, f"a positive multiple of nodes ({nodes})")
         self._seed = seed
-        self._rows = samples // nodes
+        self._rows = rows_per_node(samples, dimension, nodes)
         direction = torch.from_numpy(generator(seed, "phase retrieval solution").standard_normal(dimension))
         self._solution = functional.normalize(direction, dim=0)
         self._features = functools.lru_cache(maxsize=None)(self._draw)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from flwr_robustcomp.simulations.report.curves import against_bytes
+from flwr_robustcomp.simulations.report.curves import against_bytes, against_time
 from flwr_robustcomp.simulations.report.tables import MISSING
 from flwr_robustcomp.simulations.report.verdicts import Defence, judge
 from flwr_robustcomp.simulations.report.words import beaten_in_words, join, summary
@@ -28,6 +28,16 @@ def test_it_says_who_beats_the_first_defence_and_who_withstands() -> None:
     assert lines[2] == "Ours is beaten by sign-flip (accuracy 60.00 ± 0.12\u202f%). theirs withstands it."
     assert "Gaussian-noise: best is ours, 89.00 ± 0.18\u202f%; worst is theirs, 30.00 ± 0.06\u202f%." in lines
     assert "One update of 12 coordinates takes 48 bytes as float32: 6 with l1-sign (8.0 times less)." in lines
+
+
+def test_runs_with_a_virtual_clock_are_plotted_against_it() -> None:
+    section = section_of(FINALS)
+    assert not against_time(section)
+    for run in section.runs:
+        for record in run.records:
+            record["virtual_seconds"] = record["round"] * (10.0 if run.cell.group.strategy == "ours" else 60.0)
+    (block,) = against_time(section)
+    assert {series.label: series.x for series in block.charts[0].series} == {"ours": [0, 10], "theirs": [0, 60]}
 
 
 def test_it_says_so_where_nobody_withstands() -> None:

@@ -25,6 +25,7 @@ from flwr_robustcomp import Arrivals, Checkpointed, CompressionMod, configured_m
 from flwr_robustcomp.compressors import COMPRESSORS, Arraywise, Identity
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.packing import Packing
+from flwr_robustcomp.records.round_record import deployed_record
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.engines.clocked_grid import ClockedGrid
 from flwr_robustcomp.strategies import Decompressed, RobustCompressed
@@ -86,6 +87,11 @@ def test_rounds_go_at_the_pace_of_the_fast_nodes_and_the_slow_one_counts_in_each
     assert all(len(report.kept) == 5 and not report.rejected and not report.resent for report in run.reports)
     assert [report.staleness.get(1000, 0) for report in run.reports] == [0, 1, 2, 3, 4, 5, 5, 6, 7, 8, 9, 10, 6, 7, 8, 9]
     assert run.sent["train", 0] == 4
+
+
+def test_records_count_a_stand_in_as_kept_and_not_as_late():
+    record = deployed_record(Run(default(), [6, 1, 1, 1, 1], 2).reports[-1])
+    assert (record["kept"], record["late"], record["staleness"]) == (5, [], {"1000": 1})
 
 
 def test_nodes_of_about_one_speed_give_the_synchronous_run():
