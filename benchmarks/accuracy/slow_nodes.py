@@ -29,9 +29,11 @@ SMOOTHED = 5
 
 HONEST = {name: FEDERATIONS[name] for name in ("dirichlet-0.1", "dirichlet-0.5", "cnn-dirichlet-0.1", "cnn-dirichlet-0.5")}
 HONEST["own-classes"] = FEDERATIONS["rare-classes"] | {"nodes": 10}
-ATTACKED = ("dirichlet-0.1", "dirichlet-0.5")
-ATTACKS = ("reversed-short", "late-reversed-short", "label-flipping", "little-is-enough", "hidden-ascent")
-"""Of `UNTARGETED`; they include the worst against the synchronous default on either federation."""
+ATTACKED = {
+    "dirichlet-0.1": ("reversed-short", "late-reversed-short", "hidden-ascent"),
+    "dirichlet-0.5": ("little-is-enough", "late-reversed-short"),
+}
+"""Attacks of `UNTARGETED`, first the one that is worst for the synchronous default in `federations`."""
 
 
 class Cell(NamedTuple):
@@ -46,7 +48,7 @@ def cells() -> Iterator[Cell]:
     """Yield what is measured."""
     yield from (Cell(name, mode) for name in HONEST for mode in ("synchronous", "asynchronous"))
     modes = ("synchronous", "asynchronous", "feigning")
-    yield from (Cell(name, mode, attack) for name in ATTACKED for attack in ATTACKS for mode in modes)
+    yield from (Cell(name, mode, attack) for name in ATTACKED for attack in ATTACKED[name] for mode in modes)
 
 
 def scenario_of(cell: Cell, seed: int, data: Path) -> Scenario:
