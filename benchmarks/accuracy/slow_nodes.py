@@ -31,7 +31,7 @@ HONEST = {name: FEDERATIONS[name] for name in ("dirichlet-0.1", "dirichlet-0.5",
 HONEST["own-classes"] = FEDERATIONS["rare-classes"] | {"nodes": 10}
 ATTACKED = {
     "dirichlet-0.1": ("reversed-short", "late-reversed-short", "hidden-ascent"),
-    "dirichlet-0.5": ("little-is-enough", "late-reversed-short"),
+    "dirichlet-0.5": ("little-is-enough",),
 }
 """Attacks of `UNTARGETED`, first the one that is worst for the synchronous default in `federations`."""
 
