@@ -107,7 +107,8 @@ def _read_npz(files: Sequence[Path]) -> Images | None:
     (path,) = archives
     try:
         with path.open("rb") as file, np.lib.npyio.NpzFile(file, allow_pickle=False) as archive:
-            check_unpacked(path, path.stat().st_size, sum(member.file_size for member in archive.zip.infolist()))
+            members = archive.zip.infolist() if archive.zip else []  # None only once it is closed
+            check_unpacked(path, path.stat().st_size, sum(member.file_size for member in members))
             names = {name.lower(): name for name in archive}
             arrays = [archive[name] for key, alias in _KEYS.items() if (name := names.get(key, names.get(alias)))]
             data_format = str(archive["data_format"]) if "data_format" in archive else None
