@@ -41,7 +41,7 @@ def deployed_record(report: RoundReport) -> RoundRecord:
     record |= {
         "kept_nodes": sorted(report.kept),
         "node_examples": {str(node): size for node, size in report.examples.items()},
-        "late": sorted(report.late),
+        "late": sorted(report.missed),
         "arrived": {str(node): round(seconds, 3) for node, seconds in sorted(report.arrived.items())},
         "seconds": {station: round(seconds, 6) for station, seconds in report.seconds.items()},
     }
@@ -75,6 +75,8 @@ def _record(report: RoundReport, names: Mapping[int, int]) -> RoundRecord:
         record["node_names"] = {str(names.get(node, node)): name for node, name in report.names.items()}
     if report.abstained:
         record["abstained_nodes"] = sorted(names.get(node, node) for node in report.abstained)
+    if report.staleness:
+        record["staleness"] = {str(names.get(node, node)): age for node, age in report.staleness.items()}
     if report.alarm is not None:
         record["alarm"] = report.alarm
     if report.threshold and report.trimmed:
