@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from flwr_robustcomp.filters import Filter
     from flwr_robustcomp.packing import Packing
     from flwr_robustcomp.settings import Settings
-    from flwr_robustcomp.stock import configured_strategy
+    from flwr_robustcomp.settings.configured_strategy import configured_strategy
     from flwr_robustcomp.strategies import (
         Adam,
         Arrivals,

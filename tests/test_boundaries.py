@@ -124,7 +124,7 @@ def test_mathematics_does_not_import_flwr() -> None:
                 "errors",
                 "kernels",
                 "packing",
-                "privacy_budget",
+                "privacy",
                 "randomness",
                 "theory",
             }, file

@@ -48,7 +48,7 @@ def _had_the_mean(protected: Any, state: RecordDict) -> bool:
     defence = protected.defence
     lacks_offer = defence.packing.fallback is not defence.packing and "robustcomp.offers" not in state
     lacks_agreement = "robustcomp.agreement" not in state and (bool(getattr(defence, "clipping", ())) or lacks_offer)
-    return lacks_agreement and _ours("stock:is_stock_rule")(protected.strategy) is True
+    return lacks_agreement and _ours("settings.configured_strategy:is_stock_rule")(protected.strategy) is True
 
 
 @contextlib.contextmanager
@@ -57,7 +57,7 @@ def as_released(protected: Any, state: RecordDict, *, keep: bool) -> Iterator[No
     defence, host, before = protected.defence, protected._host, _snapshot(protected)
     _put_back(protected, configured := vars(protected).get("_as_configured", before))
     robust = isinstance(defence, _ours("strategies:RobustCompressed"))
-    optimiser = _ours("stock:optimiser_of")(protected.strategy)
+    optimiser = _ours("settings.configured_strategy:optimiser_of")(protected.strategy)
     if former_step := optimiser and robust and not host.replaced and len(state.get(defence.state_record, ())) > 0:
         defence.step, host.replaced = optimiser, True
     if former_mean := not host.replaced and _had_the_mean(protected, state):

@@ -22,8 +22,8 @@ from flwr_robustcomp.clients.update import Reply, check_reply, read_exact
 from flwr_robustcomp.downlink.records import has_downlink
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower import allow_time_to_end
-from flwr_robustcomp.old_api import FIT_MODEL
 from flwr_robustcomp.packing.layout import Layout, checked_patterns, shared_layout
+from flwr_robustcomp.protocol.old_api_records import FIT_MODEL
 from flwr_robustcomp.wire.dense import for_numpy
 
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 
 from flwr.app import ArrayRecord, ConfigRecord, Context, Error, Message, RecordDict
 
-from flwr_robustcomp import bundles, wire
+from flwr_robustcomp import wire
 from flwr_robustcomp._internal.device import on_cpu
 from flwr_robustcomp._internal.one_slot import OneSlot
 from flwr_robustcomp.downlink.config import Form
@@ -34,7 +34,8 @@ from flwr_robustcomp.downlink.records import (
 from flwr_robustcomp.downlink.replica import Replica
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.flower import LOG, private_copy
-from flwr_robustcomp.old_api import EVALUATE_MODEL, FIT_MODEL
+from flwr_robustcomp.protocol import bundling
+from flwr_robustcomp.protocol.old_api_records import EVALUATE_MODEL, FIT_MODEL
 from flwr_robustcomp.wire.dense import stored_bytes
 from flwr_robustcomp.wire.shared import shared_record
 
@@ -76,12 +77,12 @@ def with_arrays(message: Message, handle: Callable[[Message], Message]) -> Messa
             return _marking_errors(handle, message)
     if message.content.config_records.get(wire.ROUND_RECORD, ConfigRecord()).get(wire.offer.BUNDLES) != 1:
         return handle(message)
-    message.content = bundles.unbundled(message.content, _LARGEST_INDEX)
+    message.content = bundling.unbundled(message.content, _LARGEST_INDEX)
     wire.offer.withdraw(message.content, wire.offer.BUNDLES)
     reply = _marking_errors(handle, message)
     if not reply.has_error():
-        reply.content = bundles.bundled(reply.content)
-        reply.content[bundles.READS] = ConfigRecord()
+        reply.content = bundling.bundled(reply.content)
+        reply.content[bundling.READS] = ConfigRecord()
     return reply
 
 

@@ -19,7 +19,7 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.clients.node import only_arrays
 from flwr_robustcomp.compressors.coding.values import rounded
 from flwr_robustcomp.errors import ConfigurationError, WireError
-from flwr_robustcomp.old_api import (
+from flwr_robustcomp.protocol.old_api_records import (
     EVALUATE_CONFIG,
     EVALUATE_MODEL,
     EXACT_METRIC,

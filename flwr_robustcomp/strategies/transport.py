@@ -6,7 +6,7 @@ import functools
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, RecordDict
 from flwr.serverapp import Grid
@@ -32,10 +32,12 @@ from flwr_robustcomp.strategies.replies.common import Timing
 from flwr_robustcomp.strategies.replies.evaluation import Evaluation, EvaluationReceiver
 from flwr_robustcomp.strategies.replies.receiver import UpdateReceiver
 from flwr_robustcomp.strategies.replies.screening import Screened
-from flwr_robustcomp.strategies.replies.stand_ins import StandIns
 from flwr_robustcomp.strategies.report import RoundReport
 from flwr_robustcomp.strategies.streaming.arrivals import GRACE, Arrivals
 from flwr_robustcomp.strategies.streaming.grid import GridStream, Overdue, StreamingGrid
+
+if TYPE_CHECKING:
+    from flwr_robustcomp.strategies.replies.stand_ins import StandIns
 
 __all__ = ["Transport"]
 
@@ -102,6 +104,8 @@ class Transport:
         streaming = StreamingGrid(grid, self.arrivals, largest=largest, deliver=deliver, bundle=bundle)
         self._overdue = streaming.overdue
         if self.arrivals.staleness_limit:
+            from flwr_robustcomp.strategies.replies.stand_ins import StandIns  # noqa: PLC0415 - the default needs none
+
             self._stand_ins = StandIns(self.arrivals, 0 if is_simulated(grid) else secret_seed())
         return streaming
 

@@ -6,7 +6,7 @@ compressors that project; `trimmed_feedback`, error feedback with Byzantine node
 on compressed updates; `node_estimates`, estimates that the server keeps, and `variance_reduction`, the same through unbiased
 compressors; `learnt_hessians`, Newton steps with Hessians that it learns; `trimmed_newton` and `trimmed_cubic`, Newton
 directions and cubic steps with a threshold; `server_momentum` and `delayed_momentum`, momenta that the server keeps;
-`privacy_budget`, what private replies cost; and the theory of a compressed downlink in `lag`, `primal_feedback` and
+`privacy.accountant`, what private replies cost; and the theory of a compressed downlink in `lag`, `primal_feedback` and
 `both_ways`. docs/theory.md tells the same in prose, and tests/support/claims searches every bound for a counterexample.
 """
 
@@ -20,7 +20,7 @@ from flwr_robustcomp._internal.lazy import lazy_exports
 from flwr_robustcomp.theory.error_floor import convergence_bound, epsilon_1, epsilon_2, error_floor, failure_probability
 
 if TYPE_CHECKING:
-    from flwr_robustcomp.privacy_budget import noise_for, privacy_spent
+    from flwr_robustcomp.privacy.accountant import noise_for, privacy_spent
     from flwr_robustcomp.theory.catalogue import CATALOGUE, label
     from flwr_robustcomp.theory.conditions import (
         Form,

@@ -21,8 +21,8 @@ from flwr_robustcomp.clients.old_api import old_client
 from flwr_robustcomp.compressors import QSGD, Compressor, Drive, Identity, L1Sign, RandomK, TopK
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower import addressed, envelope
-from flwr_robustcomp.old_api import FIT_CONFIG, FIT_METRICS, FIT_MODEL, FIT_REPLY
 from flwr_robustcomp.packing.spans import DELTA_METRIC
+from flwr_robustcomp.protocol.old_api_records import FIT_CONFIG, FIT_METRICS, FIT_MODEL, FIT_REPLY
 from flwr_robustcomp.strategies import NormThreshold
 from tests.support.apps import Model, app, node, replied, request
 from tests.support.old_apps import MODEL, NDArrays, client_app, in_old_api

@@ -11,8 +11,8 @@ from flwr.app import Array, ArrayRecord, RecordDict
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from flwr_robustcomp.bundles import Bundled, unbundled
 from flwr_robustcomp.errors import WireError
+from flwr_robustcomp.protocol.bundling import Bundled, unbundled
 from flwr_robustcomp.wire import bundle
 from tests.support.effort import effort
 

@@ -29,10 +29,10 @@ from flwr_robustcomp.compressors import NORM_ORDERS, Arraywise, Choice, Compress
 from flwr_robustcomp.compressors.coding.values import rounded
 from flwr_robustcomp.compressors.payload import working_name
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.estimates import ESTIMATE
-from flwr_robustcomp.old_api import SECAGG_CONFIG, SECAGG_REFUSED
 from flwr_robustcomp.packing import RARELY_SAMPLED, Granularity, Packing
 from flwr_robustcomp.packing.spans import Part, Span, compress_rows, measured_deltas, parts_of
+from flwr_robustcomp.protocol.ef21_estimate import ESTIMATE
+from flwr_robustcomp.protocol.old_api_records import SECAGG_CONFIG, SECAGG_REFUSED
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.wire import offer
 from flwr_robustcomp.wire.dense import LazyTensors

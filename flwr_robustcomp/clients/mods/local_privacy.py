@@ -21,7 +21,7 @@ from flwr_robustcomp.clients.update import Reply, dense_update, packed_names, wi
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.flower import LOG
 from flwr_robustcomp.packing.buffers import statistics_of
-from flwr_robustcomp.privacy_budget import noise_for
+from flwr_robustcomp.privacy.accountant import noise_for
 from flwr_robustcomp.randomness import generator, secret_gaussians
 
 __all__ = ["LocalPrivacy"]

@@ -29,10 +29,11 @@ from flwr_robustcomp.clients.node import is_training
 from flwr_robustcomp.errors import ConfigurationError, printable, require
 from flwr_robustcomp.flower import OldApiStrategy
 from flwr_robustcomp.flower.apps import OldServer
-from flwr_robustcomp.old_api import SECAGG_REFUSED
+from flwr_robustcomp.protocol.old_api_records import SECAGG_REFUSED
 from flwr_robustcomp.randomness import seed_globals
 from flwr_robustcomp.records.record import RoundRecord
 from flwr_robustcomp.records.round_record import simulated_record
+from flwr_robustcomp.settings.configured_strategy import check_stock, configured_strategy
 from flwr_robustcomp.simulations.apps.folder import read_manifest, workspace
 from flwr_robustcomp.simulations.apps.metric import mean_metrics
 from flwr_robustcomp.simulations.apps.nodes import Call, MeteredApp, MissingNodeConfig, usage
@@ -49,7 +50,6 @@ from flwr_robustcomp.simulations.scenario.setup import (
     knowledge_of,
     make_collusion,
 )
-from flwr_robustcomp.stock import check_stock, configured_strategy
 from flwr_robustcomp.strategies import OldStrategy
 from flwr_robustcomp.strategies.flower.builtin import layers_of, start_arguments
 from flwr_robustcomp.strategies.old_api.replies import OTHER_METRICS, model_of, parameters_in, request_to

@@ -20,13 +20,13 @@ from flwr_robustcomp.clients.node import is_training
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.flower import OldApiStrategy, private_copy
 from flwr_robustcomp.records.record import RoundRecord
+from flwr_robustcomp.settings.configured_strategy import optimiser_of
 from flwr_robustcomp.simulations.apps.folder import digest, read_manifest
 from flwr_robustcomp.simulations.apps.metric import choose_metric
 from flwr_robustcomp.simulations.apps.nodes import Call, MissingNodeConfig, by_kind
 from flwr_robustcomp.simulations.apps.session import AppError, Session, Stop
 from flwr_robustcomp.simulations.scenario import Scenario
 from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED, FlowerApp
-from flwr_robustcomp.stock import optimiser_of
 from flwr_robustcomp.strategies.flower.private import is_private
 
 __all__ = ["NODES", "Survey", "resolve", "survey"]

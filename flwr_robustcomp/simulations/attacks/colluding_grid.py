@@ -16,10 +16,10 @@ from flwr_robustcomp.clients.update import Reply, check_reply
 from flwr_robustcomp.compressors import NORM_ORDERS
 from flwr_robustcomp.downlink.records import HEADER, RESEND
 from flwr_robustcomp.errors import ConfigurationError, require
-from flwr_robustcomp.estimates import Estimate
 from flwr_robustcomp.flower import LOG, wanted_ids
 from flwr_robustcomp.flower.grids import PassingGrid
 from flwr_robustcomp.packing.layout import DEFAULT_UNCOMPRESSED, shared_layout
+from flwr_robustcomp.protocol.ef21_estimate import Estimate
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.simulations.attacks.accomplice import MARK

@@ -16,8 +16,8 @@ from flwr_robustcomp import wire
 from flwr_robustcomp.clients.node import only_arrays
 from flwr_robustcomp.clients.update import Reply, dense_update, packed_names, packed_update, with_update
 from flwr_robustcomp.compressors import Compressor, Payload, vector_norm
-from flwr_robustcomp.estimates import ESTIMATE, Estimate
 from flwr_robustcomp.packing.layout import Layout
+from flwr_robustcomp.protocol.ef21_estimate import ESTIMATE, Estimate
 from flwr_robustcomp.strategies.replies.sort_norm import combine_norms, sort_norm
 
 __all__ = ["Form", "Sent", "read_sent"]
@@ -89,7 +89,7 @@ class Sent:
     packed : tuple of (Compressor, Payload)
         What they hold.
     base : Tensor, shape (d,), or None
-        The server's estimate of this node, to which it adds a payload that names it (`estimates`).
+        The server's estimate of this node, to which it adds a payload that names it (`protocol.ef21_estimate`).
     named : Estimate or None
         Its name.
     """

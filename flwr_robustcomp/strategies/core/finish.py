@@ -15,8 +15,8 @@ from torch import Tensor
 from flwr_robustcomp import wire
 from flwr_robustcomp.compressors import Arraywise
 from flwr_robustcomp.compressors.coding.values import as_numpy
-from flwr_robustcomp.estimates import ESTIMATE
 from flwr_robustcomp.packing.spared import is_non_negative
+from flwr_robustcomp.protocol.ef21_estimate import ESTIMATE
 from flwr_robustcomp.strategies.core.next_model import agreed_ties, finite_norm, is_finite_model, project
 from flwr_robustcomp.strategies.core.round import Round
 

@@ -15,12 +15,13 @@ from typing import Any, cast
 from flwr.app import ArrayRecord, Error, Message, MetricRecord, RecordDict
 from flwr.serverapp import Grid
 
-from flwr_robustcomp import bundles, wire
+from flwr_robustcomp import wire
 from flwr_robustcomp.downlink import Downlink, Form
 from flwr_robustcomp.downlink.records import HEADER, HELD, RESEND, UNPACKED, Held, Resend, array_bytes, shares_data
 from flwr_robustcomp.errors import printable, require
 from flwr_robustcomp.flower import LOG, Metadata, addressed, answering, sent_again
 from flwr_robustcomp.packing.spared import is_small_model
+from flwr_robustcomp.protocol import bundling
 from flwr_robustcomp.strategies.downlink.contents import Contents
 from flwr_robustcomp.strategies.downlink.negotiated import NegotiatedContents
 from flwr_robustcomp.strategies.downlink.nodes import Handler, Nodes
@@ -187,10 +188,10 @@ class Outgoing:
             reads = handler.bundles or (sent.compressed and not node.older)
             # An app without the mod would see the offer, so it joins one that is there.
             known = reads or wire.ROUND_RECORD in message.content or node.handlers["train"].bundles
-            sent.bundled = reads and not handler.blind and bundles.saves_requests(message.content)
-            if sent.again if handler.blind else known and bundles.saves_requests(sent.plain):
+            sent.bundled = reads and not handler.blind and bundling.saves_requests(message.content)
+            if sent.again if handler.blind else known and bundling.saves_requests(sent.plain):
                 offered[index] = message.content, sent.bundled
-        contents = dict(zip(offered, bundles.offering(list(offered.values())), strict=True))
+        contents = dict(zip(offered, bundling.offering(list(offered.values())), strict=True))
         return [addressed(contents[i], message.metadata) if i in contents else message for i, message in enumerate(messages)]
 
     def collect(self, replies: Iterable[Message]) -> Iterable[Message]:
@@ -212,7 +213,7 @@ class Outgoing:
         """Return replies to the last round that came late; remember the versions that they name, where these are news."""
         for reply in replies:
             try:
-                reply.content.pop(bundles.READS, None)
+                reply.content.pop(bundling.READS, None)
                 node, said = self._nodes.by_id[reply.metadata.src_node_id], Held.read(reply.content.pop(HELD))
             except Exception:  # noqa: BLE001 (foreign: it names none, or one that cannot be read)
                 continue
@@ -309,7 +310,7 @@ class Outgoing:
         return None
 
     def _read_content(self, content: RecordDict, sent: Sent) -> str | None:
-        node, reads_bundles = self._nodes.by_id[sent.node], content.pop(bundles.READS, None) is not None
+        node, reads_bundles = self._nodes.by_id[sent.node], content.pop(bundling.READS, None) is not None
         self._handler(sent).answered(packed=sent.packed, bundles=reads_bundles)
         if self.downlink is None:
             return None

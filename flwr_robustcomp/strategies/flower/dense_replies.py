@@ -16,10 +16,10 @@ from torch import Tensor
 
 from flwr_robustcomp import wire
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.estimates import ESTIMATE
 from flwr_robustcomp.flower import LOG, private_copy
 from flwr_robustcomp.packing.buffers import same_values
 from flwr_robustcomp.packing.spans import DELTA_METRIC, decompress_spans
+from flwr_robustcomp.protocol.ef21_estimate import ESTIMATE
 from flwr_robustcomp.strategies.replies.common import RESERVED, Update
 from flwr_robustcomp.strategies.replies.screening import RoundRequest
 

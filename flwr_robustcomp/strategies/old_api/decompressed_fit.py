@@ -8,8 +8,8 @@ from typing import Any, Literal
 from flwr_robustcomp.compressors import Choice, Compressor
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.flower import OldApiStrategy
-from flwr_robustcomp.old_api import WEIGHT_KEY
 from flwr_robustcomp.packing import Granularity, Packing
+from flwr_robustcomp.protocol.old_api_records import WEIGHT_KEY
 from flwr_robustcomp.strategies.decompressed import Decompressed
 from flwr_robustcomp.strategies.nodes.history import RunHistory
 from flwr_robustcomp.strategies.old_api.protected_fit import HostedFit, OldHost

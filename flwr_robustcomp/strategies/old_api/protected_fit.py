@@ -13,7 +13,7 @@ from flwr.serverapp import Grid
 from flwr_robustcomp.errors import WireError
 from flwr_robustcomp.flower import ClientManager, ClientProxy, FitRes, OldApiStrategy, Parameters, Scalar
 from flwr_robustcomp.flower.old_strategies import OldFedAvg
-from flwr_robustcomp.old_api import WEIGHT_KEY, numbers_of
+from flwr_robustcomp.protocol.old_api_records import WEIGHT_KEY, numbers_of
 from flwr_robustcomp.strategies.base import CompressedStrategy
 from flwr_robustcomp.strategies.flower.builtin import SAMPLING, is_optimiser
 from flwr_robustcomp.strategies.flower.dense_replies import readable

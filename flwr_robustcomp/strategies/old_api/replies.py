@@ -21,7 +21,7 @@ from flwr_robustcomp.flower import (
     Scalar,
 )
 from flwr_robustcomp.flower.callers import callers
-from flwr_robustcomp.old_api import (
+from flwr_robustcomp.protocol.old_api_records import (
     EXACT_METRIC,
     NORM_METRIC,
     SECAGG_REFUSED,

@@ -12,7 +12,6 @@ from flwr.serverapp.strategy import Strategy
 from flwr_robustcomp._internal.one_slot import OneSlot
 from flwr_robustcomp.downlink.records import HEADER
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.estimates import ESTIMATE
 from flwr_robustcomp.flower import (
     ClientManager,
     ClientProxy,
@@ -26,6 +25,7 @@ from flwr_robustcomp.flower import (
     Scalar,
     parameters_to_ndarrays,
 )
+from flwr_robustcomp.protocol.ef21_estimate import ESTIMATE
 from flwr_robustcomp.strategies.old_api.replies import (
     AvailableClients,
     evaluations,

@@ -13,10 +13,10 @@ from torch import Tensor
 from flwr_robustcomp.compressors import Arraywise, Compressor, Payload, vector_norm
 from flwr_robustcomp.compressors.ops.count_sketch import CountSketch
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.estimates import ESTIMATE
 from flwr_robustcomp.filters import Matrix
 from flwr_robustcomp.flower import LOG, Metadata
 from flwr_robustcomp.packing.spans import Span, compress_spans, decompress_spans
+from flwr_robustcomp.protocol.ef21_estimate import ESTIMATE
 from flwr_robustcomp.randomness import generator
 from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.replies.inbox import Overflow

@@ -10,8 +10,8 @@ from flwr.app import Message, RecordDict
 from torch import Tensor
 
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.estimates import ESTIMATE, Estimate, mended, moved
 from flwr_robustcomp.flower import LOG, addressed
+from flwr_robustcomp.protocol.ef21_estimate import ESTIMATE, Estimate, mended, moved
 from flwr_robustcomp.strategies.core.round import Round
 from flwr_robustcomp.strategies.replies.common import Update
 from flwr_robustcomp.strategies.research.node_vectors import NodeVectors
@@ -44,7 +44,7 @@ class ByzEF21(NodeVectors):
     heterogeneous as they are, however few bits they send. `theory.ByzEF21BC` has the theorem: any delta > 0 will do. With
     ``ClientMomentum(beta, double=True)`` on the nodes it is Byz-DM21, made for gradients of small batches.
 
-    *Unbiased compressors* need not contract. Through them a node mends only a part of what g_i is off by (`estimates.mended`).
+    *Unbiased compressors* need not contract. Through them a node mends only a part of what g_i is off by (`mended`).
     That is Byz-DASHA, and with ``PAGE(p)`` on the nodes Byz-DASHA-PAGE. `theory.ByzDashaPage` has the theorem.
 
     *Clients need no option.* The server's messages say that there is an estimate. `CompressionMod` then keeps one, in the place

@@ -17,8 +17,8 @@ from flwr_robustcomp._internal.numbers import is_number
 from flwr_robustcomp.compressors import Identity, Payload
 from flwr_robustcomp.compressors.coding.values import is_finite, values_in_bytes
 from flwr_robustcomp.errors import require
-from flwr_robustcomp.estimates import halved
 from flwr_robustcomp.flower import LOG
+from flwr_robustcomp.protocol.ef21_estimate import halved
 from flwr_robustcomp.strategies.core.next_model import PackedSum
 from flwr_robustcomp.strategies.core.round import Outcome, Round, SkippedRound
 from flwr_robustcomp.strategies.replies.common import Update

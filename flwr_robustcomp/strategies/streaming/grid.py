@@ -13,11 +13,11 @@ from dataclasses import dataclass
 from flwr.app import Message
 from flwr.serverapp import Grid
 
-from flwr_robustcomp.bundles import unbundled
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.flower import LOG, Metadata
 from flwr_robustcomp.flower.announced import Announced, Most, announced
 from flwr_robustcomp.flower.grids import PassingGrid, grids_in, is_simulated
+from flwr_robustcomp.protocol.bundling import unbundled
 from flwr_robustcomp.strategies.report import UNAVAILABLE, listed
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 from flwr_robustcomp.strategies.streaming.stream import Stream

@@ -18,7 +18,7 @@ from torch import Tensor
 from flwr_robustcomp import from_arrays, to_arrays
 from flwr_robustcomp.clients import PAGE, wants_full_batch
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.old_api import FIT_MODEL
+from flwr_robustcomp.protocol.old_api_records import FIT_MODEL
 from flwr_robustcomp.randomness import generator
 from tests.support.apps import node, replied, request
 

@@ -16,8 +16,8 @@ from flwr_robustcomp import CompressionMod, ConfigurationError, Downlink, Drive,
 from flwr_robustcomp.clients import ClientMomentum
 from flwr_robustcomp.clients.state.estimate import KeptEstimate
 from flwr_robustcomp.compressors import Compressor, RotatedQuantizer
-from flwr_robustcomp.estimates import ESTIMATE, Estimate, halved
 from flwr_robustcomp.packing.spans import parts_of
+from flwr_robustcomp.protocol.ef21_estimate import ESTIMATE, Estimate, halved
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.engines.clocked_grid import ClockedGrid
 from flwr_robustcomp.simulations.runs.run import run_scenario

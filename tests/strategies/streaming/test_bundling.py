@@ -6,7 +6,8 @@ from flwr.app import Array, ArrayRecord, RecordDict
 from flwr.supercore.inflatable.inflatable_object import get_all_nested_objects
 from flwr.supercore.inflatable.inflatable_utils import inflate_object_from_contents
 
-from flwr_robustcomp import Settings, bundles, configured_mod, to_arrays
+from flwr_robustcomp import Settings, configured_mod, to_arrays
+from flwr_robustcomp.protocol import bundling
 from flwr_robustcomp.simulations import InProcessGrid
 from flwr_robustcomp.simulations.attacks import HiddenAscent
 from flwr_robustcomp.simulations.attacks.accomplice import Accomplice
@@ -130,7 +131,7 @@ def test_a_rounded_model_is_bundled_from_the_first_message_on_even_after_an_erro
 def test_per_node_models_with_one_backbone_upload_it_once():
     def size(*heads):
         contents = [RecordDict({"arrays": ArrayRecord({**backbone, "head": Array(torch.ones(4) * head)})}) for head in heads]
-        sent = bundles.offering([(content, True) for content in contents])
+        sent = bundling.offering([(content, True) for content in contents])
         objects = {key: one for content in sent for key, one in get_all_nested_objects(content).items()}
         return sum(len(one.deflate()) for one in objects.values())
 

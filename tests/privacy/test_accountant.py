@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flwr_robustcomp.errors import ConfigurationError
-from flwr_robustcomp.privacy_budget import leaked
+from flwr_robustcomp.privacy.accountant import leaked
 from flwr_robustcomp.theory import noise_for, privacy_spent
 
 EPSILONS = st.floats(0.01, 50)

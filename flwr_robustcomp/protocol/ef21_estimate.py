@@ -51,7 +51,7 @@ class Estimate(TypedRecord):
     Examples
     --------
     >>> import torch
-    >>> from flwr_robustcomp.estimates import Estimate
+    >>> from flwr_robustcomp.protocol.ef21_estimate import Estimate
     >>> Estimate.of([torch.ones(2), torch.ones(3)]) == Estimate.of([torch.ones(5)])
     True
     """
@@ -104,7 +104,7 @@ def halved(vector: Tensor) -> Tensor:
     Examples
     --------
     >>> import torch
-    >>> from flwr_robustcomp.estimates import halved
+    >>> from flwr_robustcomp.protocol.ef21_estimate import halved
     >>> halved(torch.tensor([1.0, 1.003, 3.4e38])).tolist()
     [1.0, 1.0, 3.3895313892515355e+38]
     """
@@ -136,7 +136,7 @@ def mended(compressor: Compressor, shape: Sequence[int]) -> float | None:
     Examples
     --------
     >>> from flwr_robustcomp import RandomK, Sign, TopK
-    >>> from flwr_robustcomp.estimates import mended
+    >>> from flwr_robustcomp.protocol.ef21_estimate import mended
     >>> mended(TopK(k=1), (10,)), mended(RandomK(k=1, unbiased=True), (10,)), mended(Sign(), (10,))
     (1.0, 0.05263157894736842, None)
     """

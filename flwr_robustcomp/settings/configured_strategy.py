@@ -15,7 +15,7 @@ from flwr_robustcomp import strategies
 from flwr_robustcomp.component import Component
 from flwr_robustcomp.errors import ConfigurationError, require
 from flwr_robustcomp.flower import LOG, OldApiStrategy
-from flwr_robustcomp.old_api import numbers_of
+from flwr_robustcomp.protocol.old_api_records import numbers_of
 from flwr_robustcomp.roster import Roster
 from flwr_robustcomp.settings import TABLE, Settings
 from flwr_robustcomp.strategies import CompressedStrategy, Decompressed, RobustCompressed
