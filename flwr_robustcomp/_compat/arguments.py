@@ -1,4 +1,4 @@
-"""Arguments and values in the forms that version 0.1.0 took."""
+"""Support for argument forms and loosely typed values that version 0.1.0 accepted."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _LAX: dict[str, type] = {
 
 
 def coerced(fields: Any) -> Any:
-    """Convert values such as ``nodes = 12.0`` or ``"12"`` among the fields of a scenario or a suite."""
+    """Convert loosely typed scenario or suite fields, such as ``nodes = 12.0`` or ``"12"``, with a deprecation warning."""
     if not isinstance(fields, Mapping):
         return fields
     return {name: _coerced(name, value) if name in _LAX else value for name, value in fields.items()}
@@ -39,7 +39,7 @@ def _coerced(name: str, value: Any) -> Any:
 
 
 def optional_measured(cls: Class) -> Class:
-    """Let `theory.Coverage` be built from its five former fields."""
+    """Let `theory.Coverage` be constructed without ``measured``, as in 0.1.0, with a deprecation warning."""
     construct = vars(cls)["__init__"]
 
     @functools.wraps(construct)

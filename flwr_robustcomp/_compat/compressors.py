@@ -1,4 +1,4 @@
-"""Compressors and their payloads as version 0.1.0 had them."""
+"""Support for the compressor API and the payloads of version 0.1.0."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def _check_shapes(self: Any, shapes: Sequence[Sequence[int]]) -> None:
 
 
 def call_check_shapes(compressor: object, shapes: Sequence[Sequence[int]]) -> None:
-    """Call a subclass's own ``check_shapes``."""
+    """Call the deprecated ``check_shapes`` if the compressor's class overrides it."""
     if (check := getattr(type(compressor), "check_shapes", _check_shapes)) is not _check_shapes:
         check(compressor, shapes)
 
@@ -49,9 +49,9 @@ mod_aliases = with_members(compressor=_of_packing("compressor"), granularity=_of
 
 
 def adapt_underscored(cls: type) -> None:
-    """Let a compressor define, and call through ``super()``, ``_encode``, ``_decode`` and ``_encode_array``.
+    """Support compressor subclasses that define or call the 0.1.0 methods ``_encode``, ``_decode`` and ``_encode_array``.
 
-    One that overrides ``compress`` alone has it called for each row, which a base's ``compress_rows`` need not do.
+    If a subclass overrides ``compress`` but not ``compress_rows``, make ``compress_rows`` call the override for each row.
     """
     if "compress" in vars(cls) and "compress_rows" not in vars(cls) and not cls.__module__.startswith("flwr_robustcomp."):
         with_members(compress_rows=_row_by_row)(cls)
@@ -68,7 +68,7 @@ def adapt_underscored(cls: type) -> None:
 
 
 def _with_bytes(method: Callable[..., Any]) -> Callable[..., Any]:
-    """Hand a method payloads whose bodies are bytes, not memoryviews."""
+    """Wrap a method so that it receives payloads whose bodies are bytes, not memoryviews."""
 
     def copied(value: Any) -> Any:
         if isinstance(value, list | tuple):
@@ -80,7 +80,7 @@ def _with_bytes(method: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _delegate(cls: type, names: Sequence[str], choose: Callable[[Any, Any], Any]) -> None:
-    """Let ``choose(compressor, first argument)`` name the compressor that runs these methods, and `accumulate`."""
+    """Patch the named methods and `accumulate` to run on the compressor that ``choose(self, first_argument)`` returns."""
 
     def delegating(method: Callable[..., Any]) -> Callable[..., Any]:
         parameter = method.__code__.co_varnames[1]
@@ -108,9 +108,10 @@ def _delegate(cls: type, names: Sequence[str], choose: Callable[[Any, Any], Any]
 
 
 def reads_unbucketed(*helpers: str) -> Callable[[Class], Class]:
-    """Let `QSGD` or `TernGrad` read what 0.1.0 sends under the same configuration; ``helpers`` also take a payload.
+    """Return a class decorator that lets `QSGD` or `TernGrad` decode payloads from 0.1.0 clients with the same configuration.
 
-    That version has no buckets, and its defaults are 16 levels and a contraction. No other parameters are accepted.
+    That version has no buckets, and defaults to 16 levels and a contraction; payloads with other parameters are still rejected.
+    ``helpers`` names further methods that take a payload.
     """
 
     def decorate(cls: Class) -> Class:
@@ -132,7 +133,7 @@ def _writer_of(self: Any, scalars: Sequence[float]) -> Any:
 
 
 def delegates_vectors(is_matrix: Callable[[Sequence[int]], bool]) -> Callable[[Class], Class]:
-    """Let ``LowRank(vectors=...)`` hand that compressor the arrays that are no matrices."""
+    """Return a class decorator that makes ``LowRank(vectors=...)`` delegate non-matrix arrays to the ``vectors`` compressor."""
 
     def choose(self: Any, subject: Any) -> Any:
         return self if self.vectors is None or is_matrix(getattr(subject, "shape", subject)) else self.vectors

@@ -23,7 +23,7 @@ _BRANCHES = ("matrices", "vectors", "large", "small", "matching", "others")
 
 
 def with_former_defaults(settings: Mapping[str, Any], release: Release) -> dict[str, Any]:
-    """Return the compressor and the strategy of a scenario or a run config, written out to behave as in a release."""
+    """Return the compressor and strategy settings of a scenario or run config, with an earlier release's defaults filled in."""
     rooted = bool(settings.get("root_samples"))
     return {
         field: _component(settings[field], release, rooted=rooted) for field in ("compressor", "strategy") if field in settings

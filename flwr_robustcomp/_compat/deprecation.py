@@ -111,7 +111,7 @@ REMOVED_NAMES = {
         "Metrics": "strategies.replies.common:Metrics",
     },
 }
-"""By released module and name: where it is now, and then what replaces it, if that differs."""
+"""Names removed from released modules: {module: {name: "current:path [replacement to name in the warning]"}}."""
 
 
 def warn(old: str, new: str) -> None:
@@ -128,7 +128,7 @@ def _package(frame: FrameType) -> str:
 
 
 class Alias:
-    """A deprecated attribute. A user's subclass may still keep an attribute of its own under the name."""
+    """Descriptor for a deprecated attribute: it warns and forwards. A user's subclass may still store a value by that name."""
 
     name: str
 
@@ -152,7 +152,7 @@ class Alias:
 
 
 def with_members(**members: object) -> Callable[[Class], Class]:
-    """Return a class decorator that adds methods and aliases, unseen by type checkers and the API pages."""
+    """Return a class decorator that adds methods and aliases at run time, hidden from type checkers and the API pages."""
 
     def add(cls: Class) -> Class:
         for name, member in members.items():
@@ -165,7 +165,7 @@ def with_members(**members: object) -> Callable[[Class], Class]:
 
 
 def removed_names(module: str) -> dict[str, Callable[[str], Any]]:
-    """Return what a released module's namespace needs to serve its removed names: a ``__getattr__``, or nothing."""
+    """Return the namespace entry (a ``__getattr__``) that serves a module's removed names with a warning; {} if it has none."""
 
     def find(name: str) -> Any:
         if name not in REMOVED_NAMES[module]:

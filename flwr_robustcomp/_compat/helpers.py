@@ -1,4 +1,4 @@
-"""Small functions of version 0.1.0 that nothing uses any more."""
+"""Functions of version 0.1.0 that the package no longer uses, kept for code that imports them."""
 
 from __future__ import annotations
 
@@ -40,12 +40,12 @@ RESIDUAL_RECORD = "robustcomp.residual"
 
 
 def load_momentum(state: RecordDict, like: Tensor) -> Tensor | None:
-    """Return a node's momentum, if it has this size and dtype."""
+    """Return the momentum stored in a node's state if its size and dtype match ``like``; otherwise None."""
     return MOMENTUM.load(state, like.numel(), like.dtype)
 
 
 def store_residual(state: RecordDict, residual: Tensor) -> None:
-    """Keep a residual in a node's state."""
+    """Store the error-feedback residual in a node's state."""
     state[RESIDUAL_RECORD] = RESIDUAL.kept(residual)
 
 
@@ -74,7 +74,7 @@ class Selection:
 
 
 def keep_smallest(norms: Sequence[float], trim: int) -> Selection:
-    """Keep all but the ``trim`` largest norms; of equal ones, the first."""
+    """Select all updates except the ``trim`` with the largest norms; ties keep the lower index."""
     require(0 <= 2 * trim < len(norms), "trim", trim, f"below half of the {len(norms)} replies")
     order, count = sorted(range(len(norms)), key=norms.__getitem__), len(norms) - trim
     return Selection(tuple(sorted(order[:count])), tuple(sorted(order[count:])), norms[order[count - 1]])

@@ -1,4 +1,4 @@
-"""The released mixins whose methods now stand in the classes that they were part of."""
+"""Mixins of earlier releases, rebuilt from the classes into which their methods were merged."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ __all__ = ["Form", "Queries", "Remembering", "Resumable", "ResumableWrapper", "S
 
 
 def _part_of(owner: type, name: str, members: str) -> Any:
-    """Return a class with some of the owner's members, which counts as a base of the owner."""
+    """Build a mixin from the named members of ``owner``, and register ``owner`` as its virtual subclass."""
     mixin = ABCMeta(name, (), {"__module__": __name__, **{member: vars(owner)[member] for member in members.split()}})
     mixin.register(owner)
     return mixin
@@ -42,7 +42,7 @@ ResumableWrapper = _part_of(Decompressed, "ResumableWrapper", "state restore che
 
 
 class Remembering(Resumable):  # type: ignore[misc, valid-type]
-    """The memory of `RobustCompressed`, for another `CompressedStrategy`."""
+    """Mixin that gives another `CompressedStrategy` the checkpointed per-node memory of `RobustCompressed`."""
 
     memory_record = RobustCompressed.memory_record
     memory: Memory | None = None
@@ -62,7 +62,7 @@ class Remembering(Resumable):  # type: ignore[misc, valid-type]
         self.memory = memory
 
     def check_state(self, state: RecordDict, model: ArrayRecord) -> None:
-        """Raise `ConfigurationError` unless this is the state of a run of this model."""
+        """Raise `ConfigurationError` unless the checkpointed state fits this model."""
         super().check_state(state, model)
         memory_in(state, self.memory_record, self.seed_record, self.memory, self.packing.layout(wire.from_arrays(model)).dim)
 

@@ -1,4 +1,4 @@
-"""Released module paths. Each imports as the module that now holds its names; only those of 0.1.0 warn."""
+"""An import hook that redirects the module paths of earlier releases to the current modules. Only 0.1.0 paths warn."""
 
 from __future__ import annotations
 
@@ -232,14 +232,14 @@ MOVED = {
     "theory.trimmed_newton": "theory.research.trimmed_newton",
     "theory.variance_reduction": "theory.research.variance_reduction",
 }
-"""Released path to current path."""
+"""Module paths of earlier releases, mapped to their current paths."""
 
 _SUCCESSORS = {"strategies.account": "strategies.nodes.history", "strategies.norm_filter": "filters.Norm"}
-"""What replaces the modules whose names are served from `_compat`."""
+"""The replacement to name in the deprecation warning, for old modules that redirect into `_compat`."""
 
 
 class _Compatible(SourceFileLoader):
-    """Loads a module that is still in its place, adds the names that it has lost, and lets it read earlier pickles."""
+    """Loader for a module that has not moved: it adds the module's removed names, and its upgrades for old pickles."""
 
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
@@ -270,5 +270,5 @@ class _Redirect(MetaPathFinder, Loader):
 
 
 def install() -> None:
-    """Make the released paths importable."""
+    """Install the import hook that keeps the module paths of earlier releases importable."""
     sys.meta_path.insert(0, _Redirect())

@@ -1,4 +1,4 @@
-"""Overrides that were written before a method gained parameters are still called as they were."""
+"""Support for subclass overrides that were written before the base method gained parameters."""
 
 from __future__ import annotations
 
@@ -12,11 +12,14 @@ from flwr_robustcomp._compat.renamed import Class, on_subclass
 __all__ = ["GROWN", "grown_method"]
 
 GROWN: dict[tuple[type, str], tuple[str, ...]] = {}
-"""The new parameters of each such method. A test holds this against the released signatures."""
+"""The parameters added since a release, by (class, method name). A test checks them against the released signatures."""
 
 
 def grown_method(name: str, *parameters: str) -> Callable[[Class], Class]:
-    """Leave these parameters out of a call to an override that has no place for them. Callers must pass them by name."""
+    """Return a class decorator that omits a method's new parameters in calls to overrides that do not accept them.
+
+    Callers must pass these parameters by keyword.
+    """
 
     def decorate(owner: Class) -> Class:
         declared = inspect.signature(getattr(owner, name)).parameters

@@ -1,6 +1,6 @@
-"""Objects that an earlier release pickled get the attributes that they lack, with the values that keep their behaviour.
+"""Upgrades for objects pickled by earlier releases: missing attributes get values that preserve the old behaviour.
 
-`moved` calls `prepare` as it imports a module. Copies of current objects pass through here too, and stay as they are.
+`moved` calls `prepare` when it imports a module. Copies of current objects also pass through the upgrades, unchanged.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ from typing import Any
 __all__ = ["UPGRADES", "Account", "Discarded", "prepare"]
 
 _Upgrade = Callable[[Any], None]
-"""Completes an object that has just been given its stored state."""
+"""A function that adds the missing attributes to a freshly unpickled object."""
 
 
 class Account:
-    """Holds the attributes of a class that is gone, such as what a strategy of 0.1.0 kept in the place of its history."""
+    """Unpickling stand-in that keeps the attributes of a removed class, such as the 0.1.0 predecessor of the run history."""
 
 
 class Discarded:
-    """What a strategy of 0.1.0 kept of its last round; the next round needs none of it."""
+    """Unpickling stand-in for a removed class whose state is no longer needed, such as a 0.1.0 strategy's last-round data."""
 
     def __setstate__(self, state: object) -> None:
         pass
@@ -44,7 +44,7 @@ def _adding(**values: object) -> _Upgrade:
 
 
 def _default_fields(value: Any) -> None:
-    """Complete a dataclass with slots. It is pickled as a list, so a new field must come last."""
+    """Give a slotted dataclass's missing fields their defaults. It is pickled as a list, so new fields must come last."""
     for field in dataclasses.fields(value):
         if not hasattr(value, field.name):
             default = field.default if field.default_factory is dataclasses.MISSING else field.default_factory()
@@ -101,7 +101,7 @@ def _history(history: Any) -> None:
 
 
 def _transport(state: dict[str, Any]) -> Any:
-    """Take what is now a `Transport` out of a strategy's attributes."""
+    """Build a `Transport` from an old strategy's unpickled attributes, and remove those attributes from ``state``."""
     if isinstance(state.get("account"), Account):
         account, former = vars(state.pop("account")), vars(state.pop("receiver"))
         sampling = state["strategy"] if "strategy" in state else SimpleNamespace(**state)
@@ -202,21 +202,21 @@ UPGRADES: dict[str, dict[str, _Upgrade]] = {
     "strategies.report": dict.fromkeys(("Rejection", "RoundReport", "Verdict"), _default_fields),
     "strategies.robust_compressed": {"RobustCompressed": _robust_compressed},
 }
-"""By module and class. The upgrades of an object's bases run before that of its class."""
+"""The upgrade for each unpickled class, by module and class name. Upgrades of base classes run first."""
 
 
 def prepare(module: ModuleType) -> None:
-    """Let the classes of a module that has just been imported upgrade what they unpickle."""
+    """Install the pickle upgrades on the classes of a newly imported module."""
     for name, upgrade in UPGRADES.get(module.__name__.removeprefix("flwr_robustcomp."), {}).items():
         _upgrade_on_load(getattr(module, name), upgrade)
 
 
 def _upgrade_on_load(cls: Any, upgrade: _Upgrade) -> None:
-    own = vars(cls).get("__setstate__")
+    original = vars(cls).get("__setstate__")
 
     def set_state(self: Any, state: Any) -> None:
-        if own is not None:
-            own(self, state)
+        if original is not None:
+            original(self, state)
         elif (inherited := getattr(super(cls, self), "__setstate__", None)) is not None:
             inherited(state)
         else:

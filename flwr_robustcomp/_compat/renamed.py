@@ -14,7 +14,7 @@ Class = TypeVar("Class", bound=type)
 
 
 def on_subclass(owner: Any, action: Callable[[type], None]) -> None:
-    """Call a function with every subclass of a class, after that class's own ``__init_subclass__``."""
+    """Register ``action`` to be called with each new subclass of ``owner``, after its existing ``__init_subclass__``."""
     existing = vars(owner).get("__init_subclass__")
 
     def init_subclass(cls: Any, /, **options: Any) -> None:
@@ -25,7 +25,7 @@ def on_subclass(owner: Any, action: Callable[[type], None]) -> None:
 
 
 def renamed_method(old: str, new: str) -> Callable[[Class], Class]:
-    """Let callers use, and subclasses override, either name."""
+    """Return a class decorator that lets callers use, and subclasses override, a method under its old or its new name."""
 
     def mirror(cls: type) -> None:
         method = next(vars(base)[name] for base in cls.__mro__ for name in (new, old) if name in vars(base))
@@ -42,7 +42,7 @@ def renamed_method(old: str, new: str) -> Callable[[Class], Class]:
 
 
 def renamed_field(old: str, new: str) -> Callable[[Class], Class]:
-    """Keep the old name of a frozen dataclass's field as an attribute and as a keyword, also of `dataclasses.replace`."""
+    """Keep a frozen dataclass field's old name as attribute and keyword (`dataclasses.replace` too)."""
 
     def decorate(owner: Any) -> Any:
         init = owner.__init__

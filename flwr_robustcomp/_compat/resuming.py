@@ -1,7 +1,7 @@
-"""A checkpoint of an earlier release resumes with the aggregation that its run began with.
+"""Resumption of checkpoints from earlier releases with the aggregation that their run started with.
 
-Up to 0.3.0, `configured_strategy` replaced Flower's optimisers by its own server step, whose moments are in the checkpoint. In
-0.2.0 it also replaced Flower's robust rules by the filtered mean. Such a run goes on in that way.
+Up to 0.3.0, `configured_strategy` replaced Flower's optimisers with this package's server step, whose moments are in the
+checkpoint. 0.2.0 also replaced Flower's robust rules with the filtered mean. A resumed run keeps these replacements.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ def _ours(path: str) -> Any:
 
 
 def combining_record(protected: Any) -> dict[str, ConfigRecord]:
-    """Return the record that says whether the filtered mean stands in for the strategy's rule."""
+    """Return the checkpoint record that says whether the filtered mean replaces the strategy's rule, as it did in 0.2.0."""
     return {_RECORD: ConfigRecord({"former_mean": bool(vars(protected).get("_former_mean"))})}
 
 
@@ -42,7 +42,10 @@ def _put_back(protected: Any, snapshot: tuple[dict[str, Any], bool, bool]) -> No
 
 
 def _had_the_mean(protected: Any, state: RecordDict) -> bool:
-    """Whether a state is of a run in which 0.2.0 replaced the rule. It lacks a record that 0.3.0 would have written."""
+    """Whether the checkpoint's run began under 0.2.0, which replaced Flower's robust rule with the filtered mean.
+
+    Without an explicit flag, such a checkpoint is recognised by a missing record that 0.3.0 would have written.
+    """
     if isinstance(record := state.get(_RECORD), ConfigRecord):
         return record.get("former_mean") is True
     defence = protected.defence
@@ -53,7 +56,10 @@ def _had_the_mean(protected: Any, state: RecordDict) -> bool:
 
 @contextlib.contextmanager
 def as_released(protected: Any, state: RecordDict, *, keep: bool) -> Iterator[None]:
-    """Set a `Protected` up as the run of a state was. Undo that after the block, unless it succeeds and ``keep`` is set."""
+    """Temporarily give a `Protected` the aggregation of the release that started the checkpoint's run.
+
+    The change is undone on exit, unless the block succeeds and ``keep`` is set.
+    """
     defence, host, before = protected.defence, protected._host, _snapshot(protected)
     _put_back(protected, configured := vars(protected).get("_as_configured", before))
     robust = isinstance(defence, _ours("strategies:RobustCompressed"))
@@ -76,7 +82,9 @@ def as_released(protected: Any, state: RecordDict, *, keep: bool) -> Iterator[No
         _put_back(protected, before)
     elif former_step or former_mean:
         vars(protected)["_as_configured"] = configured
-        what = "our own server step" if former_step else "the filtered mean"
-        LOG.warning("The checkpoint's run began with %s in place of %s's, and goes on with it", what, type(host.core).__name__)
+        replacement = "our own server step" if former_step else "the filtered mean"
+        LOG.warning(
+            "The checkpoint's run began with %s in place of %s's, and goes on with it", replacement, type(host.core).__name__
+        )
     else:
         vars(protected).pop("_as_configured", None)

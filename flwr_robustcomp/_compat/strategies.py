@@ -1,4 +1,4 @@
-"""Strategies as version 0.1.0 had them: ``aggregate_train`` screens, sums, and ends with ``conclude`` or ``skip``."""
+"""Support for 0.1.0 strategies, whose ``aggregate_train`` screens and sums replies, then calls ``conclude`` or ``skip``."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def _strategies(path: str) -> Any:
 def weighted_sum(
     updates: Sequence[Any], weights: Sequence[float], layout: Layout, spans: Sequence[Span], compressor: Compressor
 ) -> Tensor:
-    """Return sum_i weights[i] Q(x_i), shape (d,). Each span now carries the compressor."""
+    """Return the weighted sum of the decoded updates, shape (d,). ``compressor`` is ignored, since each span has one."""
     total = torch.zeros(layout.dim, dtype=layout.working_dtype)
     for index, span in enumerate(spans):
         span.compressor.accumulate(total[span.start : span.stop], [update.payloads[index] for update in updates], weights)
@@ -60,7 +60,7 @@ def median_aside(updates: Sequence[Any], layout: Layout) -> dict[str, Tensor]:
 
 
 def adapt_aggregate_train(cls: Any) -> None:
-    """Let a subclass that overrides ``aggregate_train`` do without `aggregate`."""
+    """Let a subclass that overrides ``aggregate_train`` be instantiated without defining the abstract `aggregate`."""
 
     def aggregate(self: object, round_: object, state: object) -> Any:
         if not getattr(inherited := super(cls, self).aggregate, "__isabstractmethod__", False):
@@ -96,7 +96,7 @@ def _skip(self: Any, report: Any, screened: Any, why: str, *, quorum: bool = Fal
 
 
 def own_ending(strategy: object, name: str) -> Callable[..., tuple[Any, Any]] | None:
-    """Return a subclass's override of ``conclude`` or ``skip``; None for a method that only shares the name."""
+    """Return a subclass's bound override of the 0.1.0 ``conclude`` or ``skip``; None if absent or of another signature."""
     method = getattr(type(strategy), name)
     if method in (_conclude, _skip) or not inspect.isfunction(method):
         return None
@@ -108,7 +108,7 @@ def own_ending(strategy: object, name: str) -> Callable[..., tuple[Any, Any]] | 
 
 
 def _one_compressor(request: Any) -> Any:
-    """Return a compressor that reads the payloads of all spans; only `LowRank` had two."""
+    """Return a single compressor that decodes all spans of a request, for the 0.1.0 API; only `LowRank` used two."""
     by_kind = {span.compressor.wants_matrices: span.compressor for span in request.spans}
     if len(by_kind) == 1:
         return request.spans[0].compressor

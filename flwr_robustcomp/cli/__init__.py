@@ -48,7 +48,7 @@ _COMMANDS = {
 
 
 class _LazyCommands(UserDict[str, click.Command]):
-    """Holds placeholders, and gives the real command when one is looked up."""
+    """A command table that holds placeholders, and imports the real command on lookup."""
 
     def __getitem__(self, name: str) -> click.Command:
         if name not in _COMMANDS:
@@ -61,7 +61,7 @@ class _LazyCommands(UserDict[str, click.Command]):
 
 
 class _LazyGroup(TyperGroup):
-    """Lists its commands without importing them."""
+    """A command group whose help lists the commands without importing them."""
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
@@ -97,7 +97,7 @@ def _before_command(
         bool, typer.Option("--version", help="Print the version.", callback=_print_version, is_eager=True)
     ] = False,
 ) -> None:
-    """Silence Flower's lines for every round, which would drown a progress bar."""
+    """Silence Flower's per-round log messages, which would bury the progress bar."""
     from flwr_robustcomp.flower import LOG
 
     level = LOG.level
@@ -106,7 +106,7 @@ def _before_command(
 
 
 def main() -> None:
-    """Run the command line. A bad setting is one line and exit status 2; a failed run is one line and status 1."""
+    """Run the command line. Errors print one line and exit with status 2 (invalid setting) or 1 (failed run)."""
     try:
         app(standalone_mode=True)
     except (ConfigurationError, OSError, RuntimeError) as error:
@@ -114,7 +114,7 @@ def main() -> None:
 
 
 def _exit_with(error: Exception) -> NoReturn:
-    """Print an expected error as one line and exit; raise any other again."""
+    """Print an expected error as one line and exit; re-raise any other."""
     if isinstance(error, ConfigurationError):
         fail(f"error: {error}", CONFIGURATION)
     if isinstance(error, OSError) and error.filename is not None:

@@ -1,4 +1,4 @@
-"""`python -m flwr_robustcomp.cli`: the command line where the package was not installed."""
+"""Entry point for `python -m flwr_robustcomp.cli`, which works without installing the package."""
 
 from __future__ import annotations
 

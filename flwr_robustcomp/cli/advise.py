@@ -1,4 +1,4 @@
-"""`robustcomp advise`: what the theorems say about a configuration, before anyone runs it.
+"""`robustcomp advise`: check a configuration against the convergence theorems before running it.
 
 It takes at most 10^9 nodes, or 10,000 with ``--filters`` or ``--rule``, and a dimension of at most 10^8.
 """
@@ -31,7 +31,7 @@ from flwr_robustcomp.theory.coverage import Coverage
 __all__ = ["advise_command"]
 
 _MAX_FILTERED_NODES = 10_000
-"""Filters are tried on a Gram matrix of all nodes."""
+"""The node limit with ``--filters`` or ``--rule``, because the filters are tried on a Gram matrix of all nodes."""
 
 
 def advise_command(
@@ -52,7 +52,7 @@ def advise_command(
     rule: Annotated[str, typer.Option(help="Of robust-compressed, after its filters.")] = "mean",
     quiet: Annotated[bool, typer.Option("-q", "--quiet", help="Print the verdicts only.")] = False,
 ) -> None:
-    """Say which of the paper's theorems cover a configuration, what to change where none does, and what it costs."""
+    """Show which of the paper's theorems cover a configuration, changes that would help, and the traffic per round."""
     console.import_from_here()
     chosen = _compressor("compressor", compressor, compressor_option or [])
     advice = advise(
@@ -84,21 +84,21 @@ def advise_command(
 
 
 def _of_filters(advice: Advice, filters: str | None, rule: str) -> str | None:
-    """Return what is proved of filters and a rule; None where the theorems are about them."""
+    """Return a sentence on the guarantee of the given filters and rule; None if the paper's theorems apply to them."""
     if filters is None and rule == "mean":
         return None
     allowed = f"at most {_MAX_FILTERED_NODES:,} with --filters or --rule (the nodes of one round)"
     require(advice.nodes <= _MAX_FILTERED_NODES, "nodes", advice.nodes, allowed)
     named = filters or ""
-    asked = {what for one in parse_chain(named, advice.trim)[0] for what in one.looks_at}
+    inputs = {name for filter_ in parse_chain(named, advice.trim)[0] for name in filter_.looks_at}
     root = TrustedRoot(lambda server_round, arrays: arrays, lambda server_round, arrays: 0.0)
     strategy = RobustCompressed(
         compressor=advice.compressor,
         filters=named,
         rule=rule,
         trim=advice.trim,
-        memory=0.5 if "history" in asked else None,
-        root=root if asked & {"root", "losses"} else None,
+        memory=0.5 if "history" in inputs else None,
+        root=root if inputs & {"root", "losses"} else None,
     )
     strategy.check_nodes(advice.nodes)
     line = strategy.outside_theory(Layout.of({"w": torch.zeros(advice.dimension)}), advice.nodes)
@@ -106,7 +106,7 @@ def _of_filters(advice: Advice, filters: str | None, rule: str) -> str | None:
 
 
 def _table(advice: Advice) -> Table:
-    """Return the delta that each theorem asks for, and whether what there is exceeds its last form."""
+    """Return a table of the delta that each theorem requires, and whether the guaranteed and Gaussian deltas meet it."""
     guarantee = "none" if advice.guaranteed is None else f"{advice.guaranteed:.3g}"
     kind = "guaranteed" if advice.compressor.pointwise else "guaranteed in expectation"
     table = Table("delta needed", "as stated", "by its proof", "at the least", f"{kind}: {guarantee}", box=box.SIMPLE)
@@ -136,7 +136,7 @@ def _verdict(coverage: Coverage, advice: Advice) -> str:
 
 
 def _changes(advice: Advice) -> list[str]:
-    """Return what would help, where something has to."""
+    """Return lines of advice: the Byzantine counts, trims and compressors that are covered, or the error-feedback result."""
     if advice.error_feedback and not advice.byzantine:
         return [
             "",
@@ -164,7 +164,7 @@ def _changes(advice: Advice) -> list[str]:
 
 
 def _more_nodes(advice: Advice) -> list[str]:
-    """Return what the error needs if it is to fall with the number of nodes."""
+    """Return lines that recommend a change so that the compression error falls with more nodes; empty if it already does."""
     if advice.remedy is None:
         return []
     remedy = "--error-feedback" if advice.remedy == "error feedback" else "an unbiased compressor, for example QSGD()"
@@ -186,7 +186,7 @@ def _cost(advice: Advice) -> list[str]:
 
 
 def _both_ways(advice: Advice) -> Table:
-    """Return what the server may send down, and what a round costs with it in both directions."""
+    """Return a table of the three kinds of downlink, with a round's bytes down and in both directions."""
     down = advice.down
     table = Table(box=box.SIMPLE)
     table.add_column("down")
@@ -204,7 +204,7 @@ def _both_ways(advice: Advice) -> Table:
 
 
 def _catching_up(advice: Advice) -> list[str]:
-    """Return what a replica costs beside bytes: how far it lags, and how long a node may be away."""
+    """Return lines on a replica's worst-case lag, and on the number of missed rounds that a node can catch up on."""
     (guaranteed, typical), rounds = advice.down.lags, advice.down.shared.down.worth_sending
     bounds = ["no bound" if lag is None else f"at most {lag:.3g}" for lag in (guaranteed, typical)]
     return [
@@ -222,6 +222,6 @@ def _compressor(field: str, text: str, options: Sequence[str] = ()) -> Compresso
         component = Component.model_validate(data)
     except ValidationError as error:
         raise ConfigurationError(f"{field} must have a name, got {text!r}") from error
-    one = f"one compressor, as the theorems have: ask for each that {component.name!r} chooses from"
-    require(component.name not in CHOICES, field, component.name, one)
+    allowed = f"one compressor, as the theorems have: ask for each that {component.name!r} chooses from"
+    require(component.name not in CHOICES, field, component.name, allowed)
     return build(field, COMPRESSORS, component, base=Compressor)

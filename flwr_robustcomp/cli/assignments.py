@@ -13,12 +13,12 @@ __all__ = ["assignments", "toml_value"]
 
 
 def assignments(option: str, given: Sequence[str]) -> dict[str, Any]:
-    """Return the values of a repeated option by their keys.
+    """Parse the values of a repeated KEY=VALUE option into a dict.
 
     Raises
     ------
     ConfigurationError
-        Naming the option, if one is not KEY=VALUE, or its value is not TOML.
+        If an item is not KEY=VALUE, or its value is not TOML. The message names the option.
 
     Examples
     --------
@@ -27,16 +27,16 @@ def assignments(option: str, given: Sequence[str]) -> dict[str, Any]:
     {'rounds': 3, 'attack': 'sign-flip'}
     """
     values = {}
-    for one in given:
-        key, sign, value = one.partition("=")
+    for item in given:
+        key, sign, value = item.partition("=")
         if not sign or not key.strip():
-            raise ConfigurationError(f"{option} must be KEY=VALUE, got {one!r}")
+            raise ConfigurationError(f"{option} must be KEY=VALUE, got {item!r}")
         values[key.strip()] = toml_value(option, value)
     return values
 
 
 def toml_value(field: str, text: str) -> Any:
-    """Read a value as TOML writes it; a bare word, such as a component's name or a path, is a string."""
+    """Parse a TOML value; a bare word, such as a component's name or a path, is read as a string."""
     try:
         return parse_toml(f"value = {text}")["value"]
     except ValueError as error:

@@ -1,4 +1,4 @@
-"""`robustcomp compare`: suites of scenarios."""
+"""`robustcomp compare`: run suites of scenarios and compare their results."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def compare_command(
     quiet: Annotated[bool, QUIET] = False,
     verbose: Annotated[bool, VERBOSE] = False,
 ) -> None:
-    """Compare strategies x compressors x attacks x Byzantine counts x seeds."""
+    """Compare all combinations of strategies, compressors, attacks, Byzantine counts and seeds."""
     from flwr_robustcomp.records.curves import ROUNDS_FILE
     from flwr_robustcomp.records.tensorboard import tensorboard
     from flwr_robustcomp.simulations.comparison.compare import compare, load_suite
@@ -59,7 +59,7 @@ def compare_command(
     speak(quiet=quiet, verbose=verbose)
     import_from_here()
     values = assignments("set", changes or [])
-    with quiet_flower():  # each cell is built to see that it can be, and Flower's strategies have something to say each time
+    with quiet_flower():  # validation builds every cell, and Flower's strategies log on each construction
         loaded = {path.stem: load_suite(or_example(path), values) for path in suites}
         cells = {name: suite.cells() for name, suite in loaded.items()}
     require(len(loaded) == len(suites), "suites", [p.stem for p in suites], "files of different names")
@@ -91,7 +91,7 @@ def compare_command(
 
 
 def _say_what_would_run(cells: Mapping[str, Sequence[SuiteCell]], out: Path) -> None:
-    """Print a line for each suite, and how much of it the folder has already."""
+    """Print, for each suite, how many runs remain and how many are already complete in the output folder."""
     from flwr_robustcomp.records.curves import read_curves
 
     known = read_curves(out)
@@ -102,7 +102,7 @@ def _say_what_would_run(cells: Mapping[str, Sequence[SuiteCell]], out: Path) -> 
 
 
 def _suite_tables(finding: Finding) -> Iterator[Table]:
-    """Yield a comparison as one table for each setting that the strategies faced."""
+    """Yield a comparison's result tables, one for each pair of Byzantine count and attack."""
     from flwr_robustcomp.simulations.comparison.summary import format_metric
 
     nodes = finding.nodes
@@ -123,6 +123,6 @@ def _suite_tables(finding: Finding) -> Iterator[Table]:
                     value += f" ±{format_metric(metric, row.spread / 2)}"
                 if row.backdoor is not None:
                     value += f", backdoor success {row.backdoor:.0%}"
-                found = "-" if row.found is None else f"{row.found:.0%}"
-                table.add_row(row.group.strategy, row.group.compressor, value, found, f"{row.bytes_per_update:,.0f}", total)
+                caught = "-" if row.found is None else f"{row.found:.0%}"
+                table.add_row(row.group.strategy, row.group.compressor, value, caught, f"{row.bytes_per_update:,.0f}", total)
         yield table

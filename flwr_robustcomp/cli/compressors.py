@@ -1,4 +1,4 @@
-"""`robustcomp compressors`: one table of all compressors, measured here and now."""
+"""`robustcomp compressors`: benchmark all compressors on this machine and print a table."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def compressors_command(
     markdown: Annotated[Path | None, typer.Option(help="Also write the table there, as Markdown.")] = None,
     quiet: Annotated[bool, QUIET] = False,
 ) -> None:
-    """Measure every compressor: bits, entropy, delta on three vectors, speed beside a memory copy."""
+    """Measure every compressor: bits, entropy, delta on three vectors, and speed relative to a memory copy."""
     from flwr_robustcomp.simulations.comparison.compressor_table import COLUMNS, as_markdown, cells, measure
     from flwr_robustcomp.theory import CATALOGUE
 
@@ -31,7 +31,7 @@ def compressors_command(
     title = f"One vector of d = {dimension:,} float32; MB/s and memory copies"
     table = Table(title=title, title_justify="left", title_style="bold", box=box.SIMPLE, padding=(0, 1, 0, 0))
     for index, name in enumerate(COLUMNS):
-        # A configuration that is folded can no longer be read, or copied.
+        # A wrapped configuration is hard to read and to copy.
         table.add_column(name, justify="right" if index else "left", overflow="fold", no_wrap=not index)
     for row in rows:
         table.add_row(*cells(row))

@@ -53,17 +53,17 @@ SET = typer.Option("--set", help="KEY=VALUE in the place of the file's, such as 
 DRY_RUN = typer.Option("--dry-run", help="Check everything, say what would run, and run nothing.")
 QUIET = typer.Option("-q", "--quiet", help="Print errors only.")
 VERBOSE = typer.Option("-v", "--verbose", help="Also print a line for every finished run.")
-"""Options of the commands that run or write something."""
+"""Options shared by the commands that run simulations or write files."""
 
 CONFIGURATION, FAILED, INTERRUPTED = 2, 1, 130
 """Exit statuses."""
 
 _LOG_SECONDS = 5.0
-"""Between lines of progress where no bar can be drawn."""
+"""Seconds between progress lines when the output is not a terminal and cannot show a bar."""
 
 
 class _PlainConsole(Console):
-    """Prints strings literally, since they hold users' labels and paths. Style comes from `Text` objects."""
+    """A rich console that ignores markup, because strings hold users' labels and paths. Use `Text` objects for style."""
 
     def render_str(self, text: str, **options: Any) -> Text:
         escaped = "\n".join(printable(line, len(line)) for line in text.split("\n"))
@@ -78,7 +78,7 @@ _err = _PlainConsole(stderr=True)
 
 
 class Command(TyperCommand):
-    """A command that expands ``~`` in its paths, and survives output in a narrow encoding."""
+    """A command that expands ``~`` in path arguments, and escapes characters that stdout cannot encode."""
 
     def invoke(self, ctx: Any) -> Any:
         """Run the command."""
@@ -97,25 +97,25 @@ def say(*lines: str) -> None:
 
 
 def fail(line: str, status: int) -> NoReturn:
-    """Print one line and end."""
+    """Print an error line to stderr and exit with this status."""
     # Not through rich, which would wrap the line and colour its quotes.
     print(f"robustcomp: {printable(line, 2000)}", file=sys.stderr)
     sys.exit(status)
 
 
 def speak(*, quiet: bool, verbose: bool = False) -> None:
-    """Set how much the command that is running prints; the next one starts as ever."""
+    """Set the verbosity of the running command; it is reset when the command ends."""
     if quiet and verbose:
         raise ConfigurationError("quiet must be left out with --verbose, got both")
     out.quiet = _err.quiet = quiet
     if verbose:
         logging.getLogger("flwr").setLevel(logging.INFO)
-    if context := click.get_current_context(silent=True):  # none where somebody calls the command as a function
+    if context := click.get_current_context(silent=True):  # None if the command is called as a function
         context.call_on_close(_speak_again)
 
 
 def import_from_here() -> None:
-    """Let import paths name modules of the current folder, as ``python -m`` does; what is installed comes first."""
+    """Make modules in the current folder importable, as ``python -m`` does; installed packages take precedence."""
     if (here := str(Path.cwd())) not in sys.path:
         sys.path.append(here)
 
@@ -125,7 +125,7 @@ def _speak_again() -> None:
 
 
 def telling(name: Callable[[Scenario], str], *, verbose: bool) -> Finished:
-    """Return what prints where each run ended, with its name; without ``verbose`` it prints nothing."""
+    """Return a callback that prints each finished run's name and final metric; it prints nothing unless ``verbose``."""
     from flwr_robustcomp.simulations.comparison.summary import format_metric
     from flwr_robustcomp.simulations.scenario.setup import metric_of
 
@@ -143,13 +143,13 @@ def cores() -> int:
 
 
 def number(value: float | None) -> float:
-    """Return a recorded value as a float; null stands for one that JSON could not hold."""
+    """Return a recorded value as a float; None, which stands for a non-finite value in JSON, becomes infinity."""
     return float("inf") if value is None else float(value)
 
 
 @contextmanager
 def interruptible(folder: Path, *, resumes: bool = False) -> Iterator[None]:
-    """Turn Ctrl-C into one line that says where the rounds recorded so far are."""
+    """On Ctrl-C, exit with one line that names the file of the rounds recorded so far."""
     from flwr_robustcomp.records.curves import ROUNDS_FILE
 
     try:
@@ -160,7 +160,7 @@ def interruptible(folder: Path, *, resumes: bool = False) -> Iterator[None]:
 
 
 class Bar:
-    """A progress bar that appears with the first round, so that a bad configuration prints its one line only."""
+    """A progress bar that appears only with the first round, so that a configuration error prints nothing but its message."""
 
     def __init__(self, text: str, total: int) -> None:
         columns = (
@@ -170,7 +170,7 @@ class Bar:
             MofNCompleteColumn(),
             TimeRemainingColumn(),
         )
-        # With the stream itself: the bar is drawn while an app's output is redirected.
+        # Bind the stream now, so that the bar is still drawn while an app's output is redirected.
         self._progress = Progress(*columns, console=_PlainConsole(file=sys.stderr, quiet=_err.quiet))
         self._task = self._progress.add_task(printable(text), total=total)
         self._logged = time.monotonic()
@@ -180,12 +180,12 @@ class Bar:
         return self
 
     def __exit__(self, *exc: object) -> None:
-        """Take the bar away."""
+        """Stop the bar."""
         if self._progress.live.is_started:  # stopping one that never appeared prints an empty line
             self._progress.stop()
 
     def advance(self, rounds: int, *, total: int | None = None, text: str | None = None) -> None:
-        """Move the bar."""
+        """Advance the bar by ``rounds``, and optionally change its total or its text."""
         self._progress.start()
         self._progress.update(self._task, advance=rounds, total=total, description=text and printable(text))
         if not _err.is_interactive and time.monotonic() - self._logged >= _LOG_SECONDS:

@@ -1,4 +1,4 @@
-"""`robustcomp demo`: run the shipped comparison and report it."""
+"""`robustcomp demo`: run the bundled comparison and write its report."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def demo_command(
     changes: Annotated[list[str] | None, SET] = None,
     quiet: Annotated[bool, QUIET] = False,
 ) -> None:
-    """Attack a ResNet under the default, FedAvg and two other defences, and write an HTML report."""
+    """Train a ResNet under attack with the default defence, FedAvg and two other defences, and write an HTML report."""
     speak(quiet=quiet)
     if not all(map(find_spec, _NEEDS)):
         wanted = requirement("demo") or "PATH_TO_CLONE_OR_WHEEL[demo]"

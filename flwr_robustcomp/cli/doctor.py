@@ -1,4 +1,4 @@
-"""`robustcomp doctor`: what is installed here, and what does the work."""
+"""`robustcomp doctor`: report the installed versions, kernels and hardware."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ _EXTRAS = {
     "flwr-datasets": "downloads of MNIST and CIFAR-10: the extra data",
     "byzfl": "ByzFL's aggregators: the extra byzfl",
 }
-"""What some commands need, and where it comes from."""
+"""Optional dependencies, each with its purpose and the extra that installs it."""
 
 
 def package_version(name: str = _PACKAGE) -> str | None:
-    """Return the version of an installed package, None for one that is not there."""
+    """Return a package's version; None if it is not installed."""
     try:
         return importlib.metadata.version(name)
     except importlib.metadata.PackageNotFoundError:
@@ -35,15 +35,15 @@ def package_version(name: str = _PACKAGE) -> str | None:
 
 
 def doctor_command() -> None:
-    """Show versions, compiled kernels, threads and GPUs: what to look at first, and to add to a report of a fault."""
+    """Show versions, compiled kernels, threads and GPUs, for troubleshooting and bug reports."""
     table = Table(box=box.SIMPLE, show_header=False, padding=(0, 2, 0, 0))
-    for what, found in findings():
-        table.add_row(what, found)
+    for subject, status in findings():
+        table.add_row(subject, status)
     console.out.print(table)
 
 
 def findings() -> Iterator[tuple[str, str]]:
-    """Yield pairs of what was looked at and what was found, a line each."""
+    """Yield the rows of the `robustcomp doctor` table as (subject, status) pairs."""
     import torch
 
     yield _PACKAGE, package_version() or "not installed: it runs from a folder"
@@ -57,7 +57,7 @@ def findings() -> Iterator[tuple[str, str]]:
 
 
 def _wanted(name: str) -> str:
-    """Return the versions of a package that this one allows, as its metadata has them."""
+    """Return the version range that this package's metadata requires of a dependency."""
     try:
         lines = importlib.metadata.requires(_PACKAGE) or []
     except importlib.metadata.PackageNotFoundError:

@@ -1,4 +1,4 @@
-"""`robustcomp list`: what a scenario can name, a line each."""
+"""`robustcomp list`: list the components that a scenario can name."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ KINDS: dict[str, Mapping[str, object]] = {
     "filters": FILTERS,
     "problems": PROBLEMS,
 }
-"""What can be listed. Filters are those of the defence ``robust-compressed``."""
+"""The registries that can be listed, by kind. The filters belong to the defence ``robust-compressed``."""
 
 _ALSO = {"strategies": "defences"}
-"""Kinds by the name that scenario files give them."""
+"""Aliases for keys of `KINDS`: the names that scenario files use."""
 
 
 def list_command(
@@ -43,6 +43,6 @@ def list_command(
     require_one_of(KINDS, "kind", kind)
     table = Table(box=box.SIMPLE, show_header=False, padding=(0, 2, 0, 0))
     table.add_column(no_wrap=True)
-    for name, what in sorted(KINDS[kind].items()):
-        table.add_row(name, Text((inspect.getdoc(what) or "").partition("\n")[0]))
+    for name, component in sorted(KINDS[kind].items()):
+        table.add_row(name, Text((inspect.getdoc(component) or "").partition("\n")[0]))
     console.out.print(table)

@@ -1,4 +1,4 @@
-"""`robustcomp new`: a Flower app with the plugin in place."""
+"""`robustcomp new`: create a Flower app that uses the plugin."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from flwr_robustcomp.flower import flower_version
 __all__ = ["FRAMEWORKS", "new_command"]
 
 FRAMEWORKS = {"pytorch": "examples/quickstart-robust", "numpy": "examples/apps/numpy/robust"}
-"""The example that is copied, by framework."""
+"""The example app that serves as the template, by framework."""
 
 _RUN = "flwr run {folder} --stream --federation-config num-supernodes=5"
 
@@ -48,7 +48,7 @@ def new_command(
     publisher: Annotated[str, typer.Option(help="Your name on Flower's hub.")] = "me",
     quiet: Annotated[bool, QUIET] = False,
 ) -> None:
-    """Write a Flower app that has the plugin in place, ready for `flwr run`."""
+    """Create a Flower app that uses the plugin, ready for `flwr run`."""
     speak(quiet=quiet)
     package = name.replace("-", "_")
     valid = re.fullmatch(r"[a-z][a-z0-9]*(-[a-z0-9]+)*", name) is not None and not keyword.iskeyword(package)
@@ -68,19 +68,19 @@ def new_command(
 
 
 def _write(folder: Path, package: str, framework: str, publisher: str) -> None:
-    """Copy the example under another name, and add what Flower's hub asks for."""
+    """Copy the example app into the folder under a new package name, and add the metadata and files that Flower Hub needs."""
     template = shipped(FRAMEWORKS[framework])
     (source,) = (path.parent for path in template.glob("*/__init__.py"))
     (folder / package).mkdir()
     for file in source.glob("*.py"):
         (folder / package / file.name).write_text(_renamed(file, source.name, package), encoding="utf-8")
     project = _renamed(template / "pyproject.toml", source.name, package)
-    for line, others in {
+    for line, replacement in {
         r'name = ".*"': f'name = "{folder.name}"\nreadme = "README.md"',
         r'license = ".*"': 'license = { file = "LICENSE" }',
         r'publisher = ".*"': f'publisher = "{publisher}"\nfab-format-version = 1\nflwr-version-target = "{_release()}"',
     }.items():
-        project = re.sub(f"^{line}$", others, project, count=1, flags=re.MULTILINE)
+        project = re.sub(f"^{line}$", replacement, project, count=1, flags=re.MULTILINE)
     if dependency := requirement():
         project = re.sub(r'# "flwr-robustcomp @.*', lambda _: f"{json.dumps(dependency, ensure_ascii=False)},", project)
     project = project.replace("[tool.hatch.", "[tool.hatch.metadata]\nallow-direct-references = true\n\n[tool.hatch.", 1)
@@ -92,11 +92,11 @@ def _write(folder: Path, package: str, framework: str, publisher: str) -> None:
 
 
 def _renamed(file: Path, old: str, new: str) -> str:
-    """Return a file's text with the modules of one package named as those of another."""
+    """Return a file's text with the package name ``old`` replaced by ``new`` in dotted module paths."""
     return re.sub(rf"\b{old}(?=\.\w)", new, file.read_text(encoding="utf-8"))
 
 
 def _release() -> str:
-    """Return the release of the installed Flower, without what marks a nightly build."""
-    found = re.match(r"\d+(\.\d+)*", flower_version())
-    return found[0] if found else "1.32.0"
+    """Return the installed Flower's version number, without a nightly or other suffix."""
+    match = re.match(r"\d+(\.\d+)*", flower_version())
+    return match[0] if match else "1.32.0"

@@ -1,4 +1,4 @@
-"""`robustcomp report`: one page of what a folder's runs show."""
+"""`robustcomp report`: write an HTML report of recorded runs."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def report_command(
     quiet: Annotated[bool, QUIET] = False,
     verbose: Annotated[bool, typer.Option("-v", "--verbose", help="Also name every file that was written.")] = False,
 ) -> None:
-    """Make one self-contained HTML page of what a folder's runs show, finished or not; or of two folders side by side.
+    """Write a self-contained HTML report of a folder's runs, finished or not, or of two folders side by side.
 
     robustcomp report out/suite
     robustcomp report out/before out/after

@@ -42,7 +42,7 @@ def reproduce_command(
     require(network or data_dir is None, "data-dir", data_dir, "given with figure4 only")
     pairs = [pair for pair in PAIRS if byzantine in (None, pair[0])]
     require(bool(pairs) and (network or byzantine is None), "byzantine", byzantine, "5, 10 or 20, given with figure4 only")
-    panels = [one for letter, one in zip("abc", PANELS, strict=True) if panel in (None, letter)]
+    panels = [candidate for letter, candidate in zip("abc", PANELS, strict=True) if panel in (None, letter)]
     require(bool(panels) and (network or panel is None), "panel", panel, "a, b or c, given with figure4 only")
     finished = telling(lambda scenario: in_words(scenario.model_dump()), verbose=verbose)
     with interruptible(out), Bar(figure, runs * rounds) as bar:

@@ -46,8 +46,8 @@ def _entries(records: Sequence[RoundRecord]) -> list[str]:
     if not deployed and not reported:
         return []
     names, dropped = node_names(records), Counter(node for record in records for node in record.get("trimmed", ()))
-    fates = ("kept_nodes", "late", "abstained_nodes", "arrived")
-    seen = {int(node) for record in records for fate in fates for node in record.get(fate) or ()}
+    fields = ("kept_nodes", "late", "abstained_nodes", "arrived")
+    seen = {int(node) for record in records for field in fields for node in record.get(field) or ()}
     entries = []
     for node in sorted({*seen, *reported, *dropped, *names}):
         lines = [

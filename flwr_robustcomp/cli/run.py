@@ -90,13 +90,13 @@ def run(
 
         def observe(record: RoundRecord) -> None:
             nonlocal seen
-            if record["round"] == 0:  # now that everything that was asked for was found possible
+            if record["round"] == 0:  # the configuration has now passed all checks
                 say(*notes)
             meter.tick()
             recorder({"cell": config.key, **record})
             write(config.key, record)
             value = format_metric(metric, number(record.get(metric)))
-            # A run that goes on begins after its checkpoint's round.
+            # A resumed run starts after its checkpoint's round.
             bar.advance(record["round"] - seen, text=f"{scenario.stem}: {metric} {value}")
             seen = record["round"]
 
@@ -109,7 +109,7 @@ def run(
             checkpoint=checkpoint,
             checkpoint_every=checkpoint_every,
         )
-        # A run that went on from its checkpoint with another --out, or after a crash: its first rounds stand nowhere else.
+        # After resuming with another --out, or after a crash, the early rounds exist only in the checkpoint.
         known = {record["round"] for record in read_curves(out).get(config.key, ())}
         for record in records:
             if record["round"] not in known:
@@ -130,7 +130,7 @@ def run(
 
 
 def _notes(scenario: Scenario) -> list[str]:
-    """Return what to know before a run starts."""
+    """Return the warnings and notes to print before a run: unused settings, too small a trim, no theoretical guarantee."""
     from flwr_robustcomp.simulations.scenario.setup import outside_theory, too_small_a_trim
     from flwr_robustcomp.simulations.scenario.unused import unused_settings
 
@@ -139,12 +139,12 @@ def _notes(scenario: Scenario) -> list[str]:
     return [*lines, f"note: {outside}"] if outside else lines
 
 
-def _traffic(told: Volume) -> str:
-    """Return one line on the bytes of a run."""
-    if told.down is None or told.dense is None:  # rounds of an older checkpoint
-        return f"traffic: {told.up:,} bytes up; the record does not say how many down"
-    ratio = f"; {told.dense / told.total:,.3g} times less than dense both ways" if told.total else ""
-    return f"traffic: {told.up:,} bytes up, {told.down:,} down, {told.total:,} in all{ratio} ({told.dense:,})"
+def _traffic(volume: Volume) -> str:
+    """Return a one-line summary of a run's traffic."""
+    if volume.down is None or volume.dense is None:  # rounds of an older checkpoint
+        return f"traffic: {volume.up:,} bytes up; the record does not say how many down"
+    ratio = f"; {volume.dense / volume.total:,.3g} times less than dense both ways" if volume.total else ""
+    return f"traffic: {volume.up:,} bytes up, {volume.down:,} down, {volume.total:,} in all{ratio} ({volume.dense:,})"
 
 
 def _rounds_table(metric: str, records: list[RoundRecord]) -> Table:

@@ -1,4 +1,4 @@
-"""`robustcomp trial`: the plugin on an unchanged Flower app."""
+"""`robustcomp trial`: evaluate the plugin on an unmodified Flower app."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 __all__ = ["trial_command"]
 
 _WORTH_RAY = 60.0
-"""Seconds of work below which starting Ray and its workers costs more than it gains."""
+"""The estimated work, in seconds, above which parallel runs repay the cost of starting Ray."""
 
 
 def trial_command(
@@ -77,7 +77,7 @@ def trial_command(
             replace_file(out / f"{recipe}.diff", diff.encode())
         run_seconds = facts.rounds * facts.round_seconds
         if left and left[0] == trial.suite.cells()[0].scenario:
-            # The app as it is, alone: if it fails late, it fails once. And a whole run shows the cost of its set-up.
+            # Run the unmodified app alone first: a late failure then occurs once, and the timing includes its set-up.
             began = time.monotonic()
             with Bar("first run", facts.rounds) as bar:
                 run_cells(left[:1], out, advance=bar.advance)
@@ -105,7 +105,7 @@ def trial_command(
 
 
 def _repeat(trial: Trial, out: Path, run_seconds: float, jobs: int | None, ray_address: str | None) -> None:
-    """Run the other seeds of the default, and of every recipe that then looks better."""
+    """Run the remaining seeds for the default recipe, and for each recipe that then appears to beat it."""
     from flwr_robustcomp.simulations.records.provenance import note_start
     from flwr_robustcomp.simulations.report.study import read_study
     from flwr_robustcomp.simulations.report.trial_results import REPEATS, results_of
@@ -132,7 +132,7 @@ def _parallel(seconds: float, jobs: int | None) -> int:
 
 
 def _announce(runs: int, run_seconds: float, jobs: int | None, basis: str) -> int:
-    """Estimate the duration of the remaining runs; return how many go at a time."""
+    """Print the estimated duration of the remaining runs; return the number of parallel jobs."""
     from flwr_robustcomp.simulations.report.trial import duration
 
     jobs = _parallel(runs * run_seconds, jobs)
@@ -143,7 +143,7 @@ def _announce(runs: int, run_seconds: float, jobs: int | None, basis: str) -> in
 
 
 def _print_verdict(verdict: Verdict) -> None:
-    """Print the diff first, so that the verdict is what stays on the screen."""
+    """Print a trial's diff, tables and verdict; the verdict comes last so that it stays on screen."""
     if verdict.diff:
         typer.echo()
         for line in verdict.diff.removesuffix("\n").split("\n"):  # not through rich, which would expand tabs

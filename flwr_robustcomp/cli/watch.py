@@ -1,4 +1,4 @@
-"""`robustcomp watch`: a run or a comparison while it goes on."""
+"""`robustcomp watch`: live view of a run or a comparison."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def watch_command(
         str, typer.Option(help="Address to listen on. The page has no password: others reach it if you change this.")
     ] = "127.0.0.1",
 ) -> None:
-    """Watch a run or a comparison while it goes on, or afterwards: on a page in the browser, or in the terminal."""
+    """Watch a run or a comparison, live or afterwards, in the browser or the terminal."""
     from flwr_robustcomp.watch.server import WatchServer
     from flwr_robustcomp.watch.watched import Watched
 
@@ -54,7 +54,7 @@ def _in_terminal(watched: Watched) -> None:
 
 
 def _screen(watched: Watched) -> RenderableType:
-    """Return the run that had the last round."""
+    """Return the terminal view of the run that most recently recorded a round."""
     from flwr_robustcomp.watch.answers import view_of
     from flwr_robustcomp.watch.terminal import screen
 

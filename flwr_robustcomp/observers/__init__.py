@@ -1,8 +1,7 @@
-"""Observers of a deployed run: its record, and exporters for monitoring systems.
+"""Observers that record a deployed run or export its metrics to monitoring systems.
 
-Each is given to a strategy as ``on_round``, several of them as `Every`. `Recorder` writes what `robustcomp watch` shows and
-`robustcomp report` reads. A sink of one's own derives from `Board` or `Observer`. Builds on `records` and
-`strategies`; a package that a sink needs is imported when the sink is made.
+Pass one to a strategy as ``on_round``, or combine several with `Every`. `Recorder` writes the files for `robustcomp watch` and
+`robustcomp report`. Custom observers derive from `Board` or `Observer`. Optional dependencies are imported on construction.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Rounds as named numbers, for the boards on which people compare runs; a sink of one's own is one method."""
+"""The base class of observers that log named scalars to experiment trackers."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ __all__ = ["Board"]
 
 
 class Board(Observer):
-    """Base of the observers that take a round as numbers by name.
+    """Base class for observers that log each round as named scalars; a subclass only needs to implement `write`.
 
     Examples
     --------
@@ -30,14 +30,9 @@ class Board(Observer):
 
     @abstractmethod
     def write(self, server_round: int, numbers: Mapping[str, float]) -> None:
-        """Take some numbers of a round.
+        """Log named scalars for a round; round 0 is the initial model.
 
-        Parameters
-        ----------
-        server_round : int
-            The round; 0 for the initial model.
-        numbers : mapping of str to float
-            First those of the training round, then those of each evaluation.
+        Called first with the training round's numbers, and then once for each evaluation.
         """
 
     def __call__(self, report: RoundReport) -> None:

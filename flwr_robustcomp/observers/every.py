@@ -1,4 +1,4 @@
-"""Several observers in the place of one."""
+"""An observer that forwards events to several observers."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ __all__ = ["Every"]
 
 
 class Every(Observer):
-    """Hand each event to several observers, in their order; one that fails keeps nothing from the others.
+    """Forward each event to several observers, in order; a failure in one does not affect the others.
 
     Examples
     --------
@@ -21,24 +21,24 @@ class Every(Observer):
     """
 
     def __init__(self, *observers: Observer) -> None:
-        for one in observers:
-            require(isinstance(one, Observer), "observers", one, "observers")
+        for observer in observers:
+            require(isinstance(observer, Observer), "observers", observer, "observers")
         self.observers = observers
 
     def __call__(self, report: RoundReport) -> None:
-        """Hand on a training round."""
-        for one in self.observers:
-            with harmless(one):
-                one(report)
+        """Forward a training round's report to each observer."""
+        for observer in self.observers:
+            with harmless(observer):
+                observer(report)
 
     def evaluated(self, server_round: int, metrics: Metrics, seconds: float | None) -> None:
-        """Hand on an evaluation."""
-        for one in self.observers:
-            with harmless(one):
-                one.evaluated(server_round, metrics, seconds)
+        """Forward an evaluation to each observer."""
+        for observer in self.observers:
+            with harmless(observer):
+                observer.evaluated(server_round, metrics, seconds)
 
     def close(self) -> None:
-        """Close them all."""
-        for one in self.observers:
-            with harmless(one):
-                one.close()
+        """Close each observer."""
+        for observer in self.observers:
+            with harmless(observer):
+                observer.close()

@@ -1,4 +1,4 @@
-"""The instruments that monitoring exporters share, and the exporters' base class."""
+"""Metric definitions and the base class shared by the Prometheus and OpenTelemetry exporters."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from flwr_robustcomp.strategies.report import Reason, RoundReport
 __all__ = ["INSTRUMENTS", "MODEL_METRIC", "ROUND_DURATION", "Instrument", "Meters", "Sample"]
 
 Sample = tuple[tuple[str, ...], float]
-"""(values of the labels, value)."""
+"""One measurement of an instrument: (label values, value)."""
 
 _SECONDS = (0.01, 0.1, 0.5, 1, 2.5, 5, 10, 30, 60, 120, 300, 600, 1800, 3600)
 _RATIOS = (0.5, 1, 1.05, 1.1, 1.25, 1.5, 2, 3, 5, 10, 20, 100)
@@ -22,24 +22,22 @@ _RATIOS = (0.5, 1, 1.05, 1.1, 1.25, 1.5, 2, 3, 5, 10, 20, 100)
 
 @dataclass(frozen=True)
 class Instrument:
-    """One family of numbers.
+    """The definition of one exported metric.
 
     Attributes
     ----------
-    name : str
-        In words joined by dots, without a unit.
+    name, help : str
+        The dotted name, without a unit, and a one-line description.
     kind : {"counter", "gauge", "histogram"}
-        A counter only grows, a gauge is its last value, a histogram counts values by size.
-    help : str
-        What it counts, as a line.
+        The metric type.
     samples : callable
-        What a round adds to it, from its `RoundReport`.
+        Yields a round's measurements from its `RoundReport`.
     labels : tuple of str
-        What its values are told apart by.
+        The label names.
     unit : {"", "bytes", "seconds"}
-        Of its values.
+        The unit of the values.
     buckets : tuple of float
-        The upper ends of a histogram's classes.
+        The upper bounds of a histogram's buckets.
     """
 
     name: str
@@ -52,7 +50,7 @@ class Instrument:
 
 
 def _rounds(report: RoundReport) -> Iterator[Sample]:
-    # Zeros, too: a counter that appears with its first count hides that count from whoever asks for its increase.
+    # Emit zeros too: if a series only appears with its first count, queries for its increase miss that count.
     yield ("moved",), int(report.skipped is None)
     yield ("skipped",), int(report.skipped is not None)
 
@@ -117,10 +115,10 @@ def _by_evaluation(report: RoundReport) -> Iterator[Sample]:
 ROUND_DURATION = Instrument(
     "round.duration", "histogram", "How long each station of a round took.", _durations, ("station",), "seconds", _SECONDS
 )
-"""Its stations are those of `RoundReport.seconds`, and ``evaluation``."""
+"""Histogram of the duration of a round's phases: the keys of `RoundReport.seconds`, and ``evaluation``."""
 
 MODEL_METRIC = Instrument("model.metric", "gauge", "Metrics of the last evaluation.", _by_evaluation, ("metric",))
-"""Set by evaluations, not by rounds."""
+"""Gauge of the latest evaluation metrics, labelled by metric name; training rounds do not set it."""
 
 INSTRUMENTS = (
     Instrument("round", "gauge", "The last training round.", _round),
@@ -137,7 +135,7 @@ INSTRUMENTS = (
     ROUND_DURATION,
     MODEL_METRIC,
 )
-"""All of them."""
+"""All metrics that the monitoring exporters publish."""
 
 
 class Meters(Observer):
@@ -146,8 +144,7 @@ class Meters(Observer):
     Parameters
     ----------
     by_node : bool
-        Whether to export, node by node, how often its updates did not count. A system that keeps a series for each node can
-        want to do without that where there are many thousands.
+        Whether to export per-node counts of dropped updates. With thousands of nodes, disable it to limit the time series.
     """
 
     def __init__(self, *, by_node: bool = True) -> None:

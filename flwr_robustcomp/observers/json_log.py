@@ -1,4 +1,4 @@
-"""Flower's log as lines of JSON, with the numbers of each round in fields: for systems that collect logs."""
+"""Structured JSON output of Flower's log, with each round's numbers as fields, for log collectors."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from flwr_robustcomp.strategies.report import RoundReport
 __all__ = ["JsonLog"]
 
 _FIELDS = "robustcomp"
-"""The attribute of a log record that holds further fields."""
+"""The name of the log-record attribute that holds extra JSON fields."""
 
 
 class _Lines(logging.Formatter):
@@ -32,10 +32,10 @@ class _Lines(logging.Formatter):
 
 
 class JsonLog(Observer):
-    r"""Write Flower's whole log as JSON, one object a line, from now on until `close`.
+    r"""Switch Flower's whole log to JSON, one object per line, from construction until `close`.
 
-    Each line has ``time``, ``level`` and ``message``. The lines ``round`` and ``evaluation`` have the round's record, or the
-    metrics, in further fields.
+    Each line has ``time``, ``level`` and ``message``. The messages ``round`` and ``evaluation`` add the round's record or the
+    metrics as further fields.
 
     Examples
     --------
@@ -54,11 +54,11 @@ class JsonLog(Observer):
                 LOG.addHandler(_like(handler))
 
     def __call__(self, report: RoundReport) -> None:
-        """Write the line of a training round."""
+        """Log a training round's record."""
         self._write("round", {"round": report.round_, **deployed_record(report)})
 
     def evaluated(self, server_round: int, metrics: Metrics, seconds: float | None) -> None:
-        """Write the line of an evaluation."""
+        """Log an evaluation's metrics."""
         source = getattr(metrics, "source", "server")
         self._write("evaluation", {"round": server_round, "source": source, "metrics": dict(metrics), "seconds": seconds})
 
@@ -66,13 +66,13 @@ class JsonLog(Observer):
         LOG.info(message, extra={_FIELDS: fields})
 
     def close(self) -> None:
-        """Give Flower its own form back."""
+        """Restore Flower's original log handlers."""
         LOG.handlers = list(self._before)
 
 
 def _like(handler: logging.StreamHandler[Any]) -> logging.Handler:
-    """Return a handler that writes JSON where another one writes text."""
-    made = logging.StreamHandler(handler.stream)
-    made.setLevel(handler.level)
-    made.setFormatter(_Lines())
-    return made
+    """Return a JSON handler with the same stream and level as ``handler``."""
+    json_handler = logging.StreamHandler(handler.stream)
+    json_handler.setLevel(handler.level)
+    json_handler.setFormatter(_Lines())
+    return json_handler

@@ -1,4 +1,4 @@
-"""Rounds as metrics of an MLflow run."""
+"""An observer that logs rounds to MLflow."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class MLflow(Board):
 
     Notes
     -----
-    Where runs are kept is MLflow's own setting: ``mlflow.set_tracking_uri`` or ``MLFLOW_TRACKING_URI``. With an SQLite
+    MLflow decides where runs are stored: ``mlflow.set_tracking_uri`` or ``MLFLOW_TRACKING_URI``. With an SQLite
     database nothing leaves the machine.
 
     Examples

@@ -1,4 +1,4 @@
-"""Rounds as OpenTelemetry metrics, sent wherever the process' own set-up sends them."""
+"""An observer that exports round metrics through the process's OpenTelemetry set-up."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ if TYPE_CHECKING:
 __all__ = ["OpenTelemetry"]
 
 _UNITS = {"": "1", "bytes": "By", "seconds": "s"}
-"""As UCUM writes them."""
+"""The UCUM code that OpenTelemetry expects for each instrument unit."""
 
 
 class OpenTelemetry(Meters):
-    """Hand a run's metrics to OpenTelemetry.
+    """Export a run's metrics to OpenTelemetry.
 
     Parameters
     ----------
     provider : opentelemetry.metrics.MeterProvider, optional
-        By default the process' own, which ``opentelemetry.metrics.set_meter_provider`` or ``opentelemetry-instrument`` sets.
+        By default the global one, which ``opentelemetry.metrics.set_meter_provider`` or ``opentelemetry-instrument`` sets.
     by_node : bool
         As for `Meters`.
 
@@ -46,16 +46,16 @@ class OpenTelemetry(Meters):
             raise ConfigurationError("opentelemetry-sdk is not installed: add the extra 'opentelemetry'") from error
         meter = metrics.get_meter("flwr_robustcomp", meter_provider=provider)
         self._record: dict[Instrument, Any] = {}
-        for one in self.instruments:
-            described = f"robustcomp.{one.name}", _UNITS[one.unit], one.help
-            match one.kind:
+        for instrument in self.instruments:
+            described = f"robustcomp.{instrument.name}", _UNITS[instrument.unit], instrument.help
+            match instrument.kind:
                 case "counter":
-                    self._record[one] = meter.create_counter(*described).add
+                    self._record[instrument] = meter.create_counter(*described).add
                 case "gauge":
-                    self._record[one] = meter.create_gauge(*described).set
+                    self._record[instrument] = meter.create_gauge(*described).set
                 case "histogram":
-                    made = meter.create_histogram(*described, explicit_bucket_boundaries_advisory=one.buckets)
-                    self._record[one] = made.record
+                    histogram = meter.create_histogram(*described, explicit_bucket_boundaries_advisory=instrument.buckets)
+                    self._record[instrument] = histogram.record
 
     def record(self, instrument: Instrument, labels: tuple[str, ...], value: float) -> None:
         """Record one value."""

@@ -1,4 +1,4 @@
-"""Rounds as Prometheus metrics, for a server that scrapes ``/metrics``."""
+"""An observer that serves round metrics for Prometheus to scrape at ``/metrics``."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ def family(instrument: Instrument) -> str:
 
 
 class Prometheus(Meters):
-    """Keep a run's metrics for Prometheus, and serve them.
+    """Collect a run's metrics and serve them for Prometheus to scrape.
 
     Parameters
     ----------
     port : int or None
-        Where ``/metrics`` is served; 0 for a free port, None to serve nothing: an app with a page of its own has ``registry``.
+        The port for ``/metrics``; 0 picks a free one. With None no server starts, and your app can expose ``registry``.
     host : str
         The address to listen on. By default only this machine reaches it.
     by_node : bool
@@ -39,12 +39,12 @@ class Prometheus(Meters):
     port : int or None
         The port in use.
     registry : prometheus_client.CollectorRegistry
-        What is served.
+        The registry of all metrics.
 
     Raises
     ------
     ConfigurationError
-        If prometheus-client is not installed, or the port cannot be had.
+        If prometheus-client is not installed, or the port is unavailable.
 
     Examples
     --------
@@ -63,12 +63,14 @@ class Prometheus(Meters):
         self.registry = prometheus_client.CollectorRegistry()
         kinds = {"counter": prometheus_client.Counter, "gauge": prometheus_client.Gauge}
         self._families: dict[Instrument, Any] = {}
-        for one in self.instruments:
-            described = (family(one), one.help, one.labels)
-            if one.kind == "histogram":
-                self._families[one] = prometheus_client.Histogram(*described, buckets=one.buckets, registry=self.registry)
+        for instrument in self.instruments:
+            described = (family(instrument), instrument.help, instrument.labels)
+            if instrument.kind == "histogram":
+                self._families[instrument] = prometheus_client.Histogram(
+                    *described, buckets=instrument.buckets, registry=self.registry
+                )
             else:
-                self._families[one] = kinds[one.kind](*described, registry=self.registry)
+                self._families[instrument] = kinds[instrument.kind](*described, registry=self.registry)
         self.port, self._server = port, None
         if port is not None:
             try:

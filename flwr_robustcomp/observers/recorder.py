@@ -1,4 +1,4 @@
-"""The record of a deployment, in the files that a simulation writes, so that `robustcomp watch` and `report` read both."""
+"""An observer that records a deployment in the simulations' file format, for `robustcomp watch` and `report`."""
 
 from __future__ import annotations
 
@@ -25,23 +25,23 @@ class Recorder(Observer):
     Parameters
     ----------
     folder : str or Path
-        Made if it is missing. It may hold earlier runs: a run that goes on after a restart is continued, a new one is added.
+        Created if missing. It may hold earlier runs: a resumed run continues its record, and a new run is added.
     name : str
-        What the run is called.
+        The name of the run.
     metric : str
         The metric of your evaluation by which the model is judged.
     better : {"higher", "lower"}
-        Which end of it is good.
+        The metric's good direction.
 
     Raises
     ------
     ConfigurationError
-        If the folder cannot be written, or a value is none of the above.
+        If the folder cannot be written, or an argument is invalid.
 
     Notes
     -----
     A round is on disk as soon as it is aggregated. Each evaluation writes it again with its metrics; readers take the last line
-    of a round. A folder that can no longer be written costs the record, not the run.
+    of a round. If the folder becomes unwritable, the run continues without being recorded.
 
     Examples
     --------
@@ -66,7 +66,7 @@ class Recorder(Observer):
         self._runs = [line.cell for line in read_cells(self.folder) if line.deployment is not None]
         known = read_curves(self.folder).get(self._runs[-1], []) if self._runs else []
         self._last: RoundRecord = known[-1] if known else {"round": 0}
-        with Lines(self.folder / ROUNDS_FILE):  # now, and not in the first round, is the time to say that it cannot be written
+        with Lines(self.folder / ROUNDS_FILE):  # report an unwritable folder now, not in the first round
             pass
         LOG.info("Rounds are recorded in %s", self.folder.absolute())
 
@@ -78,7 +78,7 @@ class Recorder(Observer):
         self._write({"round": report.round_, **deployed_record(report)})
 
     def evaluated(self, server_round: int, metrics: Metrics, seconds: float | None) -> None:
-        """Write the round again, with what the model achieved after it."""
+        """Write the round's record again, with the evaluation's metrics added."""
         if not self._runs or server_round == 0:  # Flower evaluates the initial model once in a run, before its first round
             self._begin()
         known = self._last if server_round == self._last["round"] else {"round": server_round}
@@ -90,7 +90,7 @@ class Recorder(Observer):
         self._write(record)
 
     def _begin(self) -> None:
-        """Begin another run."""
+        """Add a new run to the folder's index, and record the following rounds under it."""
         name = self._name if not self._runs else f"{self._name} {len(self._runs) + 1}"
         with Lines(self.folder / CELLS_FILE) as index:
             index({"format": FORMAT, "cell": name, "scenario": {}, "problem": self._facts, "deployment": name})

@@ -1,4 +1,4 @@
-"""Curves of a deployment for TensorBoard, with the names that simulations have there."""
+"""An observer that writes a deployment's curves for TensorBoard, with the same tags as simulations."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class TensorBoard(Board):
     Parameters
     ----------
     folder : str or Path
-        Of this run; TensorBoard shows the folders beside it as further runs.
+        This run's log folder; TensorBoard shows its siblings as other runs.
 
     Raises
     ------
@@ -39,7 +39,7 @@ class TensorBoard(Board):
         """Write a scalar for each number."""
         for name, value in numbers.items():
             self._writer.add_scalar(name, value, server_round)
-        self._writer.flush()  # who watches a run wants to see its last round
+        self._writer.flush()  # so that a live view shows the latest round
 
     def close(self) -> None:
         """Close the file."""

@@ -1,4 +1,4 @@
-"""Rounds as the history of a Weights & Biases run."""
+"""An observer that logs rounds to Weights & Biases."""
 
 from __future__ import annotations
 
@@ -45,12 +45,12 @@ class WandB(Board):
                 raise ConfigurationError("wandb is not installed: pip install wandb") from error
             run = wandb.init(**options)
         self.run = run
-        # Steps of W&B only grow, and a round is logged more than once.
+        # Use a custom axis: W&B's steps must increase, but a round is logged more than once.
         run.define_metric("round")
         run.define_metric("*", step_metric="round")
 
     def write(self, server_round: int, numbers: Mapping[str, float]) -> None:
-        """Log the numbers beside their round, which is the axis of their charts."""
+        """Log the numbers with the round as the x-axis of their charts."""
         self.run.log({**numbers, "round": server_round})
 
     def close(self) -> None:

@@ -1,6 +1,6 @@
-"""Hold a part of your own to what its interface promises, as this package holds its own parts.
+"""Property-based contract checks for custom compressors, filters, strategies and attacks; the built-in ones pass them too.
 
-Needs Hypothesis, the extra ``testing``. Works inside pytest and without it.
+They need Hypothesis (the extra ``testing``), and work with or without pytest.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The contract of an attack."""
+"""Contract checks for attacks."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _d = st.integers(1, 40)
 
 
 def _checked(result: Tensor, like: Tensor, shapes: Collection[tuple[int, ...]]) -> None:
-    """Hold what an attack sends to a shape, a dtype and finite numbers."""
+    """Assert that an attack's output has one of the allowed shapes, the dtype of ``like``, and only finite values."""
     hold(tuple(result.shape) in shapes, f"the shape is {tuple(result.shape)}, and must be {' or '.join(map(str, shapes))}")
     hold(result.dtype == like.dtype, f"the dtype is {result.dtype}, and must be {like.dtype}")
     hold(bool(torch.isfinite(result).all()), f"it sends {result}")
@@ -56,7 +56,7 @@ def _labels(attack: LabelAttack, count: int, seed: int) -> None:
 
 
 def _seen(honest: Tensor, byzantine: int, seed: int) -> Seen:
-    """Return a round in which everybody sends without compression."""
+    """Return the colluders' view of a test round in which all updates are uncompressed."""
     byzantine_rows = torch.stack([gaussian(honest.shape[1], honest.dtype, seed + i) for i in range(byzantine)])
     norms = tuple(vector_norm(x, 2) for x in honest)
     nodes = tuple(range(100, 100 + len(honest)))
@@ -78,31 +78,20 @@ def _collusion(attack: Collusion, h: int, d: int, b: int, seed: int) -> None:
     for honest in (noise, torch.zeros(h, d), torch.ones(1, d, dtype=torch.float64)):
         before, state = honest.clone(), attack.init()
         for _ in range(2):
-            made, state = attack.craft(_seen(honest, b, seed), state)
-            _checked(made, honest, [(d,), (b, d)])
+            crafted, state = attack.craft(_seen(honest, b, seed), state)
+            _checked(crafted, honest, [(d,), (b, d)])
             hold(torch.equal(honest, before), "it writes to seen.honest")
 
 
 ATTACK_PROMISES: tuple[Promise[Attack], ...] = (_update, _labels, _collusion)
-"""One for each kind of attack."""
+"""The contract checks for attacks: one each for update attacks, label attacks and collusions."""
 
 
 def check_attack(attack: Attack, *, besides: Collection[str] = (), examples: int = 50) -> None:
-    """Search for an input on which an attack sends what no simulation can use.
+    """Test an attack on generated inputs: its output must be valid for a simulation.
 
-    Parameters
-    ----------
-    attack : UpdateAttack or LabelAttack or Collusion
-        With the parameters that are to be tried.
-    besides : collection of str
-        Names of promises to leave out, of `ATTACK_PROMISES`.
-    examples : int
-        How many inputs to try.
-
-    Raises
-    ------
-    BrokenPromise
-        With the promise, what is the case instead, and the smallest input that shows it.
+    Tries ``examples`` inputs, and skips the `ATTACK_PROMISES` named in ``besides``. A failure raises `BrokenPromise` with the
+    violated property, the observed behaviour and the smallest failing input.
 
     Examples
     --------

@@ -1,4 +1,4 @@
-"""The contract of a compressor: its vectors, its own bytes and foreign ones."""
+"""Contract checks for compressors: numerical guarantees, serialisation, and handling of malformed payloads."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def _bit_exact(q: Compressor, x: Tensor) -> None:
 
 
 def _read_or_refuse(q: Compressor, data: bytes, like: Payload) -> None:
-    """Bytes give a wire error, or a payload that is written as the very same bytes and stands for finite numbers."""
+    """Assert that ``data`` either raises `WireError`, or decodes to finite values and serialises back to the same bytes."""
     array = wire.pack(like, q)
     array.data = data
     try:
@@ -89,7 +89,7 @@ def _lengths(q: Compressor, change: int) -> None:
 
 
 PAYLOAD_PROMISES: tuple[Promise[Compressor], ...] = (_size, _bit_exact, _random_bytes, _changed_bytes, _lengths)
-"""Those about bytes."""
+"""The contract checks on a compressor's wire format: size, round trip, and malformed bytes."""
 
 
 _dimensions = st.sampled_from([1, 7, 8, 9, 257])
@@ -119,7 +119,7 @@ def _delta(q: Compressor, x: Tensor) -> None:
     if promised is None:
         return
     slack = tolerance(x.dtype) + (0.01 if x.dtype.itemsize == 2 else 0)
-    if energy := float(x.double().square().sum()):  # entries near the dtype's subnormals round by as much as they are
+    if energy := float(x.double().square().sum()):  # near the subnormals, rounding errors are as large as the entries
         slack += x.numel() * (torch.finfo(x.dtype).smallest_normal * torch.finfo(x.dtype).eps) ** 2 / energy
     measured = q.measured_delta(x)
     hold(measured >= promised - slack, f"delta is {measured:.6g} here, and delta({x.numel()}) says {promised:.6g}")
@@ -135,10 +135,11 @@ def _mean_delta(q: Compressor, heavy: bool) -> None:
     for round_ in range(1 if q.pointwise else _DRAWS):
         drawn = q.for_round(round_)
         errors.append(float((drawn.decompress(drawn.compress(x, generator)) - x).square().sum()))
-    energy, three = float(x.square().sum()), 3 * float(np.std(errors)) / math.sqrt(len(errors))
+    energy, margin = float(x.square().sum()), 3 * float(np.std(errors)) / math.sqrt(len(errors))
     measured = 1 - float(np.mean(errors)) / energy
     hold(
-        measured >= promised - 1e-12 - three / energy, f"delta is {measured:.4g} in the mean, and delta(60) says {promised:.4g}"
+        measured >= promised - 1e-12 - margin / energy,
+        f"delta is {measured:.4g} in the mean, and delta(60) says {promised:.4g}",
     )
 
 
@@ -256,14 +257,14 @@ def _randomness(q: Compressor, d: int) -> None:
 def _unbiased(q: Compressor, draws: int) -> None:
     x = gaussian(30, torch.float64)
     drawn = torch.stack([q.decompress(q.compress(x, rng(seed))) for seed in range(draws)])
-    rare = 4 * float((drawn - x).abs().max()) / draws  # of a value that is drawn once in thousands of times, or not at all
+    rare = 4 * float((drawn - x).abs().max()) / draws  # allows for values too rare to appear reliably in the sample
     error = 4 * drawn.std(dim=0, correction=0) / math.sqrt(draws) + rare
     off = (drawn.mean(dim=0) - x).abs()
     hold(
         bool((off <= error + 1e-12).all()),
         f"the mean of {draws} draws is off by {float((off / error).max()) * 4:.1f} standard errors",
     )
-    if (omega := q.omega(30)) is not None and q.for_round(1) == q:  # else it is over rounds
+    if (omega := q.omega(30)) is not None and q.for_round(1) == q:  # otherwise omega holds only on average over rounds
         measured = float((drawn - x).square().sum(dim=1).mean()) / float(x.square().sum())
         hold(measured <= omega * 1.05 + 1e-12, f"omega is {measured:.4g} in the mean, and omega(30) says {omega:.4g}")
 
@@ -286,25 +287,15 @@ COMPRESSOR_PROMISES: tuple[Promise[Compressor], ...] = (
     ),
     *PAYLOAD_PROMISES,
 )
-"""All that the contract suite of this package asks of each of its compressors."""
+"""All contract checks for compressors; the test suite applies them to every built-in compressor."""
 
 
 def check_compressor(q: Compressor, *, besides: Collection[str] = (), examples: int = 50) -> None:
-    """Search for an input on which a compressor breaks a promise of `Compressor`.
+    """Test a compressor against the contract of `Compressor` on generated inputs.
 
-    Parameters
-    ----------
-    q : Compressor
-        With the parameters that are to be tried; small ones, because most vectors that are tried are short.
-    besides : collection of str
-        Names of promises to leave out, of `COMPRESSOR_PROMISES`.
-    examples : int
-        How many inputs to try for each promise.
-
-    Raises
-    ------
-    BrokenPromise
-        With the promise, what is the case instead, and the smallest input that shows it.
+    Use small parameters, because most test vectors are short. Tries ``examples`` inputs for each of the `COMPRESSOR_PROMISES`,
+    except those named in ``besides``. A failure raises `BrokenPromise` with the violated property, the observed behaviour and
+    the smallest failing input.
 
     Examples
     --------

@@ -1,4 +1,4 @@
-"""The contract of a filter."""
+"""Contract checks for filters."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ from flwr_robustcomp.testing.promise import Promise, hold, hold_all, promise, rn
 __all__ = ["FILTER_PROMISES", "check_filter"]
 
 _more = st.integers(0, 20)
-"""How many vectors more than the filter needs."""
+"""Hypothesis strategy for the number of test vectors beyond the filter's minimum."""
 _d = st.integers(1, 40)
 _seeds = st.integers(0, 100)
 _exponents = st.integers(-30, 60)
 
 
 def _rows(filter_: Filter, more: int, d: int, seed: int) -> Matrix:
-    """Return normal vectors as rows: as many as the filter needs for a trim of nine or its own trim, and some more."""
+    """Return Gaussian test vectors as rows: as many as the filter needs for its trim (at least nine), plus ``more``."""
     trim = filter_.trim if isinstance(filter_.trim, int) else 1
     return rng(seed).standard_normal((max(9, filter_.least(trim)) + more, d))
 
 
 def _shares(filter_: Filter, rows: Matrix) -> Matrix:
-    """Return what the filter makes of rows; the server's own vector is their mean."""
+    """Return each row's weight in the filter's aggregate; the rows' mean serves as the server's trusted root vector."""
     return chain([filter_], Vectors.of_rows(rows, root=rows.mean(axis=0)))
 
 
@@ -63,10 +63,10 @@ def _units(filter_: Filter, exponent: int, seed: int) -> None:
 def _agreement(filter_: Filter, seed: int) -> None:
     rows = _rows(filter_, 11, 30, seed)
     rows[:] = rows[0]
-    made = _shares(filter_, rows) @ rows
+    aggregate = _shares(filter_, rows) @ rows
     hold(
-        np.allclose(made, rows[0], rtol=1e-6),
-        f"the aggregate is {np.linalg.norm(made) / np.linalg.norm(rows[0]):.6g} times as long",
+        np.allclose(aggregate, rows[0], rtol=1e-6),
+        f"the aggregate is {np.linalg.norm(aggregate) / np.linalg.norm(rows[0]):.6g} times as long",
     )
 
 
@@ -108,33 +108,23 @@ def _norm_bound(filter_: Filter, more: int, d: int, seed: int, lengths: list[tup
         rows[i] = (
             10.0 ** (exponent / 3) * longest * (push if along else -rows[-1]) / np.linalg.norm(push if along else rows[-1])
         )
-    made = float(np.linalg.norm(_shares(filter_, rows) @ rows))
+    length = float(np.linalg.norm(_shares(filter_, rows) @ rows))
     hold(
-        made <= promised * longest * (1 + 1e-9), f"it is {made / longest:.4g} times as long, and norm_bound says {promised:.4g}"
+        length <= promised * longest * (1 + 1e-9),
+        f"it is {length / longest:.4g} times as long, and norm_bound says {promised:.4g}",
     )
 
 
 FILTER_PROMISES: tuple[Promise[Filter], ...] = (_weights, _order, _units, _agreement, _zeros, _least, _norm_bound)
-"""All that the contract suite of this package asks of each of its filters."""
+"""All contract checks for filters; the test suite applies them to every built-in filter."""
 
 
 def check_filter(one: Filter, *, besides: Collection[str] = (), examples: int = 50) -> None:
-    """Search for vectors on which a filter breaks a promise of `Filter`.
+    """Test a filter, with its configured ``trim``, against the contract of `Filter` on generated vectors.
 
-    Parameters
-    ----------
-    one : Filter
-        With the ``trim`` that is to be tried.
-    besides : collection of str
-        Names of promises to leave out, of `FILTER_PROMISES`. A filter with a radius in the unit of the vectors leaves out
-        "units" and "agreement", and one that draws lots by place "order".
-    examples : int
-        How many sets of vectors to try for each promise.
-
-    Raises
-    ------
-    BrokenPromise
-        With the promise, what is the case instead, and the smallest input that shows it.
+    Tries ``examples`` sets of vectors for each of the `FILTER_PROMISES`, except those named in ``besides``. Skip "units" and
+    "agreement" for a filter with an absolute radius, and "order" for one whose random choices depend on a vector's position. A
+    failure raises `BrokenPromise` with the violated property, the observed behaviour and the smallest failing input.
 
     Examples
     --------

@@ -1,4 +1,4 @@
-"""A promise that an interface makes, and the search for an input that breaks it."""
+"""The `Promise` class, a property that an interface guarantees, and the Hypothesis search for counterexamples."""
 
 from __future__ import annotations
 
@@ -32,37 +32,35 @@ _SETTINGS = settings(
     deadline=None,
     derandomize=True,
     report_multiple_bugs=False,
-    phases=[Phase.generate, Phase.shrink],  # explaining takes a minute and more
+    phases=[Phase.generate, Phase.shrink],  # the explain phase takes over a minute
     suppress_health_check=list(HealthCheck),
 )
 
 
 class BrokenPromise(AssertionError):
-    """A part does not keep a promise of its interface; the message has the smallest input that was found."""
+    """A component violates a property of its interface; the message includes the smallest failing input found."""
 
 
 def hold(condition: bool, otherwise: str) -> None:
-    """Raise `AssertionError` with what is the case instead, unless a condition holds."""
+    """Raise `AssertionError` with the message ``otherwise`` unless the condition holds."""
     if not condition:
         raise AssertionError(otherwise)
 
 
 @dataclass(frozen=True)
 class Promise(Generic[T]):
-    """One promise of an interface.
+    """One property that an interface guarantees, with the test that checks it.
 
     Attributes
     ----------
-    name : str
-        A short one, by which it can be left out.
-    words : str
-        What is promised.
+    name, words : str
+        A short name, by which ``besides`` skips the check, and a description of the property.
     check : callable
-        ``check(part, **inputs)`` raises where the promise is broken.
+        ``check(part, **inputs)`` raises if the component ``part`` violates the property.
     inputs : dict of str to SearchStrategy
-        What to search.
+        The Hypothesis strategy for each input of ``check``.
     concerns : callable
-        Whether a part makes this promise.
+        Returns whether the property applies to a component.
     """
 
     name: str
@@ -72,7 +70,7 @@ class Promise(Generic[T]):
     concerns: Callable[[T], bool]
 
     def search(self, part: T, examples: int = 50) -> None:
-        """Try so many inputs; raise `BrokenPromise` with the smallest that breaks the promise."""
+        """Test a component on ``examples`` generated inputs; raise `BrokenPromise` with the smallest that fails."""
         if not self.concerns(part):
             return
         last: dict[str, Any] = {}
@@ -95,12 +93,12 @@ class Promise(Generic[T]):
 def promise(
     words: str, concerns: Callable[[Any], bool] = lambda part: True, **inputs: SearchStrategy[Any]
 ) -> Callable[[Callable[..., None]], Promise[Any]]:
-    """Make a `Promise` of the function that checks it; its name is the function's, without the underscore."""
+    """Return a decorator that turns a check function into a `Promise`, named after the function without its underscore."""
     return lambda check: Promise(check.__name__.lstrip("_"), words, check, inputs, concerns)
 
 
 def hold_all(promises: Iterable[Promise[T]], part: T, besides: Collection[str], examples: int) -> None:
-    """Hold a part to all promises but those that are named."""
+    """Test a component against all the promises, except those named in ``besides``."""
     require(not isinstance(part, type), "part", part, f"an object, such as {getattr(part, '__name__', part)}()")
     known = {claim.name: claim for claim in promises}
     for name in besides:
@@ -111,26 +109,26 @@ def hold_all(promises: Iterable[Promise[T]], part: T, besides: Collection[str], 
 
 
 dtypes = st.sampled_from(list(DTYPES.values()))
-"""Those that a model can have."""
+"""Hypothesis strategy for the floating-point dtypes that a model can have."""
 
 
 def rng(seed: int = 0) -> np.random.Generator:
-    """Return a generator for one example."""
+    """Return a seeded random generator for a test example."""
     return generator(seed, "testing")
 
 
 def gaussian(d: int, dtype: torch.dtype = torch.float32, seed: int = 0, *, heavy: bool = False) -> Tensor:
-    """Return independent normal numbers, shape (d,); heavy tails are their fifth powers."""
+    """Return d independent standard normal values; with ``heavy``, their fifth powers, which are heavy-tailed."""
     x = torch.from_numpy(rng(seed).standard_normal(d))
     return (x**5 if heavy else x).to(dtype)
 
 
 def vectors(max_size: int = 40) -> st.SearchStrategy[Tensor]:
-    """Finite vectors of any dtype, moderate in size so that float16 holds their norms."""
+    """Return a Hypothesis strategy for finite vectors of any model dtype, small enough that their norms fit float16."""
     arrays = npst.arrays(np.float64, st.integers(1, max_size), elements=st.floats(-100, 100, width=16))
     return st.builds(lambda a, dtype: torch.from_numpy(a.copy()).to(dtype), arrays, dtypes)
 
 
 def tolerance(dtype: torch.dtype) -> float:
-    """Return a relative error that rounding alone can make."""
+    """Return the relative tolerance for rounding errors in a dtype: four machine epsilons."""
     return 4 * torch.finfo(dtype).eps

@@ -1,4 +1,4 @@
-"""The contract of a strategy, checked on simulated rounds."""
+"""Contract checks for strategies, on simulated rounds."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ __all__ = ["STRATEGY_PROMISES", "check_strategy"]
 
 _D = 60
 _FAR = 100.0
-"""How many times the longest honest update a step may be long; the default factor of `filters.Length`."""
+"""The largest allowed ratio of the step's norm to the largest honest norm; the default factor of `filters.Length`."""
 
 Played = tuple[Round, dict[str, Tensor]]
-"""What the strategy's rule was given: the round, and the state that the last one left."""
+"""The arguments of one call to a strategy's `aggregate`: the round, and the state from the previous round."""
 
 
 def _client(strategy: CompressedStrategy, seed: int, attackers: int, factor: float) -> ClientApp:
-    """Return an app whose nodes send noise about a common direction; Byzantine clients reverse it, ``factor`` times as long."""
+    """Return an app whose clients send a common vector plus noise; Byzantine clients multiply theirs by ``-factor``."""
     app = ClientApp(
         mods=[CompressionMod(strategy.packing, error_feedback=False, reply="update", report_norm=strategy.receiver.norm_order)]
     )
@@ -78,9 +78,9 @@ def _quiet() -> Iterator[None]:
 
 
 def _play(strategy: CompressedStrategy, seed: int, attackers: int = 0, factor: float = 1.0) -> list[Played]:
-    """Run two rounds in this process, and return what the strategy's rule was given in each."""
+    """Run two rounds in this process, and return the arguments of the strategy's `aggregate` in each."""
     played: list[Played] = []
-    original, strategy.carried = strategy.aggregate, {}  # what the last run left belongs to its nodes
+    original, strategy.carried = strategy.aggregate, {}  # the previous run's state belongs to other nodes
 
     def aggregate(round_: Round, state: Mapping[str, Tensor]) -> Outcome:
         played.append((round_, {name: vector.clone() for name, vector in state.items()}))
@@ -93,7 +93,7 @@ def _play(strategy: CompressedStrategy, seed: int, attackers: int = 0, factor: f
 
 
 def _decide(strategy: CompressedStrategy, played: Played) -> tuple[Tensor, Outcome]:
-    """Return the step that a rule makes of a round, times its size, and its outcome."""
+    """Replay a recorded round through the strategy's `aggregate`; return the step times the step size, and the outcome."""
     round_, state = played
     with _quiet():
         outcome = strategy.aggregate(round_, {name: vector.clone() for name, vector in state.items()})
@@ -125,13 +125,13 @@ def _order(strategy: CompressedStrategy, seed: int) -> None:
     shuffled = rng(seed).permutation(len(round_)).tolist()
     ids = round_.nodes
     updates = [replace(round_.updates[place], node_id=node) for place, node in zip(shuffled, ids, strict=True)]
-    (first, one), (second, other) = (
+    (first, outcome), (second, shuffled_outcome) = (
         _decide(strategy, (changed, before)) for changed in (round_, replace(round_, updates=updates, known_norms={}))
     )
     off = float((first - second).abs().max()) / max(float(first.abs().max()), 1e-12)
     hold(off <= 1e-4, f"the step changes by {off:.3g} of its size")
-    weights = np.asarray(one.weights)[shuffled]
-    hold(np.allclose(weights, other.weights, atol=1e-4), "updates have other weights where other nodes send them")
+    weights = np.asarray(outcome.weights)[shuffled]
+    hold(np.allclose(weights, shuffled_outcome.weights, atol=1e-4), "updates have other weights where other nodes send them")
 
 
 @promise(
@@ -153,25 +153,15 @@ def _liars(strategy: CompressedStrategy, seed: int, exponent: int) -> None:
 
 
 STRATEGY_PROMISES: tuple[Promise[CompressedStrategy], ...] = (_moves, _state, _order, _liars)
-"""What this package asks of each of its strategies, besides what hostile replies must not do."""
+"""The contract checks that every built-in strategy must pass; the handling of malformed replies is tested separately."""
 
 
 def check_strategy(strategy: CompressedStrategy, *, besides: Collection[str] = (), examples: int = 5) -> None:
-    """Search for rounds in which a strategy breaks a promise of `CompressedStrategy`.
+    """Test a fully configured strategy against the contract of `CompressedStrategy` on simulated rounds.
 
-    Parameters
-    ----------
-    strategy : CompressedStrategy
-        Complete, with its compressor. It plays rounds of its own on simulated nodes, and its reports are of these afterwards.
-    besides : collection of str
-        Names of promises to leave out, of `STRATEGY_PROMISES`.
-    examples : int
-        How many runs to try for each promise.
-
-    Raises
-    ------
-    BrokenPromise
-        With the promise, what is the case instead, and the smallest input that shows it.
+    Tries ``examples`` runs for each of the `STRATEGY_PROMISES`, except those named in ``besides``. Afterwards the strategy's
+    reports describe these test rounds. A failure raises `BrokenPromise` with the violated property, the observed behaviour and
+    the smallest failing input.
 
     Examples
     --------

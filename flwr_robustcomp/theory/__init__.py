@@ -1,13 +1,11 @@
-"""The guarantees of the paper's sections 4 to 6 as functions: mathematics, free of flwr.
+"""Convergence guarantees as functions: those of the paper's sections 4 to 6, and our extensions. Nothing here imports flwr.
 
-`conditions` has the delta that Theorems 1 and 2 ask for, `error_floor` what they converge to, `error_feedback` Theorem 3;
-`coverage` holds a configuration against them, and `cost` counts its bytes. What the project adds: `projection`, less to ask of
-compressors that project; `trimmed_feedback`, error feedback with Byzantine nodes; `spectral_filter`, the bounds of that filter
-on compressed updates; `node_estimates`, estimates that the server keeps, and `variance_reduction`, the same through unbiased
-compressors; `learnt_hessians`, Newton steps with Hessians that it learns; `trimmed_newton` and `trimmed_cubic`, Newton
-directions and cubic steps with a threshold; `server_momentum` and `delayed_momentum`, momenta that the server keeps;
-`privacy.accountant`, what private replies cost; and the theory of a compressed downlink in `lag`, `primal_feedback` and
-`both_ways`. docs/theory.md tells the same in prose, and tests/support/claims searches every bound for a counterexample.
+From the paper: `conditions` (the delta that Theorems 1 and 2 require), `error_floor` (their error floor) and `error_feedback`
+(Theorem 3). `coverage` checks a configuration against them, and `cost` counts its bytes.
+
+Our extensions: `projection` (projecting compressors), `trimmed_feedback` (error feedback with Byzantine nodes),
+`spectral_filter`, `lag` (a compressed downlink), `research` (the research algorithms) and `privacy.accountant`. docs/theory.md
+explains the results, and tests/support/claims searches every bound for a counterexample.
 """
 
 from __future__ import annotations
@@ -16,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from flwr_robustcomp._internal.lazy import lazy_exports
 
-# Not lazy: the module would take the name of the function `error_floor`.
+# Imported eagerly: otherwise the module `error_floor` would shadow the function of that name.
 from flwr_robustcomp.theory.error_floor import convergence_bound, epsilon_1, epsilon_2, error_floor, failure_probability
 
 if TYPE_CHECKING:

@@ -19,7 +19,7 @@ from flwr_robustcomp.theory.lag import lag_factor
 __all__ = ["Advice", "Down", "Remedy", "advise", "gaussian_delta"]
 
 Remedy = Literal["error feedback", "unbiased compressor"]
-"""What makes the error of compression fall with the number of nodes."""
+"""A change of configuration that makes the compression error fall as the number of nodes grows."""
 
 _LARGEST_DIMENSION = 10**8
 _MAX_NODES = 10**9
@@ -27,17 +27,16 @@ _MAX_NODES = 10**9
 
 @dataclass(frozen=True)
 class Down:
-    """What the server may send for nodes to train from, in the three forms, and how far a replica lags.
+    """Comparison of three downlinks (dense model, compressed model, shared replica), with the replica's lag.
 
     Attributes
     ----------
     replica, model : Compressor
-        Of the changes of a shared replica, and of the model itself.
+        The compressors for the changes of a shared replica, and for the model itself.
     dense, quantised, shared : Traffic
-        Of a round in single precision, both ways, where every node gets the model as it is, the model packed, or the change of
-        the replica.
+        A float32 round's bytes in both directions, if nodes get the dense model, the compressed one, or the replica's change.
     lags : tuple of (float or None, float or None)
-        `lag_factor` of the replica's guaranteed delta and of the one on a Gaussian vector; None where there is no bound.
+        `lag_factor` of ``replica``'s guaranteed delta and of its delta on a Gaussian vector; None where there is no bound.
     """
 
     replica: Compressor
@@ -50,32 +49,28 @@ class Down:
 
 @dataclass(frozen=True)
 class Advice:
-    """A configuration, how it stands, and what stands better.
+    """The result of `advise`: whether the theorems cover a configuration, its traffic, and alternative compressors.
 
     Attributes
     ----------
-    compressor : Compressor
-        Q.
-    nodes, byzantine, trim, dimension : int
-        m, alpha m, beta m and d.
-    error_feedback : bool
-        Whether clients keep residuals.
+    compressor, nodes, byzantine, trim, dimension, error_feedback
+        The configuration, as passed to `advise`.
     guaranteed : float or None
-        What Q guarantees for d coordinates.
+        The compressor's guaranteed delta at this dimension.
     typical : float
-        What Q had on one Gaussian vector, drawn and compressed here and now.
+        Its delta as measured on one Gaussian vector.
     coverages : tuple of Coverage
-        Theorems 1 and 2.
+        The coverage by Theorem 1 and by Theorem 2.
     most_byzantine : tuple of (int or None, int or None)
-        The most Byzantine nodes that the guaranteed and the typical delta allow without error feedback, trimming as many.
+        The most Byzantine nodes that the guaranteed and the typical delta tolerate, with an equal trim and no error feedback.
     trims : tuple of (range, range)
-        The trims that they allow against ``byzantine``, without error feedback.
+        The trims that these two deltas allow against ``byzantine`` nodes, without error feedback.
     remedy : {"error feedback", "unbiased compressor"} or None
-        What the configuration needs if more nodes are to lower its error; None where they do already.
+        The change needed for more nodes to lower the error; None if they already do.
     alternatives : tuple of (Compressor, bool, bool)
-        The catalogue, and whether Theorem 1 and Theorem 2 would cover it by its guarantee.
+        Each catalogue compressor for vectors, and whether Theorem 1 and Theorem 2 would cover its guaranteed delta.
     down : Down
-        What a round costs in both directions.
+        The traffic of a round with each kind of downlink.
     """
 
     compressor: Compressor
@@ -106,25 +101,24 @@ def advise(
     replica: Compressor | None = None,
     model: Compressor | None = None,
 ) -> Advice:
-    """Hold a configuration against Theorems 1 and 2, and count what it sends.
+    """Check a configuration against the paper's Theorems 1 and 2, and compute its traffic.
 
     Parameters
     ----------
     compressor : Compressor
-        Q.
+        The uplink compressor Q.
     nodes, byzantine : int
-        m, at most 10^9, and alpha m.
+        The number of nodes m, at most 10^9, and of Byzantine nodes, alpha m.
     trim : int, optional
-        beta m; by default ``byzantine``, the smallest that any theorem covers.
+        The number of trimmed nodes, beta m; by default ``byzantine``, the smallest that any theorem covers.
     dimension : int
-        d, at most 10^8.
+        The number of coordinates d, at most 10^8.
     error_feedback : bool
         Whether clients keep residuals.
     adversary : {"restricted", "arbitrary"}
         As for `cover`.
     replica, model : Compressor, optional
-        What packs the changes of a shared replica, by default `Drive`, and the model where nobody keeps a replica, by default
-        four bits of `Eden`.
+        Downlink compressors: for a shared replica's changes (default `Drive`), and for the model itself (default 4-bit `Eden`).
 
     Raises
     ------
@@ -141,7 +135,7 @@ def advise(
     compressor.check_shape((dimension,))
     guaranteed, typical = compressor.delta_of((dimension,)), gaussian_delta(compressor, dimension)
 
-    def held(other: Compressor, theorem: Theorem) -> Coverage:
+    def check(other: Compressor, theorem: Theorem) -> Coverage:
         delta = other.delta_of((dimension,))
         counts = {"nodes": nodes, "byzantine": byzantine, "trim": trim}
         return cover(other, delta, **counts, theorem=theorem, adversary=adversary, error_feedback=error_feedback)
@@ -160,11 +154,11 @@ def advise(
         error_feedback,
         guaranteed,
         typical,
-        (held(compressor, 1), held(compressor, 2)),
+        (check(compressor, 1), check(compressor, 2)),
         (first, second),
         (low, high),
         None if error_feedback else _remedy(compressor, deltas, nodes, byzantine, trim),
-        tuple((other, held(other, 1).covered, held(other, 2).covered) for other in shown),
+        tuple((other, check(other, 1).covered, check(other, 2).covered) for other in shown),
         _down(
             compressor,
             Drive() if replica is None else replica,
@@ -176,20 +170,21 @@ def advise(
 
 
 def _remedy(compressor: Compressor, deltas: tuple[float | None, float], nodes: int, byzantine: int, trim: int) -> Remedy | None:
-    """Return what removes the (1 - delta)/n of equation (5), which no number of nodes removes where Q is biased.
+    """Return the change that removes the error term (1 - delta)/n of equation (5); None if Q is unbiased or lossless.
 
-    Error feedback where its theorem covers the run for one of the deltas; else an unbiased compressor, which asks for no state.
+    With a biased Q, more nodes do not lower that term. The remedy is error feedback if its theorem covers the run for one of
+    the deltas, and otherwise an unbiased compressor, which needs no state.
     """
     if compressor.unbiased or deltas[0] == 1:
         return None
-    held = cover(compressor, deltas[0], nodes=nodes, byzantine=byzantine, trim=trim, theorem=2, error_feedback=True)
-    return "error feedback" if held.covered or held.would_be(deltas[1]) else "unbiased compressor"
+    coverage = cover(compressor, deltas[0], nodes=nodes, byzantine=byzantine, trim=trim, theorem=2, error_feedback=True)
+    return "error feedback" if coverage.covered or coverage.would_be(deltas[1]) else "unbiased compressor"
 
 
 def _down(up: Compressor, replica: Compressor, model: Compressor, nodes: int, dimension: int) -> Down:
     dense, quantised, shared = (traffic(up, down, nodes, (dimension,)) for down in (None, model, replica))
     deltas = (replica.delta_of((dimension,)), gaussian_delta(replica, dimension))
-    # A delta of zero or less is no contraction: what was dropped may grow from round to round.
+    # A delta of zero or less is no contraction: the compression error may grow from round to round.
     guaranteed, typical = (None if delta is None or delta <= 0 else lag_factor(min(delta, 1.0)) for delta in deltas)
     return Down(replica, model, dense, quantised, shared, (guaranteed, typical))
 

@@ -1,4 +1,4 @@
-"""Every registered compressor in the configurations that tables and advice show, and what its symbols are worth in bits."""
+"""Example configurations of every registered compressor for tables and advice, and the entropy of their payloads."""
 
 from __future__ import annotations
 
@@ -43,21 +43,21 @@ __all__ = [
 ]
 
 Entropy = Callable[[Compressor, Payload], float]
-"""(compressor, payload) -> the bits that the payload's symbols need, without the header."""
+"""A function (compressor, payload) that returns the bits an ideal coder needs for the payload, without the header."""
 
 
 @dataclass(frozen=True)
 class Entry:
-    """One registered compressor.
+    """The catalogue entry of one registered compressor.
 
     Attributes
     ----------
     configurations : tuple of Compressor
-        What tables show, cheapest first.
+        The configurations shown in tables, cheapest first.
     entropy : callable
-        What an ideal coder would send of a payload, one of the definitions below.
+        Returns the bits that an ideal coder needs for a payload.
     matrix : bool
-        Whether it is shown on matrices, because flat vectors are none of its business.
+        Whether the compressor is meant for matrices, and so is not shown on flat vectors.
     """
 
     configurations: tuple[Compressor, ...]
@@ -66,11 +66,11 @@ class Entry:
 
 
 def label(compressor: Compressor) -> str:
-    """Return a compressor as one would write it: its class and the parameters that are not the default ones."""
+    """Return a compressor's constructor call as text, with only the non-default parameters."""
     if not is_dataclass(compressor):
         return repr(compressor)
-    given = [(f.name, getattr(compressor, f.name)) for f in fields(compressor) if getattr(compressor, f.name) != _default(f)]
-    text = ", ".join(f"{name}={label(value) if isinstance(value, Compressor) else repr(value)}" for name, value in given)
+    changed = [(f.name, getattr(compressor, f.name)) for f in fields(compressor) if getattr(compressor, f.name) != _default(f)]
+    text = ", ".join(f"{name}={label(value) if isinstance(value, Compressor) else repr(value)}" for name, value in changed)
     return f"{type(compressor).__name__}({text})"
 
 
@@ -79,21 +79,21 @@ def _default(field: Field[Any]) -> object:
 
 
 def subset_bits(d: int, k: int) -> float:
-    """Return log2 C(d, k): what it takes to tell which k of d positions."""
+    """Return log2 C(d, k), the bits needed to identify k of d positions."""
     return (math.lgamma(d + 1) - math.lgamma(k + 1) - math.lgamma(d - k + 1)) / math.log(2)
 
 
 def entropy_of_entries(compressor: Compressor, payload: Payload) -> float:
-    """Return d times the empirical entropy of the entries of Q(x): for quantisers, few symbols times a scale."""
+    """Return a quantised payload's entropy in bits: d times the empirical entropy of its d decoded entries."""
     _, counts = np.unique(compressor.decompress(payload).double().numpy(), return_counts=True)
     shares = counts / payload.size
     return float(-payload.size * np.sum(shares * np.log2(shares)))
 
 
 def entropy_in_buckets(compressor: Compressor, payload: Payload) -> float:
-    """Return d times the empirical entropy of the symbols of a quantiser, and a scale for each of its buckets.
+    """Return a bucketed quantiser's entropy in bits: d times that of its symbols, plus one scale per bucket.
 
-    A symbol is an entry in units of the smallest one of its bucket that is not zero.
+    A symbol is a decoded entry divided by the smallest non-zero magnitude in its bucket.
     """
     bucket = getattr(compressor, "bucket", None)
     if bucket is None:
@@ -101,27 +101,27 @@ def entropy_in_buckets(compressor: Compressor, payload: Payload) -> float:
     entries = compressor.decompress(payload).double().numpy()
     symbols = np.zeros(payload.size)
     for start in range(0, payload.size, bucket):
-        own = entries[start : start + bucket]
-        if (there := np.abs(own[own != 0])).size:
-            symbols[start : start + bucket] = np.rint(own / there.min())
+        values = entries[start : start + bucket]
+        if (magnitudes := np.abs(values[values != 0])).size:
+            symbols[start : start + bucket] = np.rint(values / magnitudes.min())
     shares = np.unique(symbols, return_counts=True)[1] / payload.size
     scales = 8.0 * payload.dtype.itemsize * math.ceil(payload.size / bucket)
     return float(scales - payload.size * np.sum(shares * np.log2(shares)))
 
 
 def entropy_of_values(compressor: Compressor, payload: Payload) -> float:
-    """Return d times the size of an entry: floating entries, as they are, count as incompressible."""
+    """Return the bits of d uncompressed entries; floating-point values count as incompressible."""
     return 8.0 * payload.size * payload.dtype.itemsize
 
 
 def subset_and_values(compressor: Compressor, payload: Payload) -> float:
-    """Return log2 C(d, k) and k floating entries; k is counted, an entry that happens to be zero apart."""
+    """Return a sparse payload's entropy in bits: log2 C(d, k) for the positions of its k non-zeros, plus k floats."""
     k = int((compressor.decompress(payload) != 0).sum())
     return subset_bits(payload.size, k) + 8.0 * k * payload.dtype.itemsize
 
 
 def whole_body(compressor: Compressor, payload: Payload) -> float:
-    """Return the bits of the body: for forms in which other bits are another Q(x), as values whose positions a seed gives."""
+    """Return the size of the payload's body in bits: the entropy estimate for encodings without redundancy."""
     return 8.0 * len(payload.body)
 
 
@@ -153,9 +153,9 @@ def _catalogue() -> Iterator[tuple[str, Entry]]:
             continue
         try:
             yield name, Entry((cls(),), whole_body, matrix=cls.wants_matrices)
-        except (TypeError, ValueError):  # it has a parameter without a default: a test asks for an entry
+        except (TypeError, ValueError):  # a parameter has no default; a test then demands an explicit entry
             continue
 
 
 CATALOGUE: dict[str, Entry] = dict(_catalogue())
-"""By the name in `COMPRESSORS`; a compressor without an entry of its own is shown as it is without parameters."""
+"""The catalogue entries, by name in `COMPRESSORS`. A compressor without an explicit entry appears with its defaults."""

@@ -1,4 +1,4 @@
-"""The compression conditions of Theorems 1 and 2: as stated, as their proofs need them, and at their tightest."""
+"""The conditions of Theorems 1 and 2 on the compressor's delta: as stated, as their proofs need them, and tightened."""
 
 from __future__ import annotations
 
@@ -20,29 +20,30 @@ __all__ = [
 ]
 
 Theorem = Literal[1, 2]
-"""1: Algorithm 1, which sorts by ||x||_2 (section 4). 2: Algorithm 2, which sorts by ||Q(x)||_2 (section 5)."""
+"""The paper's theorem: 1 covers Algorithm 1 (sorts by ||x||_2, section 4), 2 covers Algorithm 2 (||Q(x)||_2, section 5)."""
 
 Form = Literal["stated", "exact", "sharp", "drawn", "projection", "drawn-projection"]
-"""The condition as the theorem states it, as the recursion of its proof needs it, or with the proof's sums bounded tightly.
+"""The variant of a theorem's condition on delta.
 
-"sharp" is for a delta that holds for every draw, "drawn" for one that holds in expectation over the draws. The last two are
-the same for compressors that project, of which less is asked (`projection.progress`).
+"stated" is the printed condition, and "exact" is the one that the paper's proof needs. "sharp" tightens that proof for a delta
+that holds for every random draw, and "drawn" for a delta that holds in expectation. "projection" and "drawn-projection" are
+their weaker counterparts for projecting compressors (`projection.progress`).
 """
 
 
 def contraction(delta: float, alpha: float, beta: float, *, theorem: Theorem = 2, form: Form = "sharp") -> float:
-    """Return kappa with ||g(w) - grad F(w)|| <= kappa ||grad F(w)|| + a statistical error.
+    """Return the aggregate's relative error kappa: ||g(w) - grad F(w)|| <= kappa ||grad F(w)|| + a statistical error.
 
     Parameters
     ----------
     delta : float
-        Of the compressor, in (0, 1].
+        Contraction parameter of the compressor, in (0, 1].
     alpha, beta : float
         Shares of Byzantine and of trimmed nodes, 0 <= alpha <= beta < 1/2.
     theorem : {1, 2}
-        Whose algorithm.
+        The paper's theorem to apply.
     form : {"exact", "sharp", "drawn"}
-        "exact": Lemma 1 and Lemma 4 of the paper's appendix. "sharp" and "drawn": below.
+        "exact" follows Lemmas 1 and 4 of the paper's appendix. The Notes derive "sharp" and "drawn".
 
     Notes
     -----
@@ -50,16 +51,16 @@ def contraction(delta: float, alpha: float, beta: float, *, theorem: Theorem = 2
     sums over all honest nodes and divides by (1 - beta) m: kappa = (s + 2 alpha) / (1 - beta) in Lemma 1, and
     ((1 + beta) s + 2 alpha) / (1 - beta) in Lemma 4.
 
-    Nothing forces the compression errors of nodes that were trimmed into the sum. Let U be kept, T trimmed, M honest, B
-    Byzantine. Each x_i, i in M, has ||x_i|| <= G + epsilon_1. Where a Byzantine node is kept, beta >= alpha leaves an honest
-    one trimmed, whose norm is no smaller. Hence, for either algorithm,
+    *Sharp.* The sum need not include the compression errors of trimmed nodes. Let U, T, M and B be the kept, trimmed, honest
+    and Byzantine nodes. Each x_i, i in M, has ||x_i|| <= G + epsilon_1. Where a Byzantine node is kept, beta >= alpha leaves an
+    honest one trimmed, whose norm is no smaller. Hence, for either algorithm,
 
     - an honest kept node contributes Q(x_i) - x_i, at most s (G + epsilon_1), and x_i - grad F;
-    - a Byzantine kept node contributes at most (2 + s) G + (1 + s) epsilon_1: what it sends is no longer than what an honest
-      node is sorted by, at most (1 + s)(G + epsilon_1). In Algorithm 2 that is some ||Q(x_j)||. In Algorithm 1 it is the
-      larger of ||x_j|| and ||Q(x_j)|| (`strategies.replies.sort_norm.sort_norm`), whatever the Byzantine node reports and
-      whatever draws it chose. So Theorem 1 holds against the arbitrary adversary of section 5 too. Sorted by the report alone,
-      as printed, it needs ||Q(x_i) - x_i|| <= s ||x_i|| of Byzantine nodes: the restricted adversary of section 4;
+    - a Byzantine kept node contributes at most (2 + s) G + (1 + s) epsilon_1: its norm is at most the sort norm of an honest
+      node, which is at most (1 + s)(G + epsilon_1). In Algorithm 2 that is some ||Q(x_j)||. In Algorithm 1 it is the larger of
+      ||x_j|| and ||Q(x_j)|| (`strategies.replies.sort_norm.sort_norm`), whatever the Byzantine node reports and whatever draws
+      it chose. So Theorem 1 holds against the arbitrary adversary of section 5 too. Sorted by the report alone, as printed, it
+      needs ||Q(x_i) - x_i|| <= s ||x_i|| of Byzantine nodes: the restricted adversary of section 4;
     - the x_i - grad F of M & U sum to those of M, at most (1 - alpha) m epsilon_2, less those of M & T, at most beta m
       epsilon_1.
 
@@ -73,17 +74,16 @@ def contraction(delta: float, alpha: float, beta: float, *, theorem: Theorem = 2
 
     - Algorithm 1 as printed, sorted by ||x|| alone. All honest gradients are g, Q(g) = (1 - s) g, Q(-g) = -(1 + s) g, and
       Byzantine nodes feed -g to Q. All norms are equal, and honest nodes may be the trimmed ones.
-    - Either algorithm, sorted by ||Q(x)|| or by the larger norm. That order trims the Byzantine clients of the first example.
-    Take a Q that
-      jumps: honest gradients are as near to g as one likes, Q(x) = (1 + s) x for the beta m that are trimmed and (1 - s) x
-      for the others, and Byzantine nodes send -(1 + s) g.
+    - Either algorithm, sorted by ||Q(x)|| or by the larger norm. That order trims the Byzantine clients of the first example,
+      so take a discontinuous Q: honest gradients are arbitrarily close to g, Q(x) = (1 + s) x for the beta m that are trimmed
+      and (1 - s) x for the others, and Byzantine nodes send -(1 + s) g.
 
-    For compressors that project neither example exists, and less is needed: `projection.progress`.
+    Neither example exists for projecting compressors, which need a smaller delta: `projection.progress`.
 
     *Drawn.* Where delta holds in expectation only, E||e_i||^2 <= s^2 ||x_i||^2 for e_i = Q(x_i) - x_i, i in M, and the order of
-    the replies depends on the draws: which e_i are kept, and how long the longest honest Q(x_j) is, no expectation of one draw
-    bounds. But the kept Byzantine nodes need not be held against the longest: |M & T| = beta m - |B & T| >= |B & U|, so each of
-    them has a trimmed honest node j of its own, and by the order ||Q_b|| <= ||x_j|| + ||e_j||. With J those j, for every draw
+    the replies depends on the draws. So the expectation of one draw bounds neither the kept e_i nor the longest honest Q(x_j).
+    But the kept Byzantine nodes need not be compared with the longest: |M & T| = beta m - |B & T| >= |B & U|, so each of them
+    pairs with a distinct trimmed honest node j, and by the order ||Q_b|| <= ||x_j|| + ||e_j||. With J those j, for every draw
 
         (1 - beta) m ||g - grad F|| <= sum over (M & U) + J of ||e_i|| + |B & U| (2 G + epsilon_1) + (1 - alpha) m epsilon_2
                                        + beta m epsilon_1.
@@ -93,7 +93,7 @@ def contraction(delta: float, alpha: float, beta: float, *, theorem: Theorem = 2
 
         kappa = ((1 - alpha) s + 2 alpha) / (1 - beta)
 
-    for both algorithms, whatever Byzantine nodes send, be it with the honest draws in sight. It is the sharp kappa at
+    for both algorithms, whatever Byzantine nodes send, even if they see the honest draws. It is the sharp kappa at
     beta = alpha, and below the exact one of Theorem 1 wherever alpha > 0.
     """
     _check(alpha, beta, theorem, form)
@@ -109,24 +109,24 @@ def contraction(delta: float, alpha: float, beta: float, *, theorem: Theorem = 2
 
 
 def needed_delta(alpha: float, beta: float, *, theorem: Theorem = 2, form: Form = "sharp", lambda0: float = 0.0) -> float:
-    """Return the delta that a compressor must exceed.
+    """Return the threshold that a compressor's delta must exceed for Theorem 1 or 2 to guarantee convergence.
 
     Parameters
     ----------
     alpha, beta : float
         Shares of Byzantine and of trimmed nodes, 0 <= alpha <= beta < 1/2.
     theorem : {1, 2}
-        Which.
+        The paper's theorem to apply.
     form : {"stated", "exact", "sharp", "drawn", "projection", "drawn-projection"}
-        In which form.
+        The variant of the condition, see `Form`.
     lambda0 : float
-        The paper's lambda_0 >= 0, from Young's inequality. 0 stands for the infimum: whatever exceeds it exceeds the condition
-        of some lambda_0 > 0, at the price of a factor 1 + 1/lambda_0 in the error floor. The forms for projections have none.
+        The paper's lambda_0 >= 0, from Young's inequality. 0 gives the infimum: a delta above it meets the condition for some
+        lambda_0 > 0, at the price of a factor 1 + 1/lambda_0 in the error floor. The projection forms ignore it.
 
     Returns
     -------
     float
-        At least 0. Where no delta will do, infinity, or a number >= 1 ("stated").
+        At least 0. If no delta suffices, the result is infinite, or at least 1 for "stated".
 
     Notes
     -----
@@ -144,8 +144,8 @@ def needed_delta(alpha: float, beta: float, *, theorem: Theorem = 2, form: Form 
         projection:        delta > alpha / (1 - beta - alpha)
         drawn-projection:  delta > (alpha + beta) / (1 - alpha)
 
-    against delta_0 + 4 alpha - 9 alpha^2 + 4 alpha^3, delta_0 = 1 - r^2 (1 - beta)^2, and delta~_0 + 4 alpha - 8 alpha^2 + 4
-    alpha^3, delta~_0 = 1 - r^2 (1 - beta)^2 / (1 + beta)^2, as stated. "Stated" less "exact" is
+    The two stated thresholds are delta_0 + 4 alpha - 9 alpha^2 + 4 alpha^3 with delta_0 = 1 - r^2 (1 - beta)^2, and delta~_0 +
+    4 alpha - 8 alpha^2 + 4 alpha^3 with delta~_0 = 1 - r^2 (1 - beta)^2 / (1 + beta)^2. "Stated" minus "exact" is
 
         1:  alpha (4 (1 - r (1 - beta)) - 5 alpha + 4 alpha^2)
         2:  4 alpha ((1 - alpha)^2 - (r (1 - beta) - alpha) / (1 + beta)^2)
@@ -153,8 +153,7 @@ def needed_delta(alpha: float, beta: float, *, theorem: Theorem = 2, form: Form 
     The second is never negative for beta >= alpha: at beta = alpha, r = 1 it is 4 alpha^2 (2 - 2 alpha + alpha^3) / (1 +
     alpha)^2, and it grows with beta and as r falls. The first is negative where beta < alpha (5/4 - alpha), for r = 1: there
     Theorem 1 states less than its proof uses, for example with the 20 Byzantine and 22 trimmed nodes of the experiments. It
-    holds all the same: "stated" is never below "drawn", nor that below "sharp" (tests/theory/test_conditions.py goes over a
-    grid).
+    still holds, because "stated" >= "drawn" >= "sharp" (tests/theory/test_conditions.py checks a grid).
     """
     _check(alpha, beta, theorem, form)
     require(lambda0 >= 0, "lambda0", lambda0, "at least 0")
@@ -176,19 +175,19 @@ def needed_delta(alpha: float, beta: float, *, theorem: Theorem = 2, form: Form 
 def is_covered(
     delta: float | None, alpha: float, beta: float, *, theorem: Theorem = 2, form: Form = "sharp", lambda0: float = 0.0
 ) -> bool:
-    """Whether a compressor's delta exceeds `needed_delta`; None, no delta at all, never does."""
+    """Whether a compressor's delta exceeds `needed_delta`; False if delta is None (no guarantee)."""
     return delta is not None and delta > needed_delta(alpha, beta, theorem=theorem, form=form, lambda0=lambda0)
 
 
 def largest_alpha(delta: float, *, theorem: Theorem = 2, form: Form = "sharp", lambda0: float = 0.0) -> float:
-    """Return the supremum of the shares alpha that are covered with beta = alpha, the smallest trim.
+    """Return the supremum of the Byzantine shares alpha that a theorem covers for this delta, with the trim beta = alpha.
 
     Notes
     -----
-    From kappa = r at beta = alpha, with s and r as above: (r - s) / (2 + r - s) for "sharp" and "drawn", (r - s) / (2 + r) for
-    "exact" 1 and (r - s) / (2 + r + s) for "exact" 2; delta / (1 + 2 delta) for "projection" and delta / (2 + delta) for
-    "drawn-projection". Without compression all are 1/3, not the 1/2 that the theorems mention: a third of the nodes, each as
-    long as an honest one and opposite to it, is where kappa reaches 1.
+    From kappa = r at beta = alpha, with s and r as in `needed_delta`: (r - s) / (2 + r - s) for "sharp" and "drawn", (r - s) /
+    (2 + r) for "exact" 1 and (r - s) / (2 + r + s) for "exact" 2; delta / (1 + 2 delta) for "projection" and delta / (2 +
+    delta) for "drawn-projection". Without compression all are 1/3, not the 1/2 that the theorems mention: kappa reaches 1 when
+    a third of the nodes send the negated honest gradient.
     """
     require(0 < delta <= 1, "delta", delta, "in (0, 1]")
     if not is_covered(delta, 0.0, 0.0, theorem=theorem, form=form, lambda0=lambda0):
@@ -217,18 +216,9 @@ def largest_byzantine(
     form: Form = "sharp",
     lambda0: float = 0.0,
 ) -> int | None:
-    """Return the largest number of Byzantine nodes that is covered, None where not even 0 is.
+    """Return the most Byzantine nodes among ``nodes`` that a theorem covers for this delta; None if it does not cover even 0.
 
-    Parameters
-    ----------
-    delta : float or None
-        Of the compressor.
-    nodes : int
-        m.
-    trim : int, optional
-        beta m; by default as many as are Byzantine.
-    theorem, form, lambda0
-        As in `needed_delta`.
+    ``trim`` is the number of trimmed nodes, by default equal to the Byzantine count. See `needed_delta` for the rest.
     """
     _check_nodes(nodes, trim or 0)
 
@@ -244,7 +234,7 @@ def largest_byzantine(
 def allowed_trims(
     delta: float | None, nodes: int, byzantine: int, *, theorem: Theorem = 2, form: Form = "sharp", lambda0: float = 0.0
 ) -> range:
-    """Return the numbers of trimmed nodes that are covered against ``byzantine`` of ``nodes``; empty if there are none.
+    """Return the range of trim counts that a theorem covers if ``byzantine`` of ``nodes`` are Byzantine; it may be empty.
 
     The smallest is ``byzantine`` itself: every condition asks for beta >= alpha, and gets harder as beta grows.
     """

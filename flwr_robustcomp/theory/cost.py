@@ -16,14 +16,14 @@ __all__ = ["Cost", "Traffic", "downlink", "traffic", "uplink"]
 
 @dataclass(frozen=True)
 class Cost:
-    """Bytes of a round of m nodes, in one direction.
+    """The bytes that one round transfers in one direction, summed over all nodes.
 
     Attributes
     ----------
     packed, dense : int
-        Array data of all messages; ``packed`` is the largest that can occur where sizes vary, unless arrays are spared.
+        Bytes of array data with and without compression. ``packed`` is the worst case, unless some arrays go uncompressed.
     bits : float
-        Packed bits a coordinate.
+        Compressed bits per coordinate.
     """
 
     packed: int
@@ -32,24 +32,23 @@ class Cost:
 
     @property
     def ratio(self) -> float:
-        """How many times as large dense arrays are."""
+        """The compression ratio: dense bytes over packed bytes."""
         return self.dense / self.packed
 
     @property
     def worth_sending(self) -> int:
-        """How many such payloads are together smaller than a dense array: the rounds that a node may miss and catch up on."""
+        """The most payloads that together are smaller than a dense array: the missed rounds that a node can catch up on."""
         return (self.dense - 1) // self.packed
 
 
 @dataclass(frozen=True)
 class Traffic:
-    """Bytes of a round of m nodes, in both directions.
+    """The bytes that one round transfers in both directions, summed over all nodes.
 
     Attributes
     ----------
     up, down : Cost
-        Updates, and what the server sends for nodes to train from. Evaluation sends ``down`` once more, to the nodes that
-        evaluate.
+        The updates, and the model sent for training. Evaluation sends ``down`` once more, to the evaluating nodes.
     """
 
     up: Cost
@@ -57,17 +56,17 @@ class Traffic:
 
     @property
     def packed(self) -> int:
-        """Up and down together."""
+        """The packed bytes of uplink and downlink together."""
         return self.up.packed + self.down.packed
 
     @property
     def ratio(self) -> float:
-        """How many times as much dense FedAvg sends in both directions together."""
+        """The compression ratio against dense FedAvg, over both directions together."""
         return (self.up.dense + self.down.dense) / self.packed
 
 
 def uplink(compressor: Compressor, nodes: int, shape: Sequence[int], dtype: torch.dtype = torch.float32) -> Cost:
-    """Return what ``nodes`` packed updates cost."""
+    """Return the bytes of one compressed update from each of ``nodes`` nodes."""
     compressor.check_shape(shape)
     d = math.prod(shape)
     size = compressor.quantised_size if isinstance(compressor, Arraywise) else compressor.body_size_of
@@ -76,7 +75,7 @@ def uplink(compressor: Compressor, nodes: int, shape: Sequence[int], dtype: torc
 
 
 def downlink(compressor: Compressor | None, nodes: int, shape: Sequence[int], dtype: torch.dtype = torch.float32) -> Cost:
-    """Return what it costs to send ``nodes`` the packed model, or the packed change of a shared replica; None is dense."""
+    """Return the bytes of sending the compressed model, or a replica's change, to ``nodes`` nodes; None means a dense model."""
     if compressor is not None:
         return uplink(compressor, nodes, shape, dtype)
     dense = nodes * math.prod(shape) * dtype.itemsize
@@ -86,5 +85,5 @@ def downlink(compressor: Compressor | None, nodes: int, shape: Sequence[int], dt
 def traffic(
     up: Compressor, down: Compressor | None, nodes: int, shape: Sequence[int], dtype: torch.dtype = torch.float32
 ) -> Traffic:
-    """Return what a round costs in both directions; ``down`` is None for a dense model."""
+    """Return the bytes of one round in both directions; ``down=None`` means a dense model."""
     return Traffic(uplink(up, nodes, shape, dtype), downlink(down, nodes, shape, dtype))

@@ -1,4 +1,4 @@
-"""Coverage of a configuration by Theorems 1 and 2, and its shortfall."""
+"""Checks of whether the paper's Theorems 1 and 2 cover a configuration, and the reason if they do not."""
 
 from __future__ import annotations
 
@@ -20,24 +20,23 @@ __all__ = ["Adversary", "Coverage", "cover", "deciding_form", "delta_to_measure"
 @optional_measured
 @dataclass(frozen=True)
 class Coverage:
-    """What a theorem asks of a configuration, and what the configuration has.
+    """The result of `cover`: the delta that a theorem requires, and whether the configuration meets it.
 
     Attributes
     ----------
     theorem : {1, 2}
-        Which.
+        The paper's theorem that was checked.
     needed : dict of str to float
-        The delta that each form of the condition asks for, `conditions.needed_delta` at the infimum over lambda_0: "stated",
-        "exact", and last the one that decides, `deciding_form`. With error feedback the paper states nothing, which is
-        infinity here, and "feedback" decides: `trimmed_feedback.delta_for_feedback`.
+        The required delta (`conditions.needed_delta`, lambda_0 = 0) for "stated", "exact" and, last, the `deciding_form`. With
+        error feedback the first two are infinite, and "feedback" decides (`trimmed_feedback.delta_for_feedback`).
     measured : float
-        The delta that it asks for where that is measured on every update of a run, draws included.
+        The required delta if it is measured on every update of a run, after any random draws.
     guaranteed : float or None
-        The compressor's delta for every x, in expectation for a randomised one.
+        The compressor's delta for every x; in expectation if it is randomised.
     covered : bool
-        Whether the guarantee exceeds the last form and nothing else stands against it.
+        Whether ``guaranteed`` exceeds the last entry of ``needed`` and there are no obstacles.
     obstacles : tuple of str
-        What puts the configuration outside the theorem whatever delta is.
+        Reasons why the theorem does not apply, whatever delta is.
     """
 
     theorem: Theorem
@@ -49,11 +48,11 @@ class Coverage:
 
     @property
     def least(self) -> float:
-        """The delta that the form that decides asks for."""
+        """The threshold that the guaranteed delta must exceed: the last, deciding entry of ``needed``."""
         return list(self.needed.values())[-1]
 
     def would_be(self, delta: float) -> bool:
-        """Whether the theorem would cover a run on each of whose updates this delta is measured."""
+        """Whether the theorem would cover a run in which every update has this measured delta."""
         return not self.obstacles and delta > self.measured
 
 
@@ -69,39 +68,38 @@ def cover(
     error_feedback: bool = False,
     norm_order: float = 2,
 ) -> Coverage:
-    """Hold a configuration against a theorem.
+    """Check whether the paper's Theorem 1 or 2 covers a configuration.
 
     Parameters
     ----------
     compressor : Compressor
-        Q.
+        The uplink compressor Q.
     delta : float or None
-        What Q guarantees for the vectors in question, `Compressor.delta_of`.
+        The guaranteed delta of Q for the update's shape (`Compressor.delta_of`).
     nodes, byzantine, trim : int
-        m, alpha m and beta m, 0 <= byzantine <= trim < m/2.
+        The numbers of all, Byzantine and trimmed nodes (m, alpha m, beta m); 0 <= byzantine <= trim < m/2.
     theorem : {1, 2}
-        Which.
+        The paper's theorem to apply.
     adversary : {"restricted", "arbitrary"}
-        Whether Byzantine nodes compress honestly. A deployed server cannot know that they do.
+        "restricted" assumes that Byzantine nodes compress honestly, which a deployed server cannot verify.
     error_feedback : bool
         Whether clients keep residuals.
     norm_order : float
-        q of the norm that replies are sorted by.
+        The order q of the norm that replies are sorted by.
 
     Notes
     -----
-    Beyond delta, three things stand outside; the order of replies matters only where some are trimmed:
+    If any replies are trimmed, three cases are not covered, whatever delta is:
 
-    - a compressor of C_normless under Theorem 2, whose norms say nothing (section 5);
-    - a compressor of C_normless under Theorem 1 with arbitrary senders: the report is all that the server has, and a lie.
-      With any other compressor both adversaries are alike, because the server sorts by the larger of the reported norm and
-      ||Q(x)|| (`conditions.contraction`);
+    - Theorem 2 with a compressor whose output does not embed the norm (C_normless, section 5);
+    - Theorem 1 with such a compressor and the arbitrary adversary: the server has only the reported norm, which may be false.
+      With any other compressor the two adversaries are equivalent, because the server sorts by the larger of the reported norm
+      and ||Q(x)|| (`conditions.contraction`);
     - a norm of order q other than 2. Footnote 4 admits "any convex norm", but ||x_i||_1 <= ||x_j||_1 bounds ||x_i||_2 by
-      sqrt(d) ||x_j||_2 only, and so does the maximum norm. The exception is a compressor whose norms of every order sort alike,
-      as the scaled sign's do.
+      sqrt(d) ||x_j||_2 only, and so does the maximum norm. The exception is a compressor whose norms all give the same ranking,
+      such as the scaled sign.
 
-    A randomised compressor stands inside both theorems: replies are sorted after the draw, and the drawn forms of the
-    condition are for that; their bounds hold in expectation.
+    Both theorems cover randomised compressors through the "drawn" forms of the condition, whose bounds hold in expectation.
     """
     require(adversary in get_args(Adversary), "adversary", adversary, f"one of {', '.join(get_args(Adversary))}")
     obstacles = []
@@ -132,18 +130,10 @@ def cover(
 def delta_to_measure(
     alpha: float, beta: float, *, theorem: Theorem = 2, projects: bool = False, error_feedback: bool = False
 ) -> float:
-    """Return the delta that a theorem asks for where it is measured on every update of a run, draws included.
+    """Return the delta that a theorem requires if delta is measured on every update of a run, after any random draws.
 
-    Parameters
-    ----------
-    alpha, beta : float
-        Shares of Byzantine and of trimmed nodes, 0 <= alpha <= beta < 1/2.
-    theorem : {1, 2}
-        Which.
-    projects : bool
-        Whether the compressor does (`Compressor.projects`).
-    error_feedback : bool
-        Whether clients keep residuals.
+    ``alpha`` and ``beta`` are the shares of Byzantine and of trimmed nodes, 0 <= alpha <= beta < 1/2. ``projects`` is
+    `Compressor.projects`, and ``error_feedback`` says whether clients keep residuals.
     """
     if error_feedback:
         return delta_for_feedback(alpha, beta, projects=projects)
@@ -151,10 +141,10 @@ def delta_to_measure(
 
 
 def deciding_form(compressor: Compressor, *, measured: bool = False) -> Form:
-    """Return the form of the condition that asks least of a compressor.
+    """Return the weakest form of the condition on delta that is valid for a compressor.
 
-    One for projections where it is one, else "sharp"; the drawn one of the two where its delta holds in expectation, unless
-    delta is ``measured`` on every update.
+    That is "projection" for a projecting compressor, and otherwise "sharp". If delta holds only in expectation and is not
+    ``measured`` on every update, it is "drawn-projection" or "drawn".
     """
     pointwise = measured or compressor.pointwise
     if compressor.projects:
@@ -163,7 +153,7 @@ def deciding_form(compressor: Compressor, *, measured: bool = False) -> Form:
 
 
 def shortfall(coverage: Coverage, compressor: Compressor) -> str | None:
-    """Return in a few words why a configuration is not covered, None where it is."""
+    """Return a short reason why a configuration is not covered; None if it is covered."""
     if coverage.covered:
         return None
     if coverage.obstacles:

@@ -1,4 +1,4 @@
-"""Theorem 3: compressed gradient descent with error feedback, all honest; its bound, and the steps of remarks 9 and 10."""
+"""The paper's Theorem 3: compressed gradient descent with error feedback and honest nodes; step sizes of remarks 9 and 10."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ __all__ = ["ErrorFeedback"]
 
 @dataclass(frozen=True, kw_only=True)
 class ErrorFeedback:
-    """Algorithm 3 on one problem.
+    """Convergence bound and step sizes for the paper's Algorithm 3: error feedback with honest nodes.
 
     Parameters
     ----------
     gap : float
-        F(w_0) - F(w*), positive.
+        Initial optimality gap F(w_0) - F(w*), positive.
     smoothness : float
-        L_F, positive.
+        Smoothness constant L_F of the loss F, positive.
     lipschitz : float
         L: every local loss is L-Lipschitz, that is ||grad F_i|| <= L (Assumption 5), positive.
     delta : float
-        Of the compressor, in (0, 1]; for a randomised one in expectation, and then the bound is on the expectation.
+        Contraction parameter of the compressor, in (0, 1]. If it holds in expectation, so does the bound.
     rounds : int
-        T: w_0 to w_T.
+        Number of rounds T; the iterates are w_0 to w_T.
     form : {"stated", "exact"}
         The bound as Theorem 3 states it, or with the constant that its proof gives.
 
@@ -34,7 +34,7 @@ class ErrorFeedback:
     -----
     With x = gamma L_F in (0, 1) the bound is A / (x (1 - x)) + B x^2 / (1 - x), A = 2 L_F gap / (T + 1). Stated, B = 8 L^2 (1 -
     delta) / delta^2. The proof's gamma L_F^2 / 2 ||e||^2 with its Lemma 5 gives half of that: the 1/2 is dropped on the way.
-    Lemma 5 has room too: ||e_{t+1}|| <= s (||e_t|| + gamma L), s = sqrt(1 - delta), sums to s / (1 - s) gamma L, and (s / (1 -
+    Lemma 5 is loose too: ||e_{t+1}|| <= s (||e_t|| + gamma L), s = sqrt(1 - delta), sums to s / (1 - s) gamma L, and (s / (1 -
     s))^2 = (1 - delta) (1 + s)^2 / delta^2 <= 4 (1 - delta) / delta^2. "exact" takes both: B = L^2 (1 - delta) (1 + s)^2 /
     delta^2. The same holds for the root of the mean square where delta holds in expectation.
 
@@ -62,22 +62,23 @@ class ErrorFeedback:
         require(self.form in ("stated", "exact"), "form", self.form, "stated or exact")
 
     def bound(self, step_size: float) -> float:
-        """Return what min_t ||grad F(w_t)||^2 is at most for gamma in (0, 1/L_F) (Theorem 3)."""
+        """Return Theorem 3's upper bound on min_t ||grad F(w_t)||^2, for a step size in (0, 1/L_F)."""
         x = step_size * self.smoothness
         require(0 < x < 1, "step_size", step_size, f"in (0, 1/L_F = {1 / self.smoothness:g})")
         return self._descent / (x * (1 - x)) + self._compression * x**2 / (1 - x)
 
     @property
     def remark_9(self) -> float:
-        """Gamma = 1 / (L_F sqrt(T + 1)): the first term falls like 1/sqrt(T), the second like 1/T, "compression for free".
+        """The step size of the paper's remark 9, 1 / (L_F sqrt(T + 1)), which gives "compression for free".
 
-        Free beside a first term that this step made slow: without compression gamma = 1 / (2 L_F) has 1/T.
+        The bound's compression term then falls like 1/T, and its descent term like 1/sqrt(T). But this step slows the descent
+        term: without compression, gamma = 1 / (2 L_F) achieves 1/T.
         """
         return 1 / (self.smoothness * math.sqrt(self.rounds + 1))
 
     @property
     def remark_10(self) -> float:
-        """The gamma that minimises the bound over (0, 1/L_F)."""
+        """The step size in (0, 1/L_F) that minimises `bound` (the paper's remark 10)."""
         low, high = 0.0, 0.5
         for _ in range(200):
             x = (low + high) / 2
@@ -87,7 +88,7 @@ class ErrorFeedback:
 
     @property
     def remark_10_asymptotic(self) -> float:
-        """(A / (2 B))^(1/3) / L_F, what `remark_10` tends to for many rounds or small delta; infinite for delta = 1."""
+        """The limit of the step size `remark_10` for many rounds or small delta: (A / 2B)^(1/3) / L_F, infinite at delta 1."""
         if self._compression == 0:
             return math.inf
         return math.cbrt(self._descent / (2 * self._compression)) / self.smoothness

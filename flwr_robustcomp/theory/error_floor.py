@@ -1,4 +1,4 @@
-"""The statistical errors of section 4: epsilon_1 (2), epsilon_2 (3), and the floor that Theorems 1 and 2 converge to."""
+"""The paper's statistical errors epsilon_1 and epsilon_2 (equations 2 and 3), and the error floor of Theorems 1 and 2."""
 
 from __future__ import annotations
 
@@ -19,14 +19,12 @@ def epsilon_1(
     ----------
     nu : float
         v: the partial derivatives of the loss are v-sub-exponential (Assumption 2), v > 0.
-    dimension : int
-        d.
-    samples : int
-        n, the number of a node's data points.
+    dimension, samples : int
+        The number of coordinates d, and the number n of data points per node.
     lipschitz : float
         L^ = sqrt(sum_k L_k^2), L_k the Lipschitz constant of the k-th partial derivative (Assumption 1).
     diameter : float, optional
-        D of the parameter space W (section 2). Without it, equation (2) as printed; with it, the form below.
+        Diameter D of the parameter space W (section 2). It selects the corrected form below instead of equation (2) as printed.
     directional : bool
         Whether <grad f(w, z), u> is v-sub-exponential for every unit vector u, not only for the d axes. Needs ``diameter``.
 
@@ -47,9 +45,9 @@ def epsilon_1(
     bound as above is exp(-n a / 2) = (1 + 2 n L^ D)^(-2d) 21^(-d). The union over net and cover is (1 + 2 n L^ D)^(-d), less
     than `failure_probability`. (The usual 1/2-net has 2 in place of 10/9 and log 5 in place of log 21, which is more.)
 
-    Where a < 1, that is 0.9 sqrt(d) / sqrt(1 + log(21) / (2 log(1 + 2 n L^ D))) times less than by coordinates. It asks for
-    more, too. If the partial derivatives are independent, v is the same. If they all move together, the v of directions is up
-    to sqrt(d) times that of coordinates (Hoelder's inequality), and nothing is gained.
+    Where a < 1, that is 0.9 sqrt(d) / sqrt(1 + log(21) / (2 log(1 + 2 n L^ D))) times less than by coordinates. The assumption
+    is stronger, too. If the partial derivatives are independent, v is the same. If they all move together, the v of directions
+    is up to sqrt(d) times that of coordinates (Hoelder's inequality), and nothing is gained.
 
     Examples
     --------
@@ -73,20 +71,10 @@ def epsilon_2(
     diameter: float | None = None,
     directional: bool = False,
 ) -> float:
-    """Return epsilon_2, which bounds the error of the mean gradient of all honest nodes, (1 - alpha) m n points (Lemma 3).
+    """Return epsilon_2, which bounds the error of the honest nodes' mean gradient over (1 - alpha) m n data points (Lemma 3).
 
-    Parameters
-    ----------
-    nu, dimension, samples, lipschitz, diameter, directional
-        As in `epsilon_1`.
-    nodes : int
-        m.
-    alpha : float
-        Share of Byzantine nodes, in [0, 1/2).
-
-    Notes
-    -----
-    Equation (3) as printed lacks the discretisation error 1/((1 - alpha) m n) that (2) has; with ``diameter`` it is there.
+    ``nodes`` is m, and ``alpha`` is the Byzantine share, in [0, 1/2). The other parameters are as in `epsilon_1`. Equation (3)
+    as printed lacks the discretisation error 1/((1 - alpha) m n) that (2) has; passing ``diameter`` adds it.
     """
     _check(nu, dimension, samples, lipschitz, diameter)
     require(nodes >= 1, "nodes", nodes, "at least 1")
@@ -97,18 +85,18 @@ def epsilon_2(
 
 
 def failure_probability(dimension: int, samples: int, lipschitz: float, diameter: float, *, nodes: int, alpha: float) -> float:
-    """Return the probability with which `epsilon_1` and `epsilon_2`, with ``diameter``, may fail; at most 1.
+    """Return the probability, capped at 1, that the bounds `epsilon_1` and `epsilon_2` (with ``diameter``) fail.
 
-    (1 - alpha) m 2 d (1 + 2 n L^ D)^(-d) for the nodes and 2 d (1 + 2 N L^ D)^(-d), N = (1 - alpha) m n, for their mean. D is
-    the diameter of W (section 2), which the paper leaves to the reader to choose.
+    It is (1 - alpha) m 2 d (1 + 2 n L^ D)^(-d) for the nodes plus 2 d (1 + 2 N L^ D)^(-d), N = (1 - alpha) m n, for their mean.
+    D is the diameter of the parameter space W (section 2), which the paper leaves open.
     """
     _check(1.0, dimension, samples, lipschitz, diameter)
     honest = (1 - alpha) * nodes
 
-    def one(points: float) -> float:
+    def failure(points: float) -> float:
         return math.exp(math.log(2 * dimension) - dimension * math.log1p(2 * points * lipschitz * diameter))
 
-    return min(1.0, honest * one(samples) + one(honest * samples))
+    return min(1.0, honest * failure(samples) + failure(honest * samples))
 
 
 def error_floor(
@@ -122,18 +110,18 @@ def error_floor(
     theorem: Theorem = 2,
     form: Form = "exact",
 ) -> float:
-    """Return epsilon (4) of Theorem 1, or epsilon~ (6) of Theorem 2.
+    """Return the error floor of the squared gradient norm: epsilon of Theorem 1 (equation 4), or epsilon~ of Theorem 2 (6).
 
     Parameters
     ----------
     epsilon1, epsilon2 : float
-        Of `epsilon_1` and `epsilon_2`.
+        The statistical errors from `epsilon_1` and `epsilon_2`.
     delta, alpha, beta : float
         As in `conditions.contraction`.
     lambda0 : float
-        Positive, and small enough that (1 + lambda_0) kappa^2 < 1.
+        The constant of Young's inequality: positive, and small enough that (1 + lambda_0) kappa^2 < 1.
     theorem : {1, 2}
-        Which.
+        The paper's theorem to apply.
     form : {"exact", "sharp", "drawn"}
         The paper's coefficient of epsilon_1, or that of `conditions.contraction`.
 
@@ -158,29 +146,23 @@ def error_floor(
 def convergence_bound(
     gap: float, smoothness: float, rounds: int, floor: float, *, kappa: float, lambda0: float, step: float | None = None
 ) -> float:
-    """Return what min_t ||grad F(w_t)||^2 is at most after T rounds: remark 5 with its constants.
+    """Return the upper bound on min_t ||grad F(w_t)||^2 after T rounds: the paper's remark 5 with explicit constants.
 
     Parameters
     ----------
-    gap : float
-        F(w_0) - F(w*).
-    smoothness : float
-        L_F.
+    gap, smoothness : float
+        The initial optimality gap F(w_0) - F(w*), and the smoothness constant L_F.
     rounds : int
-        T.
-    floor : float
-        Of `error_floor`.
-    kappa : float
-        Of `conditions.contraction`.
-    lambda0 : float
-        As for the floor.
+        Number of rounds T.
+    floor, kappa, lambda0 : float
+        The results of `error_floor` and `conditions.contraction`, and the lambda_0 used for the floor.
     step : float, optional
-        c = gamma L_F, below (1 - K) / (2 (1 + K)), K = (1 + lambda_0) kappa^2; by default half of that.
+        Relative step size c = gamma L_F, below (1 - K) / (2 (1 + K)), K = (1 + lambda_0) kappa^2; by default half of that.
 
     Notes
     -----
-    From the recursion in `conditions.needed_delta`: with a = (1 - K)/2 - c (1 + K), the bound is L_F gap / (c a (T + 1)) + (1/2
-    + c) floor / a.
+    The bound is L_F gap / (c a (T + 1)) + (1/2 + c) floor / a, with a = (1 - K)/2 - c (1 + K). It follows from the recursion in
+    `conditions.needed_delta`.
     """
     big = (1 + lambda0) * kappa**2
     require(big < 1, "kappa", kappa, f"below {1 / math.sqrt(1 + lambda0):.4g}, or nothing converges")
@@ -192,7 +174,7 @@ def convergence_bound(
 
 
 def _deviation(dimension: int, points: float, lipschitz: float, diameter: float | None, directional: bool) -> float:
-    """Return how long an error can be at the points of the cover, in units of v.
+    """Return the bound on the gradient error's norm at the covering points of W, in units of the sub-exponential parameter v.
 
     With t / v = max(a, sqrt(a)), min(t / v, t^2 / v^2) = a: in each of d coordinates, or in each direction of the net.
     """

@@ -1,4 +1,4 @@
-"""The gain in length that a sender of arbitrary bytes can get past the norm threshold."""
+"""The factor by which a Byzantine payload can exceed an honest payload's norm and still pass the norm threshold."""
 
 from __future__ import annotations
 
@@ -21,31 +21,30 @@ _DRAWS = 10
 
 
 def gain(longest: float, typical: float, *, rule: SortRule, embeds_norm: bool = True) -> float:
-    """Return the length of the longest payload that is sorted beside an honest one, in units of that one's length.
+    """Return the largest ratio of a Byzantine payload's norm to an honest payload's norm when both have the same sort norm.
 
     Parameters
     ----------
     longest : float
-        The largest ||Q'||_2 of a payload Q' that the server believes to have ||x||_2 = 1; infinite where there is none. The
-        sender of Q' chooses its bytes, so it chooses x, the draws and the report.
+        The largest ||Q'||_2 of a payload Q' whose reported ||x||_2 is 1; infinite if unbounded. The sender of Q' chooses its
+        bytes, and so x, the draws and the report.
     typical : float
         ||Q(x)||_2 of an honest x with ||x||_2 = 1, as `typical_length` measures it.
     rule : {"reported", "larger", "compressed"}
-        What replies are sorted by.
+        The norm that replies are sorted by.
     embeds_norm : bool
-        Whether Q is C_norm. If not, the server sorts by the report whatever the rule, `strategies.replies.sort_norm.sort_norm`.
+        Whether Q's output embeds the norm. If not, every rule sorts by the report (`strategies.replies.sort_norm.sort_norm`).
 
     Notes
     -----
-    Lengths are proportional to the announced norm or scale, so all that is sent may be multiplied by one number.
+    A payload's norm is proportional to its announced norm or scale, so a sender can rescale it freely.
 
     - "reported": the honest vector is sorted by 1, and so is Q' with its report of 1.
     - "larger": the honest vector is sorted by r = max(1, typical), and a multiple c Q' by c max(1, longest). At equality c
-      longest = min(longest, 1) r. That is at most r, and r is at most 1 + sqrt(1 - delta): what Theorems 1 and 2 allow for.
-    - "compressed": what is sorted by is the length itself.
+      longest = min(longest, 1) r. That is at most r, and r is at most 1 + sqrt(1 - delta): Theorems 1 and 2 allow for this.
+    - "compressed": the sort norm is the payload's norm, so the gain is 1.
 
-    What is left under "larger" is what the honest compressor loses of its own x, at most 1 / typical: near 1 where delta is
-    near 1. Only "compressed" leaves nothing.
+    The gain under "larger" comes from the norm that honest compression loses: at most 1 / typical, near 1 if delta is near 1.
     """
     require(rule in get_args(SortRule), "rule", rule, f"one of {', '.join(get_args(SortRule))}")
     require(longest > 0, "longest", longest, "positive")
@@ -56,11 +55,11 @@ def gain(longest: float, typical: float, *, rule: SortRule, embeds_norm: bool = 
 
 
 def typical_length(compressor: Compressor, shape: Sequence[int], seed: int = 0) -> float:
-    """Return the root mean square of ||Q(x)||_2 over Gaussian x with ||x||_2 = 1, each with draws and a round of its own."""
+    """Return the root mean square of ||Q(x)||_2 over Gaussian unit vectors x, each compressed with fresh randomness."""
     total = 0.0
     for round_ in range(1, _DRAWS + 1):
         rng = generator(seed, "typical length", round_=round_)
         x = torch.from_numpy(rng.standard_normal(tuple(shape)))
-        mine = compressor.for_round(round_)
-        total += mine.norm(mine.compress(x / torch.linalg.vector_norm(x), rng)) ** 2
+        seeded = compressor.for_round(round_)
+        total += seeded.norm(seeded.compress(x / torch.linalg.vector_norm(x), rng)) ** 2
     return math.sqrt(total / _DRAWS)

@@ -10,12 +10,9 @@ __all__ = ["lag_factor", "memoryless_floor", "replica_lag"]
 
 
 def lag_factor(delta: float) -> float:
-    """Return theta = s / (1 - s), s = sqrt(1 - delta): how many steps a replica can be behind; 0 at delta = 1.
+    """Return the worst-case lag of a compressed replica behind the model, in steps: theta = s / (1 - s), s = sqrt(1 - delta).
 
-    Parameters
-    ----------
-    delta : float
-        Of the compressor of differences, in (0, 1].
+    ``delta`` in (0, 1] is the contraction parameter of the compressor of differences. The lag is 0 at delta = 1.
     """
     require(0 < delta <= 1, "delta", delta, "in (0, 1]")
     s = math.sqrt(1 - delta)
@@ -23,37 +20,36 @@ def lag_factor(delta: float) -> float:
 
 
 def replica_lag(delta: float, step: float, *, initial: float = 0.0, rounds: int | None = None) -> float:
-    """Return what ||w_t - v_t|| is at most, v_{t+1} = v_t + C(w_{t+1} - v_t).
+    """Return an upper bound on the distance ||w_t - v_t|| between the model w and its replica v_{t+1} = v_t + C(w_{t+1} - v_t).
 
     Parameters
     ----------
     delta : float
-        Of C, in (0, 1].
+        Contraction parameter of the compressor C, in (0, 1].
     step : float
-        What every ||w_{t+1} - w_t|| is at most, at least 0.
+        A bound S >= 0 on every model step ||w_{t+1} - w_t||.
     initial : float
         ||w_0 - v_0||, at least 0; sqrt(1 - delta') ||w_0|| where v_0 is w_0 itself, compressed with delta'.
     rounds : int, optional
-        t; by default the bound that holds for every t.
+        The round t; by default the bound holds for every t.
 
     Returns
     -------
     float
-        For every draw where C has delta for every draw; where it has it in expectation, and steps are random, of the root mean
-        square, ``step`` and ``initial`` being root mean squares too.
+        A bound for every random draw, if delta is. If delta holds in expectation, the bound, ``step`` and ``initial`` are root
+        mean squares.
 
     Notes
     -----
-    Let e_t = w_t - v_t. What C drops is e_{t+1} = z - C(z) with z = w_{t+1} - v_t = e_t + (w_{t+1} - w_t), so
+    Let e_t = w_t - v_t. The compression error is e_{t+1} = z - C(z) with z = w_{t+1} - v_t = e_t + (w_{t+1} - w_t), so
 
         ||e_{t+1}|| <= s ||z|| <= s (||e_t|| + ||w_{t+1} - w_t||),  s = sqrt(1 - delta),
 
-    and by induction ||e_t|| <= s^t ||e_0|| + (s + ... + s^t) S = s^t ||e_0|| + (1 - s^t) theta S. That is a mean of the two
-    ends, so no round exceeds the larger. In root mean squares the second inequality is Minkowski's. It is attained: C(z) =
-    (1 - s) z is such a compressor, and equal steps along e_0 give equality in both.
+    and by induction ||e_t|| <= s^t ||e_0|| + (s + ... + s^t) S = s^t ||e_0|| + (1 - s^t) theta S. That is a weighted mean of
+    ||e_0|| and theta S, so no round exceeds the larger. In root mean squares the second inequality is Minkowski's. It is
+    attained: C(z) = (1 - s) z is such a compressor, and equal steps along e_0 give equality in both.
 
-    How the model came to its step does not matter. Nodes that are sampled, late or Byzantine change ``step`` and nothing else,
-    if each node that trains has every payload.
+    Sampled, late or Byzantine nodes affect only ``step``, provided that each training node has received every payload.
     """
     theta = lag_factor(delta)
     require(step >= 0, "step", step, "at least 0")
@@ -66,16 +62,16 @@ def replica_lag(delta: float, step: float, *, initial: float = 0.0, rounds: int 
 
 
 def memoryless_floor(delta: float, smoothness: float, norm: float, *, kappa: float = 0.0, error: float = 0.0) -> float:
-    """Return what the mean of ||grad F(w_t)||^2 tends to at most where nodes train from Q(w_t) and nobody keeps what Q drops.
+    """Return the error floor of mean ||grad F(w_t)||^2 if nodes train from a compressed model Q(w_t) without error feedback.
 
     Parameters
     ----------
     delta : float
-        Of Q, in (0, 1].
+        Contraction parameter of Q, in (0, 1].
     smoothness : float
-        L_F, positive.
+        Smoothness constant L_F of the loss F, positive.
     norm : float
-        What every ||w_t|| is at most.
+        An upper bound on every ||w_t||.
     kappa, error : float
         ||g_t - grad F(Q(w_t))|| <= kappa ||grad F(Q(w_t))|| + error, kappa in [0, 1).
 

@@ -1,4 +1,4 @@
-"""Guarantees of Algorithms 1 and 2 for a compressor that projects: half the condition, and a rate."""
+"""Guarantees of the paper's Algorithms 1 and 2 for projecting compressors: a weaker condition on delta, and a rate."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ __all__ = ["ProjectedDescent", "largest_gradient", "progress"]
 
 
 def progress(delta: float, alpha: float, beta: float, *, drawn: bool = False) -> float:
-    """Return eta with <grad F(w), g(w)> >= eta ||grad F(w)||^2 less a statistical error, for a compressor that projects.
+    """Return the descent coefficient eta of a projecting compressor: <grad F, g> >= eta ||grad F||^2 - a statistical error.
 
     Parameters
     ----------
     delta : float
-        Of the compressor, in (0, 1].
+        Contraction parameter of the compressor, in (0, 1].
     alpha, beta : float
         Shares of Byzantine and of trimmed nodes, 0 <= alpha <= beta < 1/2.
     drawn : bool
@@ -31,7 +31,7 @@ def progress(delta: float, alpha: float, beta: float, *, drawn: bool = False) ->
     Notes
     -----
     A compressor projects (`Compressor.projects`) where <x, Q(x)> = ||Q(x)||^2. `contraction` bounds the *length* of the step's
-    error, and so allows for a Q(x) that overshoots. A projection never does: its error is orthogonal to what it sends.
+    error, and so allows for a Q(x) that overshoots. A projection never does: its error is orthogonal to its output.
 
     *Theorem.* Let G = ||grad F||, s = sqrt(1 - delta), epsilon_1 and epsilon_2 as in (2) and (3), and g the aggregate of either
     algorithm, whatever at most alpha m nodes send. Then ||g|| <= G + epsilon_1 and
@@ -56,10 +56,10 @@ def progress(delta: float, alpha: float, beta: float, *, drawn: bool = False) ->
     (1 + delta) b / ((1 - beta) m)) G^2 in the mean, which falls in b. In expectation, the ||e_i||^2 of M & U are at most those
     of M, whose expectations add up to at most (1 - alpha) m s^2 (G + epsilon_1)^2. No order of the replies enters that.
 
-    *It is as good as it gets*, for either algorithm. Let all honest gradients be as near to g as one likes. Let Q keep the
+    *The bound is tight* for either algorithm. Let all honest gradients be arbitrarily close to g. Let Q keep the
     beta m longest whole, and project the others onto directions with ||Q(x)||^2 = delta ||x||^2 whose parts across g cancel.
-    With alpha m nodes that send -g the step is eta g. Drawn, let Q send all of x with probability delta, else nothing: what is
-    trimmed is what arrived.
+    With alpha m nodes that send -g the step is eta g. Drawn, let Q send all of x with probability delta, else zero: the server
+    then trims the non-zero vectors.
     """
     _check(delta, alpha, beta)
     if drawn:
@@ -69,20 +69,20 @@ def progress(delta: float, alpha: float, beta: float, *, drawn: bool = False) ->
 
 @dataclass(frozen=True, kw_only=True)
 class ProjectedDescent:
-    """Algorithms 1 and 2 on one problem, with a compressor that projects.
+    """Convergence bound for the paper's Algorithms 1 and 2 (norm thresholding) with a projecting compressor.
 
     Parameters
     ----------
     gap : float
-        F(w_0) - inf F, positive.
+        Initial optimality gap F(w_0) - inf F, positive.
     smoothness : float
-        L_F, positive.
+        Smoothness constant L_F of the loss F, positive.
     delta, alpha, beta, drawn
         As for `progress`, which must be positive.
     rounds : int
-        T: gradients at w_0 to w_{T-1}.
+        Number of rounds T; gradients are taken at w_0 to w_{T-1}.
     epsilon1, epsilon2 : float
-        What ||grad F_i(w) - grad F(w)|| is at most for each honest node i, and for their mean, at every w; at least 0.
+        Non-negative bounds on ||grad F_i(w) - grad F(w)|| at every w: for each honest node i, and for their mean gradient.
 
     Notes
     -----
@@ -124,11 +124,11 @@ class ProjectedDescent:
 
     @property
     def largest_step(self) -> float:
-        """The gamma below which the theorem holds, 2 eta / L_F."""
+        """The step size below which the theorem holds, 2 eta / L_F."""
         return 2 * self._eta / self.smoothness
 
     def bound(self, step_size: float) -> float:
-        """Return what the mean of ||grad F(w_t)||^2 over t < T is at most for gamma in (0, `largest_step`)."""
+        """Return the upper bound on the mean of ||grad F(w_t)||^2 over T rounds, for a step size in (0, `largest_step`)."""
         require(0 < step_size < self.largest_step, "step_size", step_size, f"in (0, {self.largest_step:g})")
         x, s, kept = step_size * self.smoothness, math.sqrt(1 - self.delta), 1 - self.beta
         c = (1 - self.alpha) / kept if self.drawn else 1.0
@@ -143,7 +143,7 @@ class ProjectedDescent:
 
 
 def largest_gradient(a: float, b: float, e: float) -> float:
-    """Return the largest D^2 with a D^2 - b D - e <= 0; infinite where a is not positive, as a rounding may have it."""
+    """Solve a D^2 - b D - e <= 0 for the largest squared gradient norm D^2; infinite if a <= 0, which rounding can cause."""
     return ((b + math.sqrt(b**2 + 4 * a * e)) / (2 * a)) ** 2 if a > 0 else math.inf
 
 

@@ -11,14 +11,14 @@ __all__ = ["filtered_contraction", "filtered_floor", "honest_loss", "payload_sca
 
 
 def stopped_bias(slack: float, byzantine: int, kept: int, scatter: float) -> float:
-    """Return how far b Byzantine vectors among k kept ones can move the mean, once lambda_1 <= kappa lambda_{t+2}.
+    """Return the largest shift of the mean that b Byzantine vectors among k kept ones can cause once the spectral filter stops.
 
     Parameters
     ----------
     slack : float
-        kappa, of the threshold by which the filter stopped.
+        kappa in the filter's stopping rule lambda_1 <= kappa lambda_{t+2}, where t is the trim.
     byzantine, kept : int
-        0 <= b <= t and k > b.
+        The counts b and k, with 0 <= b <= t and k > b.
     scatter : float
         Largest eigenvalue of the kept honest vectors' scatter about their mean, not divided by their number.
 
@@ -38,18 +38,17 @@ def stopped_bias(slack: float, byzantine: int, kept: int, scatter: float) -> flo
 
 
 def honest_loss(lost: int, honest: int, scatter: float) -> float:
-    """Return how far the mean of h vectors can move when any r of them are dropped.
+    """Return the largest shift of the mean of h = ``honest`` vectors when any r = ``lost`` of them are dropped.
 
-    Notes
-    -----
-    The same two points: r (h - r) / h Delta^2 <= lambda_H, and the mean of those that are left is r Delta / h from that of all.
+    ``scatter`` is lambda_H, the largest eigenvalue of their scatter matrix. As in `stopped_bias`, r (h - r) / h Delta^2 <=
+    lambda_H for the distance Delta between the two groups' means, and the mean moves by r Delta / h.
     """
     require(0 <= lost < honest, "lost", lost, f"in [0, honest = {honest})")
     return math.sqrt(lost * scatter / (honest * (honest - lost)))
 
 
 def payload_scatter(scatter: float, squares: float, delta: float) -> float:
-    """Return the largest scatter that delta-compressed vectors can have.
+    """Return an upper bound on the largest eigenvalue of the vectors' scatter matrix after compression.
 
     Parameters
     ----------
@@ -64,23 +63,23 @@ def payload_scatter(scatter: float, squares: float, delta: float) -> float:
     -----
     By Minkowski's inequality along any u, sqrt(sum_i <q_i - q, u>^2) is at most that of the x_i plus sqrt(sum_i <e_i, u>^2),
     and the latter at most sqrt((1 - delta) sum_i ||x_i||^2). It is attained where all compression errors lie along one
-    direction. Where they are independent, `rounding_scatter` has a larger delta to put here.
+    direction. Where they are independent, `rounding_scatter` gives a larger effective delta.
     """
     require(0 < delta <= 1, "delta", delta, "in (0, 1]")
     return (math.sqrt(scatter) + math.sqrt((1 - delta) * squares)) ** 2
 
 
 def rounding_scatter(steps: Sequence[float], dimension: int, *, failure: float = 0.01) -> float:
-    """Return how much scatter unbiased, independent rounding can have in any direction, but for a small probability.
+    """Return a high-probability bound on the scatter of independent, unbiased rounding errors in any direction.
 
     Parameters
     ----------
     steps : sequence of float, shape (m,)
         Delta_i: the largest distance between neighbouring levels of vector i.
     dimension : int
-        d.
+        The number of coordinates d.
     failure : float
-        p in (0, 1), the probability with which more is possible.
+        The probability p in (0, 1) that the bound may fail.
 
     Returns
     -------
@@ -89,10 +88,10 @@ def rounding_scatter(steps: Sequence[float], dimension: int, *, failure: float =
 
     Notes
     -----
-    *Whom it is about.* Each coordinate, of the vector or of a rotation of it, is rounded to one of two levels by a draw of its
-    own, without bias. So do `RotatedQuantizer` and `QSGD` with ``contraction=False``. `Drive` and `Eden` draw nothing but the
-    rotation, which all nodes share: equal vectors have equal errors, with the unbiased scale, too. `payload_scatter` with their
-    own delta is all that is proved of them.
+    *Scope.* Each coordinate, of the vector or of a rotation of it, is rounded to one of two levels independently and without
+    bias, as in `RotatedQuantizer` and in `QSGD` with ``contraction=False``. `Drive` and `Eden` draw nothing but the rotation,
+    which all nodes share: equal vectors have equal errors, with the unbiased scale, too. For them only `payload_scatter` is
+    proved.
 
     *The bound* is pi/8 (D (sqrt(d) + sqrt(2 log(1/p))) + sqrt(sum_i Delta_i^2))^2, D the largest step. With equal steps that is
     about pi/2 times Delta^2 / 4 (sqrt(d) + sqrt(m))^2, which is what coordinates halfway between two levels have. The matrix
@@ -110,8 +109,8 @@ def rounding_scatter(steps: Sequence[float], dimension: int, *, failure: float =
     ||x_i||^2 can take the place of delta, where it is positive.
 
     *Steps of a rotation.* No coordinate of a rotated block of d is longer than ||x_i|| sqrt(2 log(2 d m / p) / d), for all i at
-    once, but for a probability p (Hoeffding's inequality). With k levels, Delta_i is at most twice that over k - 1. The scatter
-    is then of order log(d m) (1 + m / d) max ||x_i||^2 / k^2: while m < d, it hardly grows with m.
+    once, except with probability p (Hoeffding's inequality). With k levels, Delta_i is at most twice that over k - 1. The
+    scatter is then of order log(d m) (1 + m / d) max ||x_i||^2 / k^2: while m < d, it hardly grows with m.
 
     Examples
     --------
@@ -129,16 +128,16 @@ def rounding_scatter(steps: Sequence[float], dimension: int, *, failure: float =
 def filtered_contraction(
     alpha: float, delta: float, *, slack: float = 3.0, lost: float = 0.0, dissimilarity: float = 0.0
 ) -> float:
-    """Return the share of ||grad F|| by which the aggregate can miss the gradient: descent is guaranteed below 1.
+    """Return the bound on the spectrally filtered aggregate's error, relative to ||grad F||; descent is guaranteed below 1.
 
     Parameters
     ----------
     alpha : float
         Share of Byzantine nodes, all of them kept, in [0, 1/2).
     delta : float
-        Of the compressor, for every x.
+        Contraction parameter of the compressor, for every x.
     slack : float
-        kappa.
+        kappa in the filter's stopping rule, see `stopped_bias`.
     lost : float
         rho, share of all nodes that are honest and dropped; alpha + rho < 1.
     dissimilarity : float
@@ -156,7 +155,7 @@ def filtered_contraction(
         a = sqrt(kappa alpha (1 - alpha) / ((1 - rho) (1 - rho - alpha))) + sqrt(rho / (1 - alpha - rho)).
 
     c_0 is `filtered_floor`. Without loss a = sqrt(kappa alpha). Both terms of compression are worst cases in which all errors
-    point the same way; for alike nodes without compression c = 0, which norm thresholding does not have.
+    point the same way; for IID nodes without compression c = 0, which norm thresholding does not have.
     """
     a = _amplification(alpha, slack, lost)
     s = _residual(delta)
@@ -165,7 +164,7 @@ def filtered_contraction(
 
 
 def filtered_floor(alpha: float, delta: float, *, slack: float = 3.0, lost: float = 0.0) -> float:
-    """Return c_0 of `filtered_contraction`: the multiple of G, the dissimilarity at the optimum, that remains."""
+    """Return the spectral filter's error floor per unit of heterogeneity G at the optimum: c_0 of `filtered_contraction`."""
     a = _amplification(alpha, slack, lost)
     return _residual(delta) * (1 + a) + a
 
@@ -176,7 +175,7 @@ def _residual(delta: float) -> float:
 
 
 def _amplification(alpha: float, slack: float, lost: float) -> float:
-    """Return a: bias and loss in units of the root mean square distance of honest payloads from their mean."""
+    """Return the mean's shift from kept Byzantine and dropped honest nodes, in units of the honest payloads' RMS spread."""
     require(0 <= alpha < 0.5, "alpha", alpha, "in [0, 0.5)")
     require(slack > 1, "slack", slack, "above 1")
     require(0 <= lost < 1 - alpha, "lost", lost, f"in [0, {1 - alpha:g})")

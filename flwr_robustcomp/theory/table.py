@@ -1,4 +1,4 @@
-"""The delta that each theorem asks for, as a table; `python -m flwr_robustcomp.theory.table` prints it."""
+"""Tables of the delta that each theorem requires; `python -m flwr_robustcomp.theory.table` prints them."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from flwr_robustcomp.theory.conditions import Form, largest_alpha, needed_delta
 __all__ = ["as_markdown"]
 
 _SETTINGS = ((5, 7), (10, 12), (20, 22), (5, 5), (10, 10), (20, 20), (40, 40))
-"""Byzantine and trimmed of 200 nodes: those of the experiments (section 7), then beta = alpha."""
+"""The table's rows, as (Byzantine, trimmed) counts among 200 nodes: the paper's experiments (section 7), then equal counts."""
 
 _BOTH: tuple[Form, ...] = ("sharp", "projection")
 
@@ -17,7 +17,7 @@ _DELTAS = (("1 (no compression)", 1.0), ("2/pi (scaled sign, Gaussian)", 2 / mat
 
 
 def as_markdown() -> str:
-    """Return both tables, at the infimum over lambda_0."""
+    """Return two Markdown tables for lambda_0 = 0: the required delta by Byzantine count, and the largest alpha by delta."""
     lines = [
         "| Byzantine, trimmed of 200 | Theorem 1 stated | exact | Theorem 2 stated | exact | sharp, both | projection, both |",
         "|---|--:|--:|--:|--:|--:|--:|",

@@ -1,4 +1,4 @@
-"""Error feedback with Byzantine nodes: Algorithm 3 with the threshold of Algorithms 1 and 2; a theorem of this project."""
+"""Our convergence theorem for error feedback with Byzantine nodes: the paper's Algorithm 3 with norm thresholding."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ __all__ = ["TrimmedErrorFeedback", "delta_for_feedback", "feedback_contraction"]
 
 
 def feedback_contraction(delta: float, alpha: float, beta: float, *, projects: bool = False, drawn: bool = False) -> float:
-    """Return kappa, by which trimming may turn a step with error feedback away from the gradient: descent needs kappa < 1.
+    """Return the relative gradient error kappa that trimming can cause under error feedback; descent needs kappa < 1.
 
     Parameters
     ----------
     delta : float
-        Of the compressor, in (0, 1].
+        Contraction parameter of the compressor, in (0, 1].
     alpha, beta : float
         Shares of Byzantine and of trimmed nodes, 0 <= alpha <= beta < 1/2.
     projects : bool
@@ -36,11 +36,9 @@ def feedback_contraction(delta: float, alpha: float, beta: float, *, projects: b
 
 
 def delta_for_feedback(alpha: float, beta: float, *, projects: bool = False, drawn: bool = False) -> float:
-    """Return the delta that a compressor must exceed for `feedback_contraction` below 1; infinite where none does.
+    """Return the delta that a compressor must exceed for `feedback_contraction` to be below 1; infinite if none suffices.
 
-    Notes
-    -----
-    1 - (1 - z)^2 for a projection, and else 4 z / (1 + z)^2; for z < 1.
+    With z < 1 as in `TrimmedErrorFeedback`, it is 1 - (1 - z)^2 for a projecting compressor, and otherwise 4 z / (1 + z)^2.
     """
     z = _diverted(alpha, beta, drawn)
     if z >= 1:
@@ -50,28 +48,28 @@ def delta_for_feedback(alpha: float, beta: float, *, projects: bool = False, dra
 
 @dataclass(frozen=True, kw_only=True)
 class TrimmedErrorFeedback:
-    """Compressed descent in which nodes keep residuals and the server trims by norm, on one problem.
+    """Convergence bound for compressed gradient descent with error feedback on the nodes and norm thresholding on the server.
 
     Parameters
     ----------
     gap : float
-        F(w_0) - inf F, positive.
+        Initial optimality gap F(w_0) - inf F, positive.
     smoothness : float
-        L_F, positive.
+        Smoothness constant L_F of the loss F, positive.
     delta, alpha, beta, projects, drawn
         As for `feedback_contraction`, which must be below 1.
     rounds : int
-        T: gradients at w_0 to w_{T-1}.
+        Number of rounds T; gradients are taken at w_0 to w_{T-1}.
     epsilon1, epsilon2 : float
-        What ||grad F_i(w) - grad F(w)|| is at most for each honest node i, and for their mean, at every w; at least 0.
+        Non-negative bounds on ||grad F_i(w) - grad F(w)|| at every w: for each honest node i, and for their mean gradient.
 
     Notes
     -----
     Node i sends Q(p_i), p_i = gamma grad F_i(w_t) + e_i, and keeps e_i' = p_i - Q(p_i), whether the server keeps its reply or
     not. The server sorts by ||Q(p_i)||, or by the larger of it and the reported ||p_i||, leaves out the beta m longest, and
-    subtracts the mean of the others. At most alpha m nodes send anything.
+    subtracts the mean of the others. At most alpha m nodes send arbitrary vectors.
 
-    The paper has the algorithm in its experiments (Figure 3) and no theorem; the journal version does: Ghosh, Maity, Kadhe,
+    The paper has the algorithm in its experiments (Figure 3) and no theorem; the journal version has one: Ghosh, Maity, Kadhe,
     Mazumdar and Ramchandran, "... with Error Feedback" (IEEE JSAIT 2021, arXiv 1911.09721v5). The first general theory of error
     feedback with robust aggregation is that of Byz-EF21 (Rammal et al., AISTATS 2024), another algorithm: `ByzEF21BC`. Neither
     is restated: the theorem below, its constants and its proof are ours.
@@ -88,9 +86,9 @@ class TrimmedErrorFeedback:
 
     With a delta in expectation ("drawn") the left side is an expectation, and z = sqrt((beta + 3 alpha) / (1 - beta)).
 
-    *What it says.* For small steps the floor tends to (c / (1 - kappa))^2. Without trimming that is epsilon_2^2: the (1 -
-    delta) / n of equation (5) is gone, and more nodes lower all that is left. For alpha = beta = 0 and delta near 0 no theorem
-    can allow a larger step: F(w) = L_F / 2 w^2 with Q(p) = (1 + s) p does not converge from x = 2 / (1 + 2 theta) on.
+    *Interpretation.* For small steps the floor tends to (c / (1 - kappa))^2. Without trimming that is epsilon_2^2: the (1 -
+    delta) / n of equation (5) is gone, and the rest falls with the number of nodes. For alpha = beta = 0 and delta near 0 no
+    theorem can allow a larger step: F(w) = L_F / 2 w^2 with Q(p) = (1 + s) p does not converge from x = 2 / (1 + 2 theta) on.
 
     *Proof.* Let P_t = max ||p_i|| over honest i, M. Since ||e_i'|| <= s ||p_i||,
 
@@ -112,7 +110,7 @@ class TrimmedErrorFeedback:
     whose left side falls in Y and in Z. Put in both bounds: a G^2 - b G - e <= 0.
 
     *Drawn.* Take root mean squares over honest nodes and draws in place of the maximum: (i) holds by Minkowski. In (ii) pair
-    each kept Byzantine vector with a trimmed honest one of its own (`contraction`). Honest vectors then have the weights 1/k -
+    each kept Byzantine vector with a distinct trimmed honest one (`contraction`). Honest vectors then have the weights 1/k -
     1/h where kept, 1/h where trimmed, and 1/h + 1/k where paired. By Cauchy's inequality ||r_t|| is at most rho P_t times the
     root of h times the sum of their squares, which is (h - k + 4 b) / k at most: (beta - alpha + 4 alpha) / (1 - beta).
 
@@ -148,17 +146,17 @@ class TrimmedErrorFeedback:
 
     @property
     def kappa(self) -> float:
-        """`feedback_contraction` of this run."""
+        """The relative gradient error that trimming can cause: `feedback_contraction` for these parameters."""
         return feedback_contraction(self.delta, self.alpha, self.beta, projects=self.projects, drawn=self.drawn)
 
     @property
     def largest_step(self) -> float:
-        """The gamma below which the theorem holds."""
+        """The step size below which the theorem holds."""
         grown = 1 + self.kappa
         return 2 * (1 - self.kappa) / (grown * (grown + 2 * lag_factor(self.delta))) / self.smoothness
 
     def bound(self, step_size: float) -> float:
-        """Return what the mean of ||grad F(w_t)||^2 over t < T is at most for gamma in (0, `largest_step`)."""
+        """Return the upper bound on the mean of ||grad F(w_t)||^2 over T rounds, for a step size in (0, `largest_step`)."""
         require(0 < step_size < self.largest_step, "step_size", step_size, f"in (0, {self.largest_step:g})")
         x, theta, grown = step_size * self.smoothness, lag_factor(self.delta), 1 + self.kappa
         c = self.kappa * self.epsilon1 + self.epsilon2
@@ -169,7 +167,7 @@ class TrimmedErrorFeedback:
 
 
 def _diverted(alpha: float, beta: float, drawn: bool) -> float:
-    """Return z: how far the mean of what is kept can be from that of all honest vectors, in units of their length."""
+    """Return the bound z on the distance between the kept vectors' mean and the honest mean, in units of an honest norm."""
     require(0 <= beta < 0.5, "beta", beta, "in [0, 0.5)")
     require(0 <= alpha <= beta, "alpha", alpha, f"in [0, beta = {beta:g}]")
     return math.sqrt((beta + 3 * alpha) / (1 - beta)) if drawn else 2 * beta / (1 - alpha)

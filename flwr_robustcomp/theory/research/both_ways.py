@@ -1,4 +1,4 @@
-"""Compression with memory in both directions: error feedback up and a replica down, and Byz-EF21-BC beside it."""
+"""Convergence bounds for bidirectional compression: uplink error feedback with a downlink replica, and Byz-EF21-BC."""
 
 from __future__ import annotations
 
@@ -19,20 +19,20 @@ __all__ = ["ByzEF21BC", "FeedbackBothWays"]
 
 @dataclass(frozen=True, kw_only=True)
 class FeedbackBothWays:
-    """Algorithm 3 with a replica down: all nodes honest, each with a residual, one step a round; what this project runs.
+    """Convergence bound for uplink error feedback (Algorithm 3) with a downlink replica, honest nodes and one step per round.
 
     Parameters
     ----------
     gap : float
-        F(w_0) - inf F, positive.
+        Initial optimality gap F(w_0) - inf F, positive.
     smoothness : float
-        L_F, positive.
+        Smoothness constant L_F of the loss F, positive.
     delta_up, delta_down : float
-        Of the nodes' compressor Q and the server's C, in (0, 1]; in expectation as for `PrimalErrorFeedback`.
+        Deltas in (0, 1] of the uplink compressor Q and the downlink compressor C; in expectation as in `PrimalErrorFeedback`.
     rounds : int
-        T: gradients at v_0 to v_{T-1}.
+        Number of rounds T; gradients are taken at the replicas v_0 to v_{T-1}.
     dissimilarity : float
-        zeta, (1/m) sum_i ||grad F_i(w) - grad F(w)||^2 <= zeta^2 for every w, at least 0.
+        Heterogeneity bound zeta: (1/m) sum_i ||grad F_i(w) - grad F(w)||^2 <= zeta^2 for every w, at least 0.
 
     Notes
     -----
@@ -44,10 +44,10 @@ class FeedbackBothWays:
 
         mean_{t<T} E||grad F(v_t)||^2 <= ((b c + sqrt(c^2 + (1 - b^2) A)) / (1 - b^2))^2 / (1 - x).
 
-    It is about v_t, the model that nodes hold. Unlike Theorem 3 it asks for no Lipschitz losses. With IID nodes, zeta = 0,
+    It applies to the nodes' replica v_t. Unlike Theorem 3 it needs no Lipschitz losses. With IID nodes, zeta = 0,
     the rate is 1/T; else c^2 = O(gamma^2), and gamma of the order T^(-1/3) gives T^(-2/3), the rate of Theorem 3.
 
-    The lags multiply, and that is not the proof's fault: F(w) = L_F/2 w^2 with Q(z) = (1 + s_up) z and C(z) = (1 + s_down) z
+    The lags multiply, and no proof can avoid that: F(w) = L_F/2 w^2 with Q(z) = (1 + s_up) z and C(z) = (1 + s_down) z
     does not converge from x = 2 / (1 + 2 Theta) on, which `largest_step` tends to for small deltas.
 
     *Proof.* Let r be the mean of the r_i, u_t = w_t - r_t and h_t = grad F(v_t). Then u_{t+1} = u_t - gamma h_t exactly, and
@@ -80,14 +80,14 @@ class FeedbackBothWays:
 
     @property
     def largest_step(self) -> float:
-        """The gamma below which the theorem holds, 2 / (1 + sqrt(1 + 4 Theta^2)) / L_F."""
+        """The step size below which the theorem holds, 2 / (1 + sqrt(1 + 4 Theta^2)) / L_F."""
         return largest_fraction(self._lag + lag_factor(self.delta_down), 0.0) / self.smoothness
 
     def bound(self, step_size: float) -> float:
-        """Return what the mean of E||grad F(v_t)||^2 over t < T is at most for gamma in (0, `largest_step`)."""
+        """Return the upper bound on the mean of E||grad F(v_t)||^2 over T rounds, for a step size in (0, `largest_step`)."""
         require(0 < step_size < self.largest_step, "step_size", step_size, f"in (0, {self.largest_step:g})")
         x = step_size * self.smoothness
-        if x >= 1:  # a rounding below the largest step
+        if x >= 1:  # rounding can cause this just below the largest step
             return math.inf
         b = (self._lag + lag_factor(self.delta_down)) * x / math.sqrt(1 - x)
         budget = 2 * self.gap / (step_size * self.rounds)
@@ -100,32 +100,31 @@ class FeedbackBothWays:
 
 @dataclass(frozen=True, kw_only=True)
 class ByzEF21BC:
-    """Byz-EF21-BC: nodes send compressed differences of gradients, the server those of the model, and aggregates robustly.
+    """Convergence bound for Byz-EF21-BC: robust aggregation with compressed gradient differences up and model differences down.
 
     Parameters
     ----------
     gap : float
-        F(w_0) - inf F, positive; F is the mean of the honest F_i.
+        Initial optimality gap F(w_0) - inf F, positive; F is the mean of the honest F_i.
     smoothness : float
-        L_F, positive.
+        Smoothness constant L_F of the loss F, positive.
     delta_up, delta_down : float
-        Of the nodes' compressor Q and the server's C, in (0, 1]; in expectation as for `PrimalErrorFeedback`.
+        Deltas in (0, 1] of the uplink compressor Q and the downlink compressor C; in expectation as in `PrimalErrorFeedback`.
     rounds : int
-        T: gradients at v_0 to v_{T-1}.
+        Number of rounds T; gradients are taken at the replicas v_0 to v_{T-1}.
     robustness : float
-        rho, ||g - mean_i g_i|| <= rho (mean_i ||g_i - mean_j g_j||^2)^(1/2) over honest i, whatever Byzantine nodes send. rho^2
+        rho: under any attack, the aggregate g has ||g - mean_i g_i||^2 <= rho^2 mean_i ||g_i - mean_j g_j||^2 (honest i). rho^2
         is kappa of Allouah et al. (2023), and 2 c delta G / (G - 1) for a (delta, c)-robust aggregator of G honest nodes.
     mean_smoothness : float
-        L' >= L_F, ||grad F_i(v) - grad F_i(w)|| has a root mean square over honest i of at most L' ||v - w||.
+        L' >= L_F with mean_i ||grad F_i(v) - grad F_i(w)||^2 <= L'^2 ||v - w||^2 over honest i.
     dissimilarity, growth : float
-        zeta and B, mean_i ||grad F_i(w) - grad F(w)||^2 <= zeta^2 + B ||grad F(w)||^2 over honest i for every w; rho sqrt(B) <
-        1.
+        zeta and B, mean_i ||grad F_i(w) - grad F(w)||^2 <= zeta^2 + B ||grad F(w)||^2 (honest i, every w); rho sqrt(B) < 1.
 
     Notes
     -----
     The algorithm is by Rammal, Gruntkowska, Fedin, Gorbunov and Richtarik (AISTATS 2024), who have rates for smooth losses,
     also under the Polyak-Lojasiewicz inequality. Their theorem is not restated: the one below, its constants and its proof are
-    ours. `strategies.ByzEF21` with a replica down is this algorithm; `ByzDM21` has its uplink with noise and momenta.
+    ours. `strategies.ByzEF21` with a downlink replica is this algorithm; `ByzDM21` has its uplink with noise and momenta.
     `contraction` needs no memory, but bounds delta from below. Here any delta > 0 will do, against whatever number of Byzantine
     nodes the aggregator withstands.
 
@@ -140,12 +139,13 @@ class ByzEF21BC:
     A = 2 gap / (gamma T) and c = rho zeta / n. The floor for small steps is (rho zeta / (1 - kappa))^2: neither compressor is
     in it.
 
-    *Proof.* Let h_i = grad F_i(v_t), d_i = h_i - g_i, and capitals roots of sums over t of expected squares, over honest i of
-    their mean too. (i) of `PrimalErrorFeedback`'s proof holds with g_t itself: D^2 + (1 - x) G^2 - R^2 <= T A, R^2 = sum
-    E||grad F(w_t) - g_t||^2. The lag has E <= theta_down gamma G. The replica moves by e_t - gamma g_t - e_{t+1}, whose root V
-    is at most (1 + 2 theta_down) gamma G. What Q drops is d_i' = z - Q(z), z = d_i + grad F_i(v_{t+1}) - grad F_i(v_t), hence U
-    <= theta_up L' V for the root U of the d_i. The aggregate: ||g - mean g_i|| <= rho (sqrt(zeta^2 + B ||grad F(v)||^2) + U_t)
-    and ||mean g_i - grad F(v)|| <= U_t. Together R <= kappa D + rho zeta sqrt(T) + Theta x G, and the rest is as there.
+    *Proof.* Let h_i = grad F_i(v_t), d_i = h_i - g_i, and let a capital be the root of an expected square, summed over t and
+    averaged over honest i. (i) of `PrimalErrorFeedback`'s proof holds with g_t itself: D^2 + (1 - x) G^2 - R^2 <= T A, R^2 =
+    sum E||grad F(w_t) - g_t||^2. The lag has E <= theta_down gamma G. The replica moves by e_t - gamma g_t - e_{t+1}, whose
+    root V is at most (1 + 2 theta_down) gamma G. The compression error is d_i' = z - Q(z), z = d_i + grad F_i(v_{t+1}) - grad
+    F_i(v_t), hence U <= theta_up L' V for the root U of the d_i. The aggregate: ||g - mean g_i|| <= rho (sqrt(zeta^2 + B ||grad
+    F(v)||^2) + U_t) and ||mean g_i - grad F(v)|| <= U_t. Together R <= kappa D + rho zeta sqrt(T) + Theta x G, and the rest is
+    as there.
 
     *Departure from the publication.* Estimates start at zero and survive lost replies.
 
@@ -176,16 +176,16 @@ class ByzEF21BC:
 
     @property
     def largest_step(self) -> float:
-        """The gamma below which the theorem holds, 2 / (1 + sqrt(1 + 4 Theta^2 / (1 - kappa^2))) / L_F."""
+        """The step size below which the theorem holds, 2 / (1 + sqrt(1 + 4 Theta^2 / (1 - kappa^2))) / L_F."""
         return largest_fraction(self._lag, self._kappa) / self.smoothness
 
     @property
     def floor(self) -> float:
-        """What the bound tends to for many rounds and small steps, (rho zeta / (1 - kappa))^2."""
+        """The error floor: the limit of `bound` for many rounds and small steps, (rho zeta / (1 - kappa))^2."""
         return (self.robustness * self.dissimilarity / (1 - self._kappa)) ** 2
 
     def bound(self, step_size: float) -> float:
-        """Return what the mean of E||grad F(w_t)||^2 over t < T is at most for gamma in (0, `largest_step`)."""
+        """Return the upper bound on the mean of E||grad F(w_t)||^2 over T rounds, for a step size in (0, `largest_step`)."""
         require(0 < step_size < self.largest_step, "step_size", step_size, f"in (0, {self.largest_step:g})")
         x = step_size * self.smoothness
         budget = 2 * self.gap / (step_size * self.rounds)

@@ -1,4 +1,4 @@
-"""Nodes that are absent from a round vote with the momentum that the server has of them: DeMoA."""
+"""Convergence bound for DeMoA, in which the server aggregates the stored momenta of absent nodes too."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ __all__ = ["DeMoA", "sampling_failure"]
 
 
 def sampling_failure(nodes: int, byzantine: int, sampled: int, *, tolerated: int | None = None, rounds: int = 1) -> float:
-    """Return the probability that a round's sample of nodes has more Byzantine ones than a filter tolerates.
+    """Return the probability that a round samples more Byzantine nodes than a filter tolerates.
 
     Parameters
     ----------
     nodes, byzantine, sampled : int
-        m, how many of them are Byzantine, and how many a round asks, uniformly and without replacement.
+        The numbers of all nodes, of Byzantine nodes, and of nodes sampled per round, uniformly without replacement.
     tolerated : int, optional
-        How many Byzantine nodes may be in the sample, such as its trim; by default every minority.
+        The most Byzantine nodes allowed in a sample, such as the trim; by default any minority.
     rounds : int
-        Of so many independent samples, that it happens in one at least.
+        The number of independent rounds; the result is the probability that at least one fails.
 
     Notes
     -----
-    The tail of a hypergeometric distribution. Nothing that a filter sees of one round helps where Byzantine nodes are half of
-    it. `DeMoA` has all nodes vote in every round, and needs a minority of all nodes only.
+    The tail of a hypergeometric distribution. No filter that sees only one round can help if half of the sample is Byzantine.
+    `DeMoA` aggregates all nodes in every round, so it only needs an honest majority overall.
 
     Examples
     --------
@@ -51,30 +51,32 @@ def sampling_failure(nodes: int, byzantine: int, sampled: int, *, tolerated: int
 
 @dataclass(frozen=True, kw_only=True)
 class DeMoA:
-    """What `strategies.NodeMomentum` runs where all absent nodes vote: m_i = beta m_i + (1 - beta) Q(a_i) for who replies.
+    """Convergence bound for DeMoA: `strategies.NodeMomentum` with partial participation and the stored momenta of absent nodes.
+
+    A node that replies with the stochastic gradient a_i gets the momentum m_i = beta m_i + (1 - beta) Q(a_i).
 
     Parameters
     ----------
     gap : float
-        F(w_0) - inf F, positive; F is the mean of the honest F_i.
+        Initial optimality gap F(w_0) - inf F, positive; F is the mean of the honest F_i.
     smoothness, mean_smoothness : float
-        L_F, and L' >= L_F with a root mean square of ||grad F_i(v) - grad F_i(w)|| over honest i of at most L' ||v - w||.
+        Smoothness L_F of F, and L' >= L_F with mean_i ||grad F_i(v) - grad F_i(w)||^2 <= L'^2 ||v - w||^2 over honest i.
     participation : float
-        p, in (0, 1]: with this probability a round hears an honest node, whatever happened before.
+        The probability p in (0, 1] that an honest node replies in a round, independently of the past.
     rounds : int
-        T: gradients at w_0 to w_{T-1}.
+        Number of rounds T; gradients are taken at w_0 to w_{T-1}.
     robustness : float
-        rho, ||g - mean_i m_i|| <= rho (mean_i ||m_i - mean_j m_j||^2)^(1/2) over all honest i, whatever Byzantine nodes send.
+        rho: under any attack, the aggregate g has ||g - mean_i m_i||^2 <= rho^2 mean_i ||m_i - mean_j m_j||^2 (all honest i).
     beta : float
-        Of the momentum, in [0, 1).
+        Momentum coefficient, in [0, 1).
     omega : float
-        Of Q: E[Q(x)] = x and E||Q(x) - x||^2 <= omega ||x||^2, drawn anew in each round; 0 without compression.
+        Variance of the unbiased Q, drawn anew in each round: E||Q(x) - x||^2 <= omega ||x||^2; 0 without compression.
     noise : float
-        sigma, of the stochastic gradients: unbiased given the past, independent, E||a_i - grad F_i||^2 <= sigma^2.
+        sigma: the stochastic gradients a_i are independent, unbiased given the past, and E||a_i - grad F_i||^2 <= sigma^2.
     dissimilarity : float
-        zeta, mean_i ||grad F_i(w) - grad F(w)||^2 <= zeta^2 over honest i for every w.
+        Heterogeneity bound zeta: mean_i ||grad F_i(w) - grad F(w)||^2 <= zeta^2 over honest i for every w.
     honest : int
-        n, how many nodes are honest: their noise averages out.
+        Number n of honest nodes, over which the noise averages out.
     start : float
         The root mean square of grad F_i(w_0) - m_i over honest i at the start; that of the gradients where m_i = 0.
 
@@ -93,16 +95,16 @@ class DeMoA:
 
     e_0 being ``start``.
 
-    *What it says.* Being heard rarely is like being compressed: p is a delta. It costs step size, and not accuracy: without
+    *Interpretation.* Partial participation acts like compression with delta = p. It costs step size, not accuracy: without
     compression the floor is that of full participation. For a small p the largest step is about p (1 - beta^2) / (2 (1 + rho)
-    L'); with beta = 0 and nodes alike no theorem can allow 2 p / (2 - p) / L_F. rho is that of an aggregator of all nodes. So
-    it is enough that a majority of all nodes is honest, where in the sample of a round it may not be (`sampling_failure`). The
-    masks of absent nodes are those of other rounds, so that sharing them no longer helps, unlike in `RoSDHB`: there has to be
-    little compression, or a beta near 1.
+    L'); with beta = 0 and IID nodes no theorem can allow 2 p / (2 - p) / L_F. rho is that of an aggregator of all nodes. So
+    it is enough that a majority of all nodes is honest, even if a round's sample has no honest majority (`sampling_failure`).
+    Absent nodes used the masks of earlier rounds, so shared masks do not help as in `RoSDHB`: compression must be light, or
+    beta near 1.
 
-    *Proof.* Capitals are roots of sums over t < T of expected squares, over honest i of their mean too. m_i is a sum of past
-    replies, and its weights depend on nothing but when i was heard. Let d_i be grad F_i(w_t) less the same sum of exact
-    gradients. Let b_i be 1 if i is heard, else 0. Then
+    *Proof.* A capital is the root of an expected square, summed over t < T and averaged over honest i. m_i is a sum of past
+    replies, and its weights depend only on when i replied. Let d_i be grad F_i(w_t) less the same sum of exact
+    gradients. Let b_i be 1 if i replies, else 0. Then
 
         d_i' = (1 - b_i (1 - beta)) (d_i + grad F_i(w_{t+1}) - grad F_i(w_t)),    E(1 - b_i (1 - beta))^2 = s^2,
 
@@ -113,7 +115,7 @@ class DeMoA:
     for grad F(w_t), and the mean over nodes has 1/sqrt(n) of the latter. Hence the root of grad F(w_t) - g_t is at most kappa D
     + Theta x G + n_x c sqrt(T), and the rest is as in `PrimalErrorFeedback`.
 
-    *Not proved:* anything with a biased Q, or before every honest node was heard once: until then fewer vote.
+    *Not proved:* anything with a biased Q, or before every honest node has replied once: until then fewer are aggregated.
 
     *Departure from the publication.* The number of absent voters is capped.
 
@@ -154,25 +156,25 @@ class DeMoA:
 
     @property
     def largest_step(self) -> float:
-        """The gamma below which the theorem holds, 2 / (1 + sqrt(1 + 4 Theta^2 / (1 - kappa^2))) / L_F."""
+        """The step size below which the theorem holds, 2 / (1 + sqrt(1 + 4 Theta^2 / (1 - kappa^2))) / L_F."""
         return largest_fraction(self._lag, self._kappa) / self.smoothness
 
     @property
     def floor(self) -> float:
-        """What the bound tends to for many rounds and small steps."""
+        """The error floor: the limit of `bound` for many rounds and small steps."""
         return (self._error / (1 - self._kappa)) ** 2
 
     def bound(self, step_size: float) -> float:
-        """Return what the mean of E||grad F(w_t)||^2 over t < T is at most for gamma in (0, `largest_step`)."""
+        """Return the upper bound on the mean of E||grad F(w_t)||^2 over T rounds, for a step size in (0, `largest_step`)."""
         require(0 < step_size < self.largest_step, "step_size", step_size, f"in (0, {self.largest_step:g})")
         delta = self._delta
-        begun = (1 + self.robustness) * math.sqrt((1 - delta) / (delta * self.rounds)) * self.start
+        initial_error = (1 + self.robustness) * math.sqrt((1 - delta) / (delta * self.rounds)) * self.start
         budget = 2 * self.gap / (step_size * self.rounds)
-        return bound_of_descent(self._lag, step_size * self.smoothness, self._kappa, self._error + begun, budget)
+        return bound_of_descent(self._lag, step_size * self.smoothness, self._kappa, self._error + initial_error, budget)
 
     @property
     def _left(self) -> float:
-        """Return V."""
+        """The factor V = (1 - beta) / (1 + beta) by which the momentum reduces the noise variance."""
         return (1 - self.beta) / (1 + self.beta)
 
     @property
@@ -181,7 +183,7 @@ class DeMoA:
 
     @property
     def _lag(self) -> float:
-        """Theta."""
+        """The lag coefficient Theta of the theorem, which limits the step size."""
         return (1 + self.robustness) * lag_factor(self._delta) * self.mean_smoothness / self.smoothness
 
     @property
@@ -190,6 +192,6 @@ class DeMoA:
 
     @property
     def _error(self) -> float:
-        """Return n_x c without the start."""
+        """The steady-state error from heterogeneity and noise: the theorem's n_x c without the term for the initial error."""
         noisy = (self.robustness + 1 / math.sqrt(self.honest)) * self.noise * math.sqrt((1 + self.omega) * self._left)
         return (self.robustness + self._kappa) * self.dissimilarity + noisy

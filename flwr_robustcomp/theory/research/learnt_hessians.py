@@ -1,4 +1,4 @@
-"""Newton steps with Hessians that the server learns from compressed differences: near the minimum, ever faster (FedNL)."""
+"""Local superlinear convergence of FedNL: Newton steps with Hessians that the server learns from compressed differences."""
 
 from __future__ import annotations
 
@@ -12,27 +12,27 @@ __all__ = ["LearntHessians"]
 
 @dataclass(frozen=True, kw_only=True)
 class LearntHessians:
-    """What `strategies.FedNL` does near the minimum w* with honest nodes, exact gradients, plain means and gamma = 1.
+    """Local convergence bound for `strategies.FedNL` near the minimum w*: honest nodes, exact gradients, plain means, step 1.
 
     Parameters
     ----------
     curvature : float
-        lambda, positive: of the strategy, and such that the Hessian of F is at least lambda I.
+        The strategy's eigenvalue floor lambda > 0. The Hessian of F must be at least lambda I.
     roughness : float
-        M, ||D^2 F_i(v) - D^2 F_i(w)||_F <= M ||v - w|| for every node i.
+        Lipschitz constant M of the Hessians: ||D^2 F_i(v) - D^2 F_i(w)||_F <= M ||v - w|| for every node i.
     delta : float
-        Of the compressor of Hessians, in (0, 1], for every draw.
+        Contraction parameter of the Hessian compressor, in (0, 1]; it must hold for every random draw.
     distance : float
-        r_0 = ||w_0 - w*||.
+        Initial distance to the minimum, r_0 = ||w_0 - w*||.
     unknown : float
-        D_0, the largest ||D^2 F_i(w_0) - H_i||_F; H_i = 0 at the start.
+        Initial error D_0 of the Hessian estimates H_i: the largest ||D^2 F_i(w_0) - H_i||_F; H_i = 0 at the start.
     shift : float
-        c, of the strategy.
+        The strategy's coefficient c of the eigenvalue shift.
 
     Notes
     -----
-    The theorems of FedNL (Safaryan, Islamov, Qian and Richtarik, ICML 2022) say the same of its own steps: locally a linear
-    and a superlinear rate, for every contraction, without the condition number. The bound here is ours, for the shift of
+    The theorems of FedNL (Safaryan, Islamov, Qian and Richtarik, ICML 2022) give the same for the published step: locally a
+    linear and a superlinear rate, for every contraction, without the condition number. The bound here is ours, for the shift of
     `strategies.FedNL`.
 
     *Theorem.* Let s = sqrt(1 - delta), eta = s + c (1 + s), r_t = ||w_t - w*||, and D_t as D_0 before round t + 1. Then
@@ -43,15 +43,15 @@ class LearntHessians:
     (`halves`), hence D_t -> 0 and r_{t+1} / r_t -> 0.
 
     *Proof.* After the round's replies H_i errs by at most s D_t, and has changed by at most (1 + s) D_t, so l <= c (1 + s) D_t.
-    Symmetric parts, means and the projection onto matrices of at least lambda I bring nothing further from D^2 F(w_t) + l I,
-    which is one of them. So B, the matrix of the step, has ||B - D^2 F(w_t)|| <= s D_t + l <= eta D_t. Now
+    Symmetric parts, means and the projection onto matrices of at least lambda I do not increase the distance to D^2 F(w_t) + l
+    I, which is such a matrix. So B, the matrix of the step, has ||B - D^2 F(w_t)|| <= s D_t + l <= eta D_t. Now
 
         B (w_{t+1} - w*) = (B - D^2 F(w_t)) (w_t - w*) + D^2 F(w_t) (w_t - w*) - grad F(w_t),
 
     of which the last two terms are at most M r_t^2 / 2 together, and ||B^-1|| <= 1 / lambda. Between two rounds the Hessians
     move by at most M ||w_{t+1} - w_t||. The second part is an induction over r_t <= r_0 and D_t <= D.
 
-    *Not proved:* anything with Byzantine nodes, or from far away.
+    *Not proved:* anything with Byzantine nodes, or far from the minimum.
 
     *Departure from the publication.* The step uses this round's Hessians, and an eigenvalue shift instead of initial ones.
     Filters see estimates, not changes.
@@ -79,13 +79,13 @@ class LearntHessians:
 
     @property
     def halves(self) -> bool:
-        """Whether the start is near enough for the distance to halve in each round."""
+        """Whether w_0 is close enough to the minimum for the distance to halve, at least, in every round."""
         s = math.sqrt(1 - self.delta)
         most = max(self.unknown, 1.5 * self.roughness * self.distance * (1 + s) / self.delta)
         return self._factor(most, self.distance) <= 0.5
 
     def bound(self, rounds: int) -> float:
-        """Return what ||w_T - w*|| is at most after T rounds; it can be infinite where the start is too far away."""
+        """Return the upper bound on ||w_T - w*|| after T rounds; it can be infinite if w_0 is too far from the minimum."""
         require(rounds >= 0, "rounds", rounds, "at least 0")
         s, unknown, distance = math.sqrt(1 - self.delta), self.unknown, self.distance
         for _ in range(rounds):
@@ -95,6 +95,6 @@ class LearntHessians:
         return distance
 
     def _factor(self, unknown: float, distance: float) -> float:
-        """Return what r_{t+1} / r_t is at most."""
+        """Return the bound on the ratio of successive distances to the minimum, given the Hessian error ``unknown``."""
         s = math.sqrt(1 - self.delta)
         return ((s + self.shift * (1 + s)) * unknown + self.roughness * distance / 2) / self.curvature

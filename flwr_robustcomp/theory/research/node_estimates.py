@@ -1,4 +1,4 @@
-"""Compressed differences to estimates that the server keeps, of momenta of noisy gradients: Byz-EF21 and Byz-DM21."""
+"""Convergence bound for Byz-EF21 and Byz-DM21, in which compressed differences update the server's estimate for each node."""
 
 from __future__ import annotations
 
@@ -14,32 +14,34 @@ __all__ = ["ByzDM21"]
 
 @dataclass(frozen=True, kw_only=True)
 class ByzDM21:
-    """What `strategies.ByzEF21` runs: estimates g_i += Q(u_i - g_i) of momenta u_i, and a robust aggregate of them.
+    """Convergence bound for `strategies.ByzEF21` with noisy gradients and momentum (Byz-DM21).
+
+    The server tracks each node's momentum u_i with an estimate g_i += Q(u_i - g_i), and aggregates the estimates robustly.
 
     Parameters
     ----------
     gap : float
-        F(w_0) - inf F, positive; F is the mean of the honest F_i.
+        Initial optimality gap F(w_0) - inf F, positive; F is the mean of the honest F_i.
     smoothness, mean_smoothness : float
-        L_F, and L' >= L_F with a root mean square of ||grad F_i(v) - grad F_i(w)|| over honest i of at most L' ||v - w||.
+        Smoothness L_F of F, and L' >= L_F with mean_i ||grad F_i(v) - grad F_i(w)||^2 <= L'^2 ||v - w||^2 over honest i.
     delta : float
-        Of Q, in (0, 1]; for every draw, or in expectation given all that came before.
+        Contraction parameter of Q, in (0, 1]; for every random draw, or in expectation given the past.
     rounds : int
-        T: gradients at w_0 to w_{T-1}.
+        Number of rounds T; gradients are taken at w_0 to w_{T-1}.
     robustness : float
-        rho, ||g - mean_i g_i|| <= rho (mean_i ||g_i - mean_j g_j||^2)^(1/2) over honest i, whatever Byzantine nodes send.
+        rho: under any attack, the aggregate g has ||g - mean_i g_i||^2 <= rho^2 mean_i ||g_i - mean_j g_j||^2 (honest i).
     beta : float
-        Of the momentum, in [0, 1); 0 for none, which is Byz-EF21.
+        Momentum coefficient, in [0, 1); 0 for none, which is Byz-EF21.
     double : bool
         Whether u_i is the momentum of a momentum.
     noise : float
-        sigma, of the stochastic gradients: unbiased given the past, independent, E||a_i - grad F_i||^2 <= sigma^2.
+        sigma: the stochastic gradients a_i are independent, unbiased given the past, and E||a_i - grad F_i||^2 <= sigma^2.
     dissimilarity : float
-        zeta, mean_i ||grad F_i(w) - grad F(w)||^2 <= zeta^2 over honest i for every w.
+        Heterogeneity bound zeta: mean_i ||grad F_i(w) - grad F(w)||^2 <= zeta^2 over honest i for every w.
     honest : int
-        n, how many nodes are honest: their noise averages out.
+        Number n of honest nodes, over which the noise averages out.
     start : float
-        The root mean square of the first stochastic gradients over honest i: estimates begin with zero.
+        The root mean square of the first stochastic gradients over honest i: the estimates start at zero.
 
     Notes
     -----
@@ -61,21 +63,21 @@ class ByzDM21:
 
         p = 1: V = h / (1 + q), W = 2 h^2 / (1 + q);    p = 2: V = h (1 + q^2) / (1 + q)^3, W = 2 h^3 / (1 + q)^3.
 
-    *What it says.* The floor for small steps is (rho zeta)^2 and the noise. Compression multiplies W alone. So a second
+    *Interpretation.* The floor for small steps is (rho zeta)^2 and the noise. Compression multiplies W alone. So a second
     momentum, whose W is of the order h^3 and not h^2, lets a compressor be coarser by 1 / sqrt(h) for the same floor. With
     neither momentum the noise stays as it is, however small the step. With h and gamma / h falling like T^(-1/2) and T^(-1/4)
     or slower, all but rho zeta vanishes.
 
-    *Proof.* Capitals are roots of sums over t < T of expected squares, over honest i of their mean too. (i) in the proof of
+    *Proof.* A capital is the root of an expected square, summed over t < T and averaged over honest i. (i) in the proof of
     `PrimalErrorFeedback` holds with g_t itself: D^2 + (1 - x) G^2 - R^2 <= 2 gap / gamma, R that of grad F(w_t) - g_t. Let N_i
-    be what the noise leaves in u_i, and d_i = u_i - g_i. The weights of a momentum are positive with sum 1, and count the first
+    be the noise in u_i, and d_i = u_i - g_i. The weights of a momentum are positive with sum 1, and count the first
     gradient as if it had always been there. So the exact gradients in the u_i scatter by at most zeta, and their mean lags
     behind grad F(w_t) by a filter of the steps whose weights have the sum p q / h: at most (p q / h) x G. Noise of different
     rounds and nodes is orthogonal: N^2 <= sigma^2 (V T + V_0), its mean over nodes has 1/n of that, and its changes have at
     most sigma^2 (W T + V). V and W are the sums of squares of the weights, and of their differences; V_0 is that of the weights
-    of the first gradient. What Q drops has ||d_i'|| <= s (||d_i|| + ||u_i' - u_i||) in root mean squares, hence U <= theta (L'
-    gamma G + sigma sqrt(W T + V)) + s e_0 / sqrt(delta). With ||grad F - g|| <= rho (zeta + N_t + U_t) + ||mean u_i - grad F||
-    + U_t and Minkowski, R <= Theta x G + c sqrt(T).
+    of the first gradient. The compression error has ||d_i'|| <= s (||d_i|| + ||u_i' - u_i||) in root mean squares, hence U <=
+    theta (L' gamma G + sigma sqrt(W T + V)) + s e_0 / sqrt(delta). With ||grad F - g|| <= rho (zeta + N_t + U_t) + ||mean u_i -
+    grad F|| + U_t and Minkowski, R <= Theta x G + c sqrt(T).
 
     *Departure from the publication.* Estimates start at zero and survive lost replies.
 
@@ -114,38 +116,38 @@ class ByzDM21:
 
     @property
     def largest_step(self) -> float:
-        """The gamma below which the theorem holds, 2 / (1 + sqrt(1 + 4 Theta^2)) / L_F."""
+        """The step size below which the theorem holds, 2 / (1 + sqrt(1 + 4 Theta^2)) / L_F."""
         return largest_fraction(self._lag, 0.0) / self.smoothness
 
     @property
     def floor(self) -> float:
-        """What the bound tends to for many rounds and small steps."""
+        """The error floor: the limit of `bound` for many rounds and small steps."""
         steady, changing, _ = self._shares
         return self._error(steady, changing, 0.0) ** 2
 
     def bound(self, step_size: float) -> float:
-        """Return what the mean of E||grad F(w_t)||^2 over t < T is at most for gamma in (0, `largest_step`)."""
+        """Return the upper bound on the mean of E||grad F(w_t)||^2 over T rounds, for a step size in (0, `largest_step`)."""
         require(0 < step_size < self.largest_step, "step_size", step_size, f"in (0, {self.largest_step:g})")
         steady, changing, first = self._shares
         error = self._error(steady + first / self.rounds, changing + steady / self.rounds, self.start / math.sqrt(self.rounds))
         return bound_of_descent(self._lag, step_size * self.smoothness, 0.0, error, 2 * self.gap / (step_size * self.rounds))
 
     def _error(self, steady: float, changing: float, start: float) -> float:
-        """Return c."""
+        """Return the theorem's error term c, given the noise factors of the momentum and its change, and the initial error."""
         s, rho = math.sqrt(1 - self.delta), self.robustness
-        dropped = lag_factor(self.delta) * self.noise * math.sqrt(changing) + s * start / math.sqrt(self.delta)
-        left = (rho + 1 / math.sqrt(self.honest)) * self.noise * math.sqrt(steady)
-        return rho * self.dissimilarity + left + (1 + rho) * dropped
+        compression = lag_factor(self.delta) * self.noise * math.sqrt(changing) + s * start / math.sqrt(self.delta)
+        noise = (rho + 1 / math.sqrt(self.honest)) * self.noise * math.sqrt(steady)
+        return rho * self.dissimilarity + noise + (1 + rho) * compression
 
     @property
     def _lag(self) -> float:
-        """Theta."""
+        """The lag coefficient Theta of the theorem, which limits the step size."""
         behind = (2 if self.double else 1) * self.beta / (1 - self.beta)
         return behind + (1 + self.robustness) * lag_factor(self.delta) * self.mean_smoothness / self.smoothness
 
     @property
     def _shares(self) -> tuple[float, float, float]:
-        """V, W and V_0."""
+        """The noise variance factors: V for the momentum, W for its change per round, and V_0 for the first gradient."""
         q, h, grown = self.beta, 1 - self.beta, 1 + self.beta
         if not self.double:
             return h / grown, 2 * h**2 / grown, 1 / (h * grown)

@@ -1,4 +1,4 @@
-"""Gradient descent from a replica of the model that is updated by compressed differences: primal error feedback, EF21-P."""
+"""Convergence bounds for primal error feedback (EF21-P): nodes train from a replica that compressed differences update."""
 
 from __future__ import annotations
 
@@ -20,21 +20,23 @@ __all__ = [
 
 @dataclass(frozen=True, kw_only=True)
 class PrimalErrorFeedback:
-    """w_{t+1} = w_t - gamma g_t, v_{t+1} = v_t + C(w_{t+1} - v_t), where g_t is what the server makes of gradients at v_t.
+    """Convergence bound for a compressed downlink (EF21-P), where nodes compute gradients at a replica v of the model w.
+
+    The server aggregates them into g_t. Then w_{t+1} = w_t - gamma g_t and v_{t+1} = v_t + C(w_{t+1} - v_t).
 
     Parameters
     ----------
     gap : float
-        F(w_0) - inf F, positive.
+        Initial optimality gap F(w_0) - inf F, positive.
     smoothness : float
-        L_F, positive.
+        Smoothness constant L_F of the loss F, positive.
     delta : float
-        Of C, in (0, 1]; for every draw, or in expectation given all that came before: then bounds are on expectations.
+        Contraction parameter of the compressor C, in (0, 1]. If it holds in expectation given the past, so do the bounds.
     rounds : int
-        T: gradients at v_0 to v_{T-1}.
+        Number of rounds T; gradients are taken at the replicas v_0 to v_{T-1}.
     kappa, error : float
         With h_t = E[g_t | v_t], ||h_t - grad F(v_t)|| <= kappa ||grad F(v_t)|| + error; kappa in [0, 1), error at least 0. For
-        Algorithms 1 and 2 of the paper, `contraction` is kappa, and the error is what its derivation has beside it.
+        Algorithms 1 and 2 of the paper, `contraction` is kappa, and the error is its statistical term.
     noise : float
         sigma, E ||g_t - h_t||^2 <= sigma^2 given v_t, at least 0; for sampled nodes, `sampling_noise`.
     initial_lag : float
@@ -43,9 +45,8 @@ class PrimalErrorFeedback:
     Notes
     -----
     The method is EF21-P (Gruntkowska, Tyurin and Richtarik, ICML 2023), there with exact gradients or with compressed ones of
-    honest nodes. For the order of its rate, L_F / (delta mu) log(1/eps) rounds under strong convexity, their theory is quoted
-    in the abstract of Tyurin and Richtarik, "2Direction" (NeurIPS 2023). The theorem, its constants and its proof here are
-    ours.
+    honest nodes. For the order of its rate, L_F / (delta mu) log(1/eps) rounds under strong convexity, see the abstract of
+    Tyurin and Richtarik, "2Direction" (NeurIPS 2023). The theorem, constants and proof here are ours.
 
     *Theorem.* Let x = gamma L_F, s = sqrt(1 - delta), theta = s / (1 - s), b = (1 + kappa) theta x / sqrt(1 - x), n = sqrt(1 -
     b^2), q = kappa / n. If q < 1, then
@@ -63,7 +64,7 @@ class PrimalErrorFeedback:
 
         R <= kappa D + (1 + kappa) L_F E + error sqrt(T).                                                             (ii)
 
-    What C drops has E||e_{t+1}||^2 <= s^2 E||e_t - gamma h_t||^2 + s^2 gamma^2 sigma^2, as the noise has mean zero. Young's
+    The lag has E||e_{t+1}||^2 <= s^2 E||e_t - gamma h_t||^2 + s^2 gamma^2 sigma^2, as the noise has mean zero. Young's
     inequality with 1 + lambda = 1/s makes that s E||e_t||^2 + s theta gamma^2 E||h_t||^2 + s^2 gamma^2 sigma^2, and the sum is
 
         E^2 <= (1 + s) ||e_0||^2 / delta + theta^2 gamma^2 H^2 + s theta gamma^2 sigma^2 T.                           (iii)
@@ -71,15 +72,15 @@ class PrimalErrorFeedback:
     So R <= u + b sqrt(1 - x) H with u = kappa D + c n sqrt(T). Over all H, (1 - x) H^2 - (u + b sqrt(1 - x) H)^2 is at least
     -u^2 / n^2, and (i) leaves D^2 - (q D + c sqrt(T))^2 <= T A; the larger root of that is the bound.
 
-    *What it says.* The step may go up to `largest_step`, about delta / (2 L_F) for small delta, and up to there nothing is lost
-    but the step: with kappa = error = noise = 0 the bound is 2 gap / (gamma T), that of gradient descent. No theorem for all
-    such C can allow much more: F(w) = L_F/2 w^2 with C(z) = (1 + s) z does not converge from x = 2 / (1 + 2 theta) on. For a
-    small step, n tends to 1 and the floor to (error / (1 - kappa))^2, that of a dense downlink. Noise costs at most 5/3 of what
-    it costs there, up to half of the largest step and for kappa = error = 0.
+    *Interpretation.* The step may go up to `largest_step`, about delta / (2 L_F) for small delta, and this limit is the only
+    cost: with kappa = error = noise = 0 the bound is 2 gap / (gamma T), that of gradient descent. No theorem for all such C can
+    allow much more: F(w) = L_F/2 w^2 with C(z) = (1 + s) z does not converge from x = 2 / (1 + 2 theta) on. For a small step, n
+    tends to 1 and the floor to (error / (1 - kappa))^2, that of a dense downlink. Noise costs at most 5/3 of what it costs
+    there, up to half of the largest step and for kappa = error = 0.
 
-    *What it does not say.* It has one step a round along g_t, gradients at one v_t, and a delta that C keeps on the differences
-    that occur. Local epochs, nodes that train from another point than v_t, server momentum and Adam are outside. A rotation
-    that an adversary foresees is not drawn given all that came before.
+    *Limits.* The theorem assumes one step per round along g_t, all gradients at the same v_t, and a delta that holds for the
+    actual differences. Local epochs, nodes that train from another point than v_t, server momentum and Adam are not covered.
+    Nor is a rotation that an adversary can predict.
 
     Examples
     --------
@@ -109,11 +110,11 @@ class PrimalErrorFeedback:
 
     @property
     def largest_step(self) -> float:
-        """The gamma below which the theorem holds: 2 / (1 + sqrt(1 + 4 theta^2 (1 + kappa) / (1 - kappa))) / L_F."""
+        """The step size below which the theorem holds: 2 / (1 + sqrt(1 + 4 theta^2 (1 + kappa) / (1 - kappa))) / L_F."""
         return largest_fraction((1 + self.kappa) * lag_factor(self.delta), self.kappa) / self.smoothness
 
     def bound(self, step_size: float) -> float:
-        """Return what the mean of E||grad F(w_t)||^2 over t < T is at most for gamma in (0, `largest_step`)."""
+        """Return the upper bound on the mean of E||grad F(w_t)||^2 over T rounds, for a step size in (0, `largest_step`)."""
         require(0 < step_size < self.largest_step, "step_size", step_size, f"in (0, {self.largest_step:g})")
         x, s, theta = step_size * self.smoothness, math.sqrt(1 - self.delta), lag_factor(self.delta)
         lag = (1 + self.kappa) * theta
@@ -123,19 +124,19 @@ class PrimalErrorFeedback:
         return bound_of_descent(lag, x, self.kappa, c, budget)
 
     def linear_bound(self, step_size: float, mu: float) -> float:
-        """Return what E[F(w_T)] - inf F is at most where F grows: ||grad F(w)||^2 >= 2 mu (F(w) - inf F), for exact gradients.
+        """Return the linear-rate bound on E[F(w_T)] - inf F, for exact gradients under the Polyak-Lojasiewicz inequality.
 
         Parameters
         ----------
         step_size : float
             gamma, with gamma mu < 1 - s and x^2 s^2 / ((1 - s) (1 - s - gamma mu)) <= 1 - x.
         mu : float
-            Of the Polyak-Lojasiewicz inequality, which strong convexity implies, in (0, L_F].
+            The constant in (0, L_F] with ||grad F(w)||^2 >= 2 mu (F(w) - inf F); strong convexity implies this inequality.
 
         Notes
         -----
         Let Psi_t = F(w_t) - inf F + a ||e_t||^2, a = gamma L_F^2 / (2 (1 - s - gamma mu)). By the descent lemma and the third
-        step of the proof above, Psi_{t+1} <= (1 - gamma mu) (F(w_t) - inf F) + (gamma L_F^2 / 2 + a s) ||e_t||^2 + (a s theta
+        step of the class's proof, Psi_{t+1} <= (1 - gamma mu) (F(w_t) - inf F) + (gamma L_F^2 / 2 + a s) ||e_t||^2 + (a s theta
         gamma^2 - gamma (1 - x) / 2) ||h_t||^2. The choice of a makes the second bracket (1 - gamma mu) a, and the condition
         makes the third at most 0. So Psi_T <= (1 - gamma mu)^T Psi_0: of the order L_F / (delta mu) log(1/eps) rounds, which is
         the paper's.
@@ -152,19 +153,19 @@ class PrimalErrorFeedback:
 
 
 def sampling_noise(nodes: int, sampled: int, dissimilarity: float) -> float:
-    """Return sigma of the mean gradient of m' nodes, drawn from m without replacement, about the mean of all.
+    """Return the standard deviation sigma of the mean gradient of m' nodes, sampled from m without replacement.
 
     Parameters
     ----------
     nodes, sampled : int
         m and m', 1 <= m' <= m.
     dissimilarity : float
-        zeta, (1/m) sum_i ||grad F_i - grad F||^2 <= zeta^2 at every point.
+        Heterogeneity bound zeta: (1/m) sum_i ||grad F_i - grad F||^2 <= zeta^2 at every point.
 
     Notes
     -----
     The variance of a mean of draws without replacement, zeta^2 (m - m') / (m' (m - 1)). It is for honest nodes that are sampled
-    uniformly and averaged. Of a trimmed sample the mean is not unbiased: there Theorems 1 and 2 hold for the nodes of a round,
+    uniformly and averaged. The mean of a trimmed sample is biased. In that case Theorems 1 and 2 hold for the nodes of a round,
     if no more of them are Byzantine than are trimmed, with epsilon_1 in the place of epsilon_2, as `PrimalErrorFeedback.error`.
     """
     require(nodes >= 1, "nodes", nodes, "at least 1")
@@ -174,27 +175,30 @@ def sampling_noise(nodes: int, sampled: int, dissimilarity: float) -> float:
 
 
 def check_mean_smoothness(smoothness: float, mean_smoothness: float) -> None:
-    """Raise `ConfigurationError` unless L' >= L_F: the mean of nodes is no rougher than they are."""
+    """Raise `ConfigurationError` if the nodes' mean smoothness constant L' is below L_F, that of their mean loss."""
     least = f"at least L_F = {smoothness:g}: the mean of nodes is no rougher than they are"
     require(mean_smoothness >= smoothness, "mean_smoothness", mean_smoothness, least)
 
 
 def largest_fraction(lag: float, kappa: float) -> float:
-    """Return the x in (0, 1] with kappa^2 + (lag x)^2 / (1 - x) = 1: below it, the step is small enough for the lag."""
+    """Return the largest step x = gamma L_F that a lag allows: the root in (0, 1] of kappa^2 + (lag x)^2 / (1 - x) = 1."""
     return 2 / (1 + math.sqrt(1 + 4 * lag**2 / (1 - kappa**2)))
 
 
 def bound_of_descent(lag: float, x: float, kappa: float, c: float, budget: float) -> float:
-    """Return what D^2 is at most in the proof of `PrimalErrorFeedback`, c and the budget being per round and c not over n."""
+    """Return the bound on the mean squared gradient norm from the theorem of `PrimalErrorFeedback`, for the step x = gamma L_F.
+
+    ``c`` is the theorem's error term before its division by n, and ``budget`` is its A.
+    """
     square = 1 - (lag * x) ** 2 / (1 - x) if x < 1 else 0.0
-    if square <= kappa**2:  # a rounding below the largest step
+    if square <= kappa**2:  # rounding can cause this just below the largest step
         return math.inf
     n = math.sqrt(square)
     return largest_root(kappa / n, c / n, budget) ** 2
 
 
 def largest_root(q: float, c: float, budget: float) -> float:
-    """Return the largest D with D^2 - (q D + c)^2 <= budget for q in [0, 1); infinite for q = 1, where rounding gives that."""
+    """Return the largest D with D^2 - (q D + c)^2 <= budget, for q in [0, 1); infinite if rounding makes q reach 1."""
     if 1 - q**2 <= 0:
         return math.inf
     return (q * c + math.sqrt(c**2 + (1 - q**2) * budget)) / (1 - q**2)

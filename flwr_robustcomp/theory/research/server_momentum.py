@@ -1,4 +1,4 @@
-"""One random mask a round for all nodes, and a momentum for each of them at the server: RoSDHB."""
+"""Convergence bound for RoSDHB: all nodes share one random mask per round, and the server keeps a momentum for each."""
 
 from __future__ import annotations
 
@@ -13,29 +13,31 @@ __all__ = ["RoSDHB"]
 
 @dataclass(frozen=True, kw_only=True)
 class RoSDHB:
-    """What `strategies.NodeMomentum` runs with all nodes in every round: m_i = beta m_i + (1 - beta) Q_t(a_i), aggregated.
+    """Convergence bound for RoSDHB: `strategies.NodeMomentum` with full participation and a shared random mask Q_t.
+
+    The server aggregates the momenta m_i = beta m_i + (1 - beta) Q_t(a_i) of the nodes' stochastic gradients a_i.
 
     Parameters
     ----------
     gap : float
-        F(w_0) - inf F, positive; F is the mean of the honest F_i.
+        Initial optimality gap F(w_0) - inf F, positive; F is the mean of the honest F_i.
     smoothness : float
-        L_F, positive.
+        Smoothness constant L_F of the loss F, positive.
     omega : float
-        Of the masks, at least 0: E[Q_t(x)] = x and E||Q_t(x) - x||^2 <= omega ||x||^2; d / k - 1 where k of d coordinates are
-        sent. Q_t is linear, the same for all nodes, and drawn given all that came before.
+        Variance of the unbiased masks, at least 0: E||Q_t(x) - x||^2 <= omega ||x||^2; d / k - 1 where k of d
+        coordinates are sent. Q_t is linear, the same for all nodes, and independent of the past.
     rounds : int
-        T: gradients at w_0 to w_{T-1}.
+        Number of rounds T; gradients are taken at w_0 to w_{T-1}.
     robustness : float
-        rho, ||g - mean_i m_i|| <= rho (mean_i ||m_i - mean_j m_j||^2)^(1/2) over honest i, whatever Byzantine nodes send.
+        rho: under any attack, the aggregate g has ||g - mean_i m_i||^2 <= rho^2 mean_i ||m_i - mean_j m_j||^2 (honest i).
     beta : float
-        Of the momentum, in [0, 1).
+        Momentum coefficient, in [0, 1).
     noise : float
-        sigma, of the stochastic gradients: unbiased given the past, independent, E||a_i - grad F_i||^2 <= sigma^2.
+        sigma: the stochastic gradients a_i are independent, unbiased given the past, and E||a_i - grad F_i||^2 <= sigma^2.
     dissimilarity : float
-        zeta, mean_i ||grad F_i(w) - grad F(w)||^2 <= zeta^2 over honest i for every w.
+        Heterogeneity bound zeta: mean_i ||grad F_i(w) - grad F(w)||^2 <= zeta^2 over honest i for every w.
     honest : int
-        n, how many nodes are honest: their noise averages out.
+        Number n of honest nodes, over which the noise averages out.
 
     Notes
     -----
@@ -50,10 +52,10 @@ class RoSDHB:
         a = 1 - b - x W / 2,    l = y + (1 + b + x sqrt(W)) R,
         r = y R + x (W N^2 + 2 sqrt(W) N R + R^2) / 2 + gap / (gamma T).
 
-    *What it says.* The floor for small steps is R^2. Without momentum it is rho^2 (1 + omega) zeta^2, which masks can attain. A
+    *Interpretation.* The small-step floor is R^2. Without momentum it is rho^2 (1 + omega) zeta^2, which masks can attain. A
     momentum takes it down towards (rho zeta)^2: filters then see nodes as heterogeneous as their gradients are. With beta = 1 -
     1 / omega it is at most 3 (rho zeta)^2, for about a quarter of the largest step. Without momentum that step, 2 / (L_F (1 +
-    omega)), is the largest there is. With it the proof asks for shorter steps than parabolas do.
+    omega)), is the largest there is. With momentum the proof needs shorter steps than quadratic losses do.
 
     *Proof.* Let x_t = mean_i Q_t(a_i), m = mean_i m_i and r_t = g_t - m. Then u_t = w_t - gamma q / h m_{t-1} moves without
     momentum: u_0 = w_0 and u_{t+1} = u_t - gamma (x_t + r_t). Given the past, x_t has the mean grad F(w_t), and E||x_t||^2 <= W
@@ -101,16 +103,16 @@ class RoSDHB:
 
     @property
     def largest_step(self) -> float:
-        """The gamma below which the theorem holds, 1 / (e beta / (1 - beta) + (1 + omega) / 2) / L_F."""
+        """The step size below which the theorem holds, 1 / (e beta / (1 - beta) + (1 + omega) / 2) / L_F."""
         return 1 / (self._behind * self._grown + (1 + self.omega) / 2) / self.smoothness
 
     @property
     def floor(self) -> float:
-        """What the bound tends to for many rounds and small steps, R^2."""
+        """The error floor: the limit of `bound` for many rounds and small steps, R^2."""
         return self._diverted**2
 
     def bound(self, step_size: float) -> float:
-        """Return what the mean of E||grad F(w_t)||^2 over t < T is at most for gamma in (0, `largest_step`)."""
+        """Return the upper bound on the mean of E||grad F(w_t)||^2 over T rounds, for a step size in (0, `largest_step`)."""
         require(0 < step_size < self.largest_step, "step_size", step_size, f"in (0, {self.largest_step:g})")
         x, longer, left = step_size * self.smoothness, math.sqrt(1 + self.omega), self._diverted
         noise = self.noise / math.sqrt(self.honest)
@@ -125,15 +127,15 @@ class RoSDHB:
 
     @property
     def _noisy(self) -> float:
-        """The root of V W."""
+        """The factor sqrt(V W) by which momentum and mask together scale the gradient noise."""
         return math.sqrt((1 - self.beta) / (1 + self.beta) * (1 + self.omega))
 
     @property
     def _grown(self) -> float:
-        """Return e."""
+        """The theorem's factor e, by which the masks can inflate the root mean square norm of a momentum."""
         return min(1 + math.sqrt(self.omega * (1 - self.beta) / (1 + self.beta)), math.sqrt(1 + self.omega))
 
     @property
     def _diverted(self) -> float:
-        """Return R."""
+        """The theorem's bound R on the distance between the robust aggregate and the mean of the honest momenta."""
         return self.robustness * (self._grown * self.dissimilarity + self.noise * self._noisy)

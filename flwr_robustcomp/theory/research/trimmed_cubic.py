@@ -1,4 +1,4 @@
-"""Compressed cubic steps with a threshold by norm: how many rounds until the model is near a second-order point."""
+"""Convergence to a second-order stationary point, for compressed cubic-regularised Newton steps with norm thresholding."""
 
 from __future__ import annotations
 
@@ -12,20 +12,22 @@ __all__ = ["TrimmedCubic", "step_spread"]
 
 @dataclass(frozen=True, kw_only=True)
 class TrimmedCubic:
-    """Nodes send Q(p_i), p_i being their `clients.cubic_direction`; the server drops the beta m longest and steps by the mean.
+    """Convergence bounds for compressed cubic-regularised Newton steps with norm thresholding.
+
+    Node i sends Q(p_i), where p_i is its `clients.cubic_direction`. The server drops the beta m longest and steps by the mean.
 
     Parameters
     ----------
     delta : float
-        Of Q, in (0, 1], for every draw.
+        Contraction parameter of the compressor Q, in (0, 1]; it must hold for every random draw.
     alpha, beta : float
         Shares of Byzantine and of trimmed nodes, 0 <= alpha <= beta < 1/2.
     smoothness : float
         L, positive: no eigenvalue of a Hessian H(w_t) of F is above L.
     roughness : float
-        M, positive: ||H(v) - H(w)|| <= M ||v - w||.
+        Lipschitz constant M > 0 of the Hessian: ||H(v) - H(w)|| <= M ||v - w||.
     regularization : float
-        N, positive: the ``smoothness`` that nodes give `clients.cubic_direction`.
+        Cubic regularisation N > 0: the ``smoothness`` that nodes pass to `clients.cubic_direction`.
     projects : bool
         Whether ||Q(x)|| <= ||x||, as is so for `Compressor.projects`.
     spread : float
@@ -48,16 +50,16 @@ class TrimmedCubic:
     and then ||grad F(w_{t+1})|| <= (N + M (1 + kappa)^2) r^2 / 2 + kappa max(L, N r / 2) r, while no eigenvalue of H(w_{t+1})
     is below -(N / 2 + M (1 + kappa)) r.
 
-    *What it says.* F falls while steps are longer than `floor`. So a step as short as any length above it comes within
-    `rounds`, and the model is then near a second-order point. Without compression and Byzantine nodes the floor is 0, and T
-    rounds reach a gradient of the order T^(-2/3) and a curvature of -T^(-1/3), as in Nesterov and Polyak (2006).
+    *Interpretation.* F falls while steps are longer than `floor`. So for any length above it, a step at most that long occurs
+    within `rounds`, and the model is then near a second-order point. Without compression and Byzantine nodes the floor is 0,
+    and T rounds reach a gradient of the order T^(-2/3) and a curvature of -T^(-1/3), as in Nesterov and Polyak (2006).
 
-    *What it costs.* C is positive for some N if and only if kappa < 1/2. Near a saddle point, what compression adds along a
+    *Cost.* C is positive for some N if and only if kappa < 1/2. Near a saddle point, the compression error along a
     steep direction can undo the fall along a shallow one. So for a small kappa, curvature down to about -kappa^2 L may remain,
     whatever N is.
 
-    *What it does not say.* Nodes that differ can step away from a saddle point to opposite sides, and the mean stays. That can
-    happen however little their gradients differ. So the theorem asks for theta, which `step_spread` has where mu > 0.
+    *Limits.* Non-IID nodes can leave a saddle point in opposite directions, so that their steps cancel. That can
+    happen however little their gradients differ. So the theorem needs theta, which `step_spread` bounds where mu > 0.
 
     *Not proved:* anything with a delta that holds in expectation only, with error feedback, or with another step size.
 
@@ -74,7 +76,7 @@ class TrimmedCubic:
 
     For the gradient, A p - H q = (N r / 2) p - H e, and ||H|| <= max(L, N r / 2). The Hessian changes by M ||q|| at most.
 
-    *Departure from the publication.* Steps are exact in a Krylov subspace, and nodes break ties alike.
+    *Departure from the publication.* Steps are exact in a Krylov subspace, and all nodes break ties the same way.
 
     Examples
     --------
@@ -103,41 +105,41 @@ class TrimmedCubic:
 
     @property
     def kappa(self) -> float:
-        """How far the aggregate is from the step of F at most, relative to its length."""
+        """The bound on the aggregate's error relative to the exact cubic step of F."""
         s, share = math.sqrt(1 - self.delta), self.alpha / (1 - self.beta)
         longest = (1 if self.projects else 1 + s) * (1 + self.spread)
         return (1 - share) * (self.spread + s * (1 + self.spread)) + share * (1 + longest)
 
     @property
     def floor(self) -> float:
-        """The length of a step above which F falls; infinite where nothing is promised."""
+        """The step length above which the loss F is guaranteed to decrease; infinite if there is no guarantee."""
         return 6 * self.smoothness * self.kappa**2 / self._cubic if self._cubic > 0 else math.inf
 
     def fall(self, length: float) -> float:
-        """Return by how much F falls at least in a round with ||p_t|| = length; negative below `floor`."""
+        """Return the guaranteed decrease of the loss in a round whose exact step has this length; negative below `floor`."""
         require(length >= 0, "length", length, "at least 0")
         return (self._cubic * length / 12 - self.smoothness * self.kappa**2 / 2) * length**2
 
     def rounds(self, length: float, gap: float) -> float:
-        """Return within how many rounds a step is no longer than this, for F(w_0) - inf F = gap; infinite up to `floor`."""
+        """Return the most rounds until a step is at most ``length`` long, if F(w_0) - inf F = gap; infinite up to `floor`."""
         require(gap >= 0, "gap", gap, "at least 0")
         fall = self.fall(length)
         most = gap / fall if fall > 0 else math.inf
         return math.floor(most) + 1 if most < math.inf else math.inf
 
     def gradient(self, length: float) -> float:
-        """Return what ||grad F(w_{t+1})|| is at most after a round with ||p_t|| <= length."""
+        """Return the upper bound on the gradient norm after a round whose exact cubic step is at most ``length`` long."""
         pull = self.regularization * length / 2
         turned = self.roughness * ((1 + self.kappa) * length) ** 2 / 2
         return pull * length + turned + self.kappa * max(self.smoothness, pull) * length
 
     def curvature(self, length: float) -> float:
-        """Return what no eigenvalue of H(w_{t+1}) is below after such a round; it is negative."""
+        """Return the (negative) lower bound on the Hessian's eigenvalues after a round with an exact step up to ``length``."""
         return -(self.regularization / 2 + self.roughness * (1 + self.kappa)) * length
 
     @property
     def _cubic(self) -> float:
-        """C."""
+        """The theorem's coefficient C of the cubic term in the guaranteed decrease of the loss."""
         return min(
             3 * self.regularization * (1 + 2 * off) - 2 * self.roughness * abs(1 + off) ** 3
             for off in (self.kappa, -self.kappa)
@@ -154,9 +156,9 @@ def step_spread(dissimilarity: float, hessian_dissimilarity: float = 0.0, *, len
     hessian_dissimilarity : float
         eta, at least 0: ||H_i(w_t) - H(w_t)|| <= eta.
     length : float
-        r = ||p_t||, positive, or what it is at least.
+        r = ||p_t||, the length of the exact cubic step, or a positive lower bound on it.
     curvature : float
-        mu, at least 0: what no eigenvalue of H(w_t) + (N r / 2) I is below.
+        mu, at least 0: a lower bound on the eigenvalues of H(w_t) + (N r / 2) I.
 
     Returns
     -------

@@ -1,4 +1,4 @@
-"""Compressed Newton directions with a threshold by norm (COMRADE): how fast the distance to the minimum falls, and how far."""
+"""Convergence rate and error floor of COMRADE: compressed Newton directions with norm thresholding."""
 
 from __future__ import annotations
 
@@ -12,12 +12,14 @@ __all__ = ["TrimmedNewton"]
 
 @dataclass(frozen=True, kw_only=True)
 class TrimmedNewton:
-    """Nodes send Q((H_i + mu I)^-1 grad F_i); the server drops the beta m longest and steps by gamma times the others' mean.
+    """Convergence bound for COMRADE: compressed local Newton directions with norm thresholding.
+
+    Node i sends Q((H_i + mu I)^-1 grad F_i). The server drops the beta m longest and steps by gamma times the mean of the rest.
 
     Parameters
     ----------
     delta : float
-        Of Q, in (0, 1], for every draw.
+        Contraction parameter of the compressor Q, in (0, 1]; it must hold for every random draw.
     alpha, beta : float
         Shares of Byzantine and of trimmed nodes, 0 <= alpha <= beta < 1/2.
     curvature : float
@@ -33,7 +35,7 @@ class TrimmedNewton:
     hessian_dissimilarity : float
         eta, at least 0: ||H_i(w) - H(w)|| <= eta for every honest i, H being the Hessian of F. By default nothing is known.
     roughness : float
-        M, at least 0: ||H_i(v) - H_i(w)|| <= M ||v - w|| for every honest i; 0 for least squares.
+        Lipschitz constant M >= 0 of the Hessians: ||H_i(v) - H_i(w)|| <= M ||v - w|| for every honest i; 0 for least squares.
 
     Notes
     -----
@@ -49,18 +51,18 @@ class TrimmedNewton:
         e_1 = (zeta + mu r_t + M r_t^2 / 2) / (lambda + mu),
         e_2 = (min(1, eta / (lambda + mu)) zeta + mu r_t + M r_t^2 / 2) / (lambda + mu).
 
-    *What it says.* Near the minimum the distance falls by `factor` in each round, whatever the condition number is. For gamma =
+    *Interpretation.* Near the minimum the distance falls by `factor` in each round, whatever the condition number. For gamma =
     1 and mu = 0 that is `contraction`, or less if Q projects. A projection makes progress for some gamma if and only if delta >
-    alpha / (1 - beta - alpha), as in `progress`; `best_step` can be far below 1. What remains is of the order zeta / lambda:
-    where F is flat, non-IID nodes cost more than they cost a gradient method. Nothing remains where nothing is compressed or
+    alpha / (1 - beta - alpha), as in `progress`; `best_step` can be far below 1. The error floor is of the order zeta / lambda:
+    where F is flat, non-IID nodes cost more than they cost a gradient method. The floor is 0 where nothing is compressed or
     trimmed and all honest nodes have the same Hessian.
 
     *Proof.* Let z = w_t - w*, the gradient of ||w - w*||^2 / 2. The Newton direction of an honest node is nearly that: p_i = z
     + u_i with (H_i + mu I) u_i = grad F_i(w*) + (grad F_i(w_t) - grad F_i(w*) - H_i z) - mu z, hence ||u_i|| <= e_1. The grad
     F_i(w*) have the mean 0, and ||(H_i + mu I)^-1 - (H + mu I)^-1|| <= eta / (lambda + mu)^2, hence ||mean u_i|| <= e_2.
 
-    What Q promises of p_i does not change if space is turned and scaled. Let A do so with A z = p_i, turning in the plane of
-    both alone. Then q_i = A^-1 Q(p_i) is what such a Q may make of z, and Q(p_i) = q_i + (A - I) z + (A - I) (q_i - z), the
+    The guarantee of Q is invariant under rotation and scaling. Let A be such a map with A z = p_i, rotating only in the plane
+    of z and p_i. Then q_i = A^-1 Q(p_i) is a valid compression of z, and Q(p_i) = q_i + (A - I) z + (A - I) (q_i - z), the
     second term being u_i. The third has length s ||u_i|| at most, as ||(A - I) v|| <= ||u_i|| ||v|| / ||z|| for every v.
 
     Of the (1 - beta) m kept vectors let a share a' <= a be Byzantine, with y' = gamma (1 - a'). They are no longer than a
@@ -104,19 +106,19 @@ class TrimmedNewton:
 
     @property
     def factor(self) -> float:
-        """What r_{t+1} / r_t is at most near the minimum of nodes that are alike; nothing is promised from 1 on."""
+        """The per-round contraction factor of the distance to the minimum, near it and for IID nodes; useful only below 1."""
         return self._terms[1]
 
     @property
     def floor(self) -> float:
-        """What the distance tends to at most from within `reach`; infinite where nothing is promised."""
+        """The bound on the limiting distance to the minimum, for a start within `reach`; infinite if there is no guarantee."""
         constant, linear, quadratic = self._terms
         root = (1 - linear) ** 2 - 4 * constant * quadratic
         return 2 * constant / (1 - linear + math.sqrt(root)) if linear < 1 and root >= 0 else math.inf
 
     @property
     def reach(self) -> float:
-        """The distance from which it does so; infinite for least squares, and 0 where nothing is promised."""
+        """The radius of guaranteed convergence around the minimum; infinite for least squares, 0 if there is no guarantee."""
         constant, linear, quadratic = self._terms
         root = (1 - linear) ** 2 - 4 * constant * quadratic
         if linear >= 1 or root < 0:
@@ -125,7 +127,7 @@ class TrimmedNewton:
 
     @property
     def best_step(self) -> float:
-        """The gamma of the least `factor` without damping; 1 where no gamma makes progress."""
+        """The step size that minimises `factor` without damping; 1 if no step size makes progress."""
         share = self.alpha / (1 - self.beta)
         ratio = share / (1 - share)
         if not self.projects or ratio >= self.delta:
@@ -135,7 +137,7 @@ class TrimmedNewton:
         return min(1.0, (1 - short) / (1 - share))
 
     def bound(self, distance: float, rounds: int) -> float:
-        """Return what ||w_T - w*|| is at most after T rounds from a distance; it can be infinite from outside `reach`."""
+        """Return the bound on ||w_T - w*|| after T rounds from an initial ``distance``; it can be infinite beyond `reach`."""
         require(distance >= 0, "distance", distance, "at least 0")
         require(rounds >= 0, "rounds", rounds, "at least 0")
         constant, linear, quadratic = self._terms
@@ -145,7 +147,7 @@ class TrimmedNewton:
 
     @property
     def _terms(self) -> tuple[float, float, float]:
-        """The bound on r_{t+1}, as a polynomial in r_t."""
+        """The constant, linear and quadratic coefficients that bound the next distance to the minimum by the current one."""
         s, kept, stiff = math.sqrt(1 - self.delta), 1 - self.beta, self.curvature + self.damping
         share = self.alpha / kept
         y = self.step_size * (1 - share)

@@ -1,4 +1,4 @@
-"""Estimates that the server keeps, of gradients whose noise vanishes, through unbiased compressors: Byz-DASHA-PAGE."""
+"""Convergence bound for Byz-DASHA-PAGE: server-side estimates of variance-reduced gradients, with unbiased compressors."""
 
 from __future__ import annotations
 
@@ -13,38 +13,38 @@ __all__ = ["ByzDashaPage"]
 
 @dataclass(frozen=True, kw_only=True)
 class ByzDashaPage:
-    """What `strategies.ByzEF21` runs with an unbiased compressor Q, and the mod `PAGE` on the nodes.
+    """Convergence bound for Byz-DASHA-PAGE: `strategies.ByzEF21` with an unbiased compressor Q and the client mod `PAGE`.
 
     Parameters
     ----------
     gap : float
-        F(w_0) - inf F, positive; F is the mean of the honest F_i.
+        Initial optimality gap F(w_0) - inf F, positive; F is the mean of the honest F_i.
     smoothness, mean_smoothness : float
-        L_F, and L' >= L_F with a root mean square of ||grad F_i(v) - grad F_i(w)|| over honest i of at most L' ||v - w||.
+        Smoothness L_F of F, and L' >= L_F with mean_i ||grad F_i(v) - grad F_i(w)||^2 <= L'^2 ||v - w||^2 over honest i.
     omega : float
-        Of Q, at least 0: E||Q(x) - x||^2 <= omega ||x||^2 and E[Q(x)] = x, given all that came before.
+        Variance of Q, at least 0: E||Q(x) - x||^2 <= omega ||x||^2 and E[Q(x)] = x, given the past.
     rounds : int
-        T: gradients at w_0 to w_{T-1}.
+        Number of rounds T; gradients are taken at w_0 to w_{T-1}.
     robustness : float
-        rho, ||g - mean_i g_i|| <= rho (mean_i ||g_i - mean_j g_j||^2)^(1/2) over honest i, whatever Byzantine nodes send.
+        rho: under any attack, the aggregate g has ||g - mean_i g_i||^2 <= rho^2 mean_i ||g_i - mean_j g_j||^2 (honest i).
     probability : float
-        p of `PAGE`, in (0, 1]; 1 for full gradients in every round, which is Byz-DASHA.
+        The probability p in (0, 1] that `PAGE` computes full gradients in a round; p = 1 is Byz-DASHA.
     batch_smoothness : float
         l, at least 0. The root mean square over honest i and minibatches B of ||(grad F_iB(v) - grad F_iB(w)) - (grad F_i(v) -
         grad F_i(w))|| is at most l ||v - w||. It falls with the root of the size of a minibatch.
     dissimilarity : float
-        zeta, mean_i ||grad F_i(w) - grad F(w)||^2 <= zeta^2 over honest i for every w.
+        Heterogeneity bound zeta: mean_i ||grad F_i(w) - grad F(w)||^2 <= zeta^2 over honest i for every w.
     honest : int
-        n, how many honest nodes draw independently: take 1 where all nodes share what Q draws.
+        Number n of honest nodes with independent randomness; use 1 if all nodes share the randomness of Q.
     start : float
-        The root mean square of grad F_i(w_0) over honest i: estimates begin with zero.
+        The root mean square of grad F_i(w_0) over honest i: the estimates start at zero.
 
     Notes
     -----
     The algorithm is by Rammal et al. (AISTATS 2024), from DASHA (Tyurin and Richtarik 2023) and PAGE (Li et al. 2021). Their
     theorem is not restated: the one below, its constants and its proof are ours.
 
-    w_{t+1} = w_t - gamma g_t. In each round one coin falls for all nodes. With probability p, h_i' = grad F_i(w_{t+1}), else
+    w_{t+1} = w_t - gamma g_t. In each round all nodes share one coin flip. With probability p, h_i' = grad F_i(w_{t+1}), else
     h_i' = h_i + grad F_iB(w_{t+1}) - grad F_iB(w_t). Then g_i' = g_i + Q(h_i' - h_i - a (g_i - h_i)), a = 1 / (2 omega + 1).
     At the start h_i = grad F_i(w_0), and the first message takes g_i from zero.
 
@@ -58,14 +58,14 @@ class ByzDashaPage:
 
     with c = rho zeta + (1 + rho) mu ``start`` / sqrt(T).
 
-    *What it says.* The floor for small steps is (rho zeta)^2. Minibatches and compression leave nothing, and ask for shorter
-    steps only. lambda is about 2 omega. `ByzDM21` has nearly the same for Q / (1 + omega), which contracts. But there the
+    *Interpretation.* The floor for small steps is (rho zeta)^2. Minibatches and compression do not raise it, and only need
+    shorter steps. lambda is about 2 omega. `ByzDM21` has nearly the same for Q / (1 + omega), which contracts. But there the
     errors of nodes add up, with 1 + rho in the place of rho + 1/sqrt(n). So unbiased compressors pay where there are many nodes
     and the aggregator errs little.
 
-    *What it does not say.* Nobody may foresee coins, minibatches and draws of Q. Byzantine clients who know the run's seed do.
+    *Limits.* Coin flips, minibatches and draws of Q must be unpredictable. Byzantine clients who know the seed predict them.
 
-    *Proof.* Capitals are roots of sums over t < T of expected squares, over honest i of their mean too; G is that of g_t. (i)
+    *Proof.* A capital is the root of an expected square, summed over t < T and averaged over honest i; G is that of g_t. (i)
     in the proof of `PrimalErrorFeedback` holds with g_t itself: D^2 + (1 - x) G^2 - R^2 <= 2 gap / gamma, R that of grad F(w_t)
     - g_t.
 
@@ -117,16 +117,16 @@ class ByzDashaPage:
 
     @property
     def largest_step(self) -> float:
-        """The gamma below which the theorem holds, 2 / (1 + sqrt(1 + 4 Theta^2)) / L_F."""
+        """The step size below which the theorem holds, 2 / (1 + sqrt(1 + 4 Theta^2)) / L_F."""
         return largest_fraction(self._lag, 0.0) / self.smoothness
 
     @property
     def floor(self) -> float:
-        """What the bound tends to for many rounds and small steps."""
+        """The error floor: the limit of `bound` for many rounds and small steps."""
         return (self.robustness * self.dissimilarity) ** 2
 
     def bound(self, step_size: float) -> float:
-        """Return what the mean of E||grad F(w_t)||^2 over t < T is at most for gamma in (0, `largest_step`)."""
+        """Return the upper bound on the mean of E||grad F(w_t)||^2 over T rounds, for a step size in (0, `largest_step`)."""
         require(0 < step_size < self.largest_step, "step_size", step_size, f"in (0, {self.largest_step:g})")
         late = (1 + self.robustness) * self._memory * self.start / math.sqrt(self.rounds)
         error = self.robustness * self.dissimilarity + late
@@ -134,12 +134,12 @@ class ByzDashaPage:
 
     @property
     def _memory(self) -> float:
-        """Return mu: r = sqrt(4 omega + 1) / (2 omega + 1)."""
+        """The theorem's factor mu = 1 / (r - a sqrt(omega)), by which errors accumulate in the server's estimates."""
         return (2 * self.omega + 1) / (math.sqrt(4 * self.omega + 1) - math.sqrt(self.omega))
 
     @property
     def _lag(self) -> float:
-        """Theta."""
+        """The lag coefficient Theta of the theorem, which limits the step size."""
         p, rough = self.probability, self.batch_smoothness
         changing = self.mean_smoothness + rough * math.sqrt(2 * (1 - p))
         behind = rough * math.sqrt((1 - p) / p) + math.sqrt(self.omega) * self._memory * changing
