@@ -1,4 +1,4 @@
-"""A named member of a registry with its parameters, as it stands in a scenario or a run config."""
+"""Configured components: parse a registry name with its parameters from a scenario or run config, and build the object."""
 
 from __future__ import annotations
 
@@ -32,16 +32,16 @@ __all__ = [
 T = TypeVar("T")
 
 Base = type | tuple[type, ...] | None
-"""What a class that is named by its import path must derive from; None where only the names of a registry will do."""
+"""The base class or classes required of a class given by import path; None allows registry names only."""
 
 
 class Component(BaseModel):
-    """``{name = "top-k", ratio = 0.01}`` or just ``"top-k"``.
+    """A configured part, such as a compressor: ``{name = "top-k", ratio = 0.01}`` or just ``"top-k"``.
 
     Attributes
     ----------
     name : str
-        A key of the registry that the field belongs to, or the import path of a class of one's own, ``"package.module:Name"``.
+        A key of the field's registry, or the import path of a custom class, ``"package.module:Name"``.
     """
 
     model_config = ConfigDict(extra="allow", frozen=True)
@@ -70,26 +70,22 @@ def build(
     base: Base = None,
     **given: Any,
 ) -> T:
-    """Build a component.
+    """Look up a component in a registry, validate its parameters, and instantiate it.
 
     Parameters
     ----------
     field : str
-        The scenario's field or the run config's key, for the error message.
-    registry : mapping of str to callable
-        What the name may be.
-    component : Component
-        Name and parameters.
+        The scenario field or run config key, for error messages.
     *args, **given
-        What the caller itself passes.
+        Constructor arguments that the caller supplies, in addition to the configured ones.
     reserved : collection of str
         Parameters that a configuration may not set.
     elsewhere : collection of str
-        Parameters that the caller has taken out, for the error message.
+        Parameters that the caller has already consumed; error messages still list them as allowed.
     kin : mapping of str to callable
-        Others that could stand in its place; the error message says which of them have a parameter that it lacks.
+        Alternative components. The error for an unknown parameter names the alternatives that accept it.
     base : type or tuple of type, optional
-        As for `resolve`; also for members inside.
+        As for `resolve`. A nested component takes its base from the parameter's type hint.
 
     Raises
     ------
@@ -98,7 +94,7 @@ def build(
     """
     factory = resolve(field, registry, component.name, base=base)
     params = dict(component.params)
-    known = {one.name: one.annotation for one in parameters_of(factory) if one.name not in given and one.name not in reserved}
+    known = {p.name: p.annotation for p in parameters_of(factory) if p.name not in given and p.name not in reserved}
     for name, value in component.params.items():
         if name not in known:
             allowed = sorted({*known, *elsewhere})
@@ -107,36 +103,36 @@ def build(
                 f"{field}.{name} is no parameter of {component.name!r}, allowed: {', '.join(allowed) or 'none'}{hint}"
             )
         if members := _members(known[name], registry):
-            # A member inside a member: top-k whose values go through QSGD.
+            # A nested component, such as top-k whose values go through QSGD.
             params[name] = build(f"{field}.{name}", members, _component(f"{field}.{name}", value), base=_bases(known[name]))
             continue
         try:
             TypeAdapter(known[name]).validate_python(value, strict=True)
         except ValidationError as error:
-            # One finding for each type that the value could have.
-            wanted = " or ".join(dict.fromkeys(_allowed(one) for one in error.errors()))
+            # Pydantic reports one error for each type of a union.
+            wanted = " or ".join(dict.fromkeys(_allowed(item) for item in error.errors()))
             raise ConfigurationError(f"{field}.{name} must be {wanted}, got {value!r}") from error
     try:
         return factory(*args, **given, **params)
     except MissingParameterError as error:
         raise ConfigurationError(error.in_toml(field, component.name)) from error
     except ConfigurationError as error:
-        # A table that can be one thing only, such as robustcomp.policy, has its name already.
+        # Do not repeat the name where the field already ends in it, as robustcomp.policy does.
         part = field if field.endswith(f".{component.name}") else f"{field} {component.name!r}"
         raise ConfigurationError(f"{part}: {error}") from error
-    except (ValueError, MemoryError) as error:  # a foreign constructor's, which need not say what it was given
+    except (ValueError, MemoryError) as error:  # a third-party constructor's error may omit the arguments
         raise ConfigurationError(f"{field} {component.name!r}: {str(error).rstrip('.')}, got {component.params}") from error
     except TypeError as error:
         if settled := re.search(r"multiple values for keyword argument '(\w+)'", str(error)):
-            own = f"left out: {component.name!r} settles it itself"
-            raise ConfigurationError(f"{field}.{settled[1]} must be {own}, got {params.get(settled[1])!r}") from error
+            advice = f"left out: {component.name!r} settles it itself"
+            raise ConfigurationError(f"{field}.{settled[1]} must be {advice}, got {params.get(settled[1])!r}") from error
         missing = re.findall(r"'(\w+)'", str(error)) if "missing" in str(error) else []
         why = f"a parameter is missing: {', '.join(missing)}" if missing else f"{error}, got {component.params}"
         raise ConfigurationError(f"{field} {component.name!r}: {why}") from error
 
 
 def with_defaults(registry: Mapping[str, Callable[..., Any]], component: Component) -> dict[str, Any]:
-    """Return a component's table with its literal defaults written out; an import path stays as it is written."""
+    """Return a component as a dict with its scalar defaults filled in; a component given by import path gets none."""
     table = component.model_dump()
     for parameter in parameters_of(registry[component.name]) if component.name in registry else ():
         name, default = parameter.name, parameter.default
@@ -149,34 +145,21 @@ def with_defaults(registry: Mapping[str, Callable[..., Any]], component: Compone
 
 
 def _whose(parameter: str, kin: Mapping[str, Callable[..., Any]]) -> str:
-    """Return the end of an error line that names those who have a parameter; empty where nobody has."""
-    owners = [name for name, one in sorted(kin.items()) if any(known.name == parameter for known in parameters_of(one))]
+    """Return an error message suffix that lists the components in ``kin`` that accept a parameter; empty if none does."""
+    owners = [name for name, factory in sorted(kin.items()) if any(known.name == parameter for known in parameters_of(factory))]
     return f"; it belongs to {', '.join(owners)}" if owners else ""
 
 
 def resolve(field: str, registry: Mapping[str, Callable[..., T]], name: str, *, base: Base = None) -> Callable[..., T]:
-    """Return the class or function that a name stands for.
+    """Return the class or function for a registry key, or for an import path ``"package.module:Name"``.
 
-    Parameters
-    ----------
-    field : str
-        For the error message.
-    registry : mapping of str to callable
-        What the name may be.
-    name : str
-        A key of the registry, or an import path ``"package.module:Name"``.
-    base : type or tuple of type, optional
-        What the class at an import path must derive from; ``object`` stands for anything that can be called. Without it, import
-        paths are refused.
+    An imported class must derive from ``base``; ``object`` allows any callable, and None forbids import paths. Importing a
+    module runs it, so the path must come from the run's configuration, never from a reply.
 
     Raises
     ------
     ConfigurationError
-        In one line: the known names, or why the path cannot be used.
-
-    Notes
-    -----
-    Importing a module runs it. The path comes from whoever configures the run, never from a reply.
+        With ``field``, and the known names or the reason why the path cannot be used.
     """
     if name in registry:
         return registry[name]
@@ -186,27 +169,27 @@ def resolve(field: str, registry: Mapping[str, Callable[..., T]], name: str, *, 
         raise ConfigurationError(f"{field} must be {allowed}, got {name!r}{did_you_mean(name, registry)}")
     module, _, path = name.partition(":")
     try:
-        found = importlib.import_module(module)
+        target = importlib.import_module(module)
         for part in path.split("."):
-            found = getattr(found, part)
+            target = getattr(target, part)
     except Exception as error:  # importing runs somebody's module, which may raise anything
         why = str(error).partition("\n")[0] or type(error).__name__
         raise ConfigurationError(f"{field} must be importable (on PYTHONPATH, or installed), got {name!r}: {why}") from error
-    if not callable(found) or (base is not object and not (isinstance(found, type) and issubclass(found, base))):
-        bases = " or ".join(one.__name__ for one in (base if isinstance(base, tuple) else (base,)))
+    if not callable(target) or (base is not object and not (isinstance(target, type) and issubclass(target, base))):
+        bases = " or ".join(cls.__name__ for cls in (base if isinstance(base, tuple) else (base,)))
         wanted = "a class or function" if base is object else f"a subclass of {bases}"
         raise ConfigurationError(f"{field} must name {wanted}, got {name!r}")
-    if any("name" in inspect.get_annotations(one) for one in getattr(found, "__mro__", ())):
-        own = getattr(found, "name", None)
-        # It stands on the wire, in messages and in seeds: another's would be taken for it there.
-        if not isinstance(own, str) or not re.fullmatch("[a-z0-9-]+", own) or own in registry:
+    if any("name" in inspect.get_annotations(cls) for cls in getattr(target, "__mro__", ())):
+        class_name = getattr(target, "name", None)
+        # The name identifies the class on the wire, in messages and in seeds, so it must be unique.
+        if not isinstance(class_name, str) or not re.fullmatch("[a-z0-9-]+", class_name) or class_name in registry:
             allowed = "small letters, digits and dashes, and none that is taken"
-            raise ConfigurationError(f"{field} {name!r}: its class attribute name must be {allowed}, got {own!r}")
-    return typing.cast("Callable[..., T]", found)
+            raise ConfigurationError(f"{field} {name!r}: its class attribute name must be {allowed}, got {class_name!r}")
+    return typing.cast("Callable[..., T]", target)
 
 
 def find_subclass(base: type[T], name: str) -> type[T] | None:
-    """Return the subclass that has a ``name`` of its own, among the registries' members and what has been imported.
+    """Return the registered or already imported subclass of ``base`` that defines this ``name``; None if there is none.
 
     The name may come from a peer: it is only looked up, and never taken for an import path.
     """
@@ -215,13 +198,13 @@ def find_subclass(base: type[T], name: str) -> type[T] | None:
     for cls in base.__subclasses__():
         if cls.__dict__.get("name") == name:
             return cls
-        if (found := find_subclass(cls, name)) is not None:
-            return found
+        if (subclass := find_subclass(cls, name)) is not None:
+            return subclass
     return None
 
 
 def _members(hint: Any, registry: Mapping[str, Callable[..., T]]) -> dict[str, Callable[..., T]]:
-    """Return the members of a registry that a parameter of this type can hold, where it is for such members."""
+    """Return the registered classes that match a parameter's type hint; empty unless the parameter takes a component."""
     bases = _bases(hint)
     if object in bases or all(base.__module__ == "builtins" for base in bases):  # a number must not import every member
         return {}
@@ -230,9 +213,9 @@ def _members(hint: Any, registry: Mapping[str, Callable[..., T]]) -> dict[str, C
 
 
 def _bases(hint: Any) -> tuple[type, ...]:
-    """Return the classes that a type stands for, of a union all; none for other types."""
+    """Return the classes in a type hint that is a class or a union of classes; empty for any other hint."""
     alternatives = typing.get_args(hint) if isinstance(hint, types.UnionType) else (hint,)
-    return alternatives if all(isinstance(one, type) for one in alternatives) else ()
+    return alternatives if all(isinstance(option, type) for option in alternatives) else ()
 
 
 def _component(field: str, value: Any) -> Component:
@@ -243,11 +226,11 @@ def _component(field: str, value: Any) -> Component:
 
 
 def parameters_of(factory: Callable[..., Any]) -> list[inspect.Parameter]:
-    """Return what a table can set of a class or function: its keyword parameters, with their types as objects.
+    """Return the keyword parameters of a class or function, with their type hints resolved.
 
-    Those of bases are among them, where a constructor passes them on by ``**options``.
+    The parameters of a base class are included if the constructor forwards ``**options``.
     """
-    found: dict[str, inspect.Parameter] = {}
+    by_name: dict[str, inspect.Parameter] = {}
     bases = factory.__mro__ if isinstance(factory, type) else (factory,)
     for base in bases:
         function = base.__dict__.get("__init__") if isinstance(base, type) else base
@@ -255,16 +238,16 @@ def parameters_of(factory: Callable[..., Any]) -> list[inspect.Parameter]:
             continue
         hints = typing.get_type_hints(function)
         parameters = list(inspect.signature(function).parameters.values())
-        for one in parameters:
-            if one.kind in (one.KEYWORD_ONLY, one.POSITIONAL_OR_KEYWORD) and one.name != "self":
-                found.setdefault(one.name, one.replace(annotation=hints.get(one.name, Any)))
-        if not any(one.kind is one.VAR_KEYWORD for one in parameters):
+        for parameter in parameters:
+            if parameter.kind in (parameter.KEYWORD_ONLY, parameter.POSITIONAL_OR_KEYWORD) and parameter.name != "self":
+                by_name.setdefault(parameter.name, parameter.replace(annotation=hints.get(parameter.name, Any)))
+        if not any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters):
             break
-    return list(found.values())
+    return list(by_name.values())
 
 
 def one_line(error: ValidationError, prefix: str = "") -> str:
-    """Return pydantic's findings in one line: field, what is allowed, value; ``prefix`` stands before every field."""
+    """Format pydantic's errors as one line of fields, allowed values and given values; ``prefix`` precedes each field."""
     parts = []
     for item in error.errors():
         field = prefix + ".".join(map(str, item["loc"])) if item["loc"] else ""
@@ -289,18 +272,18 @@ _IN_TOML = {
     "model": "a name, or a table with a name",
     "string": "a text in quotes",
 }
-"""What pydantic calls a valid boolean, dictionary and so on, by the first word of the finding's type."""
+"""The expected type as error messages word it for TOML users, by the first word of pydantic's error type."""
 
 
 def _allowed(finding: Mapping[str, Any]) -> str:
-    """Return what one of pydantic's findings asks for, in the words of who writes a TOML file."""
-    kind, _, what = finding["type"].partition("_")
-    found = _IN_TOML.get(kind) if what in ("type", "parsing", "from_float") else None
-    return found or finding["msg"].removeprefix(_WANTED)
+    """Describe the value that a pydantic error expects, in TOML terms such as "a table" or "true or false"."""
+    kind, _, problem = finding["type"].partition("_")
+    wording = _IN_TOML.get(kind) if problem in ("type", "parsing", "from_float") else None
+    return wording or finding["msg"].removeprefix(_WANTED)
 
 
 def unflatten(flat: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the tables of a flat config, with underscores for dashes."""
+    """Turn a flat config with dotted keys into nested dicts, replacing dashes in keys by underscores."""
     tables: dict[str, Any] = {}
     for key, value in flat.items():
         *heads, last = key.replace("-", "_").split(".")
@@ -329,5 +312,5 @@ def flatten(tables: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def described(component: Component) -> str:
-    """Return a component's name and its parameters."""
+    """Format a component for display, as in ``top-k ratio=0.01``."""
     return " ".join([component.name, *(f"{key}={value}" for key, value in component.params.items())])

@@ -1,4 +1,4 @@
-"""The faults that the package tells apart: the user's configuration, a peer's bytes, and too few peers to go on."""
+"""Exceptions for a bad configuration, a malformed message and a missed quorum, and helpers that word error messages."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ __all__ = [
 
 
 class ConfigurationError(ValueError):
-    """A setting that cannot work; raised at construction, names the field, the value and what is allowed.
+    """An invalid setting, raised at construction. The message names the field, the value and the allowed values.
 
     Examples
     --------
@@ -37,16 +37,16 @@ class ConfigurationError(ValueError):
 
 
 class MissingParameterError(ConfigurationError):
-    """A part of a configuration lacks a parameter; the line shows how to write it, in the form that the user writes in.
+    """A required parameter is missing. The message shows an example, in Python or (`in_toml`) in TOML syntax.
 
     Parameters
     ----------
     missing : str
-        What must be given, in words.
+        A description of the missing parameter.
     part : str
         The class that was called.
     **example
-        Parameters that would do.
+        Valid parameter values for the example.
 
     Examples
     --------
@@ -64,17 +64,17 @@ class MissingParameterError(ConfigurationError):
         super().__init__(f"{missing} must be given, as in {part}({written})")
 
     def in_toml(self, key: str, name: str) -> str:
-        """Return the line for who wrote a name in a TOML file."""
+        """Return the error message with its example in TOML syntax, for the component ``name`` under ``key``."""
         written = "".join(f", {name} = {value}" for name, value in self.example.items())
         return f'{self.missing} must be given, as in {key} = {{ name = "{name}"{written} }}'
 
 
 class UnknownKeyError(ConfigurationError):
-    """A key that nothing takes; the first word of the line is the key, as the user wrote it."""
+    """An unknown configuration key. The message begins with the key as the user wrote it."""
 
 
 class WireError(ValueError):
-    """Bytes from a peer that no honest sender would have produced; costs that peer its reply, nothing else.
+    """A peer sent malformed data that no honest sender produces. Only that peer's reply is rejected.
 
     Examples
     --------
@@ -90,7 +90,7 @@ class WireError(ValueError):
 
 
 class QuorumError(RuntimeError):
-    """Too many rounds in a row had no quorum, as a `Policy` defines it; what was measured until then stands.
+    """Too many consecutive rounds missed the quorum of the `Policy`. The measurements of earlier rounds remain valid.
 
     Examples
     --------
@@ -104,30 +104,16 @@ class QuorumError(RuntimeError):
 
 
 def require(ok: bool, name: str, value: object, allowed: str) -> None:
-    """Raise a `ConfigurationError` in the house form unless ``ok``.
+    """Raise ``ConfigurationError(f"{name} must be {allowed}, got {value!r}")`` unless ``ok``.
 
-    Parameters
-    ----------
-    ok : bool
-        Whether the value is allowed.
-    name : str
-        The parameter, as the user wrote it.
-    value : object
-        What was given.
-    allowed : str
-        The interval or the alternatives, in words or symbols.
-
-    Raises
-    ------
-    ConfigurationError
-        ``"{name} must be {allowed}, got {value!r}"``.
+    ``name`` is the parameter as the user wrote it, and ``allowed`` describes the valid interval or alternatives.
     """
     if not ok:
         raise ConfigurationError(f"{name} must be {allowed}, got {value!r}")
 
 
 def require_one_of(known: Collection[object], name: str, value: object) -> None:
-    """Raise a `ConfigurationError` in the house form, with the nearest name, unless ``value`` is among the known ones.
+    """Raise `ConfigurationError` unless ``value`` is in ``known``; the message lists them and suggests the closest.
 
     Examples
     --------
@@ -139,12 +125,12 @@ def require_one_of(known: Collection[object], name: str, value: object) -> None:
     engine must be one of inprocess, ray, got 'rya', did you mean 'ray'?
     """
     if value not in known:
-        names = [str(one) for one in known]
+        names = [str(option) for option in known]
         raise ConfigurationError(f"{name} must be one of {', '.join(names)}, got {value!r}{did_you_mean(value, names)}")
 
 
 def did_you_mean(name: object, known: Iterable[str]) -> str:
-    """Return the end of an error line that names the nearest known name; empty where none is near.
+    """Return an error message suffix that suggests the closest known name; empty if none is close.
 
     Examples
     --------
@@ -156,40 +142,30 @@ def did_you_mean(name: object, known: Iterable[str]) -> str:
     >>> did_you_mean("none", ["identity", "non-zeros"])
     ", did you mean 'identity'?"
     """
-    plain = {_plain(one): one for one in known}
+    plain = {_plain(option): option for option in known}
     near = difflib.get_close_matches(_plain(str(name)), list(plain), n=1)
     if _plain(str(name)) in ("no", "none", "off"):  # the compressor and the downlink that change nothing have other names
-        near = [one for one in ("identity", "dense") if one in plain] or near
+        near = [option for option in ("identity", "dense") if option in plain] or near
     return f", did you mean {plain[near[0]]!r}?" if near else ""
 
 
 def _plain(name: str) -> str:
-    """Return a name by which ``TopK`` is ``top-k``, and ``num-nodes`` is ``num_nodes``."""
+    """Normalise a name for comparison: lower case, without dashes and underscores."""
     return name.lower().replace("-", "").replace("_", "")
 
 
 def printable(text: str, most: int = 200) -> str:
-    r"""Return foreign text as one line that a terminal only shows.
+    r"""Escape untrusted text, from a peer or a file, so that it prints safely as one line in a terminal.
 
-    Parameters
-    ----------
-    text : str
-        From a peer, or from a file that somebody else wrote.
-    most : int
-        Characters to keep; what is cut off is marked by three dots.
-
-    Returns
-    -------
-    str
-        Line ends, escape sequences, marks of direction and lone surrogates are written out (``\n``, ``\x1b``); spaces of
-        every width stay.
+    Line breaks, escape sequences, direction marks and lone surrogates are escaped (``\n``, ``\x1b``); spaces of every width
+    stay. Text beyond ``most`` characters is replaced by three dots.
     """
     shown = "".join(c if c.isprintable() or unicodedata.category(c) == "Zs" else ascii(c)[1:-1] for c in text[:most])
     return shown if len(text) <= most else f"{shown}..."
 
 
 def in_words(error: Exception) -> str:
-    """Return an exception of somebody's own code as one short line: its words can quote a reply."""
+    """Format an exception's type and message as one short, escaped line, since the message may quote an untrusted reply."""
     try:
         words = str(error)
     except Exception:  # noqa: BLE001 - an exception of a foreign class; its name must do
@@ -198,5 +174,5 @@ def in_words(error: Exception) -> str:
 
 
 def where(error: Exception) -> str:
-    """Return where an exception was raised, without its own words: these can quote a reply."""
+    """Return the last eight frames of an exception's traceback, without its message, which may quote an untrusted reply."""
     return "".join(traceback.format_tb(error.__traceback__, limit=-8)).rstrip()

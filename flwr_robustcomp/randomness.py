@@ -1,6 +1,6 @@
-"""The one place that makes random generators, each from (run seed, round, partition, purpose).
+"""All random generators of the package, derived from (run seed, round, partition, purpose).
 
-Flower's node ids differ from run to run, and so does the number of workers: neither enters. So every engine draws the same.
+Node ids and the number of workers vary between runs and are not used, so every engine draws the same numbers.
 """
 
 from __future__ import annotations
@@ -53,37 +53,25 @@ _BLOCK = 1 << 20
 
 
 def generator(seed: int, purpose: str, *, round_: int = 0, partition: int = 0) -> np.random.Generator:
-    """Make the generator for one purpose, round and partition of a run.
+    """Return a fresh PCG64 generator that depends only on the run's seed, the purpose, the round and the partition.
 
-    Parameters
-    ----------
-    seed : int
-        The run's seed, non-negative.
-    purpose : str
-        What the numbers are for (``"data"``, ``"compress"``, ...). Different purposes are independent streams.
-    round_ : int
-        The server round, 0 for what happens before the first.
-    partition : int
-        The node's partition id, stable between engines.
-
-    Returns
-    -------
-    numpy.random.Generator
-        A fresh PCG64 stream, a function of the four arguments alone.
+    ``seed`` is non-negative. Each ``purpose`` (``"data"``, ``"compress"``, ...) gives an independent stream. Round 0 is the
+    setup before the first server round. ``partition`` is the node's partition id, which is the same on all engines.
     """
     # crc32, not hash(): Python salts hash() for every process.
     return np.random.Generator(np.random.PCG64([seed, zlib.crc32(purpose.encode()), round_, partition]))
 
 
 def secret_seed() -> int:
-    """Draw a seed that nobody can foresee, in [0, 2**63), from the operating system's source of randomness."""
+    """Draw an unpredictable seed in [0, 2**63) from the operating system's source of randomness."""
     return secrets.randbits(63)
 
 
 def secret_gaussians(count: int) -> npt.NDArray[np.float64]:
-    """Draw normal numbers from the same source, shape (count,): none gives away others, as those of NumPy's generators do.
+    """Draw cryptographically secure standard normal samples, shape (count,), from the operating system's randomness.
 
-    They are the normal distribution's quantiles at the middles of 2**52 equal cells.
+    Unlike with NumPy's generators, no sample reveals another. Each is the normal quantile at the middle of one of 2**52 equal
+    cells.
     """
     cells = np.frombuffer(secrets.token_bytes(8 * count), np.uint64) >> np.uint64(12)
     return np.asarray(torch.special.ndtri(torch.from_numpy((cells + 0.5) * 2.0**-52)))
@@ -91,12 +79,9 @@ def secret_gaussians(count: int) -> npt.NDArray[np.float64]:
 
 @contextmanager
 def seeded_torch(seed: int, purpose: str, *, round_: int = 0, partition: int = 0) -> Iterator[None]:
-    """Let torch's global generator, which initial weights and dropout draw from, follow from the arguments of `generator`.
+    """Temporarily seed torch's global CPU generator, used by weight initialisation and dropout; arguments as for `generator`.
 
-    Notes
-    -----
-    Only the CPU's generator is set, and it is put back as it was. Networks are made on the CPU, so their weights do not depend
-    on whether there is a GPU; dropout on one does.
+    Networks are created on the CPU, so their weights are the same with or without a GPU. Dropout on a GPU is not covered.
     """
     before = torch.default_generator.get_state()
     torch.default_generator.manual_seed(_torch_seed(seed, purpose, round_, partition))
@@ -108,7 +93,7 @@ def seeded_torch(seed: int, purpose: str, *, round_: int = 0, partition: int = 0
 
 @contextmanager
 def seeded_python(seed: int, purpose: str, *, round_: int = 0) -> Iterator[None]:
-    """Let Python's global generator, with which Flower samples nodes, follow from those of `generator`; put it back as it was.
+    """Temporarily seed Python's global generator, with which Flower samples nodes; arguments as for `generator`.
 
     Examples
     --------
@@ -135,7 +120,7 @@ def _torch_seed(seed: int, purpose: str, round_: int, partition: int) -> int:
 
 @contextmanager
 def sampling_from(sampler: Sampler) -> Iterator[None]:
-    """Let Flower sample nodes from a separate generator, which can be stored because no privacy noise comes from it."""
+    """Temporarily make Flower sample nodes from ``sampler``, which is safe to store because it yields no privacy noise."""
     before = random.getstate()
     random.setstate(sampler.getstate())
     try:
@@ -146,7 +131,7 @@ def sampling_from(sampler: Sampler) -> Iterator[None]:
 
 
 def detach_sampler() -> Sampler:
-    """Return a generator that continues Python's global one, and reseed that, so that neither predicts the other."""
+    """Return a copy of Python's global generator and reseed the global one, so that neither predicts the other."""
     sampler = Sampler()
     sampler.setstate(random.getstate())
     random.seed()
@@ -160,7 +145,7 @@ def sampler_state(sampler: Sampler) -> dict[str, Any]:
 
 
 def restored_sampler(state: object) -> Sampler:
-    """Return the generator that `sampler_state` described; `ConfigurationError` for any other value."""
+    """Rebuild a generator from the output of `sampler_state`; raise `ConfigurationError` for any other value."""
     match state:
         case {"python": [3, [*words], None | float() as gauss]} if (
             len(words) == 625 and all(type(word) is int and 0 <= word < 2**32 for word in words) and words[-1] <= 624
@@ -172,7 +157,7 @@ def restored_sampler(state: object) -> Sampler:
 
 
 def seed_globals(seed: int, purpose: str, *, round_: int = 0, partition: int = 0) -> None:
-    """Seed the global generators of Python, NumPy and torch, which a user's app draws from, as `generator` would."""
+    """Seed the global generators of Python, NumPy and torch, which a user's app draws from; arguments as for `generator`."""
     number = _torch_seed(seed, purpose, round_, partition)
     random.seed(number)
     np.random.seed(number % 2**32)  # noqa: NPY002
@@ -200,17 +185,14 @@ def global_random_state() -> dict[str, Any]:
 
 
 def check_global_random_state(state: object) -> None:
-    """Raise `ConfigurationError` unless `set_global_random_state` can set this; nothing is set."""
+    """Raise `ConfigurationError` unless ``state`` is valid for `set_global_random_state`; no generator is changed."""
     _generator_states(state)
 
 
 def set_global_random_state(state: dict[str, Any]) -> None:
-    """Put the global generators back into a state that `global_random_state` returned.
+    """Restore the global generators of Python and NumPy from the output of `global_random_state`.
 
-    Raises
-    ------
-    ConfigurationError
-        If it is another value; nothing is set then.
+    Any other value raises `ConfigurationError` and changes nothing.
     """
     python, numpy = _generator_states(state)
     random.setstate(python)
@@ -218,7 +200,7 @@ def set_global_random_state(state: dict[str, Any]) -> None:
 
 
 def _generator_states(state: object) -> tuple[tuple[Any, ...], tuple[Any, ...]]:
-    """Return the arguments of both `setstate`, which themselves take values that crash the generator later."""
+    """Validate a stored state and return it in the forms that Python and NumPy take; their setters accept corrupt states."""
     match state:
         case {"numpy": ["MT19937", [*keys], position, 0 | 1 as spare, float(cached)]} if (
             len(keys) == 624
@@ -230,14 +212,14 @@ def _generator_states(state: object) -> tuple[tuple[Any, ...], tuple[Any, ...]]:
 
 
 def distinct_positions(seed: int, k: int, d: int) -> npt.NDArray[np.int64]:
-    """Choose k of d positions as a function of a 64-bit seed alone, so that the seed can travel in their place.
+    """Choose k of d positions deterministically from a 64-bit seed, so that the seed can be sent instead of the positions.
 
     Parameters
     ----------
     seed : int
         In [0, 2**64).
     k, d : int
-        How many of how many, 1 <= k <= d.
+        1 <= k <= d.
 
     Returns
     -------
@@ -246,9 +228,8 @@ def distinct_positions(seed: int, k: int, d: int) -> npt.NDArray[np.int64]:
 
     Notes
     -----
-    Each position i gets the key splitmix64(seed + (i+1) * golden) (Steele, Lea and Flood 2014) and the k smallest keys
-    win, ties to the smaller position. NumPy's own generators promise no stable stream between versions, and a reader in another
-    language must be able to repeat this; twelve lines of integer arithmetic are repeatable anywhere.
+    Position i gets the key splitmix64(seed + (i+1) * golden) (Steele, Lea and Flood 2014). The k smallest keys win, and ties go
+    to the smaller position. Unlike NumPy's generators, this is stable between versions and easy to repeat in other languages.
     """
     z = _splitmix64(seed, d)
     threshold = np.partition(z, k - 1)[k - 1]
@@ -258,7 +239,7 @@ def distinct_positions(seed: int, k: int, d: int) -> npt.NDArray[np.int64]:
 
 
 def random_signs(seed: int, round_: int, d: int, *, first: int = 0) -> npt.NDArray[np.int8]:
-    """Draw d fair signs as a function of (seed, round) alone, so that all nodes of a round draw the same.
+    """Draw d uniform random signs from (seed, round) alone, so that all nodes of a round get the same signs.
 
     Parameters
     ----------
@@ -266,10 +247,8 @@ def random_signs(seed: int, round_: int, d: int, *, first: int = 0) -> npt.NDArr
         In [0, 2**64).
     round_ : int
         The server round, in [0, 2**32).
-    d : int
-        How many.
     first : int
-        The coordinate of the first, a multiple of 64.
+        The coordinate at which to start, a multiple of 64.
 
     Returns
     -------
@@ -278,8 +257,8 @@ def random_signs(seed: int, round_: int, d: int, *, first: int = 0) -> npt.NDArr
 
     Notes
     -----
-    With s = `signs_seed`, sign j is +1 where bit j % 64 of output j // 64 + 1 of splitmix64 started at s is set. The signs of
-    fewer coordinates begin those of more.
+    With s = `signs_seed`, sign j is +1 where bit j % 64 of output j // 64 + 1 of splitmix64 started at s is set. A shorter
+    draw is a prefix of a longer one.
     """
     words = _splitmix64(signs_seed(seed, round_) + first // 64 * int(_GOLDEN) & _MASK, (d + 63) // 64)
     bits = np.unpackbits(words.astype("<u8").view(np.uint8), count=d, bitorder="little")
@@ -295,7 +274,7 @@ def signs_seed(seed: int, round_: int) -> int:
 
 
 def integer_gaussians(seed: int, count: int) -> npt.NDArray[np.int64]:
-    """Draw integers that are close to normal as a function of a 64-bit seed alone.
+    """Draw approximately normal integers deterministically from a 64-bit seed.
 
     Returns
     -------
@@ -304,9 +283,8 @@ def integer_gaussians(seed: int, count: int) -> npt.NDArray[np.int64]:
 
     Notes
     -----
-    Number i is 2 (a + b + c + e) - 262139 with a, b, c, e the four 16-bit fields of output i + 1 of splitmix64: a sum of four
-    uniform numbers, whose distribution is near enough to normal for directions, and exact in every language, which no
-    logarithm or cosine of a mathematics library is.
+    Number i is 2 (a + b + c + e) - 262139, where a, b, c, e are the four 16-bit fields of output i + 1 of splitmix64. A sum of
+    four uniform numbers is normal enough for random directions. Unlike a logarithm or cosine, it is exact in every language.
     """
     fields = _splitmix64(seed, count).astype("<u8").view("<u2").reshape(count, 4)
     sums: npt.NDArray[np.int64] = fields.sum(axis=1, dtype=np.int64)
@@ -314,18 +292,16 @@ def integer_gaussians(seed: int, count: int) -> npt.NDArray[np.int64]:
 
 
 def hashed_places(seed: int, places: int, count: int, start: int = 0) -> npt.NDArray[np.unsignedinteger]:
-    """Draw a place for each coordinate as a function of a seed alone, the same on every machine and in every version.
+    """Hash each coordinate to one of ``places`` buckets, identically on every machine and in every version.
 
     Parameters
     ----------
     seed : int
-        From 0.
+        Non-negative.
     places : int
-        How many there are, in [1, 2**32].
-    count : int
-        How many coordinates.
-    start : int
-        The first of them.
+        The number of buckets, in [1, 2**32].
+    count, start : int
+        The number of coordinates, and the index of the first.
 
     Returns
     -------
@@ -334,14 +310,14 @@ def hashed_places(seed: int, places: int, count: int, start: int = 0) -> npt.NDA
 
     Notes
     -----
-    Place i is floor(u places / 2**32), u being the upper half of output i + 1 of splitmix64. A checkpoint holds sums over such
-    places, and goes on under another version of NumPy, whose generators promise no stable stream.
+    Coordinate i gets bucket floor(u places / 2**32), where u is the upper half of output i + 1 of splitmix64. Checkpoints hold
+    sums over these buckets and must survive a NumPy upgrade, which may change the streams of NumPy's generators.
     """
     out: npt.NDArray[np.unsignedinteger] = np.empty(count, np.uint16 if places <= 2**16 else np.uint32)
     for first in range(0, count, _BLOCK):
-        some = out[first : first + _BLOCK]
-        words = _splitmix64(seed + (start + first) * int(_GOLDEN) & _MASK, some.size) >> np.uint64(32)
-        some[:] = words * np.uint64(places) >> np.uint64(32)
+        block = out[first : first + _BLOCK]
+        words = _splitmix64(seed + (start + first) * int(_GOLDEN) & _MASK, block.size) >> np.uint64(32)
+        block[:] = words * np.uint64(places) >> np.uint64(32)
     return out
 
 

@@ -21,7 +21,7 @@ from flwr_robustcomp.errors import ConfigurationError, did_you_mean, printable, 
 __all__ = ["PARTITION", "Roster", "RosterSource", "Site", "fingerprint", "is_inline", "load_roster", "quoted"]
 
 RosterSource = Mapping[Any, Mapping[str, Any]] | str | Path
-"""``{node: {"name": ..., "examples": ..., "trusted": ...}}``, that as a TOML inline table in a string, or a file's path."""
+"""A roster as a mapping ``{node: {"name": ..., "examples": ..., "trusted": ...}}``, a TOML inline table, or a file path."""
 
 PARTITION = "partition-"
 """Prefix of a key that names a simulation's partition instead of a node id."""
@@ -33,7 +33,7 @@ _TRUTH = {"true": True, "yes": True, "y": True, "x": True, "1": True, "false": F
 _TRUTH |= dict.fromkeys(("wahr", "vrai", "verdadero", "vero"), True) | dict.fromkeys(("falsch", "faux", "falso"), False)
 _SPREADSHEET_DIGITS = 15
 _MOST_UNPACKED = 2**21
-"""The bytes that a compressed roster may unpack to, enough for some 50,000 nodes."""
+"""The size limit of a decompressed roster file in bytes, enough for about 50,000 nodes."""
 
 
 @dataclass(frozen=True)
@@ -57,7 +57,10 @@ _UNLISTED = Site()
 
 @dataclass(frozen=True)
 class Roster:
-    """Entries by node id, partition, key fingerprint or ``"@account/name"``. Once `resolved`, ``keys`` maps node ids to those.
+    """The names, dataset sizes and trust that the operator declares for nodes; ``roster[node_id]`` returns a `Site`.
+
+    ``sites`` is keyed by node id, partition, key fingerprint or ``"@account/name"``. After `resolved`, ``keys`` maps node ids
+    to these keys.
 
     Examples
     --------
@@ -74,7 +77,7 @@ class Roster:
         return self.sites.get(self.key(node)) or _UNLISTED
 
     def key(self, node: int) -> int | str:
-        """Return the key of a node's entry, or the one that a new entry should have."""
+        """Return the key of a node's entry in ``sites``; for an unlisted node, the key under which to add it."""
         return node if node in self.sites else (self.keys or {}).get(node, node)
 
     @functools.cached_property
@@ -85,11 +88,15 @@ class Roster:
 
     @functools.cached_property
     def smallest(self) -> int | None:
-        """The smallest declared size above zero; None if there is none."""
+        """The smallest declared number of examples above zero; None if there is none."""
         return min((site.examples for site in self.sites.values() if site.examples), default=None)
 
     def weight(self, node: int, fallback: float = 0) -> float:
-        """Return a node's declared size, else ``fallback`` if not 0, else the smallest: nobody gains by being unlisted."""
+        """Return a node's aggregation weight: its declared number of examples.
+
+        If none is declared, use a non-zero ``fallback``, else the smallest declared number, so that being unlisted gains
+        nothing.
+        """
         declared = self[node].examples
         return (fallback or self.smallest or 1) if declared is None else declared
 
@@ -100,9 +107,10 @@ class Roster:
         *,
         complete: bool = True,
     ) -> Roster:
-        """Return the roster for a simulation's partitions, or for the keys that deployed nodes are ``known_as``, by node id.
+        """Return a roster whose entries can be looked up by node id.
 
-        A key that two nodes share names neither. A partition must exist, unless the partitions are not ``complete`` yet.
+        ``partition_of`` maps simulated nodes to partitions, and ``known_as`` maps deployed nodes to their fingerprints and
+        names. A key that two nodes share matches neither. If ``complete``, an entry for a missing partition is an error.
         """
         keys = {node: f"{PARTITION}{partition}" for node, partition in (partition_of or {}).items()}
         allowed = f"one of {len(keys)} partitions" if keys else "an id, key or name: only simulations have partitions"
@@ -134,17 +142,17 @@ def _literal(text: str) -> str:
 
 
 def fingerprint(encoded: str) -> str:
-    """Return what ``ssh-keygen -l`` prints for the base64 part of an OpenSSH public key."""
+    """Return the SHA-256 fingerprint of an OpenSSH public key, given its base64 part, as ``ssh-keygen -l`` prints it."""
     return "SHA256:" + base64.b64encode(hashlib.sha256(base64.b64decode(encoded)).digest()).decode().rstrip("=")
 
 
 def is_inline(source: object) -> bool:
-    """Return whether a roster is a table in a string. Flower's run config has no tables that a run could override."""
+    """Return whether ``source`` is a TOML inline table in a string, the only table that a Flower run can override."""
     return isinstance(source, str) and source.lstrip().startswith("{") and not source.lower().endswith((".toml", ".csv"))
 
 
 def load_roster(source: RosterSource | None) -> Roster:
-    """Return the roster of a mapping, an inline table or a file; None and "" give an empty one.
+    """Load a roster from a mapping, a TOML inline table or a file; None and "" give an empty roster.
 
     Raises
     ------
@@ -204,7 +212,7 @@ def _from_csv(path: Path) -> Roster:
     ids = table.texts(id_column)
     absent = [name for name in _FIELDS if name not in columns]
     for name, key in zip(table.columns, columns, strict=True):
-        # Beside all three fields, a further column is the operator's own. Otherwise it may be one of them, misspelt.
+        # Beside all three fields, an extra column is harmless. Otherwise it may be a misspelt field.
         if absent and key not in (id_column, *_FIELDS, "notes"):
             allowed = f"node_id, {', '.join(_FIELDS)} or notes"
             raise ConfigurationError(f"{path}: a column must be {allowed}, got {name!r}{did_you_mean(name, absent)}")
@@ -222,9 +230,9 @@ def _from_csv(path: Path) -> Roster:
 
 
 def _unrounded(cell: str) -> str:
-    """Return the id in a cell, unless a spreadsheet has cut it to 15 digits.
+    """Return the node id in a CSV cell; raise `ConfigurationError` if a spreadsheet seems to have rounded it to 15 digits.
 
-    About one true id in 10,000 ends in such zeros too; written as text, it passes.
+    About one real id in 10,000 looks rounded too. It is accepted if it is marked as text.
     """
     if as_text := re.fullmatch(r"""'(\d+)|="(\d+)\"""", cell):
         return as_text[1] or as_text[2]

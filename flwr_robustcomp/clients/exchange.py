@@ -1,4 +1,4 @@
-"""One training exchange as a mod sees it: what the server sent, and what the node replied."""
+"""The base class of mods that rewrite a training reply, and the request-reply pair that they work on."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ if TYPE_CHECKING:
 __all__ = ["Exchange", "TrainingMod", "allow_time_to_save"]
 
 _SLOWEST = 1e6
-"""Bytes that even a busy machine saves in a second; on two full cores, 80 MB took more than Flower's five seconds."""
+"""A pessimistic rate for saving a node's state, in bytes per second; 80 MB took over five seconds on two busy cores."""
 
 
 def allow_time_to_save(context: Context) -> None:
-    """Let the process end later, the more the node keeps.
+    """Extend Flower's exit timeout in proportion to the size of the node's state, so that the state gets saved.
 
-    Otherwise Flower 1.42 kills the process in the middle. The node then has no replica and no residual in the next round, and
-    Flower answers one of the next messages with an error.
+    Otherwise Flower 1.42 kills the process while it saves. The node then loses its replica and residual, and Flower answers one
+    of the next messages with an error.
     """
     size = sum(record.count_bytes() for record in context.state.array_records.values())
     allow_time_to_end(5.0 + size / _SLOWEST)
@@ -47,38 +47,38 @@ def allow_time_to_save(context: Context) -> None:
 
 @dataclass(frozen=True)
 class Exchange:
-    """What a node received and what it replied."""
+    """A training request and the node's reply, with the received model and its layout."""
 
-    message: Message  # the server's
-    answer: Message  # the node's, and no error; a mod rewrites its content
+    message: Message  # the server's request
+    answer: Message  # the node's reply, never an error; a mod rewrites its content
     received: str  # the model's key in the server's message
-    key: str  # and in the answer
+    key: str  # the model's key in the reply
     model: Mapping[str, Tensor]  # w_t; shared with other nodes of the process, and not to be written to
     layout: Layout
 
     @functools.cached_property
     def values(self) -> wire.npy.DenseModel:
-        """The same model for NumPy."""
+        """The received model as NumPy arrays, without a copy."""
         return for_numpy(self.model)
 
     @property
     def arrays(self) -> ArrayRecord:
-        """The model's arrays in the answer."""
+        """The model's ArrayRecord in the reply."""
         return cast(ArrayRecord, self.answer.content[self.key])
 
     def take(self) -> dict[str, Array]:
-        """Take these arrays out of the answer: whoever drops one of them frees it."""
+        """Remove the model's arrays from the reply and return them, so that the caller can free them one by one."""
         taken = dict(cast(ArrayRecord, self.answer.content[self.key]))
         self.answer.content[self.key] = ArrayRecord()
         return taken
 
     def write(self, arrays: ArrayRecord) -> None:
-        """Put other arrays in their place."""
+        """Replace the model's ArrayRecord in the reply."""
         self.answer.content[self.key] = arrays
 
 
 class TrainingMod(ABC):
-    """Base of the mods that rewrite a training reply; messages of the old API, evaluation and errors are seen to here.
+    """Base class of mods that rewrite a training reply; it handles old-API messages, evaluation and error replies.
 
     Parameters
     ----------
@@ -87,11 +87,11 @@ class TrainingMod(ABC):
     uncompressed : sequence of str
         As for `Packing`.
     key : str, optional
-        Of the model's ArrayRecord, if it cannot be told from the others (`model_keys`).
+        The key of the model's ArrayRecord, if it is ambiguous (`model_keys`).
     """
 
     hidden: ClassVar[tuple[str, ...]] = ()
-    """Records of the message for this mod alone: Flower's clipping, which may be inside, refuses any that it does not know."""
+    """Names of request records to hide from the app and inner mods; Flower's clipping mods refuse unknown records."""
 
     def __init__(self, reply: Reply, uncompressed: Sequence[str], key: str | None) -> None:
         check_reply(reply)
@@ -100,14 +100,9 @@ class TrainingMod(ABC):
         self.key = key
 
     def __call__(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
-        """Let the node train, and rewrite its reply.
+        """Run the node's training and rewrite its reply; `ConfigurationError` if the request or the reply lacks the model.
 
-        A message of the old API, or one with a packed model, is translated first and then comes here again.
-
-        Raises
-        ------
-        ConfigurationError
-            If the model cannot be found in the message or in the reply.
+        A message of the old API, or with a compressed model, is first converted and then passed to this method again.
         """
         return with_arrays(message, lambda plain: self._with_state(plain, context, call_next))
 
@@ -138,7 +133,7 @@ class TrainingMod(ABC):
             return self.train(message, context, call_next)
 
     def train(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
-        """Let the node train, and rewrite its reply; a mod that asks it more than once does so here."""
+        """Run the node's training and rewrite its reply; override this to call the app more than once."""
         answer = self.ask(message, context, call_next)
         if not answer.has_error():
             with on_cpu():
@@ -146,7 +141,7 @@ class TrainingMod(ABC):
         return answer
 
     def ask(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
-        """Return what the node replies to a message without the records for this mod."""
+        """Call the app with a copy of the request that lacks the `hidden` records, and return its reply."""
         # The app gets its own containers: it may empty or overwrite them, and the update is taken against what was sent.
         request = copy.copy(message)
         request.content = message.content.copy()
@@ -170,19 +165,19 @@ class TrainingMod(ABC):
         return read_exact(exchange.layout, exchange.values, exchange.arrays) if wanted else {}
 
     def exchange(self, message: Message, answer: Message) -> Exchange:
-        """Find the model in both; `ConfigurationError` if that cannot be done."""
+        """Locate the model in the request and the reply, and pair them; `ConfigurationError` if it is missing or ambiguous."""
         received = array_records(message.content)
-        theirs, ours = model_keys(received, array_records(answer.content), self.key)
-        layout = shared_layout(wire.npy.shared_model(received[theirs]).stored, self.uncompressed)
-        return Exchange(message, answer, theirs, ours, self._tensors(received[theirs]), layout)
+        request_key, reply_key = model_keys(received, array_records(answer.content), self.key)
+        layout = shared_layout(wire.npy.shared_model(received[request_key]).stored, self.uncompressed)
+        return Exchange(message, answer, request_key, reply_key, self._tensors(received[request_key]), layout)
 
     def _tensors(self, model: ArrayRecord) -> Mapping[str, Tensor]:
         return wire.shared_tensors(model)
 
     def concerns(self, message: Message, context: Context) -> bool:
-        """Whether the reply to this message is to be rewritten: by default, whether it asks for training."""
+        """Whether this mod rewrites the reply to this message; by default true for training requests."""
         return is_training(message)
 
     @abstractmethod
     def rewrite(self, exchange: Exchange, context: Context) -> None:
-        """Change the answer of the exchange in place, and what the node keeps in ``context.state``."""
+        """Modify the reply in place, and update the node's state in ``context.state``."""

@@ -42,21 +42,21 @@ from flwr_robustcomp.wire.shared import shared_record
 __all__ = ["ARRAYS", "Received", "Unreadable", "receive", "with_arrays", "with_model"]
 
 ARRAYS = "robustcomp.replica.arrays"
-"""Name of the ArrayRecord in `Context.state` that keeps the replica; the record `HELD` beside it says which version it is."""
+"""Name of the ArrayRecord in `Context.state` with the replica, the node's copy of the model; `HELD` has its version."""
 
 
 @dataclass(frozen=True)
 class Received:
-    """A model that came packed."""
+    """A model decoded from a downlink message, and the replica state that the node should store for it."""
 
     key: str  # of its ArrayRecord in the message
     model: ArrayRecord  # dense; shared with other nodes of the process, and not to be written to
-    held: Held  # what the node holds from now on, to be told to the server
-    kept: Mapping[str, ArrayRecord | ConfigRecord]  # what the node keeps of it, by the names in `Context.state`
+    held: Held  # the node's new replica version, to report to the server
+    kept: Mapping[str, ArrayRecord | ConfigRecord]  # the records to store in `Context.state`
 
 
 class Unreadable(Exception):
-    """A model that this node cannot read; says what the node holds."""
+    """The node cannot decode the server's model; ``held`` is the replica version that the node has."""
 
     def __init__(self, why: str, held: Held) -> None:
         super().__init__(why)
@@ -64,11 +64,11 @@ class Unreadable(Exception):
 
 
 _LARGEST_INDEX = 1 << 26
-"""Bytes of a bundle's index; enough for half a million arrays."""
+"""The size limit of a bundle's index in bytes, enough for half a million arrays."""
 
 
 def with_arrays(message: Message, handle: Callable[[Message], Message]) -> Message:
-    """Open a message's bundles in place, let ``handle`` answer it, and bundle the reply if the server reads that."""
+    """Unbundle a message in place, call ``handle`` on it, and bundle the reply if the server supports bundles."""
     for key in message.content.array_records.keys() & {FIT_MODEL, EVALUATE_MODEL}:  # the old API keeps only bytes and a stype
         record = message.content.array_records[key]
         if [array.stype for array in record.values()] == [wire.bundle.STYPE]:
@@ -87,7 +87,7 @@ def with_arrays(message: Message, handle: Callable[[Message], Message]) -> Messa
 
 
 def _marking_errors(handle: Callable[[Message], Message], message: Message) -> Message:
-    """Answer an unpacked message, and add `UNPACKED` to the text of an error. An exception keeps its type and traceback."""
+    """Call ``handle`` on a decoded message, and append the marker `UNPACKED` to any error reply or exception message."""
     try:
         reply = handle(message)
     except Exception as error:
@@ -103,9 +103,9 @@ def _marking_errors(handle: Callable[[Message], Message], message: Message) -> M
 
 
 def with_model(message: Message, context: Context, handle: Callable[[Message], Message]) -> Message:
-    """Unpack the message's model in place, let ``handle`` answer it, and tell the server what the node holds.
+    """Decode the message's model in place, call ``handle``, and add the node's replica version to the reply.
 
-    Where the model cannot be read, the answer asks for it again, and ``handle`` is not called.
+    If the model cannot be decoded, ``handle`` is not called and the reply asks the server to resend it.
     """
     try:
         with on_cpu():
@@ -120,16 +120,16 @@ def with_model(message: Message, context: Context, handle: Callable[[Message], M
     message.content[received.key] = private_copy(RecordDict({received.key: received.model}))[received.key]
     message.content.pop(HEADER, None)
     answer = _marking_errors(handle, message)
-    if not answer.has_error():  # an error does not say what the node holds, so that it then holds what it held
+    if not answer.has_error():  # an error reply cannot report a new version, so the node keeps the old one
         context.state.update(received.kept)
         answer.content[HELD] = received.held.record()
     return answer
 
 
 def receive(content: RecordDict, state: RecordDict) -> Received | None:
-    """Read the model of a message; None where it is neither packed nor to be kept. Neither argument is changed.
+    """Decode the model of a downlink message; None for a dense model that need not be cached. Changes neither argument.
 
-    Raises `Unreadable` if the node does not hold what the message builds on, or if no honest server sends such a message.
+    Raises `Unreadable` if the message is malformed, or builds on a replica version that the node lacks.
     """
     if HEADER not in content:
         return _read_kept(content) if has_downlink(content) else None
@@ -145,7 +145,7 @@ def receive(content: RecordDict, state: RecordDict) -> Received | None:
 
 
 def _read_kept(content: RecordDict) -> Received | None:
-    """Keep a dense model as the replica. If somebody changed it on the way, it passes as any dense model does."""
+    """Adopt a dense model as the node's replica; None if it does not match its header, as when it was changed in transit."""
     try:
         header = Header.model_validate_json(str(wire.offer.offered(content, wire.offer.KEEP)))
         arrays = content.array_records[header.key]
@@ -158,7 +158,7 @@ def _read_kept(content: RecordDict) -> Received | None:
 
 def _read_quantised(header: Header, arrays: ArrayRecord, held: Held, state: RecordDict) -> Received:
     if not header.version:
-        return Received(header.key, _unpacked(arrays), held, {})  # a replica that it holds may be built upon later
+        return Received(header.key, _unpacked(arrays), held, {})  # keep the old replica: a later message may build on it
     return _received(header, lambda: _checked(replace(read_change(arrays, Replica.empty()), version=header.version), header))
 
 
@@ -168,13 +168,13 @@ def _unpacked(arrays: ArrayRecord) -> ArrayRecord:
 
 def _read_replica(header: Header, arrays: ArrayRecord, held: Held, state: RecordDict) -> Received:
     # A node whose last reply was lost or late holds a later version than the server knows of.
-    there = held == header.target or 0 < header.base < held.version < header.version
-    if header.base and header.source != held and not there:  # from version 0 on anybody can build
+    ahead = held == header.target or 0 < header.base < held.version < header.version
+    if header.base and header.source != held and not ahead:  # every node can build on version 0
         raise WireError(f"the message builds on {header.source}, this node holds {held}")
-    changes = [] if held == header.target else read_changes(arrays, header)[held.version - header.base if there else 0 :]
+    changes = [] if held == header.target else read_changes(arrays, header)[held.version - header.base if ahead else 0 :]
 
     def make() -> _Version:
-        replica = _replica_in(state, held) if header.base or there else Replica.empty()
+        replica = _replica_in(state, held) if header.base or ahead else Replica.empty()
         for change in changes:
             replica = read_change(change, replica)
         return _checked(replica, header)
@@ -191,7 +191,7 @@ _READERS = {Form.QUANTISED: _read_quantised, Form.REPLICA: _read_replica, Form.D
 
 @dataclass(frozen=True)
 class _Version:
-    """A version as a node keeps it, and the model that it stands for; one object for all nodes of a process that hold it."""
+    """One replica version in its stored form and as a dense model; shared by all nodes of a process that hold it."""
 
     arrays: ArrayRecord
     dtypes: tuple[str, ...]
@@ -203,7 +203,7 @@ _VERSION: OneSlot[_Version] = OneSlot()
 
 
 def _received(header: Header, make: Callable[[], _Version]) -> Received:
-    # The digest says what a version holds, so that a version that this process has made need not be made again.
+    # The digest identifies the content, so a process decodes each version only once.
     held = header.target
     version = _VERSION.get([], held, make)
     kept = Kept(version=held.version, digest=held.digest, dtypes=version.dtypes)
@@ -211,7 +211,7 @@ def _received(header: Header, make: Callable[[], _Version]) -> Received:
 
 
 def _checked(replica: Replica, header: Header) -> _Version:
-    """Return a replica to be kept, if it is the server's."""
+    """Verify a replica against the header's version and hash, and return its stored form; `WireError` on a mismatch."""
     same = replica.digest == header.digest if header.checksum is None else replica.checksum == header.checksum
     if not same or replica.version != header.version:
         got = Held(version=replica.version, digest=replica.digest)
@@ -222,7 +222,7 @@ def _checked(replica: Replica, header: Header) -> _Version:
 
 
 def _held(state: RecordDict) -> Held:
-    """Return which version a node holds; none where what it keeps is not of this format, which it then says."""
+    """Return the version of the node's replica; `NOTHING` if there is none or, with a warning, if its format is unknown."""
     if HELD not in state:
         return NOTHING
     try:
@@ -234,7 +234,7 @@ def _held(state: RecordDict) -> Held:
 
 
 def _replica_in(state: RecordDict, held: Held) -> Replica:
-    """Return the replica that a node keeps; `WireError` if it cannot be read, which a dense one from the server mends."""
+    """Load the replica from the node's state; `WireError` if it is unreadable, so that the server resends a dense model."""
     arrays = state.get(ARRAYS)
     if not isinstance(arrays, ArrayRecord):
         raise WireError("the replica is gone")

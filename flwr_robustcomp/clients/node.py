@@ -25,18 +25,18 @@ __all__ = [
 ]
 
 LABEL_RECORD = "robustcomp.labels"
-"""Name of the ConfigRecord by which a label attack reaches the training function."""
+"""Name of the ConfigRecord through which a label attack passes its parameters to the training function."""
 
 
 _MODEL = "arrays"
 """The key under which Flower's strategies send the model."""
 
 CLIPPING_NORM = "clipping_norm"
-"""The key of a request's ConfigRecord under which Flower's wrappers for clipping on the client send the bound."""
+"""The config key under which Flower's client-side clipping strategies send the clipping norm."""
 
 
 def is_training(message: Message) -> bool:
-    """Whether a message asks for training; mods that are registered for a whole app see evaluation pass by too."""
+    """Whether a message is a training request; mods registered for the whole app also see evaluation requests."""
     return message.metadata.message_type.split(".")[0] == "train"
 
 
@@ -46,10 +46,10 @@ def array_records(content: RecordDict) -> dict[str, ArrayRecord]:
 
 
 def model_keys(received: Collection[str], replied: Collection[str], key: str | None) -> tuple[str, str]:
-    """Return the keys of the model among those of the ArrayRecords in the server's message, and in the reply.
+    """Return the key of the model's ArrayRecord in the request and in the reply, given the record keys of each.
 
-    That is the named key, which both must have. Where none is named: the only ones, if there is one on each side; else the only
-    key that both have; else Flower's ``"arrays"``, if both have it. Every other case raises `ConfigurationError`.
+    An explicit ``key`` must be in both. Without it, the choice is the only key on each side, else the only common key, else
+    Flower's ``"arrays"`` if both have it. Every other case raises `ConfigurationError`.
 
     Examples
     --------
@@ -74,7 +74,7 @@ def model_keys(received: Collection[str], replied: Collection[str], key: str | N
 
 
 def only_arrays(content: RecordDict, what: str) -> tuple[str, ArrayRecord]:
-    """Return the one ArrayRecord and its key; `ConfigurationError` if there is none, or more than one."""
+    """Return the key and value of a message's only ArrayRecord; `ConfigurationError` unless there is exactly one."""
     if len(records := [*array_records(content).items()]) != 1:
         raise ConfigurationError(f"{what} must hold exactly one ArrayRecord, got {len(records)}")
     return records[0]
@@ -105,14 +105,14 @@ def partition_of(context: Context) -> int:
 
 
 def seed_of(context: Context, default: int | None) -> int:
-    """Return the mod's own seed, else the run's ``seed``, else 0."""
+    """Return ``default``, the mod's seed, unless it is None; else the run config's ``seed``, else 0."""
     return int(context.run_config.get("seed", 0)) if default is None else default
 
 
 def report_delta(content: RecordDict, delta: float) -> None:
-    """Put a measured delta into a reply's metrics, or into a MetricRecord of its own; one that is not finite is not told.
+    """Add the measured compression quality delta to a reply's metrics, creating a MetricRecord if needed.
 
-    Screening rejects whoever tells a number that is not finite, and a delta is not worth a reply.
+    A non-finite delta is left out, because the server rejects replies with non-finite metrics.
     """
     if math.isfinite(delta):
         records = [record for record in content.values() if isinstance(record, MetricRecord)]

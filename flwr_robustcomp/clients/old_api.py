@@ -1,8 +1,7 @@
-"""Clients of Flower's old API, ``NumPyClient`` under ``ClientApp(client_fn)``: the mods understand their messages.
+"""Adapters for clients of Flower's old API, ``NumPyClient`` under ``ClientApp(client_fn)``.
 
-Two cases. *An old server asks an old client*: `through_old_api` shows a mod the message and the reply as the new API has them,
-and puts what the mod replies with back into the old form. *A new server asks an old client*: `old_client`, a mod, translates
-between the two.
+With an old-API server, `through_old_api` converts the request and the reply to the new API for a mod, and converts the result
+back. With a new-API server, the mod `old_client` translates between server and client.
 """
 
 from __future__ import annotations
@@ -39,13 +38,13 @@ from flwr_robustcomp.wire import npy
 __all__ = ["explain", "is_old", "old_client", "through_old_api"]
 
 _SCALARS = bool | bytes | float | int | str
-"""What the old API allows in a config and in metrics."""
+"""The value types that the old API allows in configs and metrics."""
 
 _ROUND = "server-round"
 
 
 def is_old(message: Message) -> bool:
-    """Whether a message asks for training in the words of the old API."""
+    """Whether a message is a training request of Flower's old API."""
     return FIT_MODEL in message.content
 
 
@@ -55,39 +54,39 @@ def through_old_api(
     context: Context,
     call_next: ClientAppCallable,
 ) -> Message:
-    """Let a mod work on a message of the old API.
+    """Run a new-API mod on a training request of the old API, and return an old-API reply.
 
-    The mod sees ``arrays`` and ``config`` in the message, and ``arrays`` and ``metrics`` in the reply. ``call_next`` gets the
-    message as it came, without the config keys that the mod hides. The reply's ``fitres.metrics`` has what the mod added, the
-    norms that it reports, and `STYPES_METRIC`. An error, and a ``FitRes`` whose status is not OK, pass as they are.
+    The mod sees ``arrays`` and ``config`` in the request, and ``arrays`` and ``metrics`` in the reply. ``call_next`` gets the
+    original request, minus the config keys that the mod hides. The mod's metrics, its reported norms and `STYPES_METRIC` are
+    added to ``fitres.metrics``. An error reply, or a ``FitRes`` whose status is not OK, passes unchanged.
 
-    Raises `ConfigurationError` if the message does not tell its round, or the reply has another number of arrays.
+    Raises `ConfigurationError` if the request has no round number, or the reply has a different number of arrays.
     """
     received = named(_arrays(message.content, FIT_MODEL).values())
     config = _values(message.content, FIT_CONFIG)
     view = RecordDict({"arrays": received, "config": ConfigRecord({**config, _ROUND: _round_of(message, config)})})
     replies: list[Message] = []
 
-    def train(passed_on: Message, own: Context) -> Message:
+    def train(passed_on: Message, inner_context: Context) -> Message:
         request = message
         if hidden := config.keys() - _values(passed_on.content, "config").keys():
             shown = ConfigRecord({key: value for key, value in config.items() if key not in hidden})
             request = _with_content(message, RecordDict({**message.content, FIT_CONFIG: shown}))
-        reply = call_next(request, own)
+        reply = call_next(request, inner_context)
         if reply.has_error() or _status(reply) != 0:
             raise _AsItIs(reply)
         replies.append(reply)
         metrics = MetricRecord({WEIGHT_KEY: _examples(reply)})
         norms = {name: x for name, x in _values(reply.content, FIT_METRICS).items() if name.startswith(NORM_METRIC)}
         content = RecordDict({"arrays": _like(_arrays(reply.content, FIT_REPLY), received), "metrics": metrics})
-        if norms:  # an inner mod's, which an attack listed before it rewrites
+        if norms:  # reported by an inner mod; an attack listed before it rewrites them
             content[wire.NORM_RECORD] = ConfigRecord({name.removeprefix(NORM_METRIC): x for name, x in norms.items()})
         return _with_content(reply, content)
 
     try:
         answer = mod(_with_content(message, view), context, train)
-    except _AsItIs as as_it_is:
-        return as_it_is.reply
+    except _AsItIs as failure:
+        return failure.reply
     if answer.has_error() or not replies:
         return answer
     old = replies[-1]
@@ -107,7 +106,7 @@ def through_old_api(
 
 
 class _AsItIs(Exception):
-    """A reply that no mod has anything to do with; never leaves `through_old_api`."""
+    """Carries a failed reply past the mod unchanged; always caught in `through_old_api`."""
 
     def __init__(self, reply: Message) -> None:
         super().__init__()
@@ -115,7 +114,7 @@ class _AsItIs(Exception):
 
 
 def _round_of(message: Message, config: Mapping[str, Any]) -> int:
-    """Return the round, which compressors draw their numbers from: the config's, else Flower's group id."""
+    """Return the server round, which seeds the compressors: from the config, else from Flower's group id."""
     if isinstance(number := config.get(_ROUND), int):
         return number
     group = message.metadata.group_id
@@ -145,13 +144,13 @@ def _examples(reply: Message) -> Any:
 
 
 def _values(content: RecordDict, name: str) -> dict[str, Any]:
-    """Return what a record of metrics or of a config holds; nothing where it is missing."""
+    """Return the named ConfigRecord or MetricRecord as a dict; empty if it is missing."""
     record = content.get(name)
     return dict(record) if isinstance(record, ConfigRecord | MetricRecord) else {}
 
 
 def _like(arrays: ArrayRecord, model: ArrayRecord) -> ArrayRecord:
-    """Return a dense reply's arrays under the model's names and in its dtypes; a packed reply as it is."""
+    """Give a dense reply's arrays the names and dtypes of the model; a compressed reply is returned unchanged."""
     if any(array.stype.startswith("robustcomp/") for array in arrays.values()):
         return arrays
     if len(arrays) != len(model):
@@ -170,7 +169,7 @@ def _like(arrays: ArrayRecord, model: ArrayRecord) -> ArrayRecord:
 
 
 def _cast(after: npy.Stored, before: npy.Stored, name: str) -> Array:
-    """Return a client's array in the dtype of the model's: a mean on the server may have widened that."""
+    """Cast a replied array to the dtype of the model's array, which averaging on the server may have widened."""
     values = after.values
     lossless = not np.iscomplexobj(values) and np.array_equal(rounded(rounded(values, before.dtype), after.dtype), values)
     if not lossless and not np.can_cast(values.dtype, before.values.dtype, "same_kind"):
@@ -188,30 +187,22 @@ def _with_content(message: Message, content: RecordDict) -> Message:
 
 
 def old_client(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
-    """Let a client of the old API serve a strategy of the new one.
+    """Let a client of Flower's old API work with a strategy of the new API, from this package or ``flwr.serverapp.strategy``.
 
-    A mod for ``ClientApp(client_fn, mods=[configured_mod, old_client])``. It is listed last: the mods before it see messages of
-    the new API. The strategy is one of ours or of ``flwr.serverapp.strategy``.
-
-    Parameters
-    ----------
-    message : Message
-        With one ArrayRecord, the model, whose names the client does not see; its first ConfigRecord is the client's ``config``.
-    context : Context
-        The node's.
-    call_next : callable
-        The old app.
+    List this mod last, ``ClientApp(client_fn, mods=[configured_mod, old_client])``, so that the other mods see new-API
+    messages. The request must have one ArrayRecord, the model. The client gets its arrays without names, and the first
+    ConfigRecord as ``config``.
 
     Returns
     -------
     Message
-        To training, the arrays under the names that came, and the metrics that are numbers, ``num-examples`` among them. To
-        evaluation, the metrics and ``loss``. Messages of the old API, queries and errors pass as they are.
+        For training, the arrays under their original names, and the numeric metrics with ``num-examples``. For evaluation, the
+        metrics and ``loss``. Old-API messages, queries and errors pass unchanged.
 
     Raises
     ------
     ConfigurationError
-        If the client's status is not OK, or the reply does not fit the model: Flower reports it as an error of this node.
+        If the client's status is not OK, or the reply does not fit the model. Flower reports it as an error of this node.
     """
     kind = message.metadata.message_type
     if kind == "train" and FIT_MODEL not in message.content:
@@ -263,7 +254,7 @@ def _check_status(reply: Message, record: str) -> None:
 
 
 def explain(error: KeyError) -> None:
-    """Raise `ConfigurationError` if this is how an app of the old API meets a message of the new one."""
+    """Raise a helpful `ConfigurationError` if this `KeyError` shows that an old-API client got a new-API message."""
     if error.args == (FIT_MODEL,):
         raise ConfigurationError(
             "this ClientApp has Flower's old API (client_fn) and the server's strategy the new one: "

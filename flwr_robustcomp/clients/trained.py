@@ -1,4 +1,4 @@
-"""`Trained`: a training function's arrays, sorted by how they will travel."""
+"""`Trained`: the arrays that a training function returned, grouped by how they will be sent."""
 
 from __future__ import annotations
 
@@ -25,20 +25,18 @@ __all__ = ["Trained"]
 
 @dataclass(frozen=True)
 class Trained:
-    """The model's arrays in a reply.
+    """The model's arrays from a training reply, split into arrays to compress and arrays to send exactly.
 
     Attributes
     ----------
-    exchange : Exchange
-        Which they were taken out of.
     reply : {"weights", "update"}
-        What they hold.
+        Whether the arrays hold new weights or the update.
     arrays : dict of str to Array
-        Those that travel as an update, until `take_update` has read them.
+        The arrays to send as a compressed update; `take_update` removes them.
     buffers, exact : dict of str to Array
-        The new values of the uncompressed arrays, and of the statistics that bypass compression (`wire.exact`).
+        The new values of the uncompressed buffers, and of the statistics that bypass compression (`wire.exact`).
     tied : dict of str to str
-        For each tied array, the one that it copies.
+        For each tied array, the name of the array that it equals.
     """
 
     exchange: Exchange
@@ -50,7 +48,7 @@ class Trained:
 
     @classmethod
     def taken(cls, exchange: Exchange, reply: Reply, exact: dict[str, Array], *, clipped: bool) -> Self:
-        """Take the arrays out of the answer. A clipped update gets no ties: copying an array could lengthen it."""
+        """Move the arrays out of the reply. No weight ties are detected if ``clipped``: a copied array could raise the norm."""
         layout, model, arrays = exchange.layout, exchange.values, exchange.take()
         for name in exact:
             del arrays[name]  # so its update is zero
@@ -62,14 +60,14 @@ class Trained:
         return cls(exchange, reply, arrays, buffers, exact, tied)
 
     def spared(self) -> set[str]:
-        """Return the compressed arrays that `Arraywise` is to send exactly."""
+        """Return the names of the arrays whose update `Arraywise` should send exactly instead of quantised."""
         slots = self.exchange.layout.compressed
         moved = {slot.name: slot for slot in slots if slot.name in self.arrays and self._moved(slot)}
         spared = spared_arrays({s.name: s.sides for s in slots}, moved, lambda name: is_fragile(*self._values(moved[name])))
         return spared | replaced_arrays((name, *self._values(slot)) for name, slot in moved.items())
 
     def prepare(self, spans: Sequence[Span], *, feedback: bool) -> Sequence[Span]:
-        """Return the spans with `Arraywise` told which arrays to send exactly, and whether its errors are fed back."""
+        """Return the spans with each `Arraywise` configured for this reply: its exact arrays, and error feedback."""
         if not any(isinstance(span.compressor, Arraywise) for span in spans):
             return spans
         spared = self.spared()
@@ -84,7 +82,10 @@ class Trained:
         return [prepared(span) for span in spans]
 
     def take_update(self, slots: Sequence[Slot], out: Values, *, keep_range: bool) -> None:
-        """Write x of neighbouring arrays to ``out``, which holds zeros, and let go of them."""
+        """Write the update of consecutive arrays into the zeroed vector ``out``, and free the replied arrays.
+
+        With ``keep_range``, positive entries of a non-negative array stay positive despite rounding.
+        """
         for slot in reversed(slots):  # malloc gives memory back from the end of its heap
             if slot.name in self.arrays:
                 x = out[slot.start - slots[0].start : slot.stop - slots[0].start]
@@ -99,7 +100,7 @@ class Trained:
         return not same_values(*self._values(slot))
 
     def _values(self, slot: Slot) -> tuple[Values, Values]:
-        """Return an array before and after training. After an update it depends on the server's step, and counts as before."""
+        """Return an array's values before and after training; the old values twice if the reply holds an update."""
         before = self.exchange.values[slot.name]
         return before, before if self.reply == "update" else replied_values(self.arrays[slot.name], slot)
 

@@ -18,7 +18,7 @@ __all__ = ["poison_of", "training_images", "training_labels"]
 
 
 def poison_of(message: Message) -> Poison | None:
-    """Return what a label attack asks of the node that received this message; None on honest nodes."""
+    """Return the data poisoning that a label attack attached to this message; None on honest nodes."""
     record = message.content.get(LABEL_RECORD)
     if not isinstance(record, ConfigRecord):
         return None
@@ -34,42 +34,19 @@ def poison_of(message: Message) -> Poison | None:
 
 
 def training_labels(labels: Tensor, num_classes: int, message: Message, context: Context) -> Tensor:
-    """Return the labels that this node trains on: its own, or an attack's.
+    """Return the labels to train on: ``labels`` itself on an honest node, and poisoned labels under a label attack.
 
-    Parameters
-    ----------
-    labels : Tensor, integers in [0, num_classes)
-        The node's labels.
-    num_classes : int
-        C, at least 2.
-    message : Message
-        The server's message, as the training function received it.
-    context : Context
-        The node's context.
-
-    Returns
-    -------
-    Tensor
-        ``labels`` itself on honest nodes.
+    ``labels`` holds integers in [0, num_classes), with at least two classes. Pass the training function's ``message`` and
+    ``context``.
     """
     poison = poison_of(message)
     return labels if poison is None else poison(labels, num_classes)
 
 
 def training_images(images: Tensor, message: Message) -> Tensor:
-    """Return the images that this node trains on: its own, or those that a backdoor marks.
+    """Return the images to train on: ``images`` itself on an honest node, with the trigger stamped under a backdoor attack.
 
-    Parameters
-    ----------
-    images : Tensor, shape (n, ...)
-        The node's images, pixels in [0, 1], in the order of its labels.
-    message : Message
-        The server's message, as the training function received it.
-
-    Returns
-    -------
-    Tensor
-        ``images`` itself on honest nodes.
+    ``images`` has shape (n, ...) and pixels in [0, 1], in the order of the labels. Pass the training function's ``message``.
     """
     poison = poison_of(message)
     return images if poison is None else poison.stamp(images)

@@ -1,4 +1,4 @@
-"""The vector x = w_t - w_local inside a client's reply: reading it, and writing another in its place."""
+"""Read the update x = w_t - w_local from a client's reply, and write a modified update back."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ __all__ = [
 ]
 
 Reply = Literal["weights", "update"]
-"""What the training function replies with: its new weights w_local, or the update x itself (a gradient, say)."""
+"""The content of a training reply: the new weights w_local, or the update x itself, such as a gradient."""
 
 
 def check_reply(value: str) -> None:
@@ -50,25 +50,14 @@ def check_reply(value: str) -> None:
 def dense_update(
     layout: Layout, model: Mapping[str, Tensor], arrays: Mapping[str, Array], reply: Reply
 ) -> tuple[Tensor, dict[str, Tensor]]:
-    """Read x and the uncompressed arrays from a dense reply.
-
-    Parameters
-    ----------
-    layout : Layout
-        Of the model.
-    model : mapping of str to Tensor
-        w_t, as it was received.
-    arrays : mapping of str to Array
-        The training function's reply.
-    reply : {"weights", "update"}
-        What it holds.
+    """Read the update and the uncompressed buffers from a dense reply's ``arrays``, given the received ``model`` w_t.
 
     Returns
     -------
     x : Tensor, shape (d,), working precision
         w_t - w_local, or the update as replied.
-    aside : dict of str to Tensor
-        The arrays that travel uncompressed: the client's new values.
+    buffers : dict of str to Tensor
+        The client's new values of the arrays that travel uncompressed.
 
     Raises
     ------
@@ -81,7 +70,7 @@ def dense_update(
 
 
 def check_names(layout: Layout, names: Collection[str], *, partial: bool = False) -> None:
-    """Raise `ConfigurationError` unless a reply holds the model's arrays, or where it may be partial at least one of them."""
+    """Raise `ConfigurationError` unless ``names`` are exactly the model's array names; if ``partial``, a non-empty subset."""
     if names and not partial and layout.names > set(names):
         missing = [name for name in layout.order if name not in names]
         raise ConfigurationError(
@@ -105,7 +94,7 @@ def read_update(
     *,
     out: Tensor | None = None,
 ) -> Tensor:
-    """Read x of neighbouring arrays, in working precision, as a new vector or into ``out``; zero where an array is missing."""
+    """Return the flat update of consecutive arrays in working precision, in ``out`` if given; missing arrays give zeros."""
     first = slots[0].start
     x = torch.empty(slots[-1].stop - first, dtype=layout.working_dtype) if out is None else out
     for slot in slots:
@@ -118,7 +107,7 @@ def read_update(
 
 
 def write_update(out: Values, before: Values, after: Values, reply: Reply) -> None:
-    """Write x of one array to its place in the flat vector, in one pass; an unchanged NaN or infinity gives zero."""
+    """Write one array's update to ``out``: before - after, or ``after`` if it is an update. Unchanged NaN or inf gives zero."""
     out = out.reshape(before.shape)
     if reply == "update":
         out[...] = after
@@ -133,7 +122,7 @@ def write_update(out: Values, before: Values, after: Values, reply: Reply) -> No
 
 
 def replied_values(array: Array, slot: Slot) -> Values:
-    """Read an array of the reply in the model's dtype. Floating precision may be lost, but no integer may change."""
+    """Read a replied array, cast to the model's dtype. Floats may be rounded; a cast that changes an integer raises."""
     try:
         stored = npy.read(array, slot.sides)
         values = stored.values
@@ -149,15 +138,15 @@ def replied_values(array: Array, slot: Slot) -> Values:
 
 
 def replied_array(array: Array, slot: Slot) -> Array:
-    """Return the same as a dense Array."""
+    """Return a replied array as a dense Array in the model's dtype, validated as by `replied_values`."""
     return npy.write(npy.Stored.of(replied_values(array, slot), slot.dtype_name))
 
 
 def read_exact(layout: Layout, model: Mapping[str, Values], arrays: Mapping[str, Array]) -> dict[str, Array]:
-    """Read the new values of the compressed arrays that must arrive exactly.
+    """Return the replied arrays that must bypass compression although the layout lists them as compressed.
 
-    These are running statistics, and arrays that start at infinity and then change, as the range of a quantisation observer
-    does: no difference can express that.
+    These are running statistics, and arrays that start at infinity and then change, such as the range of a quantisation
+    observer: no difference can express that change.
     """
 
     def leaves_infinity(slot: Slot) -> bool:
@@ -170,7 +159,7 @@ def read_exact(layout: Layout, model: Mapping[str, Values], arrays: Mapping[str,
 
 
 def tied_arrays(layout: Layout, model: Mapping[str, Values], arrays: Mapping[str, Array]) -> dict[str, str]:
-    """Map each array to an earlier one that it equalled before training and still equals, where training changed them.
+    """Detect tied weights: map each array that training changed to an earlier array that it equals both before and after.
 
     Equality in the model alone proves nothing: cloned layers and target networks start equal, too.
     """
@@ -190,7 +179,7 @@ def tied_arrays(layout: Layout, model: Mapping[str, Values], arrays: Mapping[str
 
 
 def check_finite_update(slots: Sequence[Slot], x: Values) -> None:
-    """Raise `ConfigurationError` with the first of neighbouring arrays that has a NaN or an infinity in x, if one has."""
+    """Raise `ConfigurationError`, naming the array, if the update x of these consecutive arrays has a NaN or an infinity."""
     first = slots[0].start
     for slot in slots:
         if not np.isfinite(x[slot.start - first : slot.stop - first]).all():
@@ -199,7 +188,7 @@ def check_finite_update(slots: Sequence[Slot], x: Values) -> None:
 
 
 def with_update(layout: Layout, model: Mapping[str, Tensor], x: Tensor, aside: dict[str, Tensor], reply: Reply) -> ArrayRecord:
-    """Write a dense reply that holds x, the inverse of `dense_update`."""
+    """Build a dense reply from the update x and the uncompressed buffers ``aside``; the inverse of `dense_update`."""
     flat = x if reply == "update" else layout.flatten(model).sub_(x)
     return wire.to_arrays(layout.join(flat, aside))
 
@@ -216,9 +205,9 @@ def packed_names(arrays: ArrayRecord, layout: Layout) -> list[str]:
 
 
 def packed_update(arrays: ArrayRecord, names: Sequence[str], layout: Layout) -> tuple[Tensor, list[tuple[Compressor, Payload]]]:
-    """Read Q(x), shape (d,) in working precision, from the named, packed Arrays; and the compressor and payload of each.
+    """Decompress the named packed Arrays; return Q(x), shape (d,) in working precision, and each compressor and payload.
 
-    The compressor is one under which zeros can stay zero, for a server reads that from anybody.
+    Each compressor is the zero-preserving variant (`keeping_zeros`), which a server accepts from any client.
     """
     packed = []
     for name in names:

@@ -1,7 +1,7 @@
-"""Every touch of Flower's internals, in one place, so that a Flower that changes them breaks one package and one test.
+"""All uses of Flower's internals, kept together so that a change in Flower breaks only one package and one test.
 
-Most of it serves our own grids: under `flwr run` and in a deployment Flower does this itself. Versions differ
-(docs/installation.md). What differs is found by its name or parameter, never by comparing version numbers.
+Most helpers serve this package's simulation grids; under `flwr run` and in a deployment Flower does that work itself.
+Differences between Flower versions (docs/installation.md) are detected by names and parameters, never by version numbers.
 """
 
 from __future__ import annotations
@@ -94,9 +94,9 @@ try:
 except ImportError:
 
     class TaskIdentity:  # type: ignore[no-redef]
-        """What stands in for Flower's class where Flower has none (before 1.38): there a message may be made by anybody.
+        """A substitute for Flower's class before 1.38, when creating a message needed no process identity.
 
-        The grid of such a Flower writes run and sender into a message when it is pushed. `with_sender` does that for our grids.
+        Those versions write the run and the sender into a message when it is pushed. `with_sender` does that for our grids.
         """
 
         task_id: int | None = None
@@ -105,22 +105,22 @@ except ImportError:
 
 
 LOG = logging.getLogger("flwr")
-"""Flower's own log, so that our lines stand among its."""
+"""Flower's logger, so that this package's messages appear in Flower's log."""
 
 SERVER_NODE_ID = 1
 """The node id that Flower's SuperLink uses for itself."""
 
 UNKNOWN_ERROR = 0
-"""The code of an error reply that Flower has no name for."""
+"""Flower's error code for an error of unknown cause."""
 
 
 def warn_renamed(name: str, consequence: str) -> None:
-    """Report a private name that this Flower lacks."""
+    """Warn that the installed Flower lacks a private attribute that this package uses, and state the consequence."""
     LOG.warning("Flower %s has no %s: %s. Upgrade flwr_robustcomp, or use an older Flower", flower_version(), name, consequence)
 
 
 def check_internals() -> None:
-    """Report renamed fields of messages: this package writes them through ``__dict__``, which would not fail."""
+    """Warn if Flower has renamed private message fields; writing them through ``__dict__`` would fail silently."""
     metadata = Metadata(0, "", 0, 0, "", "", 0.0, 1.0, "train")
     written = [(metadata, name) for name in ("_run_id", "_src_node_id", "_message_id", "_reply_to_message_id")]
     for owner, name in (*written, (RecordDict(), "_data")):
@@ -129,16 +129,16 @@ def check_internals() -> None:
 
 
 def assume_identity(run_id: int, node_id: int = SERVER_NODE_ID) -> None:
-    """Give this process the identity that Flower's runners set before an app may construct a `Message`."""
+    """Set this process's task, run and node ids, as Flower's runners do before an app may construct a `Message`."""
     TaskIdentity.task_id = 1
     TaskIdentity.run_id = run_id
     TaskIdentity.node_id = node_id
 
 
 def with_sender(message: Message) -> Message:
-    """Write this process's run and node into a message that names none, in place; return it.
+    """Fill in this process's run id and node id on a message that lacks them, in place; return the message.
 
-    From 1.38 on, Flower does so when the message is made. Before that, the grid did so when it was pushed.
+    Flower does this at construction from 1.38 on. Before that, the grid did it when the message was pushed.
     """
     metadata = message.metadata.__dict__
     if not metadata["_run_id"] and not metadata["_src_node_id"]:
@@ -147,66 +147,66 @@ def with_sender(message: Message) -> Message:
 
 
 def empty_run(run_id: int) -> Run:
-    """Make the `Run` that a Grid carries."""
+    """Create a placeholder `Run` with this id, for a Grid."""
     return Run.create_empty(run_id)
 
 
 def envelope(message: Message, message_id: str) -> Metadata:
-    """Give a message the id and the sender that a pushed message has, in place; return its metadata."""
+    """Set a message's id and sender in place, as pushing it to a Grid would; return its metadata."""
     with_sender(message).metadata.__dict__["_message_id"] = message_id
     return message.metadata
 
 
 def addressed(content: RecordDict, metadata: Metadata) -> Message:
-    """Join content and metadata to the message that a node receives."""
+    """Build a message from content and existing metadata, as a node would receive it."""
     return Message(content=content, metadata=metadata)  # type: ignore[call-overload, no-any-return]  # internal signature
 
 
 def reply_to(request: Metadata, content: RecordDict) -> Message:
-    """Return content as the reply of the node to which a request went."""
+    """Build a reply with this content, as if sent by the node that received ``request``."""
     return Message(content, reply_to=addressed(RecordDict(), request))
 
 
 def error_reply(request: Metadata, error: Error) -> Message:
-    """Return an error as the reply of the node to which a request went."""
+    """Build an error reply, as if sent by the node that received ``request``."""
     return Message(error, reply_to=addressed(RecordDict(), request))
 
 
 def sent_again(message: Message, content: RecordDict) -> Message:
-    """Return a new message to the node of another one, of the same type and group, with its own id to come."""
+    """Build a message for resending: new content, the same destination, type and group, and no message id yet."""
     metadata = message.metadata
     return with_sender(Message(content, metadata.dst_node_id, metadata.message_type, group_id=metadata.group_id))
 
 
 def answering(reply: Message, first: Mapping[str, Metadata]) -> Message:
-    """Let a reply to a resent message answer the ``first`` one, which is listed under the resent id; in place."""
+    """Relabel a reply to a resent message as a reply to the original, in place; ``first`` maps resent ids to originals."""
     if (asked := first.get(reply.metadata.reply_to_message_id)) is not None:
         reply.metadata.__dict__["_reply_to_message_id"] = asked.message_id
     return reply
 
 
 def private_copy(content: RecordDict) -> RecordDict:
-    """Copy the containers of a message's content, so that no node sees what another does to its own.
+    """Copy the containers of a message's content, so that one node's changes are invisible to other nodes.
 
     The bytes inside the Arrays are shared: they are immutable, and copying a model for each node is what makes stock simulation
     slow.
     """
-    own = content.copy()
-    # Past the type checks of __setitem__: what is copied was checked when it was set.
-    own.__dict__["_data"] = {key: _private_record(record) for key, record in content.items()}
-    return own
+    copied = content.copy()
+    # Bypass the type checks of __setitem__: the records were checked when they were set.
+    copied.__dict__["_data"] = {key: _private_record(record) for key, record in content.items()}
+    return copied
 
 
 def _private_record(record: Any) -> Any:
-    own = record.copy()
+    copied = record.copy()
     for name, value in record.items():
         if isinstance(value, Array | list):
-            own.__dict__["_data"][name] = copy.copy(value)
-    return own
+            copied.__dict__["_data"][name] = copy.copy(value)
+    return copied
 
 
 def allow_time_to_end(seconds: float) -> None:
-    """Let this process take so long to end: Flower 1.42 kills it after five seconds, though it saves the node's state there."""
+    """Set Flower's forced-exit timeout, to at least five seconds, so that a node's process has time to save its state."""
     try:
         ending = vars(importlib.import_module("flwr.supercore.exit.exit"))
     except ImportError:

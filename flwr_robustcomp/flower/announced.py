@@ -1,12 +1,11 @@
-"""Replies that the SuperLink has announced, each downloaded by itself.
+"""Concurrent, size-limited download of the replies that the SuperLink has announced.
 
-The Grid of a deployment downloads the replies that it finds one after the other. It waits for objects that a SuperNode has not
-uploaded yet, for hours if need be, and raises for one that cannot be read. So one node could hold up all others, past every
-deadline, or take their replies with it. Here the SuperLink is asked about each node by itself, and each reply has a thread.
+A deployment's Grid downloads replies one after the other. It waits, possibly for hours, for objects that a SuperNode has not
+uploaded yet, and raises for an unreadable object. So one node could delay all others past every deadline, or make their replies
+fail. This module queries the SuperLink for each node separately, and downloads each reply in a separate thread.
 
-Of what the SuperLink says about a reply, only the request that it is to and the id of its first object are believed: the
-SuperLink has checked the one, and the other is a hash. A SuperNode chooses all else, such as the tree of the objects, and the
-sender that is written in the reply.
+Only two fields of an announcement are trusted: the request id, which the SuperLink has checked, and the id of the root object,
+which is a hash. The SuperNode controls everything else, such as the object tree and the sender named in the reply.
 """
 
 from __future__ import annotations
@@ -38,29 +37,29 @@ from flwr_robustcomp.flower.grids import grids_in, is_simulated
 __all__ = ["Announced", "Most", "announced"]
 
 _CLIENTS = ("_client", "_grpc_stub")
-"""Where a Grid keeps what talks to the SuperLink: from 1.33 on, and before."""
+"""The Grid attribute that holds the SuperLink client: its name from Flower 1.33 on, and its earlier name."""
 
 _CALLS = ("PullMessages", "PullObject", "ConfirmMessageReceived")
-"""The client's methods that are used here."""
+"""The methods of the SuperLink client that this module calls."""
 
 _UNGUARDED = "replies are downloaded without a size limit, and one stalled upload can hold up a round"
 
 _UNAVAILABLE, _OFFLINE = 4, 5
-"""Flower's codes for a reply and for a node that are not there."""
+"""Flower's error codes for an unavailable reply and an unavailable node."""
 
 _AT_ONCE = 256
-"""Objects that Flower is asked for at once: it keeps a task for each, and 64 bytes are enough to name one more."""
+"""The maximum number of objects pulled per call. Flower keeps a task for each, and a node can list one in only 64 bytes."""
 
 _PAUSE, _RATE = 0.5, 100
-"""Seconds between two requests for an object that is being uploaded, and such requests a second for all nodes together.
-A SuperNode uploads a reply's first object last, so with Flower's pauses of up to ten seconds a slow reply is noticed late."""
+"""The polling interval in seconds for an object that is still uploading, and the limit of polls per second over all nodes.
+A SuperNode uploads a reply's root object last, so Flower's pauses of up to ten seconds would detect a slow reply late."""
 
 _PIECE = f"{ArrayChunk.__qualname__} ".encode()
-"""What the objects begin with that hold the data of arrays."""
+"""The byte prefix of Flower's serialised objects that hold chunks of array data."""
 
 
 class Most(NamedTuple):
-    """Bytes that a reply may have in all, and ``besides`` array data: Python needs thirty times as much for a list."""
+    """Size limits of a reply in bytes: ``total``, and ``besides`` for non-array data, which can take 30 times the memory."""
 
     total: float = math.inf
     besides: float = math.inf
@@ -70,7 +69,7 @@ class Most(NamedTuple):
 
 
 class Announced:
-    """A reply on its way from the SuperLink. An object that is not uploaded yet is asked for every ``pause`` seconds."""
+    """The background download of one reply from the SuperLink; it polls every ``pause`` seconds for pending objects."""
 
     def __init__(self, grid: Any, client: Any, object_id: str, request: Metadata, most: Most, pause: float = _PAUSE) -> None:
         self._pause = pause
@@ -86,11 +85,11 @@ class Announced:
         threading.Thread(target=self._download, name="reply", daemon=True).start()
 
     def wait(self, most: float) -> bool:
-        """Wait until the reply is there, or known not to be uploaded yet; return False where neither was told in time."""
+        """Wait up to ``most`` seconds until the download ends or is found to await an upload; return False on timeout."""
         return self._told.wait(most)
 
     def message(self) -> Message | None:
-        """Return the reply if it is there."""
+        """Return the reply, or an error reply if the download failed; None while it is still running."""
         return self._reply
 
     def drop(self) -> None:
@@ -101,7 +100,7 @@ class Announced:
         try:
             try:
                 contents = self._contents()
-            finally:  # also of a reply that is refused, which the SuperLink would keep
+            finally:  # confirm a refused reply too, or the SuperLink would keep it
                 with contextlib.suppress(Exception):
                     confirm = make_confirm_message_received_fn_protobuf(self._client.ConfirmMessageReceived, **self._address)
                     confirm(self._object_id)
@@ -113,16 +112,18 @@ class Announced:
             self._told.set()
 
     def _contents(self) -> dict[str, bytes]:
-        """Download the reply's first object, and then what each object names."""
+        """Download the reply's root object and all its descendants within the size limits; return their bytes by object id."""
         pull = make_pull_object_fn_protobuf(self._pull, **self._address)
         contents: dict[str, bytes] = {}
         left, named = [self._object_id], {self._object_id}
         while left:
-            now = left[-_AT_ONCE:]
+            batch = left[-_AT_ONCE:]
             del left[-_AT_ONCE:]
-            came = pull_objects(now, pull, initial_backoff=_PAUSE / 4, backoff_cap=self._pause, max_tries_per_object=None)
-            contents |= came
-            new = {one for content in came.values() for one in get_object_head_values_from_object_content(content)[1]} - named
+            pulled = pull_objects(batch, pull, initial_backoff=_PAUSE / 4, backoff_cap=self._pause, max_tries_per_object=None)
+            contents |= pulled
+            new = {
+                child for content in pulled.values() for child in get_object_head_values_from_object_content(content)[1]
+            } - named
             named |= new
             left += new
         if sum(_array_bytes(content, contents) for content in contents.values()) > self._most.total:
@@ -132,20 +133,20 @@ class Announced:
     def _pull(self, request: Any) -> Any:
         if self._dropped:
             raise ConnectionAbortedError("nobody waits for the reply any more")
-        found = self._client.PullObject(request)
-        if not found.object_available:
+        response = self._client.PullObject(request)
+        if not response.object_available:
             self._told.set()
-        size = len(found.object_content)
-        besides = 0 if found.object_content.startswith(_PIECE) else size
+        size = len(response.object_content)
+        besides = 0 if response.object_content.startswith(_PIECE) else size
         with self._counting:
             self._left = left = Most(self._left.total - size, self._left.besides - besides)
         if min(left) < 0:
             raise ValueError(f"it has more than {self._most}")
-        return found
+        return response
 
 
 def _array_bytes(content: bytes, contents: Mapping[str, bytes]) -> int:
-    """Return how long the data of an Array will be, which may name the same piece a million times; 0 for other objects."""
+    """Return the size of a serialised Array once assembled, which can repeat one chunk many times; 0 for other objects."""
     kind, pieces, _ = get_object_head_values_from_object_content(content)
     if kind != Array.__qualname__:
         return 0
@@ -153,7 +154,7 @@ def _array_bytes(content: bytes, contents: Mapping[str, bytes]) -> int:
 
 
 def _reply(what: RecordDict | Error, request: Metadata) -> Message:
-    """Return a reply to a request, of the node that was asked, whatever the node has written on its own."""
+    """Build a reply to ``request`` whose sender is the node that was asked, regardless of the sender that it claims."""
     return Message(what, reply_to=addressed(RecordDict(), request))
 
 
@@ -162,7 +163,7 @@ def _lost(error: Exception, request: Metadata) -> Message:
 
 
 class _Question:
-    """Stands before a Grid's client: it keeps the answer about replies to itself, so that nothing is downloaded."""
+    """A proxy for a Grid's SuperLink client that captures the list of replies and hides it, so nothing is downloaded."""
 
     def __init__(self, client: Any) -> None:
         self._client = client
@@ -174,10 +175,10 @@ class _Question:
 
 
 def announced(grid: Grid, requests: Mapping[str, Metadata], most: Most) -> Iterator[Announced | Message] | None:
-    """Ask the SuperLink which replies it has, one node after the other; each is downloaded as it is iterated over.
+    """Query the SuperLink for each node's replies, and yield a background download of each, size-limited by ``most``.
 
-    A download ends at ``most`` bytes. A plain message is an error: the node is offline, or its replies cannot be listed.
-    Returns None where `Grid.pull_messages` has to fetch them: in a simulation, or where the Grid's client is out of reach.
+    A yielded `Message` is an error reply: the node is offline, or its replies cannot be listed. Returns None if the caller must
+    use `Grid.pull_messages` instead: in a simulation, or if the Grid's SuperLink client is inaccessible.
     """
     name = next((name for name in _CLIENTS if vars(grid).get(name) is not None), None)
     if name is not None and hasattr(grid, "node") and (not requests or all(hasattr(vars(grid)[name], call) for call in _CALLS)):
@@ -193,7 +194,7 @@ def announced(grid: Grid, requests: Mapping[str, Metadata], most: Most) -> Itera
 
 
 def _of_each_node(grid: Grid, name: str, requests: Mapping[str, Metadata], most: Most) -> Iterator[Announced | Message]:
-    """Ask about one node after the other: an answer that cannot be sent, or read, takes all replies in it along."""
+    """Yield the downloads for `announced`, with one query per node, so that a failed query loses only that node's replies."""
     client = vars(grid)[name]
     of_node: dict[int, list[str]] = defaultdict(list)
     for message_id, request in requests.items():
@@ -207,11 +208,11 @@ def _of_each_node(grid: Grid, name: str, requests: Mapping[str, Metadata], most:
         try:
             list(asking.pull_messages(ids))
         except Exception as error:  # noqa: BLE001 - as above
-            yield from [_lost(error, requests[one]) for one in ids]
+            yield from [_lost(error, requests[request_id]) for request_id in ids]
             continue
-        found = [] if question.answer is None else question.answer.messages_list
-        if not found and node not in online:  # until 1.42 the SuperLink answers for such a node
-            yield from [_reply(Error(_OFFLINE, "Error: Node Unavailable"), requests[one]) for one in ids]
-        for message in found:
+        replies = [] if question.answer is None else question.answer.messages_list
+        if not replies and node not in online:  # until 1.42 the SuperLink answers for such a node
+            yield from [_reply(Error(_OFFLINE, "Error: Node Unavailable"), requests[request_id]) for request_id in ids]
+        for message in replies:
             if (asked := requests.get(message.metadata.reply_to_message_id)) is not None:
                 yield Announced(grid, client, message.metadata.message_id, asked, most, max(_PAUSE, len(of_node) / _RATE))

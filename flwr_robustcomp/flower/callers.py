@@ -1,7 +1,7 @@
 """Stack inspection, to find the Flower wrappers and mods that called us.
 
-Flower's wrappers of strategies and its mods do not say whom they wrap, and whoever is wrapped is not told. A wrong order would
-end in an error about packed bits, or in no privacy at all. The stack is the only place that shows the order.
+A wrong order of Flower's strategy wrappers or mods causes a confusing error about packed bits, or silently voids privacy.
+Flower does not expose that order, so only the call stack shows it.
 """
 
 from __future__ import annotations

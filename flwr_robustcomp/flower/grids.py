@@ -1,4 +1,4 @@
-"""Grid wrappers: a base class for ours, and a way to see through anybody's."""
+"""Grid wrappers: a forwarding base class, and helpers that inspect any wrapped Grid."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ __all__ = ["PassingGrid", "grids_in", "is_simulated"]
 
 
 class PassingGrid(Grid):
-    """Passes everything on to a Grid, its own attributes included, such as a simulation's partitions."""
+    """A Grid wrapper that forwards every call and attribute, such as a simulation's partitions, to the wrapped Grid."""
 
     def __init__(self, grid: Grid) -> None:
         self._grid = grid
 
     def __getattr__(self, name: str) -> Any:
-        """Return an attribute of the Grid's own."""
-        if name == "_grid":  # copying and unpickling ask an object that has nothing yet
+        """Forward an attribute lookup to the wrapped Grid."""
+        if name == "_grid":  # copying and unpickling look up attributes before _grid is set
             raise AttributeError(name)
         return getattr(self._grid, name)
 
@@ -69,5 +69,5 @@ def grids_in(grid: Grid) -> list[Grid]:
 
 
 def is_simulated(grid: Grid) -> bool:
-    """Whether a Grid is one of this package's engines, where every node replies and nothing is downloaded."""
+    """Whether a Grid is one of this package's simulation engines, where every node replies and nothing is downloaded."""
     return getattr(grid, "wait_for_any", None) is not None

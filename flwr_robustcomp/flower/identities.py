@@ -14,7 +14,7 @@ __all__ = ["resolved_on"]
 
 
 def resolved_on(roster: Roster, grid: Any) -> Roster:
-    """Return a roster that knows the keys of a Grid's nodes. Under the old API the Grid is a `ClientManager`."""
+    """Match a roster's entries to a Grid's node ids, by partition, key or name; the old API passes a `ClientManager`."""
     if isinstance(grid, ClientManager):
         grid = next((getattr(proxy, "grid", None) for proxy in grid.all().values()), None)
     if (partition_of := getattr(grid, "partition_of", None)) is not None:
@@ -28,9 +28,9 @@ def resolved_on(roster: Roster, grid: Any) -> Roster:
 
 
 def _keys(node: Any) -> list[str]:
-    """Return a node's fingerprint, and its name if an account vouches for it.
+    """Return the roster keys of a node: its public key's fingerprint, and ``@account/name`` if an account owns it.
 
-    A SuperNode signs every request with its key. A name is the word of whoever registered the node, and need not be unique.
+    A SuperNode signs every request with its key. A name is chosen by whoever registered the node, and need not be unique.
     """
     from cryptography.hazmat.primitives import serialization as forms  # noqa: PLC0415 - Flower's dependency; rarely needed
 

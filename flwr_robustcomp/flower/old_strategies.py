@@ -1,4 +1,4 @@
-"""The strategies of Flower's old API that need care. They are looked up by name, since Flower is removing them."""
+"""Strategies of Flower's old API that need special handling. They are looked up by name, since Flower is removing them."""
 
 from __future__ import annotations
 
@@ -10,4 +10,4 @@ __all__ = ["OLD_PRIVATE", "OldFedAvg"]
 OLD_PRIVATE: tuple[type, ...] = tuple(
     value for name, value in vars(_strategies).items() if name.startswith(("DifferentialPrivacy", "DPFedAvg"))
 )
-"""The wrappers for differential privacy."""
+"""The old API's strategy wrappers for differential privacy."""

@@ -1,7 +1,7 @@
-"""Replies in bulk, for simulations of many nodes.
+"""Fast construction of reply messages, for simulations of many nodes.
 
-Flower's constructors check types and rebuild what they are given, which costs a batch of nodes more than its gradients. Here
-the same objects are filled directly. A test holds them equal to what the constructors make.
+Flower's constructors check types and copy their arguments, which costs a batch of nodes more time than its gradients. This
+module fills the same objects directly. A test checks that they equal the constructors' results.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ def quick_reply(
     *,
     more: Mapping[str, float] | None = None,
 ) -> Message:
-    """Return the reply to a message: ``arrays`` and ``metrics`` under their usual names, and further records behind them.
+    """Build the reply to a message, bypassing Flower's validation: the records ``arrays`` and ``metrics``, then ``records``.
 
     ``metrics`` is copied, and ``more`` is added to the copy. ``created_at`` is the Unix time of the batch.
     """
     record = ArrayRecord()
     record.__dict__["_data"].update({name: _quick_array(*fields) for name, fields in arrays.items()})
-    own = metrics.copy()
+    copied = metrics.copy()
     if more:
-        own.__dict__["_data"].update(more)
+        copied.__dict__["_data"].update(more)
     content = RecordDict()
-    content.__dict__["_data"].update(arrays=record, metrics=own, **records)
+    content.__dict__["_data"].update(arrays=record, metrics=copied, **records)
     request = message.metadata.__dict__
     metadata = Metadata.__new__(Metadata)
     metadata.__dict__.update(request)

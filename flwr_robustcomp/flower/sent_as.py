@@ -1,4 +1,4 @@
-"""An ArrayRecord that Flower sends as another one."""
+"""A base class for ArrayRecords that have a different form on the wire."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ __all__ = ["SentAs"]
 
 
 class SentAs(ArrayRecord):
-    """Holds its arrays for everybody in this process, and is serialised as `sent`."""
+    """An ArrayRecord that shows its arrays to local code, while Flower serialises the record from `sent` in its place."""
 
     @abstractmethod
     def sent(self) -> ArrayRecord:
@@ -19,9 +19,9 @@ class SentAs(ArrayRecord):
 
     @property
     def children(self) -> dict[str, Any]:
-        """The objects that Flower uploads beside this one."""
+        """The child objects of the `sent` record, which Flower uploads with it."""
         return self.sent().children
 
     def deflate(self) -> bytes:
-        """Return the bytes of this object."""
+        """Serialise the `sent` record in place of this one."""
         return self.sent().deflate()

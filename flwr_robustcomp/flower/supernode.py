@@ -1,4 +1,4 @@
-"""What a ClientApp's process knows of the SuperNode that it works for."""
+"""The SuperNode's address and Flower's home folder, as seen from a ClientApp process."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from flwr.supercore.utils import get_flwr_home
 __all__ = ["COMMAND_MODULE", "flower_home", "supernode_address"]
 
 COMMAND_MODULE = "flwr.supernode.cli.flwr_clientapp"
-"""What that process has imported before it loads the app."""
+"""The module of the ``flwr-clientapp`` command, which a ClientApp process imports before it loads the app."""
 
 _OPTIONS = ("--runtime-api-address", "--clientappio-api-address")
-"""Of the command ``flwr-clientapp``, today and in older versions of Flower."""
+"""The option of ``flwr-clientapp`` that gives the SuperNode's address, in current and in older Flower versions."""
 
 
 def supernode_address() -> str | None:
-    """Return where this process reaches its SuperNode; None in a simulation."""
+    """Return the address of this ClientApp process's SuperNode; None in a simulation."""
     if Path(sys.argv[0] if sys.argv else "").stem != "flwr-clientapp":
         return None
     return next((value for option, value in pairwise(sys.argv) if option in _OPTIONS), None)

@@ -12,19 +12,19 @@ from flwr_robustcomp.errors import require
 __all__ = ["leaked", "noise_for", "privacy_spent"]
 
 _STEPS = 200
-"""Of a bisection: more than doubles have bits between the ends."""
+"""The maximum number of bisection steps, more than double precision needs."""
 
 
 def privacy_spent(noise_multiplier: float, replies: int, delta: float = 1e-5) -> float:
-    """Return the epsilon of all replies of a node together.
+    """Return the total differential privacy epsilon that a node spends on its noisy replies.
 
     Parameters
     ----------
     noise_multiplier : float
         Standard deviation of the noise in each coordinate, as a multiple of the clipping norm; positive.
     replies : int
-        How many times the node replies in its life, from 0. Where rounds sample nodes, only the rounds that asked this one
-        count. Nothing is taken off for the sampling: the server knows whom it asks.
+        The number of replies over the node's lifetime, at least 0. Only rounds that sampled this node count. Sampling gives no
+        amplification, because the server knows which nodes it asks.
     delta : float
         In (0, 1).
 
@@ -36,10 +36,9 @@ def privacy_spent(noise_multiplier: float, replies: int, delta: float = 1e-5) ->
 
     Notes
     -----
-    Two updates of length C at most are up to 2 C apart. So one reply is a Gaussian mechanism of sensitivity 2 C, and T of
-    them, each free to depend on those before, are together as private as one with mu = 2 sqrt(T) / noise_multiplier (Dong, Roth
-    and Su 2022, Corollary 3.3). Its delta is known exactly: see `leaked`. Adding rounds up in Renyi divergence gives more than
-    this epsilon, never less.
+    Two updates of norm at most C are up to 2 C apart, so one reply is a Gaussian mechanism of sensitivity 2 C. T adaptively
+    chosen replies compose to one Gaussian mechanism with mu = 2 sqrt(T) / noise_multiplier (Dong, Roth and Su 2022, Corollary
+    3.3), whose delta is known exactly (`leaked`). Renyi accounting never gives a smaller epsilon.
 
     Examples
     --------
@@ -61,14 +60,9 @@ def privacy_spent(noise_multiplier: float, replies: int, delta: float = 1e-5) ->
 
 
 def noise_for(epsilon: float, replies: int, delta: float = 1e-5) -> float:
-    """Return the noise multiplier with which all replies of a node together cost epsilon; the inverse of `privacy_spent`.
+    """Return the noise multiplier at which a node's replies cost ``epsilon`` in total; the inverse of `privacy_spent`.
 
-    Parameters
-    ----------
-    epsilon : float
-        Positive; 0 is returned for an infinite one.
-    replies, delta
-        As for `privacy_spent`, with at least one reply.
+    ``epsilon`` must be positive, and infinity gives 0. ``replies`` must be at least 1.
     """
     require(epsilon > 0, "epsilon", epsilon, "positive")
     require(replies >= 1, "replies", replies, "at least 1")
@@ -85,12 +79,7 @@ def noise_for(epsilon: float, replies: int, delta: float = 1e-5) -> float:
 def leaked(epsilon: float, mu: float) -> float:
     """Return the smallest delta for which a Gaussian mechanism is (epsilon, delta)-differentially private.
 
-    Parameters
-    ----------
-    epsilon : float
-        At least 0.
-    mu : float
-        Sensitivity / standard deviation of the noise, at least 0.
+    ``mu`` is the sensitivity divided by the noise's standard deviation. Both arguments are at least 0.
 
     Notes
     -----
@@ -105,7 +94,7 @@ def leaked(epsilon: float, mu: float) -> float:
 
 
 def _border(low_side: Callable[[float], bool], low: float, high: float) -> tuple[float, float]:
-    """Return neighbours between which a property that holds up to some point ends."""
+    """Bisect for the point at which the monotone predicate ``low_side`` turns false; return the two floats around it."""
     for _ in range(_STEPS):
         middle = (low + high) / 2
         if not low < middle < high:

@@ -1,7 +1,7 @@
-"""Messages in which each ArrayRecord travels as one Array (`wire.bundle`), and how both sides agree on that.
+"""Bundling: send each ArrayRecord of a message as one Array (`wire.bundle`), and negotiate this with the peer.
 
-The server's offer says that it reads bundles. A node then bundles its reply, and adds the record `READS`. The server bundles
-packed models from the first message on, and others once it has seen that record.
+The server announces bundle support in its offer (`wire.offer`). A node then bundles its reply and adds the record `READS`. The
+server bundles compressed models from the first message on, and other models once it has seen that record.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ from flwr_robustcomp.wire import bundle, offer
 __all__ = ["FEWEST", "READS", "Bundled", "bundled", "offering", "saves_requests", "unbundled"]
 
 READS = "robustcomp.reads-bundles"
-"""Name of the empty ConfigRecord in a node's reply."""
+"""Name of the empty ConfigRecord by which a node's reply announces that it can read bundles."""
 
 FEWEST = 3
-"""Arrays from which a bundle saves requests."""
+"""The smallest number of arrays in a record for which bundling saves network requests."""
 
 
 class Bundled(SentAs):
     """A record that becomes a bundle only when Flower sends it, so that mods and Grid wrappers still see its arrays."""
 
     def sent(self) -> ArrayRecord:
-        """Return the bundle. Flower asks many times, so it is made again only after a change."""
+        """Return the bundle, cached until the arrays change, because Flower asks for it many times."""
         entries, kept = bundle.entries_of(self), vars(self)
         if kept.get("_entries") != entries:
             kept.update(_entries=entries, _bundle=bundle.write(entries))
@@ -38,17 +38,17 @@ class Bundled(SentAs):
         return record
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle the arrays alone."""
+        """Pickle the arrays without the cached bundle."""
         return type(self), (dict(self),)
 
 
 def saves_requests(content: RecordDict) -> bool:
-    """Whether a content has a record that is worth a bundle."""
+    """Whether a message has an ArrayRecord with enough arrays (`FEWEST`) to be worth bundling."""
     return any(len(record) >= FEWEST for record in content.array_records.values())
 
 
 def bundled(content: RecordDict, made: dict[int, ArrayRecord] | None = None) -> RecordDict:
-    """Return a content that travels in bundles. Contents that share a record share its bundle through ``made``."""
+    """Return the content with each record of at least `FEWEST` arrays bundled; ``made`` caches bundles by record id."""
     made, other = {} if made is None else made, dict(content)  # a RecordDict warns where a record changes its type
     for key, record in content.array_records.items():
         if len(record) >= FEWEST:
@@ -59,10 +59,10 @@ def bundled(content: RecordDict, made: dict[int, ArrayRecord] | None = None) -> 
 
 
 def offering(contents: Sequence[tuple[RecordDict, bool]]) -> list[RecordDict]:
-    """Return a server's contents with the offer, and bundled where they are paired with True; shared ones stay so.
+    """Prepare outgoing contents: announce bundle support in each, and bundle those that are paired with True.
 
-    Flower uploads equal arrays once. So dense records that have most of their bytes in common, as per-node models with one
-    backbone do, are not bundled.
+    Contents that were one object remain one. Flower uploads equal arrays only once, so dense records that share most of their
+    bytes, such as per-node models with a common backbone, are not bundled.
     """
     dense = {
         id(r): r for content, wanted in contents if wanted and HEADER not in content for r in content.array_records.values()
@@ -76,7 +76,10 @@ def offering(contents: Sequence[tuple[RecordDict, bool]]) -> list[RecordDict]:
 
 
 def unbundled(content: RecordDict, largest_index: float = math.inf) -> RecordDict:
-    """Return a content with plain records; `WireError` for a malformed bundle, or if all indices together are too large."""
+    """Return the content with its bundles expanded into plain records.
+
+    Raises `WireError` for a malformed bundle, or if the bundles' indices together exceed ``largest_index`` bytes.
+    """
     other = dict(content)  # a RecordDict warns where a record changes its type
     for key, record in content.array_records.items():
         if isinstance(record, Bundled):

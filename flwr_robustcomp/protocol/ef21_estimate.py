@@ -1,15 +1,14 @@
-"""The estimate of its updates that a node and the server both keep (EF21), and how they tell that it is the same one.
+"""The EF21 estimate g of a node's updates, which node and server both keep, and the digest that keeps them in sync.
 
-A node sends what its update differs from the estimate by, compressed: C(x - g). Both sides then set g <- g + C(x - g). That is
-sound only while both have the same g, and replies get lost, are refused, or come from a node that was restarted. So an estimate
-is named by a digest of its bits. The server's message names the one that it has. The node goes on from that one, or from
-nothing, and its reply repeats the name and says which. Nobody counts anything, and no loss has to be noticed.
+A node sends the compressed difference C(x - g), and both sides set g <- g + C(x - g). This needs the same g on both sides, but
+replies get lost or rejected and nodes restart. So the server sends the digest of its g. The node continues from that g, or from
+zero if it lacks it, and its reply repeats the digest and says which it did. No lost reply has to be detected.
 
-A server may round estimates to half precision (`halved`). Their names begin with an "h", and a node then rounds, too. What
-rounding changes is a part of the next difference, so errors do not add up.
+A server may round estimates to bfloat16 (`halved`). Their digests then begin with "h", and the node rounds too. The rounding
+error becomes part of the next difference, so it does not accumulate.
 
-Through an unbiased compressor a node mends only a part of what the estimate is off by (`mended`): many of them do not contract,
-and would make x - g grow. That is DASHA.
+With an unbiased compressor a node corrects only a fraction of the estimate's error (`mended`), as in DASHA: many such
+compressors are not contractions, and would make x - g grow.
 """
 
 from __future__ import annotations
@@ -34,17 +33,16 @@ if TYPE_CHECKING:
 __all__ = ["ESTIMATE", "Estimate", "halved", "mended", "moved"]
 
 ESTIMATE = "robustcomp.estimate"
-"""Name of the ConfigRecord, in messages and in replies, that names an estimate."""
+"""Name of the ConfigRecord, in requests and replies, that holds the digest of an EF21 estimate."""
 
 
 class Estimate(TypedRecord):
-    """Which estimate somebody means.
+    """The record that identifies an EF21 estimate by its digest, in a request or a reply.
 
     Attributes
     ----------
     digest : str
-        Hash of its bits, 16 hexadecimal digits; in half precision "h" and 15 of them. Empty where there is none, which counts
-        as zeros.
+        16 hexadecimal digits of the estimate's hash; "h" and 15 digits for bfloat16. Empty for no estimate, which means zeros.
     anew : bool
         In a reply: whether the node lacks that estimate, and has sent its whole update.
 
@@ -61,12 +59,12 @@ class Estimate(TypedRecord):
 
     @property
     def half(self) -> bool:
-        """Whether it is in half precision. A node that does not know such names finds no such estimate, and begins anew."""
+        """Whether the estimate is in bfloat16. A node of an older release finds no such digest and restarts from zero."""
         return self.digest.startswith("h")
 
     @classmethod
     def of(cls, parts: Sequence[Tensor] | None) -> Self:
-        """Return the name of a vector, however it is divided; None stands for no vector."""
+        """Return the digest record of a vector, independent of how it is split into ``parts``; None gives an empty digest."""
         if parts is None:
             return cls()
         digest = hashlib.blake2b(digest_size=8)
@@ -77,7 +75,7 @@ class Estimate(TypedRecord):
 
     @classmethod
     def told_by(cls, message: Message) -> Self | None:
-        """Return what a foreign message names; None where it names nothing that can be read."""
+        """Read the estimate's digest record from a peer's message; None if it is missing or malformed."""
         try:
             return cls.read(message.content.get(ESTIMATE))
         except WireError:
@@ -85,11 +83,10 @@ class Estimate(TypedRecord):
 
 
 def moved(estimate: Tensor | None, payloads: Sequence[Payload], spans: Sequence[Span], dtype: torch.dtype) -> Tensor:
-    """Return g + C(x - g), shape (d,), as a new vector: the same bits on both sides.
+    """Return the next EF21 estimate g + C(x - g), shape (d,), as a new vector with the same bits on node and server.
 
-    The addition is elementwise, and a compressor with `exact_decode` unpacks to the same bits on every machine. An entry that
-    would overflow stays at the largest number: a Byzantine client can add up to infinity, and a server could compute no round
-    with that.
+    The addition is elementwise, and a compressor with `exact_decode` decodes identically on every machine. Entries are clamped
+    to the finite range, because a Byzantine client could otherwise drive them to infinity and break every later round.
     """
     sent = decompress_spans(payloads, spans, dtype)
     if estimate is None:
@@ -99,7 +96,7 @@ def moved(estimate: Tensor | None, payloads: Sequence[Payload], spans: Sequence[
 
 
 def halved(vector: Tensor) -> Tensor:
-    """Return a finite vector, shape (d,), rounded to bfloat16: to the nearest number, and to the even one of two.
+    """Round a finite vector, shape (d,), to the nearest bfloat16, with ties to even and without overflow.
 
     Examples
     --------
@@ -112,26 +109,16 @@ def halved(vector: Tensor) -> Tensor:
         return vector
     largest = torch.finfo(torch.bfloat16).max
     bits = vector.clamp(-largest, largest).float().view(torch.int32)
-    # In integers, for some processors' own instructions take the smallest numbers for zero.
+    # Round in integers, because some processors' bfloat16 instructions flush subnormals to zero.
     bits += ((bits >> 16) & 1) + 0x7FFF
     return (bits >> 16).to(torch.int16).view(torch.bfloat16)
 
 
 def mended(compressor: Compressor, shape: Sequence[int]) -> float | None:
-    """Return a in (0, 1], the share of an estimate's error that a node mends in a round.
+    """Return the fraction a in (0, 1] of the EF21 estimate's error that a node corrects per round, for an array of this shape.
 
-    Parameters
-    ----------
-    compressor : Compressor
-        Q.
-    shape : sequence of int
-        Of the array that goes through it.
-
-    Returns
-    -------
-    float or None
-        1 / (2 omega + 1) where Q is unbiased, as in DASHA (Tyurin and Richtarik 2023). 1 where it is not but contracts, as in
-        EF21. None for all others: under them an estimate can go astray.
+    It is 1 / (2 omega + 1) for an unbiased compressor, as in DASHA (Tyurin and Richtarik 2023), and 1 for a biased contraction,
+    as in EF21. It is None for all other compressors, under which the estimate can diverge.
 
     Examples
     --------

@@ -1,7 +1,6 @@
-"""Flower's old API in the terms of the new one: what its records are called, and names for its arrays, which have none.
+"""Record names and conversions for Flower's old API: ``NumPyClient``, ``client_fn`` and ``flwr.server.strategy``.
 
-The old API is that of ``NumPyClient``, ``client_fn`` and ``flwr.server.strategy``. A model is there a list of arrays; it
-travels as npy bytes, and whatever an `Array` says beside its bytes is lost on the way to the strategy.
+In that API a model is a list of unnamed arrays. Only their npy bytes reach the strategy; an `Array`'s other fields are lost.
 """
 
 from __future__ import annotations
@@ -54,20 +53,20 @@ WEIGHT_KEY = "num-examples"
 """The metric that counts examples in the new API; the old one has a field for it."""
 
 NORM_METRIC = f"{wire.NORM_RECORD}.reported."
-"""Before the name of a reported norm among a reply's metrics: the old API drops records that it does not know."""
+"""Prefix of the metric that carries a reported norm, because the old API drops records that it does not know."""
 
 EXACT_METRIC = f"{wire.exact.RECORD}."
-"""Before the name of each field of `wire.exact.RECORD` among a reply's metrics."""
+"""Prefix of the metrics that carry the fields of `wire.exact.RECORD` through the old API."""
 
 STYPES_METRIC = f"{wire.NORM_RECORD}.stypes"
-"""The metric that tells the ``stype`` of each Array of a reply: the old API keeps that of the first alone."""
+"""The metric that lists the ``stype`` of each Array in a reply, because the old API keeps only the first."""
 
 
 def array_names(tensors: Iterable[Tensor]) -> list[str]:
-    """Return a name for each array of a model: its number, and what a batch normalisation's statistics are.
+    """Name a model's unnamed arrays by position, with a suffix for batch normalisation statistics.
 
-    Where an integer scalar follows two floating vectors of one length, as in PyTorch's ``state_dict``, these two get
-    ``".running_mean"`` and ``".running_var"`` behind their number. So they travel uncompressed, as they do in the new API.
+    Two floating vectors of equal length followed by an integer scalar, as in PyTorch's ``state_dict``, get the suffixes
+    ``".running_mean"`` and ``".running_var"``. They then travel uncompressed, as in the new API.
 
     Examples
     --------
@@ -93,7 +92,7 @@ def _is_integer(tensor: Tensor) -> bool:
 
 
 def named(arrays: Iterable[Array]) -> ArrayRecord:
-    """Return a dense model's Arrays under `array_names`; `ConfigurationError` for others, such as XGBoost's."""
+    """Return a dense model's Arrays keyed by `array_names`; `ConfigurationError` for other models, such as XGBoost's."""
     record = ArrayRecord()
     for number, array in enumerate(arrays):
         record[str(number)] = array
@@ -109,7 +108,7 @@ def numbers_of(metrics: Mapping[str, Any]) -> MetricRecord:
 
 
 def stypes_to_text(stypes: Sequence[str]) -> str:
-    """Return the stypes of a reply's Arrays as one short text; empty where all are equal.
+    """Encode the stypes of a reply's Arrays as one short string; empty if all are equal.
 
     Examples
     --------
@@ -125,9 +124,9 @@ def stypes_to_text(stypes: Sequence[str]) -> str:
 
 
 def stypes_from_text(text: object, first: str, count: int) -> list[str]:
-    """Return the stype of each Array, from a client's own text.
+    """Decode a client's untrusted `stypes_to_text` string into the stypes of ``count`` Arrays.
 
-    ``first`` is the stype that the old API kept. All ``count`` Arrays get it unless the text fits.
+    If the string is empty or malformed, all Arrays get ``first``, the stype that the old API kept.
 
     Examples
     --------
@@ -138,8 +137,8 @@ def stypes_from_text(text: object, first: str, count: int) -> list[str]:
     """
     if isinstance(text, str) and text:
         names, _, places = text.partition(";")
-        distinct, found = names.split(","), places.split(".", count)
+        distinct, indices = names.split(","), places.split(".", count)
         known = {str(place): stype for place, stype in enumerate(distinct[:count])}
-        if len(found) == count and all(place in known for place in found):
-            return [known[place] for place in found]
+        if len(indices) == count and all(place in known for place in indices):
+            return [known[place] for place in indices]
     return [first] * count

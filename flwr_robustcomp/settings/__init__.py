@@ -38,7 +38,7 @@ _OPTIONAL = ("patience", "quarantine_after")
 
 
 class Settings(ClientSettings):
-    """One table for both sides.
+    """The ``robustcomp`` table of the run config, from which the server builds its strategy and the clients their mod.
 
     Attributes
     ----------
@@ -50,9 +50,9 @@ class Settings(ClientSettings):
         Whether clients keep a residual. By default they do for biased contractions, except with ``arraywise``, and with
         ``drive`` when a round samples at most a quarter of the nodes.
     granularity : {"model", "array"}
-        Compress the whole "model" as one payload, or each "array" as its own.
+        Compress the whole "model" as one payload, or each "array" separately.
     reply : {"weights", "update"}
-        What training returns: "weights" or an "update".
+        Whether training returns "weights" or an "update".
     key : str, optional
         The key of the model's ArrayRecord, if it is ambiguous.
     partial : bool
@@ -60,7 +60,7 @@ class Settings(ClientSettings):
     uncompressed : str
         Comma-separated shell patterns of the buffers that travel uncompressed.
     downlink : Component
-        How the model travels to the nodes; "dense" by default with another compressor than ``arraywise``.
+        How the model is sent to the nodes; "dense" by default unless the compressor is ``arraywise``.
     step : Component, optional
         The server optimiser of ``robust-compressed``; a plain step by default.
     policy : dict
@@ -73,8 +73,8 @@ class Settings(ClientSettings):
     Every strategy accepts ``trim = 0``, because ``--run-config`` cannot remove a key.
 
     Keys may be written with dashes, as Flower's are, or with underscores. An app without the table gets the defaults on both
-    sides. They were chosen by measuring (docs/results.md): two bits a coordinate in each direction, an accuracy
-    near that of dense `FedAvg`, and up to a fifth of the nodes Byzantine.
+    sides. The defaults send two bits per coordinate in each direction, come close to the accuracy of dense `FedAvg`, and
+    tolerate up to a fifth of the nodes being Byzantine (docs/results.md).
 
     Examples
     --------
@@ -95,22 +95,19 @@ class Settings(ClientSettings):
         return self
 
     def _asks_for_root(self) -> bool:
-        """Return whether the filters are for a strategy with a root, which a table cannot have: `make_strategy` is given it."""
+        """Return whether a configured filter needs a `TrustedRoot`, which can only be passed to `make_strategy`."""
         names = str(self.strategy.params.get("filters", "")).split("+")
         return any(FILTERS[name].trusts_root for name in names if name in FILTERS)
 
     def make_strategy(self, **options: Any) -> CompressedStrategy | Decompressed:
         """Build the server's strategy.
 
-        Parameters
-        ----------
-        **options
-            Passed on: those of Flower's strategy (``fraction_train``, ``min_available_nodes``, ...), ``on_round``,
-            ``root``, and ``roster``: a mapping or a path, as for `RobustCompressed`.
+        ``options`` are passed on: those of Flower's strategy (``fraction_train``, ``min_available_nodes``, ...), ``on_round``,
+        ``root``, and ``roster``, a mapping or a path as for `RobustCompressed`.
         """
-        ours = {"trim", "filters", "step_size", "radius", "length_screen", "sketch", "memory", "seed", "rule"}
-        ours |= {name for name in ("roster", "weighting") if name in self.strategy.params}
-        if twice := sorted(options.keys() & ours):
+        table_keys = {"trim", "filters", "step_size", "radius", "length_screen", "sketch", "memory", "seed", "rule"}
+        table_keys |= {name for name in ("roster", "weighting") if name in self.strategy.params}
+        if twice := sorted(options.keys() & table_keys):
             key = f"{TABLE}.strategy.{twice[0]}"
             raise ConfigurationError(f"{twice[0]} is set by the table, as {key}, and not by make_strategy")
         if self.step is not None:
@@ -129,7 +126,7 @@ class Settings(ClientSettings):
         )
 
     def _without_idle_trim(self) -> Component:
-        """Return the strategy; ``trim = 0`` is left out for one that has no such parameter."""
+        """Return the strategy's component, without ``trim = 0`` if that strategy has no ``trim`` parameter."""
         name, params = self.strategy.name, dict(self.strategy.params)
         if repr(params.get("trim")) in ("0", "0.0"):
             known = parameters_of(find_strategy(f"{TABLE}.strategy", name))
@@ -138,20 +135,20 @@ class Settings(ClientSettings):
         return Component(name=name, **params)
 
     def make_downlink(self) -> Downlink | None:
-        """Build how the model travels to the nodes; None for the dense model."""
+        """Build the `Downlink` that compresses the model for the nodes; None if the model is sent dense."""
         return build(f"{TABLE}.downlink", DOWNLINKS, self.downlink)
 
     def make_policy(self) -> Policy:
-        """Build what the server does about rejected replies."""
+        """Build the `Policy`: the quorum, and the quarantine of nodes whose replies are rejected."""
         given = {name: None if value == 0 and name in _OPTIONAL else value for name, value in self.policy.items()}
         return build(f"{TABLE}.policy", {"policy": Policy}, Component(name="policy", **given))
 
     def make_arrivals(self) -> Arrivals:
-        """Build how long a round waits, and for how many."""
+        """Build the `Arrivals`: a round's deadline, and the number of replies that it waits for."""
         endless = ("deadline", "straggler_factor")
         given = {name: None if value == 0 and name in endless else value for name, value in self.arrivals.items()}
         return build(f"{TABLE}.arrivals", {"arrivals": Arrivals}, Component(name="arrivals", **given))
 
 
 _ANY_ROOT = TrustedRoot(lambda server_round, arrays: arrays, lambda server_round, arrays: 0.0)
-"""In the place of the root that only the server has, where both sides check the table."""
+"""A dummy `TrustedRoot` for validating the settings, since only the server has the real one."""

@@ -1,4 +1,4 @@
-"""`configured_strategy`: add compression and the defence to the strategy that an app has."""
+"""`configured_strategy`: add compression and the Byzantine defence to an app's existing strategy."""
 
 from __future__ import annotations
 
@@ -47,17 +47,20 @@ _MEANS = ("FedAvg", "FedProx", "FedAvgM", "FedAdam", "FedYogi", "FedAdagrad")
 """Flower's strategies, in both APIs, that average the replies."""
 
 _RULES = ("FedMedian", "FedTrimmedAvg", "Krum", "MultiKrum", "Bulyan")
-"""Those with a defence of their own."""
+"""Flower's strategies that have a robust aggregation rule."""
 
 _METRICS = ("train_metrics_aggr_fn", "evaluate_metrics_aggr_fn")
 _OLD_OPTIONS = ("initial_parameters", "evaluate_fn", "on_fit_config_fn", "on_evaluate_config_fn")
 
 _PRIVATE = {"filters": "norm", "length_screen": 0}
-"""One client moves the sum of the shortest updates by at most the clipping norm. No other filter has such a bound."""
+"""Default settings under differential privacy. Only the norm filter bounds one client's effect by the clipping norm."""
 
 _PRIVATE_ALWAYS = ("trim", "seed", "radius", "norm", "norm_order", "roster", "step_size")
 _PRIVATE_WITH = {"filters": ("norm", ""), "length_screen": (0,), "rule": ("mean",), "weighting": ("equal",)}
-"""The strategy's settings that keep that bound, with any value or with these. Roster and step size are checked apart."""
+"""The values of each strategy setting that preserve the differential privacy guarantee.
+
+The settings in `_PRIVATE_ALWAYS` may have any value; the roster and the step size are checked separately.
+"""
 
 
 @overload
@@ -67,24 +70,24 @@ def configured_strategy(
 @overload
 def configured_strategy(stock: OldApiStrategy, run_config: Mapping[str, Any], **options: Any) -> OldStrategy: ...
 def configured_strategy(stock: Any, run_config: Mapping[str, Any], **options: Any) -> Strategy | OldApiStrategy:
-    """Return your strategy with the compression and the defence that the run config names.
+    """Return your strategy with the compression and the Byzantine defence that the run config specifies.
 
-    Its sampling, callbacks, metrics, optimiser and overridden methods stay. If it reads the replies' arrays, it gets them
-    dense, after the defence. docs/integration.md says what changes for robust rules and under differential privacy.
+    The strategy keeps its sampling, callbacks, metrics, optimiser and overridden methods. If it reads the replies' arrays, it
+    gets them decompressed, after the defence. docs/integration.md covers robust rules and differential privacy.
 
     Parameters
     ----------
     stock : Strategy
-        Any that averages arrays, of either API: one of Flower's, a subclass, or a wrapper that keeps it as ``strategy``.
+        Any averaging strategy of either API: one of Flower's, a subclass, or a wrapper with a ``strategy`` attribute.
     run_config : mapping
-        With the table that `configured_mod` reads on the clients.
+        The run config, with the table that `configured_mod` reads on the clients.
     **options
         As for `Settings.make_strategy`, such as ``roster`` and ``on_round``.
 
     Notes
     -----
-    If your metrics function raises, or returns a minority's NaN, it runs again without the replies that differ from most. If it
-    still raises, medians stand in.
+    If your metrics function raises, or returns NaN because of a minority of the replies, it runs again without the replies that
+    differ from the majority. If it still raises, the medians of the metrics are used.
 
     Examples
     --------
@@ -109,13 +112,13 @@ def configured_strategy(stock: Any, run_config: Mapping[str, Any], **options: An
 
 
 def check_stock(strategy: Any) -> None:
-    """Refuse what `configured_strategy` cannot protect."""
+    """Raise `ConfigurationError` unless `configured_strategy` can wrap this strategy."""
     require(isinstance(strategy, Strategy | OldApiStrategy), "strategy", strategy, "an instance of Flower's Strategy")
     check_hostable(strategy, "configured_strategy")
 
 
 def optimiser_of(stock: Any) -> ServerStep | None:
-    """Return a stock strategy's server optimiser, if it has one."""
+    """Return the `ServerStep` equivalent to an unmodified FedAvgM, FedAdam, FedAdagrad or FedYogi; otherwise None."""
     name = flower_ancestors(stock)[0] if _is_plain(stock, _MEANS) else None
     if name == "FedAvgM":
         return Momentum(stock.server_learning_rate, stock.server_momentum)
@@ -124,14 +127,14 @@ def optimiser_of(stock: Any) -> ServerStep | None:
 
 
 def is_stock_rule(strategy: object) -> bool:
-    """Whether a strategy is one of Flower's robust rules, with no code of the app's own."""
+    """Whether a strategy is one of Flower's robust rules, such as Krum, with no methods added or overridden."""
     return _is_plain(strategy, _RULES)
 
 
 def _is_plain(strategy: object, names: tuple[str, ...]) -> bool:
-    """Whether a strategy is one of these of Flower's, or a subclass without methods, with none replaced on the object."""
-    own = [vars(cls) for cls in type(strategy).__mro__[:-1] if is_user_code(cls)]
-    defines = any(inspect.isroutine(value) for members in own for name, value in members.items() if name != "__init__")
+    """Whether a strategy is one of the named Flower strategies, with no methods added, overridden or patched."""
+    user_classes = [vars(cls) for cls in type(strategy).__mro__[:-1] if is_user_code(cls)]
+    defines = any(inspect.isroutine(value) for members in user_classes for name, value in members.items() if name != "__init__")
     patched = any(inspect.isfunction(getattr(type(strategy), name, None)) for name in vars(strategy))
     return flower_ancestors(strategy)[0] in names and not defines and not patched
 
@@ -144,12 +147,12 @@ def _is_linear(settings: Settings, options: Mapping[str, Any]) -> bool:
 
 
 def _protected(strategy: Any, settings: Settings, options: Mapping[str, Any]) -> Protected | OldStrategy:
-    """Run the strategy behind the defence."""
+    """Wrap the app's strategy so that it aggregates the updates after the configured defence has filtered and clipped them."""
     core, name, old_api = layers_of(strategy)[-1], type(strategy).__name__, isinstance(strategy, OldApiStrategy)
-    if own := sorted(options.keys() & {*SAMPLING, *KEYS, *_METRICS}):
+    if overrides := sorted(options.keys() & {*SAMPLING, *KEYS, *_METRICS}):
         if not _is_plain(strategy, (*_MEANS, *_RULES)):
-            raise ConfigurationError(f"{own[0]} must be an option of {name} itself, got it in configured_strategy")
-        core = strategy = _with_options(core, {key: options[key] for key in own})
+            raise ConfigurationError(f"{overrides[0]} must be an option of {name} itself, got it in configured_strategy")
+        core = strategy = _with_options(core, {key: options[key] for key in overrides})
     if isinstance(core, FedAvg):
         check_parameters(core)
     replaced = _yields(strategy, settings, options)
@@ -172,7 +175,7 @@ def _protected(strategy: Any, settings: Settings, options: Mapping[str, Any]) ->
 
 
 def _yields(stock: Any, settings: Settings, options: Mapping[str, Any]) -> bool:
-    """Whether the settings name a rule or a step that takes the place of Flower's; the log then says so."""
+    """Whether the settings replace the Flower strategy's aggregation rule or server optimiser; logs a warning if so."""
     if is_stock_rule(stock) and not _is_linear(settings, options):
         LOG.warning("The rule that the settings name takes the place of %s's", type(stock).__name__)
         return True
@@ -186,7 +189,7 @@ def _yields(stock: Any, settings: Settings, options: Mapping[str, Any]) -> bool:
 
 
 def _voiding_privacy(strategy: Any, settings: Settings, options: Mapping[str, Any], defence: CompressedStrategy) -> list[str]:
-    """Return the settings under which one client could move the mean by more than the noise is meant for."""
+    """Return the names of the settings that let one client move the mean beyond the sensitivity that the DP noise assumes."""
     params, step = settings.strategy.params, settings.step
     voiding = [
         name for name, value in params.items() if name not in _PRIVATE_ALWAYS and value not in _PRIVATE_WITH.get(name, ())
@@ -203,7 +206,7 @@ def _voiding_privacy(strategy: Any, settings: Settings, options: Mapping[str, An
 
 
 def _with_options(stock: Any, options: Mapping[str, Any]) -> Any:
-    """Return a copy of one of Flower's strategies with other options, which have the new API's names."""
+    """Return a copy of a Flower strategy with ``options`` overridden; these use the new API's names."""
     names = SAMPLING if isinstance(stock, OldApiStrategy) else {}
     other = copy.copy(stock)
     vars(other).update({names.get(name, name): value for name, value in options.items()})
@@ -212,7 +215,7 @@ def _with_options(stock: Any, options: Mapping[str, Any]) -> Any:
 
 
 def _fitted(settings: Settings, strategy: Any, core: Any) -> Settings:
-    """Return the settings with the defaults that take nothing from the strategy's own guarantee."""
+    """Return the settings with defaults that preserve the strategy's guarantee: differential privacy, or a robust rule's."""
     name, params, defaults = settings.strategy.name, settings.strategy.params, dict[str, Any]()
     if is_private(strategy):
         defaults = _PRIVATE
@@ -228,7 +231,7 @@ def _fitted(settings: Settings, strategy: Any, core: Any) -> Settings:
 
 
 def _replaced(stock: Any, settings: Settings, options: Mapping[str, Any]) -> CompressedStrategy | Decompressed | OldStrategy:
-    """Return the strategy that the settings name, Flower's or the app's own, with the options of a stock strategy."""
+    """Build the strategy that the settings name to replace ``stock``, keeping its sampling, metrics and optimiser."""
     kept, old_api = sampling_of(stock), isinstance(stock, OldApiStrategy)
     if is_stock_rule(stock):
         LOG.warning("The rule that the settings name takes the place of %s's", type(stock).__name__)

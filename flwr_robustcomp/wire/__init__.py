@@ -1,8 +1,8 @@
-"""Payloads and tensors as Flower Arrays: the one package that reads foreign bytes.
+"""Serialisation of payloads and tensors as Flower Arrays; the only package that parses untrusted bytes.
 
-`packed` has what compressors make, `npy` and `dense` everything else, and `shared` what many nodes of a process keep.
-Reading checks everything a sender could have chosen (stype, dtype, shape, the exact length) against what the receiver expects
-before it looks at, or allocates for, the content.
+`packed` handles compressed payloads, `npy` and `dense` uncompressed arrays, and `shared` arrays that the nodes of a process
+share. Readers validate every field that a sender controls (stype, dtype, shape, exact length) before they read the content or
+allocate memory for it.
 """
 
 from __future__ import annotations

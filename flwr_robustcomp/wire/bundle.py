@@ -1,4 +1,4 @@
-"""All Arrays of a record as one Array, because Flower spends two requests on every Array.
+"""Bundles: all Arrays of a record serialised as one Array, because Flower makes two network requests per Array.
 
     4 bytes: the length of the index | the index, as JSON | the bytes of each Array, end to end
 
@@ -24,7 +24,7 @@ __all__ = ["STYPE", "Entry", "entries_of", "index_size", "is_bundle", "join", "r
 STYPE = "robustcomp/bundle/1"
 
 _NAME = "robustcomp.bundle"
-"""Of the only Array in a bundled record."""
+"""Name of the only Array in a bundled record."""
 
 Entry = tuple[str, str, tuple[int, ...], str, bytes]
 """An Array's name, dtype, shape, stype and bytes."""
@@ -35,23 +35,23 @@ _LENGTH = struct.Struct("<I")
 
 
 def entries_of(record: ArrayRecord) -> list[Entry]:
-    """Return what a bundle holds of a record; no bytes are copied."""
+    """Return the name, dtype, shape, stype and bytes of each Array in a record; no bytes are copied."""
     return [(name, array.dtype, tuple(array.shape), array.stype, array.data) for name, array in record.items()]
 
 
 def join(entries: Sequence[Entry]) -> bytes:
-    """Return the bytes of a bundle."""
+    """Serialise the entries as a bundle: the index's length, the JSON index, and the data."""
     index = json.dumps([(*fields, len(data)) for *fields, data in entries], separators=(",", ":")).encode()
     return b"".join([_LENGTH.pack(len(index)), index, *(entry[-1] for entry in entries)])
 
 
 def record_of(data: bytes) -> ArrayRecord:
-    """Return the record whose only Array has a bundle's bytes."""
+    """Wrap a serialised bundle in a record with a single Array."""
     return ArrayRecord({_NAME: Array("uint8", (len(data),), STYPE, data)})
 
 
 def write(entries: Sequence[Entry]) -> ArrayRecord:
-    """Return a record whose only Array holds these."""
+    """Bundle the entries into a record with a single Array."""
     return record_of(join(entries))
 
 
@@ -61,7 +61,7 @@ def is_bundle(record: ArrayRecord) -> bool:
 
 
 def index_size(record: ArrayRecord) -> int:
-    """Return the bytes of a bundle's index, without reading it; `WireError` if the record is no bundle."""
+    """Return the size in bytes of a bundle's index, without parsing it; `WireError` if the record is no valid bundle."""
     array = record[_NAME]
     if len(record) != 1 or (array.stype, array.dtype, tuple(array.shape)) != (STYPE, "uint8", (len(array.data),)):
         raise WireError(f"a bundle must be one vector of bytes of stype {STYPE!r}, got {len(record)} of {array.stype[:64]!r}")
@@ -71,7 +71,7 @@ def index_size(record: ArrayRecord) -> int:
 
 
 def read(record: ArrayRecord, largest_index: float = math.inf) -> ArrayRecord:
-    """Return the Arrays of a bundle; `WireError` if it is malformed. Together they are smaller than the bundle."""
+    """Split a bundle into its Arrays, which never exceed it in size; `WireError` if it is malformed or its index too large."""
     size, data = index_size(record), record[_NAME].data
     if size > largest_index:
         raise WireError(f"the index of a bundle may have at most {largest_index:.0f} bytes, got {size}")

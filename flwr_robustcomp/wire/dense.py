@@ -1,4 +1,4 @@
-"""Tensors as Flower Arrays, on top of `npy`."""
+"""Conversion between torch tensors and dense Flower Arrays, built on `npy`."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def _stored(tensor: Tensor) -> npy.Stored:
 
 
 class LazyTensors(Mapping[str, "Tensor"]):
-    """A model that needs torch only when one of its tensors is read."""
+    """A model as a mapping of tensors, which imports torch only when a tensor is accessed."""
 
     def __init__(self, model: npy.DenseModel) -> None:
         self.model = model
@@ -62,19 +62,19 @@ class LazyTensors(Mapping[str, "Tensor"]):
 
 
 def stored_bytes(record: ArrayRecord) -> dict[str, bytes]:
-    """Return each array's data. Bytes cannot change, so the same object means the same values."""
+    """Return each array's data bytes by name, without a copy. They are immutable, so identity implies equal values."""
     return {name: array.data for name, array in record.items()}
 
 
 def for_numpy(tensors: Mapping[str, Tensor]) -> npy.DenseModel:
-    """Return a model in the same memory."""
+    """Return a model's tensors as NumPy arrays that share their memory."""
     if isinstance(tensors, LazyTensors):
         return tensors.model
     return npy.DenseModel({name: _stored(tensor) for name, tensor in tensors.items()})
 
 
 class LazyArray(Array):
-    """A dense Array whose bytes are made when they are read; ``read`` must widen bfloat16 to float32."""
+    """A dense Array that is serialised only on access; ``read`` supplies the tensor and must widen bfloat16 to float32."""
 
     _read: Callable[[], Tensor]
 
@@ -84,7 +84,7 @@ class LazyArray(Array):
 
     @property
     def data(self) -> bytes:
-        """The npy bytes, made anew each time."""
+        """The npy bytes, serialised again on each access."""
         return to_array(self._read()).data
 
     @data.setter
@@ -94,7 +94,7 @@ class LazyArray(Array):
         self.data = data
 
     def numpy(self) -> Values:
-        """Return a copy of the values, without the detour through their bytes."""
+        """Return a copy of the values, without serialising them."""
         return self._read().numpy().copy()
 
     def __copy__(self) -> LazyArray:
@@ -109,26 +109,19 @@ class LazyArray(Array):
 
 
 def read_dense(array: Array, shape: tuple[int, ...] | None = None, dtype: torch.dtype | None = None) -> Tensor:
-    """Read a dense Array; where shape and dtype are given they are enforced.
+    """Read a dense Array into a new, writable tensor.
 
-    Returns
-    -------
-    Tensor
-        A writable copy.
-
-    Raises
-    ------
-    WireError
-        If the Array is not dense, not of this shape and dtype, or does not have exactly the bytes that its header announces.
+    Raises `WireError` if the Array is not dense, differs from a given shape or dtype, or has a length that contradicts its
+    header.
     """
-    entries, found = npy.read(array, shape, None if dtype is None else dtype_name(dtype))
-    return _tensor(npy.Stored(entries.copy(), found))
+    entries, stored_dtype = npy.read(array, shape, None if dtype is None else dtype_name(dtype))
+    return _tensor(npy.Stored(entries.copy(), stored_dtype))
 
 
 def view_dense(array: Array, shape: tuple[int, ...] | None = None, dtype: torch.dtype | None = None) -> Tensor:
     """Read a dense Array as `read_dense` does, where possible without a copy.
 
-    The result may share the Array's bytes, which are immutable to everybody else: it is never to be written to.
+    Never write to the result: it may share the Array's bytes, which other code treats as immutable.
     """
     return _tensor(npy.read(array, shape, None if dtype is None else dtype_name(dtype)))
 
@@ -149,7 +142,7 @@ def to_arrays(tensors: Mapping[str, Tensor]) -> ArrayRecord:
 
 
 def record_of(arrays: Iterable[tuple[str, Array]]) -> ArrayRecord:
-    """Return a record of these very Arrays; its constructor would copy each."""
+    """Build an ArrayRecord from (name, Array) pairs without the copies that its constructor would make."""
     record = ArrayRecord()
     record.update(arrays)
     return record
@@ -164,12 +157,10 @@ _MODEL: OneSlot[dict[str, Tensor]] = OneSlot()
 
 
 def shared_tensors(record: ArrayRecord) -> dict[str, Tensor]:
-    """Read the model that many nodes of one process received, once for all of them.
+    """Return a received model as tensors, cached so that all nodes of a process decode it only once.
 
-    Notes
-    -----
-    The tensors are shared between callers and, where possible, with the record's own bytes (`view_dense`): they are never to
-    be written to. What tells a model is the identity of the immutable ``data`` bytes.
+    Never write to the tensors: they are shared between callers and, where possible, with the record's bytes (`view_dense`). The
+    cache is keyed by the identity of the immutable ``data`` bytes.
     """
     model = npy.shared_model(record)
     return _MODEL.get([model], None, lambda: dict(LazyTensors(model)))

@@ -1,13 +1,13 @@
-"""Exact arrays and ties: the part of a training reply that bypasses compression without changing the layout.
+"""The wire format of exact and tied arrays, which bypass compression in a training reply without changing the layout.
 
-The ConfigRecord `RECORD` has up to two texts of comma-separated indices into `Layout.compressed`:
+The ConfigRecord `RECORD` has up to two strings of comma-separated indices into `Layout.compressed`:
 
 ``exact``
     Arrays whose new values travel dense, as the Arrays `array_name` (0), (1), ... Their packed update is zero.
 ``tied``
     Pairs, flattened: an array, then the earlier array that it equals both in the model and in the reply.
 
-Both are optional, so a reply without the record is read as ever.
+Both fields, and the record itself, are optional.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ RECORD = "robustcomp.buffers"
 
 
 def array_name(position: int) -> str:
-    """Return the name under which the exact array at this position travels."""
+    """Return the Array name of a reply's n-th exact (uncompressed) array, where n is ``position``."""
     return f"robustcomp.exact.{position}"
 
 
 def write(
     content: RecordDict, arrays: ArrayRecord, layout: Layout, exact: Mapping[str, Array], tied: Mapping[str, str]
 ) -> None:
-    """Append the exact arrays to a reply's packed ``arrays``, and name them and the ties in its ``content``."""
+    """Add the ``exact`` arrays to a reply's packed ``arrays``, and list the exact and ``tied`` arrays in its ``content``."""
     if not exact and not tied:
         return
     indices = {slot.name: str(index) for index, slot in enumerate(layout.compressed)}
@@ -44,7 +44,7 @@ def write(
 
 
 def read(content: RecordDict, layout: Layout) -> tuple[dict[str, str], dict[str, str]]:
-    """Return the Array name of each exact array and the source of each tied one; `WireError` for a malformed record."""
+    """Parse a reply's exact and tied arrays into {model array: Array name} and {copy: source}; `WireError` if malformed."""
     if RECORD not in content:
         return {}, {}
     exact, tied = (_indices(content[RECORD].get(key, ""), key, len(layout.compressed)) for key in ("exact", "tied"))

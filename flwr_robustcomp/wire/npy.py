@@ -1,4 +1,4 @@
-"""Dense Arrays as NumPy arrays: Flower's own ``numpy.ndarray``, or, for bfloat16, which NumPy lacks, the identity codec."""
+"""Conversion between NumPy arrays and dense Flower Arrays: npy format, or raw bytes for bfloat16, which NumPy lacks."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _WARNED_OF = re.compile(rb"\\|[0-9][a-zA-Z]")  # in no honest header; Python 3.1
 
 @lru_cache(maxsize=1024)
 def _npy_header(descr: str, shape: tuple[int, ...]) -> bytes:
-    """Return the header that numpy writes before an array's bytes; making it costs more than copying a small array."""
+    """Return the npy header for a dtype and shape; cached, because building it costs more than copying a small array."""
     buffer = BytesIO()
     np.lib.format.write_array_header_1_0(buffer, {"descr": descr, "fortran_order": False, "shape": shape})
     return buffer.getvalue()
@@ -40,7 +40,7 @@ def _npy_header(descr: str, shape: tuple[int, ...]) -> bytes:
 
 @lru_cache(maxsize=1024)
 def _parse_npy_header(header: bytes) -> tuple[np.dtype[np.generic], Literal["C", "F"], tuple[int, ...], int]:
-    """Read dtype, order, shape and length of an npy header, without the allocation that `numpy.load` does on its word."""
+    """Parse an npy header into dtype, order, shape and data size. Unlike `numpy.load`, it allocates nothing for the data."""
     try:
         fields = ast.literal_eval("" if _WARNED_OF.search(header) else header.decode("latin1"))
         dtype, fortran, shape = np.dtype(fields["descr"]), fields["fortran_order"], fields["shape"]
@@ -55,19 +55,19 @@ def _parse_npy_header(header: bytes) -> tuple[np.dtype[np.generic], Literal["C",
 
 
 class Stored(NamedTuple):
-    """The entries of a dense Array as they are stored, where bfloat16 looks like int16, and the name of their dtype."""
+    """A dense Array's raw entries as a NumPy array, and the name of their dtype; bfloat16 is held as int16 bits."""
 
     entries: Values
     dtype: str
 
     @property
     def shape(self) -> tuple[int, ...]:
-        """Of the array."""
+        """The array's shape."""
         return self.entries.shape
 
     @property
     def values(self) -> Values:
-        """The numbers; a copy only of bfloat16."""
+        """The numeric values: the entries themselves, or a float32 copy for bfloat16."""
         if self.dtype != "bfloat16":
             return self.entries
         wide = self.entries.astype(np.int32)
@@ -76,36 +76,34 @@ class Stored(NamedTuple):
 
     @classmethod
     def of(cls, values: Values, dtype: str) -> Stored:
-        """Store numbers that a dtype holds exactly."""
+        """Convert values to the stored form of ``dtype``, which must represent them exactly."""
         if dtype == "bfloat16":  # the upper half of a float32
             return cls(np.array(values.view(np.int32) >> 16, np.int16), dtype)
         return cls(values.astype(dtype, copy=False), dtype)
 
 
 def read(array: Array, shape: tuple[int, ...] | None = None, dtype: str | None = None) -> Stored:
-    """Read a foreign Array, where possible as a read-only view of its bytes.
+    """Validate and read an untrusted dense Array, where possible as a read-only view of its bytes.
 
-    Raises
-    ------
-    WireError
-        If the Array is not dense, not of a given shape or dtype, or does not have exactly the bytes that its header announces.
+    Raises `WireError` if the Array is not dense, differs from a given shape or dtype, or has a length that contradicts its
+    header.
     """
     if array.stype == _BFLOAT16 and array.dtype == "bfloat16" and dtype in (None, "bfloat16"):
-        entries, found = _bfloat16_view(array, shape), "bfloat16"
+        entries, stored_dtype = _bfloat16_view(array, shape), "bfloat16"
     else:
         entries = _npy_view(array, shape)
-        found = dtype_name(entries.dtype.newbyteorder("="))
+        stored_dtype = dtype_name(entries.dtype.newbyteorder("="))
     if entries.dtype.char in "gG":  # long doubles, whose bits differ between processors
         raise WireError(f"unsupported dtype {entries.dtype}")
-    if dtype not in (None, found):
-        raise WireError(f"dtype must be {dtype}, got {found}")
+    if dtype not in (None, stored_dtype):
+        raise WireError(f"dtype must be {dtype}, got {stored_dtype}")
     if not (entries.dtype.isnative and entries.flags.c_contiguous and entries.flags.aligned):
         entries = entries.astype(entries.dtype.newbyteorder("="), order="C")
-    return Stored(entries, found)
+    return Stored(entries, stored_dtype)
 
 
 def write(stored: Stored) -> Array:
-    """Write an Array that `Array.numpy` reads, unless it is of bfloat16."""
+    """Serialise an array as a dense Array, which `Array.numpy` can read unless it is bfloat16."""
     entries, dtype = stored
     if dtype == "bfloat16":  # the identity codec's bytes, but a dense array may hold NaN and infinity, which no payload may
         return Array(dtype, entries.shape, _BFLOAT16, entries.tobytes())
@@ -114,7 +112,7 @@ def write(stored: Stored) -> Array:
 
 
 class DenseModel(Mapping[str, Values]):
-    """The numbers in a model's arrays, never to be written to."""
+    """A model as a mapping from array names to NumPy values, which must not be modified."""
 
     def __init__(self, stored: Mapping[str, Stored]) -> None:
         self.stored = stored
@@ -133,7 +131,7 @@ _MODEL: OneSlot[DenseModel] = OneSlot()
 
 
 def shared_model(record: ArrayRecord) -> DenseModel:
-    """Read the model that many nodes of one process received, once for all of them; the identity of its bytes tells it."""
+    """Return a received model as NumPy arrays, cached by the identity of its bytes so that a process reads it only once."""
     form = [(name, array.dtype, array.shape, array.stype) for name, array in record.items()]
     return _MODEL.get([array.data for array in record.values()], form, lambda: _readable(record))
 
@@ -146,7 +144,7 @@ def _readable(record: ArrayRecord) -> DenseModel:
 
 
 class VectorBuffer:
-    """A vector of float32 or float64 that is computed in the very bytes that its Array will have.
+    """A writable float32 or float64 vector that can become a Flower Array without a copy.
 
     An Array needs immutable bytes. `BytesIO` hands its own over without a copy once nothing views them, and copies otherwise.
     """
@@ -158,11 +156,11 @@ class VectorBuffer:
         self._start = self._file.write(header)
 
     def view(self) -> Values:
-        """Return the vector, to be written to; zeros at first."""
+        """Return a writable view of the vector, initially zeros."""
         return np.frombuffer(self._file.getbuffer(), self._dtype, offset=self._start)
 
     def finish(self) -> Array:
-        """Return the vector as `write` would; let go of all views first."""
+        """Return the vector as a dense Array. Release all views first, or the bytes are copied."""
         return Array(dtype_name(self._dtype), (self._size,), NUMPY, self._file.getvalue())
 
 
@@ -172,12 +170,12 @@ def same_bytes(first: Array, second: Array) -> bool:
 
 
 def last_bytes(array: Array) -> bytes:
-    """Return the end of an Array's bytes: a cheap key that equal Arrays share."""
+    """Return the last 64 bytes of an Array, as a cheap hash key for finding equal Arrays."""
     return array.data[-64:]
 
 
 def _bfloat16_view(array: Array, shape: tuple[int, ...] | None) -> npt.NDArray[np.generic]:
-    """Check an Array of the identity codec against the wanted shape; return a read-only view of its bytes, as integers."""
+    """Validate a dense bfloat16 Array against the expected shape; return a read-only int16 view of its bytes."""
     shape = tuple(array.shape) if shape is None else shape
     if 0 not in shape:
         if tuple(array.shape) != shape or min(shape, default=1) < 0 or len(shape) > _MAX_SIDES:
@@ -189,7 +187,7 @@ def _bfloat16_view(array: Array, shape: tuple[int, ...] | None) -> npt.NDArray[n
         raise WireError(f"an empty array must be of shape {shape} and have no bytes, got {tuple(array.shape)[:8]}")
     try:
         return np.empty(shape, np.int16)
-    except ValueError as error:  # of sides that are negative, or that numpy cannot multiply
+    except ValueError as error:  # negative dimensions, or a product that overflows
         raise WireError("a shape must be one that an array can have") from error
 
 
@@ -211,5 +209,5 @@ def _npy_view(array: Array, shape: tuple[int, ...] | None) -> npt.NDArray[np.gen
     ndarray = np.frombuffer(data, np_dtype, offset=start + header_size) if size else np.empty(0, np_dtype)
     try:
         return ndarray.reshape(np_shape, order=order)
-    except ValueError as error:  # of no entries, and of sides that numpy cannot multiply
+    except ValueError as error:  # an empty array whose other dimensions overflow
         raise WireError("npy header must announce a shape that an array can have") from error

@@ -1,4 +1,4 @@
-"""Payloads as Flower Arrays.
+"""Serialisation of compressed payloads as packed Flower Arrays.
 
 A packed Array has ``stype = "robustcomp/<codec>/<version>"``, the dtype and shape of the dense tensor, and ``data`` = the
 codec's scalars (little-endian, in the order of `Compressor.header`) followed by its body.
@@ -38,13 +38,13 @@ __all__ = [
 ]
 
 MODEL_ARRAY = "robustcomp.model"
-"""Name of the one packed Array that stands for all compressed arrays of a model."""
+"""Name of the packed Array that holds the whole model's update when it is compressed as one vector."""
 
 NORM_RECORD = "robustcomp"
 """Name of the ConfigRecord in a reply that carries the norm of the uncompressed vector (Algorithm 1)."""
 
 IDENTITY = Identity()
-"""What bfloat16, which numpy lacks, travels by where it is dense."""
+"""The identity codec, which serialises dense bfloat16 arrays because NumPy lacks that dtype."""
 
 _struct = functools.cache(struct.Struct)
 
@@ -57,7 +57,7 @@ def norm_key(order: float) -> str:
 
 
 def stype_of(compressor: Compressor, version: int | None = None) -> str:
-    """Return the stype under which a compressor's payloads travel, or travelled in an older version."""
+    """Return the Array stype of a compressor's payloads, for its current wire version or a given older one."""
     return f"robustcomp/{compressor.codec}/{compressor.version if version is None else version}"
 
 
@@ -74,13 +74,13 @@ def packed_fields(payload: Payload, compressor: Compressor) -> tuple[str, tuple[
 
 
 def pack_values(x: Floats, dtype: str, compressor: Arraywise) -> Array:
-    """Write what `pack` writes of a compressed tensor with these entries and the dtype of this name, without torch."""
+    """Compress a NumPy vector to the same Array as `pack` would give for a tensor of ``dtype``, without importing torch."""
     scalars, body = compressor.encode_values(x, dtype)
     return Array(dtype, x.shape, stype_of(compressor), struct.pack(compressor.header, *scalars) + body)
 
 
 def unpack_values(array: Array, compressor: Arraywise, shape: tuple[int, ...], dtype: str) -> Floats:
-    """Decode a foreign Array of `pack_values` without torch; ``compressor`` is `compressor_of` it. `WireError` as for any."""
+    """Decode an untrusted Array from `pack_values` without torch, given its `compressor_of`; `WireError` if malformed."""
     if (array.dtype, tuple(array.shape)) != (dtype, shape):
         raise WireError(f"the array must be {shape} of {dtype}, got {tuple(array.shape)[:8]} of {array.dtype[:32]!r}")
     header = struct.Struct(compressor.header)
@@ -89,14 +89,14 @@ def unpack_values(array: Array, compressor: Arraywise, shape: tuple[int, ...], d
 
 @dataclass(frozen=True)
 class PackedReader:
-    """Reads what peers claim to be a compressor's output for one vector; what all senders must share is worked out once.
+    """Validates and parses untrusted packed Arrays for one vector, caching the checks' constants across senders.
 
     Parameters
     ----------
     compressor : Compressor
-        The one that the server is configured with.
+        The compressor that the server is configured with.
     shape, dtype : tuple of int, torch.dtype
-        The server's own.
+        The expected shape and dtype, from the server's model.
 
     Examples
     --------
@@ -113,13 +113,13 @@ class PackedReader:
 
     @functools.cached_property
     def _others(self) -> dict[str, PackedReader]:
-        """What parses the payloads that the compressor adopts, by their stypes; asking for it imports their codecs."""
+        """Readers for the other codecs that the compressor accepts (`other_forms`), by stype; first access imports them."""
         readers = [PackedReader(other, self.shape, self.dtype) for other in self.compressor.other_forms]
         return {stype: reader for reader in readers for stype in reader._versions}
 
     @functools.cached_property
     def _versions(self) -> dict[str, int]:
-        """The stypes that are read, and the versions that they stand for."""
+        """The wire version of each stype that this codec accepts."""
         versions = (*self.compressor.older_versions, self.compressor.version)
         return {stype_of(self.compressor, version): version for version in versions}
 
@@ -129,7 +129,7 @@ class PackedReader:
 
     @functools.cached_property
     def _sizes(self) -> tuple[int, int]:
-        """The fewest and the most bytes that the compressor writes."""
+        """The minimum and maximum size of a valid payload in bytes, with its header."""
         largest = self._header.size + self.compressor.body_size_of(self.shape, self.dtype)
         return largest if self.compressor.exact_size else self._header.size, largest
 
@@ -140,17 +140,9 @@ class PackedReader:
         return PackedReader(self.compressor.writer_of(self._header.unpack_from(data)), self.shape, self.dtype)._sizes
 
     def read(self, array: Array) -> Payload:
-        """Read a foreign Array.
+        """Validate an untrusted Array and return its payload, the canonical encoding of a possible output of the compressor.
 
-        Returns
-        -------
-        Payload
-            The canonical encoding of a member of the image of the compressor.
-
-        Raises
-        ------
-        WireError
-            In every other case; nothing larger than the announced length was allocated.
+        Anything else raises `WireError`, without allocating more than the announced length.
         """
         array = _without_low_rank_frame(array)
         other = None if array.stype in self._versions else self._others.get(array.stype)
@@ -159,7 +151,7 @@ class PackedReader:
         return payload
 
     def _parse(self, array: Array) -> Payload:
-        """Check the frame of an Array of the compressor's own codec; return its payload in the current version."""
+        """Validate an Array's stype, dtype, shape, length and header; return its payload, upgraded to the current version."""
         compressor, header, data = self.compressor, self._header, array.data
         if (version := self._versions.get(array.stype)) is None:
             wraps = is_instance(compressor, "AsValues") or compressor.plain is not None  # users know the one inside
@@ -190,7 +182,7 @@ class PackedReader:
 
 
 def _without_low_rank_frame(array: Array) -> Array:
-    """Return an Array of ``low-rank+<codec>/1`` as the matrix or the vector that it frames; any other as it is.
+    """Convert a legacy ``low-rank+<codec>/1`` Array to a plain low-rank or inner-codec Array; others pass unchanged.
 
     That version's header has a fifth byte: 1 before the factors of a matrix, 0 before a payload of the inner codec.
     """
@@ -207,14 +199,14 @@ def _without_low_rank_frame(array: Array) -> Array:
 
 
 def _class_named(name: str) -> type[Compressor] | None:
-    """Return a compressor of this package, or one that this process has imported."""
+    """Return the compressor class of this name, built in or already imported; None if it is unknown."""
     if name == "unspoken":  # a placeholder inside a composed codec, which never travels under its own name
         return None
     return COMPRESSORS.get(name) or find_subclass(Compressor, name)  # type: ignore[type-abstract]
 
 
 def read_packed(array: Array, compressor: Compressor, shape: tuple[int, ...], dtype: torch.dtype) -> Payload:
-    """Read one Array, as `PackedReader` does."""
+    """Validate one untrusted packed Array and return its payload, as `PackedReader.read` does."""
     return PackedReader(compressor, shape, dtype).read(array)
 
 
@@ -225,12 +217,9 @@ def is_packed(array: Array) -> bool:
 
 
 def compressor_of(array: Array) -> Compressor:
-    """Return the compressor that a packed Array names, with the parameters that its bytes name; foreign bytes may name any.
+    """Rebuild the compressor from a packed Array's stype and header. An untrusted sender can name any known compressor.
 
-    Raises
-    ------
-    WireError
-        If the Array is not packed, by a codec or version that is not known here, or with parameters that it cannot have.
+    Raises `WireError` if the Array is not packed, or has an unknown codec or version, or invalid parameters.
     """
     array = _without_low_rank_frame(array)
     parts = array.stype.split("/")
@@ -250,12 +239,9 @@ def compressor_of(array: Array) -> Compressor:
 
 
 def unpack_trusted(array: Array, shapes: Sequence[tuple[int, ...]] = ()) -> tuple[Compressor, Payload]:
-    """Read a payload of this process's own making, the compressor included; ``shapes`` are those of the arrays in it.
+    """Return the compressor and payload of an Array that this process packed; ``shapes`` are those of the model's arrays.
 
-    Raises
-    ------
-    WireError
-        As `compressor_of` and `read_packed` do.
+    Raises `WireError` as `compressor_of` and `read_packed` do.
     """
     compressor = compressor_of(array).for_shapes(shapes)
     return compressor, read_packed(array, compressor, tuple(array.shape), getattr(torch, array.dtype))

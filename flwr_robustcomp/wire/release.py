@@ -1,4 +1,4 @@
-"""How a server asks a node which release it runs, and the node's answer. Releases before 0.3.0 give none."""
+"""The version handshake: a server asks which release of this package a node runs. Releases before 0.3.0 do not answer."""
 
 from __future__ import annotations
 
@@ -12,26 +12,26 @@ from flwr_robustcomp.wire import offer
 __all__ = ["KEY", "RECORD", "answer", "is_asked", "is_older"]
 
 KEY = "robustcomp.tell-release"
-"""The question: true in any ConfigRecord of a training message."""
+"""The config key by which the server asks for a node's release: true in any ConfigRecord of a training message."""
 
 RECORD = "robustcomp.release"
-"""Name of the ConfigRecord with the answer, under ``version``."""
+"""Name of the ConfigRecord in which a node reports its release of this package, under ``version``."""
 
 _NUMBERS = re.compile(r"([0-9]{1,6})\.([0-9]{1,6})\.([0-9]{1,6})")
 
 
 def is_asked(content: RecordDict) -> bool:
-    """Whether a server's message has the question."""
+    """Whether the server's message asks for the node's release of this package."""
     return offer.offered(content, KEY) is True
 
 
 def answer(content: RecordDict) -> None:
-    """Name this release in a reply, in place."""
+    """Add this package's version to a reply, in place."""
     content[RECORD] = ConfigRecord({"version": __version__})
 
 
 def is_older(content: RecordDict) -> bool:
-    """Whether a foreign reply to the question has no answer, or names an older release than this one."""
+    """Whether a node that was asked for its release reports none, or an older release than this one."""
     if (record := content.get(RECORD)) is None:
         return True
     theirs = _numbers(record.get("version")) if isinstance(record, ConfigRecord) else ()
@@ -39,5 +39,5 @@ def is_older(content: RecordDict) -> bool:
 
 
 def _numbers(version: object) -> tuple[int, ...]:
-    found = _NUMBERS.match(version) if isinstance(version, str) else None
-    return tuple(map(int, found.groups())) if found else ()
+    match = _NUMBERS.match(version) if isinstance(version, str) else None
+    return tuple(map(int, match.groups())) if match else ()

@@ -1,6 +1,6 @@
-"""Arrays of the downlink that are rounded to seven significant bits and Huffman-coded: under ten bits an entry.
+"""A downlink codec that rounds arrays to seven significant bits and Huffman-codes them, at under ten bits per entry.
 
-The error is relative, so signs, zeros and tiny rows survive. A `Kind` is followed by one zlib stream of byte planes.
+The error is relative, so signs, zeros and tiny rows survive. The data is one `Kind` byte and one zlib stream of byte planes.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ STYPE = "robustcomp/rounded/1"
 
 
 class Kind(IntEnum):
-    """What an Array holds. All but the first build on the array that the node has."""
+    """The content of a rounded Array: rounded values, or an instruction that modifies the node's current array."""
 
     VALUES = 0
-    ROUND = 1  # nothing: the node rounds its array
+    ROUND = 1  # no data: the node rounds its current array
     REST = 2  # the lower 17 bits of each float32, which make a rounded array exact
 
 
 def nearest(values: Values) -> Values:
-    """Return the values rounded to float32 and then to seven significant bits, ties away from zero; bfloat16 stays whole."""
+    """Round values to float32 and then to seven significant bits, ties away from zero; an all-bfloat16 array is unchanged."""
     with np.errstate(over="ignore"):
         bits = values.astype(np.float32).view(np.uint32)
     if bits.astype(np.uint16).any():
@@ -40,7 +40,7 @@ def nearest(values: Values) -> Values:
 
 
 def write(values: Values, dtype: str, kind: Kind = Kind.VALUES) -> Array:
-    """Write what a node needs to get these values; `Kind.VALUES` rounds them."""
+    """Encode values as a downlink Array of the given `Kind`; `Kind.VALUES` rounds them to seven significant bits."""
     parts, coder = [bytes([kind])], zlib.compressobj(memLevel=9, strategy=zlib.Z_HUFFMAN_ONLY)
     if kind is not Kind.ROUND:
         bits = (values if kind is Kind.REST else nearest(values).astype(np.float32, copy=False)).view(np.uint32)
@@ -52,9 +52,9 @@ def write(values: Values, dtype: str, kind: Kind = Kind.VALUES) -> Array:
 
 
 def read(array: Array, old: Values | None = None) -> Values:
-    """Return the values of a foreign Array in working precision, given the array that the node has; or raise `WireError`.
+    """Decode an untrusted rounded Array to working precision, given the node's current array ``old``; `WireError` if invalid.
 
-    A Huffman code takes a bit for each symbol, so the bytes that came bound what is allocated.
+    A Huffman code needs at least one bit per symbol, so the received size bounds the memory allocated.
     """
     shape, data = tuple(array.shape), array.data
     if array.dtype not in DTYPE_NAMES or not 0 < len(shape) <= 32 or not all(type(n) is int and n > 0 for n in shape):

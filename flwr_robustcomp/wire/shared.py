@@ -1,4 +1,4 @@
-"""Arrays of which a process has one copy, however many nodes unpickle them: stock simulation sends every node's state about."""
+"""Arrays that are deduplicated on unpickling, to save memory in Flower's simulation, which pickles every node's state."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ __all__ = ["SharedArray", "shared_arrays", "shared_record"]
 
 
 class SharedArray(Array):
-    """An Array that is pickled as any other, and becomes one object in each process that unpickles it; not to be written to.
+    """A read-only Array that is deduplicated on unpickling: equal arrays become one object per process.
 
     Notes
     -----
-    Under `flwr run`, Flower's simulation keeps the `Context` of all m nodes in one process, and hands them to Ray's workers and
-    takes them back as pickles. Without this class, m nodes with one replica would cost that process m copies of it. A copy is
-    a plain Array: what user code gets is its own.
+    Under `flwr run`, Flower's simulation keeps the `Context` of all m nodes in one process, and exchanges them with Ray's
+    workers as pickles. Without this class, that process would hold m copies of the same replica. `copy.copy` gives a plain
+    Array, so user code gets a private object.
 
     Examples
     --------
@@ -37,7 +37,7 @@ class SharedArray(Array):
     """
 
     def __reduce__(self) -> Any:
-        """Return how it is unpickled."""
+        """Unpickle through `_the_one`, which deduplicates equal arrays."""
         return _the_one, (self.dtype, tuple(self.shape), self.stype, self.data)
 
     def __copy__(self) -> Array:
@@ -49,17 +49,17 @@ _KNOWN: WeakValueDictionary[bytes, SharedArray] = WeakValueDictionary()
 
 
 def _the_one(dtype: str, shape: tuple[int, ...], stype: str, data: bytes) -> SharedArray:
-    """Return this process's Array with such content."""
+    """Return this process's single `SharedArray` with this content, creating it if needed."""
     digest = hashlib.blake2b(f"{dtype}\0{shape}\0{stype}\0".encode(), digest_size=32)
     digest.update(data)
     return _KNOWN.setdefault(digest.digest(), SharedArray(dtype, shape, stype, data))
 
 
 def shared_arrays(tensors: Mapping[str, Tensor]) -> ArrayRecord:
-    """Return tensors as such Arrays."""
+    """Serialise tensors as a record of `SharedArray` objects, reusing equal ones that this process already has."""
     return record_of((name, _the_one(a.dtype, tuple(a.shape), a.stype, a.data)) for name, a in to_arrays(tensors).items())
 
 
 def shared_record(arrays: ArrayRecord) -> ArrayRecord:
-    """Return a record of such Arrays. They are not hashed: a deployed node, which never pickles them, would pay for it."""
+    """Wrap a record's Arrays as `SharedArray` objects. They are hashed only on unpickling, which deployed nodes never do."""
     return record_of((name, SharedArray(a.dtype, tuple(a.shape), a.stype, a.data)) for name, a in arrays.items())

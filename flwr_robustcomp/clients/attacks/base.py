@@ -17,7 +17,7 @@ __all__ = ["ALWAYS", "Attack", "Kind", "Schedule"]
 
 @dataclass(frozen=True)
 class Schedule:
-    """The rounds of an attack; outside of them its nodes are honest.
+    """The rounds in which an attack is active; in all other rounds its nodes are honest.
 
     Parameters
     ----------
@@ -26,8 +26,7 @@ class Schedule:
     stop : int, optional
         The last round, at least ``start``; by default the run's last.
     fraction : float
-        The chance of each round in between, in (0, 1]. One draw for a round, the same for all nodes: the Byzantine nodes
-        switch on together.
+        The probability of attacking in each of these rounds, in (0, 1]. All Byzantine nodes share one draw per round.
 
     Examples
     --------
@@ -48,7 +47,7 @@ class Schedule:
     def is_on(self, round_: int, seed: int) -> bool:
         """Whether the attack is on in a round of the run with this seed.
 
-        A server that does not count its rounds is in round 0: only a schedule without a beginning and an end is on there.
+        Round 0 means that the server sends no round number. Only the default schedule `ALWAYS` is on then.
         """
         if self == ALWAYS:
             return True
@@ -58,24 +57,24 @@ class Schedule:
 
 
 ALWAYS = Schedule()
-"""On in every round."""
+"""The default schedule: attack in every round."""
 
 
 Kind = Literal["label", "update", "colluding"]
-"""What an attack changes: the data that a node trains on, its own update, or all Byzantine updates at once."""
+"""The target of an attack: a node's training data, a single node's update, or all Byzantine updates jointly."""
 
 
 class Attack:
-    """Base of the Byzantine mods.
+    """Base class of the Byzantine client mods; it decides which nodes attack in which rounds.
 
     Parameters
     ----------
     partitions : collection of int, optional
         The partition ids of the Byzantine nodes; None makes every node that runs this app Byzantine.
     schedule : Schedule
-        The rounds in which they lie; by default all.
+        The rounds in which they attack; by default all.
     seed : int, optional
-        Of the attack's random numbers; by default the run config's ``seed``, else 0.
+        The seed of the attack's randomness; by default the run config's ``seed``, else 0.
 
     Examples
     --------
@@ -96,9 +95,9 @@ class Attack:
         self.seed = seed
 
     def lies(self, partition: int, round_: int, seed: int) -> bool:
-        """Whether a node lies in a round."""
+        """Whether the node with this partition id attacks in this round."""
         return (self.partitions is None or partition in self.partitions) and self.schedule.is_on(round_, seed)
 
     def lies_to(self, message: Message, context: Context) -> bool:
-        """Whether this node lies in its reply to this message; never where no training is asked for."""
+        """Whether this node attacks in its reply to this message; only training requests are attacked."""
         return is_training(message) and self.lies(partition_of(context), round_of(message), seed_of(context, self.seed))

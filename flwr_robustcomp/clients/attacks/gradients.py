@@ -1,4 +1,4 @@
-"""Attacks of honest length, which aim where a deep model is most sensitive. Each node needs only its own data."""
+"""Attacks that keep the honest update's norm and aim where a deep model is most sensitive. They need no collusion."""
 
 from __future__ import annotations
 
@@ -23,33 +23,33 @@ from flwr_robustcomp.errors import require, require_one_of
 __all__ = ["FewWeights", "GradientAscent", "Overshoot", "Per", "with_length_of"]
 
 Per = Literal["update", "array", "coordinate"]
-"""The parts of an update whose lengths an attack keeps honest."""
+"""The level at which an attack matches the honest update's norm: the whole update, each array, or each coordinate."""
 
 
 def with_length_of(direction: Tensor, x: Tensor) -> Tensor:
-    """Return a direction at the l2 length of x; zero stays zero."""
+    """Rescale ``direction`` to the l2 norm of x; a zero direction stays zero."""
     length = vector_norm(direction, 2)
     return direction / length * vector_norm(x, 2) if length else torch.zeros_like(direction)
 
 
 class GradientAscent(UpdateAttack):
-    """Send the gradient of the node's own loss uphill, at the length of its honest update.
+    """Step up the gradient of the node's local loss, with the norm of its honest update.
 
     Parameters
     ----------
     per : {"update", "array", "coordinate"}
-        Which lengths are kept: that of the whole update, of each array, or of each coordinate.
+        Whether to match the norm of the whole honest update, of each array, or of each coordinate.
     factor : float
-        A positive multiple of these lengths.
+        A positive multiplier of these norms.
     **options
         Those of `UpdateAttack`.
 
     Notes
     -----
-    Most of an honest update's length is harmless noise. This attack spends all of it on raising the loss.
+    Most of an honest update's norm is harmless noise. This attack spends all of it on raising the loss.
 
-    It works on an unchanged app. The node trains a second time while its `torch.optim` optimisers only collect their
-    gradients. Where training uses no such optimiser, the honest update stands for the gradient.
+    It works on an unchanged app: the node trains one extra time, while its `torch.optim` optimisers only accumulate gradients.
+    If training uses no such optimiser, the honest update serves as the gradient.
 
     Examples
     --------
@@ -70,11 +70,11 @@ class GradientAscent(UpdateAttack):
         self.per, self.factor = per, factor
 
     def transform(self, x: Tensor, rng: np.random.Generator) -> Tensor:
-        """Attack with x as the gradient."""
+        """Return the Byzantine update, using the honest update x as the gradient."""
         return self.aim(x, x, [len(x)])
 
     def aim(self, x: Tensor, gradient: Tensor, sizes: Sequence[int]) -> Tensor:
-        """Return the attack, given the honest update and the gradient, both of shape (d,), and the sizes of the arrays."""
+        """Return the Byzantine update, given the honest update x and the gradient, both of shape (d,), and the array sizes."""
         if self.per == "coordinate":
             aimed = gradient.sign() * x.abs()
         else:
@@ -96,7 +96,7 @@ class GradientAscent(UpdateAttack):
 
 
 class Overshoot(GradientAscent):
-    """Send the gradient downhill at the length of the honest update: a step that looks helpful, and goes much too far.
+    """Step down the gradient with the norm of the honest update: the step looks helpful, but goes much too far.
 
     Parameters
     ----------
@@ -116,12 +116,12 @@ class Overshoot(GradientAscent):
 
 
 class FewWeights(UpdateAttack):
-    """Put the whole length of the honest update on the last weights that training moved, usually a bias of the output.
+    """Concentrate the honest update's whole norm on the last weights that training changed, usually an output bias.
 
     Parameters
     ----------
     count : int
-        How many weights share it.
+        The number of weights to attack.
     **options
         Those of `UpdateAttack`.
 
@@ -141,19 +141,19 @@ class FewWeights(UpdateAttack):
         self.count = count
 
     def transform(self, x: Tensor, rng: np.random.Generator) -> Tensor:
-        """Raise these weights."""
+        """Return an update with the norm of x that increases only the last ``count`` weights at which x is non-zero."""
         direction = torch.zeros_like(x)
         direction[x.nonzero()[-self.count :]] = -1
         return with_length_of(direction, x)
 
 
 def _collected(train: Callable[[], object]) -> list[tuple[Tensor, Tensor]]:
-    """Train without taking a step; return each parameter with the sum of its gradients."""
+    """Run ``train`` with its optimiser steps suppressed; return each parameter with the sum of its gradients."""
     sums: dict[Tensor, Tensor] = {}
     thread = threading.get_ident()
 
     def collect(optimiser: torch.optim.Optimizer, *_: object) -> None:
-        for group in optimiser.param_groups if threading.get_ident() == thread else ():  # the hook is the whole process's
+        for group in optimiser.param_groups if threading.get_ident() == thread else ():  # the hook is process-wide
             for parameter in group["params"]:
                 if parameter.grad is not None:
                     gradient, parameter.grad = parameter.grad.detach().to_dense().cpu(), None
@@ -165,7 +165,7 @@ def _collected(train: Callable[[], object]) -> list[tuple[Tensor, Tensor]]:
 
 
 def _laid_out(gradients: Sequence[tuple[Tensor, Tensor]], exchange: Exchange, x: Tensor) -> Tensor:
-    """Return the gradients as one vector, or x if there are none. A parameter is the first trained array with its values."""
+    """Flatten the gradients into the layout of the update x, matching parameters to arrays by value; x if none match."""
     flat, trained = torch.zeros_like(x), [slot for slot in exchange.layout.compressed if x[slot.start : slot.stop].any()]
     for parameter, gradient in gradients:
         matches = (slot for slot in trained if torch.equal(exchange.model[slot.name].to(parameter.dtype), parameter))

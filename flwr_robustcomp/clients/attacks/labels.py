@@ -1,7 +1,7 @@
 """Data poisoning: wrong labels and a backdoor trigger.
 
-A mod cannot reach into a training function's data. It tells the function, in the message, what to do to its data; the
-function passes its labels through `training_labels`, which changes nothing on honest nodes.
+A mod cannot access a training function's data, so it attaches the attack to the message. The function must pass its labels
+through `training_labels`, which applies the attack and changes nothing on honest nodes.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ __all__ = [
 
 
 class LabelAttack(Attack, ABC):
-    """A mod that makes Byzantine nodes train on labels of `relabel`'s making; its options are those of `Attack`.
+    """Base class of data-poisoning mods: Byzantine nodes train on the labels from `relabel`. Options as for `Attack`.
 
     Examples
     --------
@@ -53,7 +53,7 @@ class LabelAttack(Attack, ABC):
     kind: ClassVar[Kind] = "label"
 
     def __call__(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
-        """Mark the message on Byzantine nodes."""
+        """Attach the attack to the request on Byzantine nodes, for `training_labels` to apply, and call the app."""
         if self.lies_to(message, context):
             seed, partition = seed_of(context, self.seed), partition_of(context)
             message.content[LABEL_RECORD] = ConfigRecord(
@@ -63,20 +63,20 @@ class LabelAttack(Attack, ABC):
 
     @property
     def params(self) -> Mapping[str, Any]:
-        """The constructor's own parameters, which travel with the message."""
+        """The subclass's constructor arguments, attached to the message so that `poison_of` can rebuild the attack."""
         return {}
 
     @abstractmethod
     def relabel(self, labels: Tensor, num_classes: int, rng: np.random.Generator) -> Tensor:
-        """Return the wrong labels, shape and dtype of ``labels``."""
+        """Return the poisoned labels, with the shape and dtype of ``labels``."""
 
     def stamp(self, images: Tensor) -> Tensor:
-        """Return the inputs to train on, first dimension that of the labels; most attacks leave them as they are."""
+        """Return the inputs to train on, one per label; unchanged unless the attack adds a backdoor trigger."""
         return images
 
 
 class ShiftedLabels(LabelAttack):
-    """Replace y by C - 1 - y, which is 9 - y for ten classes (the paper, section 7).
+    """Replace each label y by C - 1 - y for C classes, which is 9 - y for ten (the paper, section 7).
 
     Examples
     --------
@@ -89,7 +89,7 @@ class ShiftedLabels(LabelAttack):
     name: ClassVar[str] = "shifted-labels"
 
     def relabel(self, labels: Tensor, num_classes: int, rng: np.random.Generator) -> Tensor:
-        """Return C - 1 - y."""
+        """Return num_classes - 1 - y for each label y."""
         return num_classes - 1 - labels
 
 
@@ -112,12 +112,12 @@ class RandomLabels(LabelAttack):
 
 
 class FlippedLabels(LabelAttack):
-    """Call one class another, and leave the rest alone (Tolpegin et al. 2020).
+    """Relabel one class as another, and leave the other classes unchanged (Tolpegin et al. 2020).
 
     Parameters
     ----------
     source, target : int
-        Every ``source`` is called ``target``; different classes.
+        Labels equal to ``source`` become ``target``; the two must differ.
     **options
         Those of `Attack`.
 
@@ -140,11 +140,11 @@ class FlippedLabels(LabelAttack):
 
     @property
     def params(self) -> Mapping[str, Any]:
-        """Source and target."""
+        """The constructor arguments ``source`` and ``target``."""
         return {"source": self.source, "target": self.target}
 
     def relabel(self, labels: Tensor, num_classes: int, rng: np.random.Generator) -> Tensor:
-        """Return the labels with ``source`` called ``target``."""
+        """Return the labels with ``source`` replaced by ``target``."""
         for name, value in self.params.items():
             require(value < num_classes, name, value, f"one of the {num_classes} classes")
         return torch.where(labels == self.source, self.target, labels)
@@ -152,14 +152,9 @@ class FlippedLabels(LabelAttack):
 
 @dataclass(frozen=True)
 class Poison:
-    """What one Byzantine node's training function does to its data; called like a `Relabel`.
+    """A label attack bound to one Byzantine node; call it with the labels and the number of classes to poison them.
 
-    Attributes
-    ----------
-    attack : LabelAttack
-        Whose making it is.
-    seed, partition : int
-        Of its random numbers, the same in every round.
+    ``seed`` and ``partition`` determine its random numbers, which are the same in every round.
 
     Examples
     --------
@@ -174,34 +169,34 @@ class Poison:
     partition: int
 
     def __call__(self, labels: Tensor, num_classes: int) -> Tensor:
-        """Return the labels to train on."""
+        """Return the poisoned labels to train on."""
         require(num_classes >= 2, "num_classes", num_classes, "at least 2")
         rng = generator(self.seed, self.attack.name, partition=self.partition)
         return self.attack.relabel(labels, num_classes, rng)
 
     def stamp(self, images: Tensor) -> Tensor:
-        """Return the inputs to train on."""
+        """Return the inputs to train on, with the backdoor trigger if the attack has one."""
         return self.attack.stamp(images)
 
 
 class BackdoorTrigger(LabelAttack):
-    """Stamp a bright square into the corner of a share of the images and call them ``target`` (Gu et al. 2017).
+    """Stamp a bright square into the corner of a fraction of the images, and label them ``target`` (Gu et al. 2017).
 
     Parameters
     ----------
     target : int
-        The class of whatever carries the mark.
+        The label of the images with the trigger.
     size : int
         Side of the square in pixels, in the last rows and columns.
     share : float
-        Share of a Byzantine node's images that carry it, in (0, 1]; the others keep it useful on clean images.
+        The fraction of a Byzantine node's images that get the trigger, in (0, 1]; the rest preserve clean accuracy.
     **options
         Those of `Attack`.
 
     Notes
     -----
-    Scenarios record ``backdoor``, the share of the test images of other classes that are called ``target`` once they carry
-    the mark. A training function calls `training_images` beside `training_labels`.
+    Scenarios record the attack's success rate as ``backdoor``: the fraction of triggered test images of other classes that are
+    classified as ``target``. The training function must call `training_images` as well as `training_labels`.
 
     Examples
     --------
@@ -224,17 +219,17 @@ class BackdoorTrigger(LabelAttack):
 
     @property
     def params(self) -> Mapping[str, Any]:
-        """Target, size and share."""
+        """The constructor arguments ``target``, ``size`` and ``share``."""
         return {"target": self.target, "size": self.size, "share": self.share}
 
     def relabel(self, labels: Tensor, num_classes: int, rng: np.random.Generator) -> Tensor:
-        """Return the labels with those of the marked images, the first of the node, called ``target``."""
+        """Return the labels with the first ``share`` of them, those of the triggered images, set to ``target``."""
         require(self.target < num_classes, "target", self.target, f"one of the {num_classes} classes")
         marked = torch.arange(len(labels)) < self._marked(len(labels))
         return torch.where(marked.to(labels.device), self.target, labels)
 
     def stamp(self, images: Tensor) -> Tensor:
-        """Return the images, the first of them marked."""
+        """Return the images with the trigger stamped on the first ``share`` of them."""
         marked = self._marked(len(images))
         return torch.cat([with_trigger(images[:marked], self.size), images[marked:]])
 
@@ -243,14 +238,9 @@ class BackdoorTrigger(LabelAttack):
 
 
 def with_trigger(images: Tensor, size: int) -> Tensor:
-    """Return images with a square of ones in the corner.
+    """Return a copy of the images with the backdoor trigger: a ``size`` x ``size`` square of ones in the bottom right corner.
 
-    Parameters
-    ----------
-    images : Tensor, shape (n, ..., rows, columns), or (n, s * s) for square images laid flat
-        Pixels in [0, 1].
-    size : int
-        Side of the square.
+    ``images`` has pixels in [0, 1] and shape (n, ..., rows, columns), or (n, s * s) for flattened square images.
     """
     side = math.isqrt(images[0].numel()) if images.dim() == 2 and len(images) else 0
     square = images.reshape(-1, side, side).clone() if side and side * side == images.shape[1] else images.clone()

@@ -31,16 +31,16 @@ class PoisonedFL(UpdateAttack):
     Parameters
     ----------
     factor : float
-        The first length, as a multiple of the model's last change.
+        The attack's initial norm, as a multiple of the norm of the model's last change.
     period : int
-        After so many rounds the factor falls to 0.7 of itself, unless the model has followed the signs.
+        Every ``period`` rounds the factor is multiplied by 0.7, unless the model has followed the attack's signs.
     **options
         Those of `UpdateAttack`.
 
     Notes
     -----
-    All attackers share one vector of random signs. The magnitudes are those of the model's last change, less the attack's own
-    part in it. A node that has seen no change yet takes those of its honest update.
+    All attackers share one vector of random signs. The magnitudes come from the model's last change, minus the attack's
+    contribution to it. A node that has seen no change yet uses the magnitudes of its honest update.
 
     Examples
     --------
@@ -70,7 +70,7 @@ class PoisonedFL(UpdateAttack):
         return x.abs_().mul_(torch.from_numpy(2 * rng.integers(2, size=len(x), dtype=np.int8) - 1))
 
     def rewrite(self, exchange: Exchange, context: Context) -> None:
-        """Send the next push, and keep what the following one is made from."""
+        """Replace the update by a malicious one, and store it with the model and the factor for the next round."""
         model, kept = exchange.layout.flatten(exchange.model), context.state.array_records.get(_RECORD)
         last = {} if kept is None else wire.from_arrays(kept)
         state = {"anchor": model, "factor": torch.tensor(float(self.factor))} | last | {"model": model}

@@ -1,4 +1,4 @@
-"""Model poisoning: attacks on the update, before compression or, listed first, after it."""
+"""Model poisoning: mods that alter the update, before or after compression depending on the order of the mods."""
 
 from __future__ import annotations
 
@@ -28,26 +28,21 @@ _Transform = Callable[[Tensor, np.random.Generator], Tensor]
 
 
 class UpdateAttack(Attack, TrainingMod):
-    """A mod that replaces the update x of Byzantine nodes by `transform` (x).
+    """Base class of model-poisoning mods: Byzantine nodes send ``transform(x)`` instead of their update x.
 
     Parameters
     ----------
-    reply : {"weights", "update"}
-        What the training function replies with, as for `CompressionMod`.
-    uncompressed : sequence of str
-        As for `CompressionMod`.
-    key : str, optional
+    reply, uncompressed, key
         As for `CompressionMod`.
     **options
         Those of `Attack`.
 
     Notes
     -----
-    Mod order is the threat model. After the compression mod in the list, ``[compression, attack]``, the attack feeds arbitrary
-    values to an honest compressor: the restricted adversary of section 4. Before it, ``[attack, compression]``, the
-    attack has the last word on the packed bits: the arbitrary adversary of section 5. There it reads the payload,
-    transforms Q(p), and sends the nearest vector that the codec can express, since the server's decoder lets nothing else
-    in.
+    The order of the mods sets the threat model. With ``[compression, attack]``, the attack feeds arbitrary values to an honest
+    compressor: the restricted adversary of the paper's section 4. With ``[attack, compression]``, it controls the payload: the
+    arbitrary adversary of section 5. It then decodes Q(p), transforms it, and sends the nearest vector that the codec can
+    express, since the server's decoder accepts nothing else.
 
     Examples
     --------
@@ -63,7 +58,7 @@ class UpdateAttack(Attack, TrainingMod):
 
     kind: ClassVar[Kind] = "update"
     batches: ClassVar[bool] = True
-    """Whether `transform` is all that it does, so that `falsify` can stand in for the mod."""
+    """Whether the attack consists of `transform` alone, so that a batched simulation can call `falsify` instead of the mod."""
 
     def __init__(
         self,
@@ -78,18 +73,18 @@ class UpdateAttack(Attack, TrainingMod):
 
     @abstractmethod
     def transform(self, x: Tensor, rng: np.random.Generator) -> Tensor:
-        """Return what the Byzantine node sends in place of x, shape (d,), same dtype; may write to x."""
+        """Return the Byzantine update for the honest update x, shape (d,), in the same dtype; may modify x."""
 
     def concerns(self, message: Message, context: Context) -> bool:
-        """Whether this node lies in its reply to this message."""
+        """Whether this node attacks in its reply to this message."""
         return self.lies_to(message, context)
 
     def rewrite(self, exchange: Exchange, context: Context) -> None:
-        """Transform the update."""
+        """Apply `transform` to the update in the reply."""
         self.replace(exchange, context, self.transform)
 
     def replace(self, exchange: Exchange, context: Context, transform: _Transform) -> None:
-        """Replace the update, packed or not, by a function of it."""
+        """Replace the reply's update, dense or compressed, by ``transform`` of it."""
         layout, model, arrays = exchange.layout, exchange.model, exchange.arrays
         rng = self.generator(seed_of(context, self.seed), round_of(exchange.message), partition_of(context))
         if packed := packed_names(arrays, layout):
@@ -103,20 +98,14 @@ class UpdateAttack(Attack, TrainingMod):
             exchange.write(with_update(layout, model, transform(x, rng), buffers, self.reply))
 
     def generator(self, seed: int, round_: int, partition: int) -> np.random.Generator:
-        """Return what a node draws from in a round."""
+        """Return the attack's random generator for one node and round."""
         return generator(seed, self.name, round_=round_, partition=partition)
 
     def falsify(self, rows: Tensor, partitions: Sequence[int], round_: int, seed: int) -> None:
-        """Transform the updates of those of k nodes that lie, in place; what this mod does, without any message.
+        """Apply the attack in place to the Byzantine rows of a batch of updates, without Flower messages.
 
-        Parameters
-        ----------
-        rows : Tensor, shape (k, d), working precision
-            The updates.
-        partitions : sequence of int, k of them
-            The nodes' partition ids.
-        round_, seed : int
-            The server round, and the run's seed.
+        ``rows`` has shape (k, d), in working precision, and ``partitions`` has the partition id of each row. ``seed`` is the
+        run's.
         """
         for row, partition in zip(rows, partitions, strict=True):
             if self.lies(partition, round_, seed):
@@ -126,7 +115,7 @@ class UpdateAttack(Attack, TrainingMod):
 def _repack(
     arrays: ArrayRecord, names: Sequence[str], layout: Layout, transform: _Transform, rng: np.random.Generator
 ) -> Tensor:
-    """Transform the named, packed Arrays in place; return the transformed vector before it was packed again."""
+    """Decompress, transform and recompress the named Arrays in place; return the transformed vector before recompression."""
     x, packed = packed_update(arrays, names, layout)
     x = transform(x, rng)
     pieces = torch.split(x, [payload.size for _, payload in packed])
@@ -136,7 +125,7 @@ def _repack(
 
 
 class Scaling(UpdateAttack):
-    """Send factor * x.
+    """Send the update multiplied by ``factor``.
 
     Parameters
     ----------
@@ -166,7 +155,7 @@ class Scaling(UpdateAttack):
 
 
 class SignFlip(Scaling):
-    """Send -x: ascend where the others descend, at an honest norm (Bernstein et al. 2018).
+    """Send the negated update -x, which has an honest norm (Bernstein et al. 2018).
 
     Examples
     --------
@@ -183,10 +172,10 @@ class SignFlip(Scaling):
 
 
 class Zero(UpdateAttack):
-    """Send 0: no norm is smaller, so norm thresholding keeps it, and the mean shrinks by the share of those who send it.
+    """Send a zero update, which always passes norm thresholding and shrinks the mean by the attackers' share.
 
-    Before the compressor (the restricted form) error feedback still adds the residual. Lin, Du and Liu 2019 call such nodes
-    free riders.
+    If the attack runs before the compressor, error feedback still adds the residual. Lin, Du and Liu 2019 call such nodes free
+    riders.
 
     Examples
     --------
@@ -204,7 +193,7 @@ class Zero(UpdateAttack):
 
 
 class GaussianNoise(UpdateAttack):
-    """Send x + N(0, sigma^2 I), fresh in every round (the paper, section 7: sigma^2 = 10).
+    """Add fresh Gaussian noise N(0, sigma^2 I) to the update in every round (the paper, section 7: sigma^2 = 10).
 
     Parameters
     ----------

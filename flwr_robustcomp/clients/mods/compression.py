@@ -45,39 +45,37 @@ if TYPE_CHECKING:
 __all__ = ["RESIDUAL", "CompressionMod", "Packed", "compress_with_feedback", "feedback_helps"]
 
 _OUR_KEYS = {RARELY_SAMPLED, offer.READS, wire.release.KEY}
-"""Keys that a server may add to the app's own config."""
+"""The keys that this package's server may add to the app's config, and that the mod hides from the app."""
 
 
 @grown_method("pack", "consume")
 @mod_aliases
 class CompressionMod(TrainingMod):
-    """Compress the update in a training reply; works with anybody's ``@app.train()`` unchanged.
+    """A client mod that compresses the update in a training reply; it works with any ``@app.train()`` unchanged.
 
     Parameters
     ----------
     compressor, granularity, uncompressed
         Those of `Packing`, equal to the server's; or a `Packing` as ``compressor``.
     error_feedback : bool, optional
-        Keep what compression drops in `Context.state` and add it to the next update (Algorithm 3). By default where it is known
-        to help (`feedback_helps`); False for the paper's Algorithms 1 and 2. A server that keeps an
-        estimate of each node says so in its messages: the estimate then takes the residual's place (`KeptEstimate`).
-        Left at None, it also lets a server that samples few nodes choose the unbiased scale of `Drive` (`for_message`).
+        Keep the compression error in `Context.state` and add it to the next update (Algorithm 3); False gives the paper's
+        Algorithms 1 and 2. None enables it where it is known to help (`feedback_helps`), and lets a server that samples few
+        nodes choose the unbiased scale of `Drive` (`for_message`). If the server keeps an EF21 estimate of each node, that
+        estimate replaces the residual (`KeptEstimate`).
     reply : {"weights", "update"}
-        Whether the training function replies with new weights w_local, of which x = w_t - w_local is formed, or with x itself.
+        Whether the training function returns new weights w_local, giving the update x = w_t - w_local, or x itself.
     report_norm : {1, 2, inf}, optional
         Also send ||p||_q of the vector before compression, which Algorithm 1 sorts by.
     seed : int, optional
         Seed of randomized compressors; by default the run config's ``seed``, else 0.
     report_delta : bool
-        Also send the metric ``robustcomp.delta`` = 1 - ||Q(p) - p||^2 / ||p||^2, what this round's compression achieved, in the
-        reply's MetricRecord or, where it has none, in one of its own. Strategies report the median. Costs one decompression
-        where there is no error feedback, which has it anyway.
+        Also send the metric ``robustcomp.delta`` = 1 - ||Q(p) - p||^2 / ||p||^2, this round's compression quality, adding a
+        MetricRecord if needed. Strategies report the median. Without error feedback it costs one extra decompression.
     key : str, optional
-        The key of the model's ArrayRecord in the server's message and in the reply. By default it is the only one, or the one
-        under the same key in both, or ``"arrays"`` (`model_keys`). Further records travel as they are.
+        The key of the model's ArrayRecord in the request and the reply, if it is ambiguous (`model_keys`).
     partial : bool
-        Whether a reply may hold some of the model's arrays only, as where a client keeps its own last layers. The others count
-        as unchanged. With error feedback their residual waits until they are sent again.
+        Whether a reply may omit arrays, as when a client keeps its last layers local. Omitted arrays count as unchanged, and
+        their residual is held back until they are sent again.
 
     Raises
     ------
@@ -87,11 +85,11 @@ class CompressionMod(TrainingMod):
 
     Notes
     -----
-    The reply keeps its other records; the model's ArrayRecord holds packed Arrays (`wire`). The sign is that of the paper: the
-    server subtracts what it receives. x is formed in working precision (float32 for the half types) and cast to the model's
-    dtype before compression; with error feedback the residual keeps what that cast dropped too.
+    The model's ArrayRecord is replaced by packed Arrays (`wire`), and the other records are unchanged. As in the paper, the
+    server subtracts the update. x is computed in working precision (float32 for half-precision models) and cast to the model's
+    dtype before compression; with error feedback the residual includes that rounding error.
 
-    Position in the list of mods is the threat model: a mod listed before this one touches the packed reply.
+    The order of the mods sets the threat model: a mod listed before this one sees the compressed reply.
 
     Examples
     --------
@@ -143,7 +141,7 @@ class CompressionMod(TrainingMod):
         return super().__call__(message, context, call_next)
 
     def concerns(self, message: Message, context: Context) -> bool:
-        """Whether a message asks for training; the first one of a run shows whether the mods are in order."""
+        """Whether a message is a training request; on the first of each run, also validate the order of the mods."""
         if not is_training(message):
             return False
         if self._checked_run != context.run_id:
@@ -152,11 +150,11 @@ class CompressionMod(TrainingMod):
         return True
 
     def for_message(self, message: Message) -> tuple[Packing, bool]:
-        """Return how to pack the reply to a message, and whether with error feedback.
+        """Return the `Packing` for the reply to a message, and whether to use error feedback.
 
-        `Arraywise` gives way to `Drive` unless the server offers it. `Drive` sends 2/pi of an update at once, and a node that
-        is seldom sampled never sends the rest. So it takes the unbiased scale instead and keeps no residual, unless the user
-        has set ``error_feedback``.
+        `Arraywise` falls back to `Drive` unless the server announces support for it. Biased `Drive` delivers 2/pi of an update,
+        and a rarely sampled node never sends the rest. Such a node uses the unbiased scale and keeps no residual, unless the
+        user has set ``error_feedback``.
         """
         packing, feedback, content = self.packing, self.error_feedback, message.content
         if isinstance(packing.compressor, Arraywise) and not offer.reads(content, wire.stype_of(packing.compressor)):
@@ -168,14 +166,14 @@ class CompressionMod(TrainingMod):
         return packing, feedback
 
     def train(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
-        """Let the node train and compress its reply, which names this release if the server asks."""
+        """Run the node's training and compress its reply; add the package's version if the server asks for it."""
         answer = super().train(message, context, call_next)
         if wire.release.is_asked(message.content) and not answer.has_error():
             wire.release.answer(answer.content)
         return answer
 
     def ask(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
-        """Return what the node replies; its config has the keys that it has under `FedAvg`, and none of ours."""
+        """Call the app and return its reply, hiding this package's keys so that the config looks as under `FedAvg`."""
         marked = {name: config for name, config in message.content.config_records.items() if _OUR_KEYS & config.keys()}
         for name, config in marked.items():
             message.content[name] = ConfigRecord({key: value for key, value in config.items() if key not in _OUR_KEYS})
@@ -185,10 +183,7 @@ class CompressionMod(TrainingMod):
             message.content.update(marked)
 
     def rewrite(self, exchange: Exchange, context: Context) -> None:
-        """Replace the model's arrays by their packed update.
-
-        The arrays go part by part (`parts_of`), and what was read of the reply is let go.
-        """
+        """Replace the model's arrays in the reply by the compressed update, freeing them part by part (`parts_of`)."""
         check_names(exchange.layout, exchange.arrays, partial=self.partial)
         bound = clipping_norm(exchange.message)
         exact = dict(wire.to_arrays(self.exact_arrays(exchange))) if self._subclassed else self._exact(exchange)
@@ -201,7 +196,7 @@ class CompressionMod(TrainingMod):
         sent = {name: array for part in encoded for name, array in part.arrays.items()}
         self._write(trained, sent)
         self._report(exchange.answer.content, encoded[-1])
-        # Last: had anything above raised, nothing would have been sent, and what a node keeps must stay.
+        # Update the state last: if anything above raises, nothing is sent and the state must not change.
         if plan.estimate is not None:
             plan.estimate.keep(sent, round_of(exchange.message), exchange.answer.content, context.state)
         if residuals := [part.residual for part in encoded if part.residual is not None]:
@@ -209,14 +204,14 @@ class CompressionMod(TrainingMod):
 
     @property
     def _subclassed(self) -> bool:
-        """Whether somebody may have overridden the methods that take and return tensors, which must then be called."""
+        """Whether this is a subclass, which may override the tensor methods and so cannot take the torch-free path."""
         return type(self) is not CompressionMod
 
     def _tensors(self, model: ArrayRecord) -> Mapping[str, Tensor]:
         return super()._tensors(model) if self._subclassed else LazyTensors(wire.npy.shared_model(model))
 
     def _sole_step(self, message: Message) -> Arraywise | None:
-        """Return the default compressor if it is all that the update goes through: nothing is kept, and nothing measured."""
+        """Return this round's `Arraywise` if the torch-free path applies (whole model, no state, no reports); else None."""
         packing, feedback = self.for_message(message)
         more = feedback or ESTIMATE in message.content or self.report_norm is not None or self.report_delta
         if more or type(packing.compressor) is not Arraywise or packing.granularity != "model":
@@ -226,7 +221,7 @@ class CompressionMod(TrainingMod):
     def _plan(self, trained: Trained, bound: float | None, context: Context) -> _Plan:
         message, layout = trained.exchange.message, trained.exchange.layout
         packing, feedback = self.for_message(message)
-        estimates = bound is None and ESTIMATE in message.content  # a clipped update's bound says nothing of a difference
+        estimates = bound is None and ESTIMATE in message.content  # the clipping norm does not bound a difference x - g
         spans = trained.prepare(
             packing.spans(layout, round_of(message)),
             feedback=feedback or estimates,
@@ -243,7 +238,7 @@ class CompressionMod(TrainingMod):
         return plan
 
     def _encode(self, trained: Trained, plan: _Plan, index: int) -> _Encoded:
-        """Take one part through the steps: update, privacy, estimate or residual, compression, new residual."""
+        """Encode one part of the model: compute its update, clip it, apply the estimate or residual, and compress."""
         part, exchange = plan.parts[index], trained.exchange
         buffer = VectorBuffer(part.stop - part.start, working_name(exchange.layout.dtype_name))
         trained.take_update(part.slots, buffer.view(), keep_range=any(isinstance(s.compressor, Arraywise) for s in part.spans))
@@ -282,7 +277,7 @@ class CompressionMod(TrainingMod):
 
     @staticmethod
     def generator(seed: int, round_: int, partition: int) -> np.random.Generator:
-        """Return what a node draws from in a round."""
+        """Return the random generator that a node's compressor uses in a round."""
         return generator(seed, "compress", round_=round_, partition=partition)
 
     def pack(
@@ -294,20 +289,20 @@ class CompressionMod(TrainingMod):
         *,
         consume: bool = False,
     ) -> Packed:
-        """Compress the updates of k nodes; what this mod does, without any message.
+        """Compress a batch of k nodes' updates as the mod would, without Flower messages.
 
         Parameters
         ----------
         rows : Tensor, shape (k, d), working precision
             The updates; with error feedback the residuals are added in place.
         residuals : sequence of Tensor, shape (d,), or None; k of them
-            What earlier rounds dropped. None in the place of all for no error feedback.
+            Each node's residual from earlier rounds. None instead of a sequence turns error feedback off.
         spans : sequence of Span
-            The vectors that are compressed.
+            The slices of a row that are compressed separately, each with its compressor.
         rngs : sequence of numpy.random.Generator or None; k of them
             For randomized compressors.
         consume : bool
-            Whether the new residuals may take the memory of the rows.
+            Whether the new residuals may overwrite the rows.
         """
         dropped = None
         if residuals is not None:
@@ -325,7 +320,7 @@ class CompressionMod(TrainingMod):
 
 
 def _encode_without_torch(trained: Trained, compressor: Arraywise) -> Array:
-    """Return the bytes that `CompressionMod.pack` would give. Importing torch would take longer than most apps' messages."""
+    """Compress the update to the same bytes as `CompressionMod.pack`, using NumPy only, because importing torch is slow."""
     layout, spared = trained.exchange.layout, trained.spared()
     compressor = compressor.for_shapes(layout.shapes).sparing(i for i, s in enumerate(layout.compressed) if s.name in spared)
     x = np.zeros(layout.dim, working_name(layout.dtype_name))
@@ -339,7 +334,7 @@ def _encode_without_torch(trained: Trained, compressor: Arraywise) -> Array:
 
 @dataclass
 class _Plan:
-    """How one reply is packed. With error feedback there is a residual, or None, for each part."""
+    """The inputs for compressing one reply: its parts, the clipping norm, the generator, and the estimate or residuals."""
 
     parts: Sequence[Part]
     bound: float | None
@@ -350,7 +345,7 @@ class _Plan:
 
 @dataclass
 class _Encoded:
-    """One part of a reply. Where a norm or a delta is reported, it is the only part."""
+    """One compressed part of a reply, with its new residual. If a norm or delta is reported, the reply has only one part."""
 
     arrays: dict[str, Array]
     norms: list[float]
@@ -359,7 +354,7 @@ class _Encoded:
 
 
 def _store(out: Tensor, residual: Tensor, held: Tensor | None) -> None:
-    """Write the new residual, unless it was computed in that place, and add what was held back of the old one."""
+    """Copy the new residual to ``out``, unless it is already there, and add the ``held`` part of the old residual."""
     if residual.data_ptr() != out.data_ptr():
         out.copy_(residual)
     if held is not None:
@@ -368,18 +363,16 @@ def _store(out: Tensor, residual: Tensor, held: Tensor | None) -> None:
 
 @dataclass(frozen=True)
 class Packed:
-    """What `CompressionMod.pack` makes of the updates of k nodes.
+    """The result of `CompressionMod.pack` for the updates of k nodes.
 
     Attributes
     ----------
     payloads : list of tuple of Payload
-        Of each node, one for each span.
+        For each node, one payload per span.
     residuals : Tensor, shape (k, d), or None
-        What compression dropped; None without error feedback.
-    norms : list of float
-        To report; empty where no norm is reported.
-    deltas : list of float
-        To report; empty where no delta is reported.
+        The new residuals; None without error feedback.
+    norms, deltas : list of float
+        Each node's norm before compression, and its compression quality; empty unless reported.
     """
 
     payloads: list[tuple[Payload, ...]]

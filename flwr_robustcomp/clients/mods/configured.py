@@ -25,14 +25,14 @@ from flwr_robustcomp.packing.layout import DEFAULT_UNCOMPRESSED
 __all__ = ["TABLE", "ClientSettings", "configured_mod"]
 
 TABLE = "robustcomp"
-"""The table of the run config."""
+"""The name of this package's table in the run config."""
 
 _SPELT = "robust[-_]?comp"
-"""How it is written by mistake."""
+"""A regular expression that matches likely misspellings of the table's name."""
 
 
 class ClientSettings(BaseModel):
-    """The run config's table as a client needs it. `Settings` describes the fields, and also checks the server's part."""
+    """The run config's ``robustcomp`` table for a client. `Settings` documents the fields and validates the server's part."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True)
 
@@ -90,12 +90,12 @@ class ClientSettings(BaseModel):
             raise ConfigurationError(one_line(error, prefix=f"{TABLE}.")) from None  # pydantic says the same in more lines
 
     def make_packing(self) -> Packing:
-        """Build what both sides share: how the model's arrays travel."""
+        """Build the `Packing` that clients and server share: compressor, granularity and uncompressed buffers."""
         patterns = tuple(pattern.strip() for pattern in self.uncompressed.split(",") if pattern.strip())
         return Packing(build_compressor(f"{TABLE}.compressor", self.compressor), self.granularity, patterns)
 
     def make_compressor(self) -> Compressor | Choice:
-        """Build Q."""
+        """Build the uplink compressor."""
         return self.make_packing().compressor
 
     def make_mod(self) -> CompressionMod:
@@ -114,16 +114,16 @@ class ClientSettings(BaseModel):
 
 
 def _with_own_downlink(fields: Any) -> Any:
-    """Let a table that names another compressor than the default, and no downlink, send the dense model."""
+    """Default the downlink to "dense" if the settings choose a compressor other than ``arraywise``."""
     compressor = fields.get("compressor") if isinstance(fields, Mapping) else None
     name = compressor.get("name") if isinstance(compressor, Mapping) else getattr(compressor, "name", compressor)
     return fields if name in (None, "arraywise") else {"downlink": "dense", **fields}
 
 
 def configured_mod(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
-    """Compress as the run config's table says: a `CompressionMod` for `ClientApp(mods=[...])`, which is made before any config.
+    """Compress training replies with the `CompressionMod` that the run config specifies; for ``ClientApp(mods=[...])``.
 
-    A table that cannot work raises `ConfigurationError`, which Flower reports to the server as an error of this node.
+    Invalid settings raise `ConfigurationError`, which Flower reports to the server as an error of this node.
     """
     return _mod(json.dumps(dict(context.run_config), sort_keys=True, default=str))(message, context, call_next)
 

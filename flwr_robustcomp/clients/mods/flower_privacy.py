@@ -1,4 +1,4 @@
-"""Differential privacy on the client: Flower's mods stand inside of the compression, and what is sent keeps their bound."""
+"""Support for Flower's differential privacy mods: check their order, and keep compressed updates within the clipping norm."""
 
 from __future__ import annotations
 
@@ -23,18 +23,15 @@ if TYPE_CHECKING:
 __all__ = ["check_mod_order", "within_clip"]
 
 _SLACK = 1e-6
-"""Relative: rounding of a norm in float32."""
+"""The relative tolerance on the clipping norm, for rounding in float32."""
 
 _TRIES = 4
 
 
 def check_mod_order() -> None:
-    """Refuse to work inside of one of Flower's mods for differential privacy.
+    """Raise `ConfigurationError` if one of Flower's differential privacy mods is listed before the compression mod.
 
-    Raises
-    ------
-    ConfigurationError
-        In one line, with the right order. Outside of the compression such a mod would clip packed bits, or add noise to them.
+    In that order it would clip the compressed bytes, or add noise to them.
     """
     for name, owner in callers("flwr", {"fixedclipping_mod", "adaptiveclipping_mod", "__call__"}):
         kind = name if owner is None else type(owner).__name__
@@ -55,42 +52,39 @@ def within_clip(
     spans: Sequence[Span],
     rng: np.random.Generator | None,
 ) -> Tensor:
-    """Return what to compress, so that what is sent is no longer than the clipping norm that the server asks for.
+    """Return the vector to compress, scaled down so that the compressed update stays within the server's clipping norm.
 
     Parameters
     ----------
     bound : float
         The clipping norm C of the request (`clipping_norm`).
     model : mapping of str to Tensor
-        w_t.
+        The received model w_t.
     x : Tensor, shape (d,), working precision
         The update.
     aside : mapping of str to Tensor
         The client's new values of the arrays that travel uncompressed.
     residual : Tensor, shape (d,), or None
-        e of error feedback.
+        The error feedback residual e.
     spans, rng
-        What is compressed next. The generator is left as it is.
+        The spans and the generator for the coming compression. The generator is not advanced.
 
     Returns
     -------
     Tensor, shape (d,)
-        A multiple a (x + e) with a <= 1, so that Q of it and the change of the uncompressed arrays are together at most C long,
-        within a millionth. e is in it: what clipping cuts off is dropped for good, as without compression, and the next
-        residual is a (x + e) - Q(a (x + e)).
+        p = a (x + e) with a <= 1, such that Q(p) and the change of the uncompressed arrays have a joint norm of at most C,
+        within a millionth. The clipped excess is lost, as without compression: the next residual is p - Q(p).
 
     Raises
     ------
     ConfigurationError
-        If the uncompressed arrays alone move farther than C, or if the compressor sends more than it is given however short
-        that is.
+        If the uncompressed arrays alone change by more than C, or if scaling p down does not bring Q(p) within the bound.
 
     Notes
     -----
-    Flower's clipping mods bound x. That is not what is sent: error feedback adds e afterwards, and an unbiased quantiser is
-    longer than its argument. The sensitivity that the server's noise is made for is that of the sum of what is sent. The length
-    of Q is measured and not derived: this compresses once more, with a copy of the generator, so the bound holds for that very
-    payload.
+    Flower's clipping mods bound x, but the server's noise must cover the vector that is sent. Error feedback adds e after them,
+    and an unbiased quantiser increases the norm. So the norm of Q(p) is measured by a trial compression with a copy of the
+    generator, and the bound holds for the actual payload.
     """
     moved = math.hypot(*(_distance(tensor, model[name]) for name, tensor in aside.items()))
     if moved > bound:

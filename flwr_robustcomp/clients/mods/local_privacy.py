@@ -1,4 +1,4 @@
-"""Noise on the node: what it sends in all of its rounds is differentially private, whoever reads it."""
+"""Local differential privacy: a mod that clips and noises a node's updates, with one budget for all of its rounds."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from flwr_robustcomp.randomness import generator, secret_gaussians
 __all__ = ["LocalPrivacy"]
 
 _BLOCK = 1 << 20
-"""Coordinates that get their noise at a time."""
+"""The number of coordinates for which noise is drawn at once."""
 
 
 class LocalPrivacy(TrainingMod):
@@ -36,47 +36,43 @@ class LocalPrivacy(TrainingMod):
     Parameters
     ----------
     epsilon : float
-        What all replies of this node together may cost, positive; infinite for clipping without noise, which is not private.
+        The total privacy budget of this node, positive. Infinity clips without noise, which is not private.
     replies : int
-        How many there may be, at least 1. The server asks, but the node counts: over all runs and restarts if it has a state
-        folder, and otherwise in ``Context.state``, which lasts for one run.
+        The number of replies that the budget covers, at least 1. The node counts them: across runs and restarts if it has a
+        state folder, and otherwise in ``Context.state``, which lasts for one run.
     clipping_norm : float
-        C: longer updates are shortened to it. Positive.
+        C, the l2 norm to which updates are clipped; positive.
     delta : float
         In (0, 1).
-    reply : {"weights", "update"}
-        What the training function replies with.
     seed : int, optional
-        For simulations that are to be repeated. By default the noise comes from the operating system: who can foresee it can
-        take it off again.
-    key : str, optional
+        For reproducible simulations only, since anyone who can predict the noise can remove it. By default the noise comes from
+        the operating system.
+    reply, key
         As for `CompressionMod`.
 
     Raises
     ------
     ConfigurationError
-        At construction for a bad parameter. In a round if the budget is spent, if the model has arrays that can hold no noise,
-        or if this mod stands before the compression in the list.
+        At construction for a bad parameter. In a round if the budget is spent, if the model has non-floating arrays, or if this
+        mod is listed before the compression mod.
 
     Notes
     -----
-    *Guarantee.* The arrays of all replies together are (epsilon, delta)-differentially private for the node: take any two data
-    sets that it might have, and no reader can tell them apart better than that. The server, other nodes and whoever listens are
-    such readers. Source: the Gaussian mechanism (Dwork and Roth 2014, appendix A), with noise of the size that is needed and
-    not more (`theory.noise_for`).
+    *Guarantee.* The arrays of all replies together are (epsilon, delta)-differentially private for any two data sets of the
+    node, against the server, other nodes and eavesdroppers. This is the Gaussian mechanism (Dwork and Roth 2014, appendix A),
+    with exactly calibrated noise (`theory.noise_for`).
 
-    *Further ArrayRecords* of a training reply, such as control variates, are clipped together with the update and get the same
-    noise. Other replies may only hold arrays that the server sent.
+    *Further ArrayRecords* of a training reply, such as control variates, are clipped jointly with the update and get the same
+    noise level. Other replies may only hold arrays that the server sent.
 
-    *Listed last, innermost.* What other mods make of the noisy update, one bit for each coordinate for example, is computed
-    from what is private already, and costs nothing (Dwork and Roth 2014, proposition 2.1). That holds for a momentum and for
-    a residual, too.
+    *List this mod last.* Compression, momentum and error feedback are then post-processing, which costs no privacy (Dwork and
+    Roth 2014, proposition 2.1).
 
-    *Not covered:* metrics, ConfigRecords, whether there is a reply, and the initial model that the old API's
-    ``get_parameters`` returns. The proof is about real numbers. Those of a computer are rounded,
-    which has given away what noise should hide (Mironov 2012); packed signs leave no such digits but in their scales.
+    *Not covered:* metrics, ConfigRecords, whether there is a reply, and the initial model that the old API's ``get_parameters``
+    returns. The proof assumes real numbers, and floating-point rounding can leak information (Mironov 2012); sign compression
+    keeps such low-order digits only in its scales.
 
-    An update that is not finite counts as zero: an error would tell of it.
+    A non-finite update is replaced by zero, because an error would reveal it.
 
     Examples
     --------
@@ -90,7 +86,7 @@ class LocalPrivacy(TrainingMod):
     """
 
     record = "robustcomp.privacy"
-    """What a node keeps: how many replies it has given."""
+    """Name of the ConfigRecord in `Context.state` that counts the node's replies."""
 
     def __init__(
         self,
@@ -112,7 +108,7 @@ class LocalPrivacy(TrainingMod):
         """Standard deviation of the noise in each coordinate."""
 
     def __call__(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
-        """Make a training reply private; refuse any other reply that has arrays of the node's own."""
+        """Make a training reply private; refuse any other reply with arrays that the server did not send."""
         if is_training(message) or message.metadata.message_type == "get_parameters":
             return super().__call__(message, context, call_next)
 
@@ -128,7 +124,7 @@ class LocalPrivacy(TrainingMod):
         return super().__call__(message, context, checked)
 
     def rewrite(self, exchange: Exchange, context: Context) -> None:
-        """Count, clip, add noise."""
+        """Charge the reply to the privacy budget, clip the update, and add Gaussian noise."""
         layout = exchange.layout
         if packed_names(exchange.arrays, layout):
             raise ConfigurationError(
@@ -154,7 +150,7 @@ class LocalPrivacy(TrainingMod):
             exchange.answer.content[key] = wire.to_arrays(tensors)
 
     def _spend(self, context: Context) -> None:
-        """Count a reply in the node's state, and in its state folder."""
+        """Charge one reply to the privacy budget, in the node's state and, if it has a state folder, in its ledger."""
         counted = self.counted(context.state)
         earlier = cast(int, counted["replies"]) - 1
         if self.deviation and (folder := OPEN_FOLDER.get()) is not None:
@@ -165,7 +161,7 @@ class LocalPrivacy(TrainingMod):
         context.state[self.record] = counted
 
     def counted(self, state: RecordDict) -> ConfigRecord:
-        """Return what a node keeps after one more reply; `ConfigurationError` if it may not give one."""
+        """Return the node's reply counter plus one, as a record to store; `ConfigurationError` if the budget is spent."""
         kept = state.config_records.get(self.record)
         given = 0 if kept is None else kept.get("replies")
         if not isinstance(given, int) or not 0 <= given < self.replies:
@@ -176,18 +172,13 @@ class LocalPrivacy(TrainingMod):
 
     @staticmethod
     def generator(seed: int | None, round_: int, partition: int) -> np.random.Generator | None:
-        """Return what a node draws from in a round; None for the operating system's randomness."""
+        """Return the noise generator for one node and round; None, without a seed, means the operating system's randomness."""
         return None if seed is None else generator(seed, "privacy", round_=round_, partition=partition)
 
     def release(self, rows: Tensor, rngs: Sequence[np.random.Generator | None]) -> None:
-        """Make the updates of k nodes private, in place; what this mod does, without any message.
+        """Clip and noise a batch of updates in place, without Flower messages and without charging the budget.
 
-        Parameters
-        ----------
-        rows : Tensor, shape (k, d), working precision
-            The updates.
-        rngs : sequence of numpy.random.Generator or None; k of them
-            Where the noise comes from, see `generator`.
+        ``rows`` has shape (k, d), in working precision, and ``rngs`` has one `generator` per row.
         """
         for row, rng in zip(rows, rngs, strict=True):
             length = float(torch.linalg.vector_norm(row, dtype=torch.float64))
@@ -213,7 +204,7 @@ def _keep_variances_positive(x: Tensor, exchange: Exchange) -> None:
 
 
 def _further_arrays(exchange: Exchange) -> dict[str, dict[str, Tensor]]:
-    """Return a reply's ArrayRecords beside the model; `ConfigurationError` for an array that can hold no noise."""
+    """Return the reply's ArrayRecords other than the model, as tensors; `ConfigurationError` for a non-floating array."""
     records = array_records(exchange.answer.content)
     further = {key: wire.from_arrays(record) for key, record in records.items() if key != exchange.key}
     for key, record in further.items():

@@ -16,30 +16,26 @@ from flwr_robustcomp.packing.layout import DEFAULT_UNCOMPRESSED
 __all__ = ["MOMENTUM", "ClientMomentum", "momentum_step"]
 
 MOMENTUM = NodeVector("robustcomp.momentum", "m", "Momentum")
-"""m, which a node keeps between rounds."""
+"""The state entry for the momentum m, which a node keeps between rounds."""
 
 
 class ClientMomentum(TrainingMod):
-    """A mod that replies with m_t = beta m_{t-1} + (1 - beta) x_t in place of the update x_t.
+    """A mod that sends the momentum m_t = beta m_{t-1} + (1 - beta) x_t instead of the update x_t.
 
     Parameters
     ----------
     beta : float
         In [0, 1); 0 changes nothing.
     double : bool
-        Whether to reply with the running mean of m_t, by the same beta, in the place of m_t. It follows later, and its steps
-        are smoother: that is what an estimate on the server needs (`strategies.ByzEF21`), and then it is Byz-DM21.
-    reply : {"weights", "update"}
-        What the training function replies with.
-    uncompressed : sequence of str
-        As for `CompressionMod`; batch statistics have no momentum.
-    key : str, optional
-        As for `CompressionMod`.
+        Whether to send the moving average of m_t, with the same beta, instead of m_t. It lags more but changes more smoothly,
+        which suits the server's estimate in `strategies.ByzEF21`; the combination is Byz-DM21.
+    reply, uncompressed, key
+        As for `CompressionMod`; batch statistics get no momentum.
 
     Notes
     -----
-    Listed last, innermost: attacks and the compressor see m. The first round replies with x itself, m_1 = x_1: a start from
-    zero would shrink the first steps.
+    List this mod last, so that attacks and the compressor see m. The first round sends m_1 = x_1, because starting from zero
+    would shrink the first steps.
 
     Examples
     --------
@@ -64,26 +60,17 @@ class ClientMomentum(TrainingMod):
         self.double = double
 
     def rewrite(self, exchange: Exchange, context: Context) -> None:
-        """Mix, remember, reply."""
+        """Replace the reply's update by the new momentum, and store the momentum in the node's state."""
         x, buffers = dense_update(exchange.layout, exchange.model, exchange.arrays, self.reply)
         (kept,) = self.mix(x[None], [context.state])
         context.state[MOMENTUM.record] = kept
         exchange.write(with_update(exchange.layout, exchange.model, x, buffers | self.exact_arrays(exchange), self.reply))
 
     def mix(self, rows: Tensor, states: Sequence[RecordDict]) -> list[ArrayRecord]:
-        """Replace the updates of k nodes by their momenta; what this mod does, without any message.
+        """Replace a batch of updates by their momenta in place, without Flower messages.
 
-        Parameters
-        ----------
-        rows : Tensor, shape (k, d), working precision
-            The updates. They become m in place.
-        states : sequence of RecordDict, k of them
-            What each node keeps.
-
-        Returns
-        -------
-        list of ArrayRecord
-            What each node keeps from now on, under ``MOMENTUM.record``.
+        ``rows`` has shape (k, d), in working precision, and ``states`` has each node's state. Returns each node's new momentum
+        record, for the caller to store under ``MOMENTUM.record``.
         """
         means = 2 if self.double else 1
         kept = []
@@ -98,5 +85,5 @@ class ClientMomentum(TrainingMod):
 
 
 def momentum_step(x: Tensor, momentum: Tensor | None, beta: float) -> Tensor:
-    """Return beta m + (1 - beta) x, shape (d,); x where there is no m yet."""
+    """Return beta * momentum + (1 - beta) * x, shape (d,); x itself if there is no momentum yet."""
     return x if momentum is None else momentum.mul(beta).add_(x, alpha=1 - beta)

@@ -1,4 +1,4 @@
-"""Gradients of minibatches with a variance that vanishes: PAGE (Li, Bao, Zhang and Richtarik 2021)."""
+"""PAGE, a variance-reduced estimator of the full gradient from minibatches (Li, Bao, Zhang and Richtarik 2021)."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from flwr_robustcomp.randomness import generator, global_random_state, set_globa
 __all__ = ["FULL_BATCH", "PAGE", "wants_full_batch"]
 
 FULL_BATCH = "full-batch"
-"""The key of the request's config that asks for a gradient of all examples."""
+"""The config key by which PAGE asks the training function for a full-batch gradient."""
 
 _ESTIMATE = NodeVector("robustcomp.page", "h", "PAGE's estimate")
-"""h, which a node keeps between rounds."""
+"""The state entry for PAGE's gradient estimate h, which a node keeps between rounds."""
 
 _MODEL = "robustcomp.page.model"
-"""Name of the ArrayRecord in `Context.state` with the model that h belongs to."""
+"""Name of the ArrayRecord in `Context.state` with the model at which PAGE's gradient estimate was computed."""
 
 _OTHER_MINIBATCH = (
     "PAGE needs the same minibatch twice, and training draws from a global generator. Seed the minibatch by the round and set "
@@ -39,26 +39,26 @@ _OTHER_MINIBATCH = (
 
 
 class PAGE(TrainingMod):
-    """A mod that replies with an estimate h_t of the full gradient in the place of a minibatch's gradient.
+    """A mod that sends a variance-reduced estimate h_t of the full gradient instead of a minibatch gradient.
 
     Parameters
     ----------
     probability : float
-        p in (0, 1], of a round in which all nodes take all of their examples: then h_t = grad F_i(w_t). In other rounds it is
-        h_{t-1} + grad F_iB(w_t) - grad F_iB(w_{t-1}), with one minibatch B for both. It should be near to the minibatch's share
-        of a node's examples; both kinds of round then cost about the same in the mean.
+        p in (0, 1], the probability of a full-batch round, in which all nodes send h_t = grad F_i(w_t). Other rounds send
+        h_{t-1} + grad F_iB(w_t) - grad F_iB(w_{t-1}), with one minibatch B for both gradients. Choose p near the batch size
+        divided by the node's number of examples; both kinds of round then cost about the same on average.
     reply : {"weights", "update"}
-        What the training function replies with. From weights after several steps it takes the update as if it were a gradient.
+        As for `CompressionMod`. The update after several local steps is treated as a gradient.
     uncompressed : sequence of str
         As for `CompressionMod`; batch statistics are those at w_t.
     seed : int, optional
-        Of the coin, equal on all nodes; by default the run config's ``seed``, else 0.
+        The seed that picks the full-batch rounds, equal on all nodes; by default the run config's ``seed``, else 0.
     key : str, optional
         As for `CompressionMod`.
     rewind : bool, optional
         True rewinds the global generators of Python, NumPy and torch's CPU before the second call. Never set it where training
-        or an inner mod adds privacy noise, as Opacus and ``LocalDpMod`` do: the noise would cancel. False leaves them alone.
-        So does the default, with a warning if training draws from them.
+        or an inner mod adds privacy noise, as Opacus and ``LocalDpMod`` do: the noise would cancel. False and None do not
+        rewind; None warns if training draws from these generators.
 
     Raises
     ------
@@ -67,20 +67,20 @@ class PAGE(TrainingMod):
 
     Notes
     -----
-    With unbiased compressors and `strategies.ByzEF21` this is Byz-DASHA-PAGE (Rammal et al. 2024). `theory.ByzDashaPage` has
-    the theorem: the noise of minibatches leaves no floor, and steps need not become shorter for that.
+    With unbiased compressors and `strategies.ByzEF21` this is Byz-DASHA-PAGE (Rammal et al. 2024). By its theorem
+    (`theory.ByzDashaPage`), minibatch noise leaves no error floor, even with a constant step size.
 
-    *What the training function has to do.* Between full rounds it is called twice, and has to draw the same minibatch both
-    times: from a generator seeded by the round, or with ``rewind``. If the request's config has ``"full-batch"``, it should
-    take all examples (`wants_full_batch`). One that does not look makes h_t a minibatch's gradient in these rounds.
+    *The training function* is called twice in a minibatch round, and must draw the same minibatch both times: seed it by the
+    round, or use ``rewind``. It should use all examples if `wants_full_batch` is true. Otherwise h_t is only a minibatch
+    gradient in full-batch rounds.
 
-    *Losses need no care.* h and the model that it belongs to are kept together, whatever became of the reply. A node without
-    them, in its first round or after a restart, begins with all of its examples. So does one whose gradient was not finite.
+    *Lost replies are harmless*, because h is stored together with its model. A node computes a full-batch gradient if it has
+    neither: in its first round, after a restart, or after a non-finite gradient.
 
-    *The coin* follows from seed and round. Whoever knows the seed can foresee it, which the theorem does not allow for.
+    *Full-batch rounds are predictable* to anyone who knows the seed, which the theorem does not allow for.
 
-    *Cost.* Two vectors as large as the model in `Context.state`. Listed last, innermost, beside `ClientMomentum`. With
-    `LocalPrivacy` behind it each call counts as a reply.
+    *Cost.* Two model-sized vectors in `Context.state`. List this mod last, next to `ClientMomentum`. If `LocalPrivacy` follows
+    it, each training call counts as a reply.
 
     Examples
     --------
@@ -108,13 +108,13 @@ class PAGE(TrainingMod):
         self._warned = False
 
     def __call__(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
-        """Let the node train, once or twice, and reply with h."""
+        """Run the node's training once or twice, and reply with the gradient estimate h; refuse the old API."""
         if is_old(message):
             raise ConfigurationError("PAGE needs a server of Flower's new API: this one's messages have that of the old API")
         return super().__call__(message, context, call_next)
 
     def train(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
-        """Ask for a full gradient, or for those of one minibatch at this model and at the last one."""
+        """Update the estimate h from a full-batch gradient, or from one minibatch's gradients at this and the last model."""
         last = context.state.get(_MODEL)
         if not isinstance(last, ArrayRecord) or not _fits(last, message) or self._is_full(message, context):
             return super().train(_asking_for_all(message), context, call_next)
@@ -124,7 +124,7 @@ class PAGE(TrainingMod):
             return answer
         now = self.exchange(message, answer)
         kept = _ESTIMATE.load(context.state, now.layout.dim, now.layout.working_dtype)
-        if kept is None:  # of an app that left out other arrays
+        if kept is None:  # stored by an app with other uncompressed arrays
             return super().train(_asking_for_all(message), context, call_next)
         if self.rewind:
             set_global_random_state(draws)
@@ -146,11 +146,11 @@ class PAGE(TrainingMod):
         return now.answer
 
     def rewrite(self, exchange: Exchange, context: Context) -> None:
-        """Reply with the full gradient as it is, and remember it."""
+        """Store the full-batch gradient as the new estimate h, and leave the reply unchanged."""
         _keep(dense_update(exchange.layout, exchange.model, exchange.arrays, self.reply)[0], exchange, context)
 
     def _is_full(self, message: Message, context: Context) -> bool:
-        """Whether the coin says so; it does where the server tells no round, for then it would always fall alike."""
+        """Draw whether this is a full-batch round; always true without a round number, since the draw would never vary."""
         round_ = round_of(message)
         return not round_ or generator(seed_of(context, self.seed), "page", round_=round_).random() < self.probability
 
@@ -171,7 +171,7 @@ def wants_full_batch(message: Message) -> bool:
 
 
 def _asking_for_all(message: Message) -> Message:
-    """Return the message with the wish in the config that tells the round, which every training function gets."""
+    """Return a copy of the request with `FULL_BATCH` set in the ConfigRecord that holds the round number."""
     configs = message.content.config_records
     name = next((name for name, record in configs.items() if "server-round" in record), "config")
     wish = ConfigRecord({**configs.get(name, {}), FULL_BATCH: True})
@@ -179,7 +179,7 @@ def _asking_for_all(message: Message) -> Message:
 
 
 def _fits(model: ArrayRecord, message: Message) -> bool:
-    """Whether a message has a model of this form."""
+    """Whether a message has an ArrayRecord with the same array names, dtypes and shapes as ``model``."""
 
     def form(record: ArrayRecord) -> list[tuple[str, str, tuple[int, ...]]]:
         return [(name, array.dtype, tuple(array.shape)) for name, array in record.items()]
@@ -188,7 +188,7 @@ def _fits(model: ArrayRecord, message: Message) -> bool:
 
 
 def _keep(x: Tensor, exchange: Exchange, context: Context) -> None:
-    """Remember h and its model; neither, if h is not finite, for no difference would mend that."""
+    """Store the gradient estimate x and its model; if x is not finite, clear both, so that the next round is full-batch."""
     for name in (_ESTIMATE.record, _MODEL):
         context.state.pop(name, None)
     if is_finite(x):

@@ -1,4 +1,4 @@
-"""Cubic-regularised Newton directions: they leave saddle points, where gradients and Newton directions stay."""
+"""Cubic-regularised Newton steps, which escape the saddle points at which gradient and Newton steps stall."""
 
 from __future__ import annotations
 
@@ -16,28 +16,18 @@ from flwr_robustcomp.randomness import generator
 __all__ = ["check_smoothness", "cubic_direction", "cubic_weights", "krylov"]
 
 _NOISE = 100
-"""A vector lies in the span of others where what is left of it is shorter than so many units of rounding."""
+"""A vector counts as linearly dependent if orthogonalisation shrinks it to this many machine epsilons of its norm."""
 
 
 def krylov(gradient: Tensor, product: Product, products: int) -> tuple[Tensor, Tensor]:
-    """Return an orthonormal basis V of the span of g, u, H g, H u, H^2 g, ..., shape (k, d), and V H V^T, shape (k, k).
+    """Return an orthonormal basis V, shape (k, d), of the Krylov space of g, u, H g, H u, ..., and V H V^T, shape (k, k).
 
-    Parameters
-    ----------
-    gradient : Tensor, shape (d,), floating
-        g.
-    product : callable
-        v -> H v, with a symmetric H.
-    products : int
-        k at most: each vector of the basis costs one product.
+    g is the ``gradient``, shape (d,), and ``product`` computes v -> H v for a symmetric H. Each basis vector costs one product,
+    so k <= ``products``. u is Gaussian noise, the same on all nodes. It supplies the directions of negative curvature, which
+    the gradient may lack: at a saddle point g is zero.
 
-    Notes
-    -----
-    *Why u.* A gradient can have no part along the directions of negative curvature: at a saddle point it is zero. u is normal
-    noise, the same on all nodes, and has such a part.
-
-    More products make the subspace larger, and take nothing from it. Where k < ``products``, H maps the subspace into itself.
-    The lowest eigenvalue of H is then one of V H V^T.
+    More products only extend the subspace. If k < ``products``, the subspace is invariant under H, and the lowest eigenvalue of
+    H is an eigenvalue of V H V^T.
     """
     d = len(gradient)
     most = min(products, d)
@@ -47,7 +37,7 @@ def krylov(gradient: Tensor, product: Product, products: int) -> tuple[Tensor, T
     while waiting and k < most:
         v = waiting.popleft()
         least = _NOISE * torch.finfo(v.dtype).eps * float(v.norm())
-        for _ in range(2):  # what is left after the first pass can be short, and its rounding errors are not
+        for _ in range(2):  # orthogonalise twice: rounding errors can dominate the first pass's remainder
             v = v - (basis[:k] @ v) @ basis[:k]
         if float(v.norm()) <= least:
             continue
@@ -59,23 +49,25 @@ def krylov(gradient: Tensor, product: Product, products: int) -> tuple[Tensor, T
 
 
 def cubic_direction(gradient: Tensor, hessian: Tensor | Product, *, smoothness: float, iterations: int = 50) -> Tensor:
-    """Return the p that minimises -<g, p> + <p, H p> / 2 + M ||p||^3 / 6: a node's step is w - p.
+    """Return the cubic-regularised Newton direction p, which minimises -<g, p> + <p, H p> / 2 + M ||p||^3 / 6.
+
+    A node steps from w to w - p.
 
     Parameters
     ----------
     gradient : Tensor, shape (d,), floating
         g.
     hessian : Tensor, shape (d, d), or callable
-        H, symmetric, of either sign; or the function v -> H v, for models whose Hessian has no room.
+        H, symmetric and possibly indefinite; or the function v -> H v, if the Hessian does not fit in memory.
     smoothness : float
-        M, how fast the Hessian can change: ||H(v) - H(w)|| <= M ||v - w||. A larger M gives shorter steps.
+        M, the Hessian's Lipschitz constant: ||H(v) - H(w)|| <= M ||v - w||. A larger M gives shorter steps.
     iterations : int
-        Products with H at most, where H is a function. As many vectors, each of shape (d,), are held at once.
+        The maximum number of Hessian-vector products if H is a function. Each keeps one vector of shape (d,) in memory.
 
     Returns
     -------
     Tensor, shape (d,)
-        A global minimiser; of a function H, the best p of a subspace. NaN where g or H is not finite.
+        A global minimiser; if H is a function, the minimiser in a Krylov subspace. NaN where g or H is not finite.
 
     Raises
     ------
@@ -84,21 +76,21 @@ def cubic_direction(gradient: Tensor, hessian: Tensor | Product, *, smoothness: 
 
     Notes
     -----
-    *What p is.* p is a minimiser exactly where (H + s I) p = g and H + s I has no negative eigenvalue, with s = M ||p|| / 2
+    *Optimality.* p is a minimiser if and only if (H + s I) p = g and H + s I is positive semidefinite, with s = M ||p|| / 2
     (Nesterov and Polyak 2006, section 5). As M falls to 0, p becomes the Newton direction of a positive definite H.
 
-    *Guarantee.* Where M bounds the Hessian's change, the loss falls by at least M ||p||^3 / 12. And p = 0 only where g = 0 and
-    H has no negative eigenvalue.
+    *Guarantee.* If M is a true Lipschitz constant, the loss falls by at least M ||p||^3 / 12. p = 0 only if g = 0 and H is
+    positive semidefinite.
 
-    *Products alone.* p is exact in the subspace that H spans from g and from a fixed random vector (Carmon and Duchi 2018). The
-    minimum is never above 0, and more products never raise it. The loss falls as above. With d products p is a global
-    minimiser, up to rounding. Few are enough: on a network of 1,210 weights, ten came within 1 % of the minimum.
+    *Hessian-free mode.* p is exact in the Krylov subspace of g and a fixed random vector (Carmon and Duchi 2018). The minimum
+    is never above 0, more products never raise it, and the loss falls as above. With d products p is a global minimiser, up to
+    rounding. Few are enough: on a network of 1,210 weights, ten came within 1 % of the minimum.
 
-    *Saddle points.* Where g has no part along the eigenvector v of a negative, lowest eigenvalue, p + c v and p - c v can be
-    equally good. Nodes should choose the same, or their mean stays. So the largest entry of c v is positive.
+    *Saddle points.* If g is orthogonal to the eigenvector v of a negative lowest eigenvalue, p + c v and p - c v can be equally
+    good. All nodes choose the sign that makes the largest entry of c v positive, so that their steps do not cancel.
 
-    *Source.* Nodes of Ghosh, Maity, Mazumdar and Ramchandran (2021) send compressed minimisers of <g, p> + gamma <p, H p> / 2 +
-    M gamma^2 ||p||^3 / 6. These are -1 / gamma times the ones here: gamma belongs to the server's step size.
+    *Source.* Nodes in Ghosh, Maity, Mazumdar and Ramchandran (2021) send compressed minimisers of <g, p> + gamma <p, H p> / 2 +
+    M gamma^2 ||p||^3 / 6. These are -1 / gamma times the ones here, where gamma is part of the server's step size.
 
     Examples
     --------
@@ -119,7 +111,7 @@ def cubic_direction(gradient: Tensor, hessian: Tensor | Product, *, smoothness: 
 
 
 def cubic_weights(loss: Loss, weights: Mapping[str, Tensor], *, smoothness: float, iterations: int = 20) -> dict[str, Tensor]:
-    """Return w - p of a loss, p being its `cubic_direction`: what a node replies with after one cubic step.
+    """Return the weights w - p after one cubic-regularised Newton step (`cubic_direction`), for a node to reply with.
 
     Parameters
     ----------
@@ -128,7 +120,7 @@ def cubic_weights(loss: Loss, weights: Mapping[str, Tensor], *, smoothness: floa
     weights : mapping of str to Tensor
         w_t.
     smoothness, iterations
-        As for `cubic_direction`. The Hessian never stands in memory: an iteration costs about two gradients.
+        As for `cubic_direction`. The Hessian is never formed: an iteration costs about two gradients.
 
     Examples
     --------
@@ -144,18 +136,18 @@ def cubic_weights(loss: Loss, weights: Mapping[str, Tensor], *, smoothness: floa
 
 
 def check_smoothness(smoothness: float) -> None:
-    """Raise `ConfigurationError` unless this is a Lipschitz constant of Hessians."""
+    """Raise `ConfigurationError` unless the Hessian's Lipschitz constant ``smoothness`` is positive and finite."""
     require(0 < smoothness < math.inf, "smoothness", smoothness, "positive and finite")
 
 
 def _minimiser(gradient: Tensor, hessian: Tensor, smoothness: float) -> tuple[Tensor, Tensor]:
-    """Return p and a vector v, so that p + v and p - v are global minimisers: v is zero but at saddle points."""
+    """Return p and v such that p + v and p - v both minimise the cubic model; v is zero except at saddle points."""
     if not (gradient.isfinite().all() and hessian.isfinite().all()):
         return torch.full_like(gradient, math.nan), torch.zeros_like(gradient)
     eigenvalues, vectors = torch.linalg.eigh(hessian)
-    # In double precision, because float32 has no squares of gradients that fade or explode.
+    # In double precision, because the squares of vanishing or exploding gradients leave float32's range.
     g, eigenvalues = (vectors.T @ gradient).double(), eigenvalues.double()
-    # A part that rounding alone could have made says nothing of the direction. It would choose a side at a saddle point.
+    # Drop components at the level of rounding errors: they would pick an arbitrary side at a saddle point.
     g[g.abs() <= 8 * torch.finfo(gradient.dtype).eps * g.norm()] = 0
     least = max(0.0, -float(eigenvalues[0]))  # H + s I has no negative eigenvalue from this s on
     p = _at_or_above(least, g, eigenvalues + least, smoothness)
@@ -164,10 +156,11 @@ def _minimiser(gradient: Tensor, hessian: Tensor, smoothness: float) -> tuple[Te
 
 
 def _at_or_above(least: float, g: Tensor, gaps: Tensor, smoothness: float) -> Tensor:
-    """Return p with p_i = g_i / (gaps_i + t), for the t >= 0 at which ||p|| = 2 (least + t) / M; for t = 0 where p is shorter.
+    """Solve the cubic model's secular equation in the Hessian's eigenbasis, and return p with p_i = g_i / (gaps_i + t).
 
-    ||p|| falls with t, and the right side rises. With 1 / ||p|| - M / (2 (least + t)), which is concave, Newton's method rises
-    to the root from any point below it. One such point is the largest of the roots for single entries of g.
+    t >= 0 satisfies ||p|| = 2 (least + t) / M, or is 0 if p is already shorter. 1 / ||p|| - M / (2 (least + t)) is concave and
+    increasing in t, so Newton's method converges from any point below the root. It starts at the largest of the roots for
+    single entries of g.
     """
     pull = smoothness * g.abs()
     roots = (pull - 2 * gaps * least) / (((gaps - least).square() + 2 * pull).sqrt() + gaps + least)

@@ -1,4 +1,4 @@
-"""A loss near the weights of a network, to second order: its gradient, and products with a Hessian that is never formed."""
+"""The second-order expansion of a loss: its gradient and Hessian-vector products, without forming the Hessian."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from flwr_robustcomp.packing.layout import Layout
 __all__ = ["Expansion", "Loss", "Product"]
 
 Loss = Callable[[dict[str, Tensor]], Tensor]
-"""From weights to the mean loss on the node's data, a scalar that `torch.func` can differentiate twice."""
+"""A function from weights to the mean loss on the node's data, a scalar that `torch.func` can differentiate twice."""
 
 Product = Callable[[Tensor], Tensor]
-"""v -> H v, both of shape (d,)."""
+"""A Hessian-vector product v -> H v, both of shape (d,)."""
 
 
 @dataclass(frozen=True)
 class Expansion:
-    """What a second-order step needs of a loss at given weights.
+    """The gradient and the Hessian-vector product of a loss at given weights, for a second-order step.
 
     Attributes
     ----------
@@ -31,7 +31,7 @@ class Expansion:
     product : callable
         v -> H v, which costs about two gradients.
     stepped : callable
-        p -> the weights less p, as the node replies with them. Integer arrays stay as they are.
+        p -> the named weights w - p, for the node's reply. Integer arrays are unchanged.
     """
 
     gradient: Tensor

@@ -1,4 +1,4 @@
-"""Newton directions on a node: what COMRADE compresses in the place of gradients (Ghosh, Maity and Mazumdar 2020)."""
+"""Local Newton directions, which COMRADE compresses instead of gradients (Ghosh, Maity and Mazumdar 2020)."""
 
 from __future__ import annotations
 
@@ -17,20 +17,20 @@ __all__ = ["check_newton", "newton_direction", "newton_weights"]
 def newton_direction(
     gradient: Tensor, hessian: Tensor | Product, *, damping: float = 0.0, iterations: int = 50, tolerance: float = 1e-10
 ) -> Tensor:
-    """Return p = (H + lambda I)^-1 g.
+    """Return the damped Newton direction p = (H + lambda I)^-1 g.
 
     Parameters
     ----------
     gradient : Tensor, shape (d,), floating
         g.
     hessian : Tensor, shape (d, d), or callable
-        H, symmetric; or the function v -> H v, for models whose Hessian has no room.
+        H, symmetric; or the function v -> H v, if the Hessian does not fit in memory.
     damping : float
         lambda, at least 0.
     iterations : int
-        Products with H at most, where H is a function or not positive definite.
+        The maximum number of conjugate gradient iterations, used if H is a function or not positive definite.
     tolerance : float
-        They end where ||(H + lambda I) p - g|| <= tolerance ||g||.
+        The iterations stop once ||(H + lambda I) p - g|| <= tolerance ||g||.
 
     Returns
     -------
@@ -72,7 +72,7 @@ def newton_weights(
     iterations: int = 20,
     tolerance: float = 1e-3,
 ) -> dict[str, Tensor]:
-    """Return w - (H + lambda I)^-1 g of a loss: what a node replies with after one Newton step.
+    """Return the weights w - (H + lambda I)^-1 g after one damped Newton step on a loss, for a node to reply with.
 
     Parameters
     ----------
@@ -81,7 +81,7 @@ def newton_weights(
     weights : mapping of str to Tensor
         w_t.
     damping, iterations, tolerance
-        As for `newton_direction`. The Hessian never stands in memory: an iteration costs about two gradients.
+        As for `newton_direction`. The Hessian is never formed: an iteration costs about two gradients.
 
     Examples
     --------
@@ -99,24 +99,24 @@ def newton_weights(
 
 
 def check_newton(damping: float, iterations: int = 1, tolerance: float = 0.0) -> None:
-    """Raise `ConfigurationError` unless these are a damping, a count of iterations and a tolerance."""
+    """Raise `ConfigurationError` if the damping, the number of iterations or the tolerance is out of range."""
     require(0 <= damping < math.inf, "damping", damping, "at least 0 and finite")
     require(iterations >= 1, "iterations", iterations, "at least 1")
     require(0 <= tolerance < 1, "tolerance", tolerance, "in [0, 1)")
 
 
 def _conjugate_gradients(g: Tensor, product: Product, iterations: int, tolerance: float) -> Tensor:
-    """Return p with A p = g, as far as the iterations go; g itself where A has no positive curvature along it."""
+    """Solve A p = g approximately, where ``product`` computes A v; return g if A has no positive curvature along g."""
     longest = float(g.abs().max())
     if not 0 < longest < math.inf:
         return g.clone()
-    # float32 has no squares of gradients that fade or explode. A power of two changes no other digit.
+    # The squares of vanishing or exploding gradients leave float32's range. Scaling by a power of two is exact.
     scale = 2.0 ** (math.frexp(longest)[1] - 1)
     return _solved(g / scale, product, iterations, tolerance).mul_(scale)
 
 
 def _solved(g: Tensor, product: Product, iterations: int, tolerance: float) -> Tensor:
-    """Do the same for a g whose largest entry is near 1."""
+    """Run the iterations of `_conjugate_gradients` on a g that is scaled so that its largest entry is near 1."""
     p, residual, direction = torch.zeros_like(g), g.clone(), g.clone()
     squared = float(residual @ residual)
     enough = tolerance**2 * squared

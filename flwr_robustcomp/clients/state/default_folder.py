@@ -1,4 +1,4 @@
-"""The state folder of a deployed node whose config names none."""
+"""The default folder for a deployed node's state files, used if its node config sets none."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ from flwr_robustcomp.flower.supernode import flower_home, supernode_address
 __all__ = ["SMALLEST", "clean_up", "count_loss", "default_folder"]
 
 SMALLEST = 1 << 20
-"""Bytes from which a record goes into a file. Flower copies smaller ones in no time."""
+"""The minimum size in bytes of a record that is stored in the default folder. Flower copies smaller ones quickly."""
 
 _LOSSES = "robustcomp.folder-losses"
-"""Name of the ConfigRecord that counts the messages in a row whose files were gone."""
+"""Name of the ConfigRecord that counts consecutive messages for which the node's state files were missing."""
 
 _MOST_LOSSES = 2
 
 _ABANDONED = 7 * 24 * 3600
-"""Seconds after which the files of another SuperNode are removed."""
+"""The age in seconds at which another SuperNode's state files count as abandoned and are deleted."""
 
 
 def default_folder(state: RecordDict) -> Path | None:
-    """Return this SuperNode's own folder; None in a simulation, and where files have not lasted.
+    """Return this SuperNode's default state folder; None in a simulation, or if its files have repeatedly disappeared.
 
-    Its name follows from the SuperNode's address, which no other running one has, and which usually outlasts a restart.
+    The name derives from the SuperNode's address, which is unique among running SuperNodes and usually survives a restart.
     """
     if (address := supernode_address()) is None or _losses(state) >= _MOST_LOSSES:
         return None
@@ -42,7 +42,7 @@ def default_folder(state: RecordDict) -> Path | None:
 
 
 def count_loss(state: RecordDict, *, lost: bool) -> None:
-    """Take down whether the files that a state names were gone, as they are where each message gets a new container."""
+    """Count consecutive losses of the node's state files, as happen if each message runs in a new container."""
     if not lost:
         state.pop(_LOSSES, None)
         return
@@ -57,7 +57,7 @@ def _losses(state: RecordDict) -> int:
 
 
 def clean_up(folder: Path, node_id: int) -> None:
-    """Remove the files of this SuperNode's former ids and addresses, and those that other SuperNodes have abandoned."""
+    """Delete state files left by this SuperNode's earlier node ids and addresses, or abandoned by other SuperNodes."""
     for path in folder.parent.glob("*/*robustcomp-*"):  # half written ones, too
         with contextlib.suppress(OSError):
             former = (path.parent == folder) != path.name.startswith(f"robustcomp-{node_id}-")

@@ -23,23 +23,23 @@ if TYPE_CHECKING:
 __all__ = ["FORMED", "KEPT", "SENT", "KeptEstimate"]
 
 KEPT = NodeVector("robustcomp.estimate", "g", "Estimate")
-"""g, which the server had when it last asked."""
+"""The state entry for the EF21 estimate g that the server had at its last request."""
 
 FORMED = NodeVector("robustcomp.estimate.formed", "h", "Last update")
-"""h, the update that the node formed last; kept where an estimate is mended in part (`mended`)."""
+"""The state entry for h, the node's previous update; only DASHA's partial correction (`mended`) needs it."""
 
 SENT = "robustcomp.estimate.sent"
-"""Name of the ArrayRecord in `Context.state` with the payload that was sent last."""
+"""Name of the ArrayRecord in `Context.state` with the last payload sent."""
 
 _SENT_BEFORE = "robustcomp.estimate.sent-before"
-"""The same of the payload before that one."""
+"""Name of the ArrayRecord in `Context.state` with the second-to-last payload sent."""
 
 _ROUND = ".round"
-"""Behind these names: of the record that says in which round a payload was sent."""
+"""Suffix of `SENT` and `_SENT_BEFORE` that names the record with the round in which the payload was sent."""
 
 
 class _Sent(TypedRecord):
-    """Of the payload that a node keeps."""
+    """The round in which a stored payload was sent."""
 
     format: Literal[1] = 1
     round: int
@@ -47,33 +47,32 @@ class _Sent(TypedRecord):
 
 @dataclass(frozen=True)
 class KeptEstimate:
-    """The estimate that node and server both have at the start of a round.
+    """The client's copy of the EF21 estimate g that it shares with the server at the start of a round.
 
     Attributes
     ----------
     parts : sequence of Tensor, or None
-        g, in the parts in which the update is compressed; None for zeros.
+        g, split into the parts in which the update is compressed; None for zeros.
     name : Estimate
-        What the reply says of g.
+        The digest of g, for the reply.
     partly : sequence of sequence of (slice, float)
-        What of each part is mended in part only, and a for it.
+        For each part, the slices whose correction factor a (`mended`) is below 1, with that factor.
     last : sequence of Tensor, or None
-        h, the update that the node formed last, in the same parts.
+        h, the node's previous update, in the same parts.
     formed : list of Tensor
-        The updates of this round that are the next h.
+        The parts of this round's update, which become the next h.
 
     Notes
     -----
-    A node cannot know which of its replies were used. It keeps g as it was before the last reply, and the last two packed
-    replies: a late one can count in the next round (`Arrivals.late`). From these it can make all vectors that the server may
-    have. The server's message names one of them. If it names another, for one side was restored from a backup, both begin with
-    nothing: that costs accuracy for some rounds, and is never wrong.
+    A node cannot know which of its replies the server used. It stores g as it was before the last reply, and the last two
+    payloads, since a late reply can count in the next round (`Arrivals.late`). From these it rebuilds the g whose digest the
+    server sends. If none matches, as after restoring a backup, both sides restart from zero, which costs only accuracy for some
+    rounds.
 
-    *Unbiased compressors.* Sent is Q(x - h - a (g - h)), a being `mended`. For a = 1 that is Q(x - g), and h is not needed. If
-    the last reply was lost, g is off by one more change of x. That is mended like all else.
+    *Unbiased compressors.* The node sends Q(x - h - a (g - h)). For a = 1 that is Q(x - g), and h is not needed. A lost reply
+    adds one change of x to the error of g, which later rounds correct.
 
-    *Cost.* One dense vector and two packed ones in `Context.state`, and h where it is needed; a hash of at most three vectors a
-    round.
+    *Cost.* One dense vector and two payloads in `Context.state`, plus h if needed; at most three vectors are hashed per round.
     """
 
     parts: Sequence[Tensor] | None
@@ -84,19 +83,7 @@ class KeptEstimate:
 
     @classmethod
     def agreed(cls, message: Message, state: RecordDict, packing: Packing, layout: Layout, parts: Sequence[Part]) -> Self:
-        """Return the estimate that a message names, or zeros where the node does not have that one.
-
-        Parameters
-        ----------
-        message : Message
-            The server's.
-        state : RecordDict
-            The node's; it is not changed.
-        packing, layout
-            Of the model.
-        parts : sequence of Part
-            Into which this round divides the update.
-        """
+        """Rebuild the estimate whose digest the server sent, in ``parts``; zeros if that fails. ``state`` is not changed."""
         asked, partly = Estimate.told_by(message), [_mended_in_part(part) for part in parts]
         if asked is None or not asked.digest:
             return cls(None, Estimate(), partly)
@@ -112,21 +99,21 @@ class KeptEstimate:
         return cls(None, Estimate(digest=asked.digest, anew=True), partly)
 
     def difference(self, x: Tensor, part: int) -> Tensor:
-        """Return x - h - a (g - h), which is to be compressed, in the memory of x; for a = 1 it is x - g."""
+        """Overwrite one part of the update x with the vector to compress, x - h - a (g - h), which is x - g for a = 1."""
         g = None if self.parts is None else self.parts[part]
         if any(self.partly):
             self.formed.append(x.clone())
         if g is not None:
             x.sub_(g)
         for local_span, a in self.partly[part]:
-            if g is None:  # h is x itself: a whole update through Q would be too long, and mended as slowly
+            if g is None:  # take h = x: Q of the whole update would add a large, slowly corrected error
                 x[local_span] *= a
             elif self.last is not None:
                 x[local_span] += (1 - a) * (g[local_span] - self.last[part][local_span])
         return x
 
     def keep(self, sent: Mapping[str, Array], round_: int, content: RecordDict, state: RecordDict) -> None:
-        """Name the estimate in a reply's content; remember it, and the packed arrays that are sent in this round."""
+        """Add the estimate's digest to the reply's ``content``; store the estimate and the ``sent`` payload in ``state``."""
         content[ESTIMATE] = self.name.record()
         for vector, parts in ((KEPT, self.parts), (FORMED, self.formed)):
             state.pop(vector.record, None)
@@ -147,7 +134,7 @@ def _mended_in_part(part: Part) -> list[tuple[slice, float]]:
 def _after(
     before: Sequence[Tensor] | None, state: RecordDict, reply: str, packing: Packing, layout: Layout, parts: Sequence[Part]
 ) -> Sequence[Tensor] | None:
-    """Return the estimate with a kept reply in it, read as the server reads it; None where that cannot be."""
+    """Apply the payload stored under ``reply`` to an estimate, as the server would; None if it is missing or unreadable."""
     arrays = state.get(reply)
     if not isinstance(arrays, ArrayRecord):
         return None

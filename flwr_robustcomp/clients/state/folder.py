@@ -33,22 +33,22 @@ from flwr_robustcomp.flower import LOG
 __all__ = ["OPEN_FOLDER", "SETTING", "Filed", "hollow", "in_memory", "state_folder", "with_vectors"]
 
 _ALIGNED = 64
-"""Each array begins at a multiple of so many bytes: numpy copies what is not aligned."""
+"""The alignment of each array in a state file, in bytes; NumPy would copy unaligned data."""
 
 
 class Filed(TypedRecord):
-    """What a node's state says of a record whose bytes lie in a file.
+    """The entry in a node's state that describes the file holding an ArrayRecord's bytes.
 
     Attributes
     ----------
     run : int
         The run that wrote the first file.
     version : int
-        Counts the files of this record.
+        Incremented each time the record is written.
     sizes : tuple of int
         Bytes of each array.
     checksum : int
-        CRC-32 of all of them: it finds a wrong file, and is no protection against forgers.
+        CRC-32 of the arrays' bytes. It detects a wrong file, not forgery.
 
     Examples
     --------
@@ -72,9 +72,9 @@ class Filed(TypedRecord):
 
     @classmethod
     def write(cls, path: Path, record: ArrayRecord, *, run: int, version: int) -> Self:
-        """Write the bytes of a record's arrays; `OSError` if that cannot be done, and then nothing has changed."""
+        """Write the bytes of a record's arrays to a file atomically, and return its description; `OSError` on failure."""
         checksum, sizes = 0, []
-        with replacing(path, mode=0o600) as file:  # what a node keeps tells of its data
+        with replacing(path, mode=0o600) as file:  # the state leaks information about the node's data
             for array in record.values():
                 file.write(array.data)
                 file.write(bytes(_padding(len(array.data))))
@@ -83,26 +83,9 @@ class Filed(TypedRecord):
         return cls(run=run, version=version, sizes=tuple(sizes), checksum=checksum)
 
     def read_from(self, path: Path, empty: ArrayRecord) -> ArrayRecord:
-        """Return a record with the bytes of a file.
+        """Return the `hollow` record ``empty`` filled with the file's bytes, which are memory-mapped and paged in on demand.
 
-        Parameters
-        ----------
-        path : Path
-            The file.
-        empty : ArrayRecord
-            The record without its bytes, as `hollow` returns it.
-
-        Returns
-        -------
-        ArrayRecord
-            Its bytes are the file's, mapped into memory. The system reads them when they are needed, and can let them go again.
-
-        Raises
-        ------
-        OSError
-            If the file is missing or cannot be read.
-        ValueError
-            If it is not the one that was written.
+        Raises `OSError` if the file is missing or unreadable, and `ValueError` if its size or checksum is wrong.
         """
         size = sum(length + _padding(length) for length in self.sizes)
         with open_regular(path) as file:
@@ -112,7 +95,7 @@ class Filed(TypedRecord):
         record, start, checksum = ArrayRecord(), 0, 0
         for (name, array), length in zip(empty.items(), self.sizes, strict=True):
             data = whole[start : start + length]
-            record[name] = _with_data(array, cast("bytes", data))  # it answers as bytes do, but for their methods
+            record[name] = _with_data(array, cast("bytes", data))  # a memoryview acts as bytes, but lacks their methods
             start += length + _padding(length)
             checksum = zlib.crc32(data, checksum)
         if checksum != self.checksum:
@@ -129,7 +112,7 @@ def hollow(record: ArrayRecord) -> ArrayRecord:
 
 
 def in_memory(record: ArrayRecord) -> ArrayRecord:
-    """Return a record that needs no file any more, and that Flower can send."""
+    """Return the record with memory-mapped data copied into bytes, so that it needs no file and Flower can send it."""
     if all(isinstance(array.data, bytes) for array in record.values()):
         return record
     unfiled = ArrayRecord()
@@ -140,7 +123,7 @@ def in_memory(record: ArrayRecord) -> ArrayRecord:
 
 def _with_data(array: Array, data: bytes) -> Array:
     other = Array(array.dtype, tuple(array.shape), array.stype, b"")
-    other.data = data  # past the constructor, which takes nothing but bytes
+    other.data = data  # bypasses the constructor, which accepts only bytes
     return other
 
 
@@ -149,33 +132,33 @@ def _padding(length: int) -> int:
 
 
 SETTING = "robustcomp.state_folder"
-"""The key of a SuperNode's ``--node-config`` that names the folder."""
+"""The key in a SuperNode's ``--node-config`` that sets the state folder."""
 
 OPEN_FOLDER: ContextVar[Path | None] = ContextVar("state_folder", default=None)
-"""The named folder inside `with_vectors`, which takes it out of the node's config so that inner mods do not open it again."""
+"""The configured state folder during `with_vectors`, which hides the setting so that inner mods do not reopen it."""
 
 _INSIDE: ContextVar[bool] = ContextVar("inside_state_folder", default=False)
 
 _FORMAT = 1
 _FORMAT_FILE = "robustcomp.format-"
-"""An empty file's name states the folder's format: nodes that share a folder cannot see it half written. No file means 1."""
+"""Name prefix of the empty file whose name gives the folder's format version, 1 if absent. A name cannot be half written."""
 
 _FILED = ".file"
-"""Behind the name of an ArrayRecord in `Context.state`: of the record that says which file has its bytes."""
+"""Suffix of an ArrayRecord's name in `Context.state` that names its `Filed` entry, which describes its file."""
 
 _OURS = re.compile(r"robustcomp\.([a-z.-]+)")
-"""Names of the ArrayRecords that go into files. What follows the dot is a part of the file's name."""
+"""Matches the names of this package's state records, which may be stored in files. The group becomes part of the file name."""
 
 T = TypeVar("T")
 
 
 def state_folder(node_config: Mapping[str, object]) -> Path | None:
-    """Return the folder that a node's config names; None where it names none.
+    """Return the state folder that a node's config sets, or None.
 
     Raises
     ------
     ConfigurationError
-        For a path that is not absolute, and for a key that is nearly this one.
+        For a relative path, or for an unknown key that begins with ``robustcomp``.
 
     Examples
     --------
@@ -194,21 +177,13 @@ def state_folder(node_config: Mapping[str, object]) -> Path | None:
 
 
 def with_vectors(context: Context, handle: Callable[[Context], T]) -> T:
-    """Let somebody work with the vectors that a node keeps, wherever they lie, and put them back there.
+    """Call ``handle`` with the node's state loaded from its state folder, and write the state back, even if ``handle`` raises.
 
-    Parameters
-    ----------
-    context : Context
-        The node's. Its state holds no vectors afterwards, where the node's config names a folder. A deployed node
-        without one keeps the large ones in its `default_folder`.
-    handle : callable
-        Gets a context whose state holds them. What it leaves there is kept, even if it raises.
+    With a configured folder, all of this package's vectors go into files. A deployed node without one stores the large ones in
+    its `default_folder`.
 
-    Notes
-    -----
-    Flower saves the state after the reply. If the process ends before that, the state still names the former file of each
-    vector. So that one stays until the next is written. A file that is missing, or not the one that was written, costs the
-    vector, as if the state had been lost.
+    Flower saves `Context.state` only after the reply, so a process that dies earlier leaves a state that names the previous
+    files. They therefore stay until the next write. If a file is missing or corrupt, its vector is lost and starts afresh.
     """
     folder = named = state_folder(context.node_config)
     if named is None and not _INSIDE.get():
@@ -250,7 +225,7 @@ def with_vectors(context: Context, handle: Callable[[Context], T]) -> T:
 
 
 def _check_format(folder: Path) -> None:
-    """Refuse a later version's folder, whose files this one would delete or misread."""
+    """Raise `ConfigurationError` if the folder has another release's format, whose files would be deleted or misread."""
     with contextlib.suppress(OSError):
         for path in folder.glob(f"{_FORMAT_FILE}*"):
             version = path.name.removeprefix(_FORMAT_FILE)
@@ -258,7 +233,7 @@ def _check_format(folder: Path) -> None:
 
 
 def _filed_in(state: RecordDict, names: Collection[str]) -> dict[str, Filed]:
-    """Return what a state says of the files of these records."""
+    """Return the `Filed` entries of the named records; an entry of an unknown format is dropped with a warning."""
     filed = {}
     for name in names:
         try:
@@ -275,18 +250,18 @@ def _holds(state: RecordDict, name: str, arrays: ArrayRecord) -> bool:
 
 @dataclass(frozen=True)
 class _Files:
-    """The files of one node."""
+    """Reads, writes and deletes the state files of one node in one run."""
 
     folder: Path | None
     node: int
     run: int
     begins: bool
-    """Whether the run has kept nothing yet."""
+    """Whether the run has stored no state yet."""
     smallest: int
-    """Bytes from which a record gets a file."""
+    """The minimum size in bytes of a record that is stored in a file."""
 
     def name(self, record: str, version: int) -> str:
-        """Return that of a file, which follows from numbers and a name of ours: a state cannot point elsewhere."""
+        """Return the file name for a version of a record. It is built from validated parts, so it cannot leave the folder."""
         return f"{self._prefix}{record.removeprefix('robustcomp.')}.{version}.state"
 
     @property
@@ -294,7 +269,7 @@ class _Files:
         return f"robustcomp-{self.node}-{self.run}-"
 
     def read(self, name: str, filed: Filed, state: RecordDict) -> ArrayRecord | None:
-        """Return a record with its bytes; None, and a line in the log, where they are lost."""
+        """Load a record from its file; None, with a warning, if the file is missing or corrupt."""
         empty = state.get(name)
         try:
             if self.folder is None:
@@ -307,7 +282,7 @@ class _Files:
             return None
 
     def put(self, state: RecordDict, before: Mapping[str, Filed], unchanged: Mapping[str, Filed]) -> RecordDict:
-        """Write what is new into files; return the state that says which ones they are."""
+        """Write the changed records to files, and return the state with references to the files in place of the data."""
         kept, cleared, folder = RecordDict(), False, self.folder
         for name in before.keys() - state.keys() if folder is not None else ():
             self._remove(name, before[name])
@@ -334,13 +309,13 @@ class _Files:
         return kept
 
     def _remove(self, name: str, filed: Filed) -> None:
-        """Remove both files of a record that was dropped: no later write need come to clear them."""
+        """Delete the current and the previous file of a dropped record, since there may be no later write to clear them."""
         for version in (filed.version - 1, filed.version):
             with contextlib.suppress(OSError):
                 (cast("Path", self.folder) / self.name(name, version)).unlink()
 
     def _clear(self, folder: Path, before: Mapping[str, Filed]) -> None:
-        """Remove this node's files but those that its state names; those of other runs, too, when a run begins."""
+        """Delete this node's files that its state does not refer to; at the start of a run, those of other runs too."""
         named = {self.name(name, filed.version) for name, filed in before.items()}
         for path in folder.glob(f"robustcomp-{self.node}-*" if self.begins else f"{self._prefix}*"):
             if path.name not in named:

@@ -1,4 +1,4 @@
-"""A vector that a node keeps between rounds, in the state that Flower keeps for it."""
+"""Storage of a vector, such as a residual or a momentum, in a node's `Context.state` between rounds."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ __all__ = ["NodeVector"]
 
 @dataclass(frozen=True)
 class NodeVector:
-    """Where a vector of shape (d,) stands in `Context.state`.
+    """The location of a vector of shape (d,) in `Context.state`, with methods to load and serialise it.
 
     Parameters
     ----------
     record : str
         Name of its ArrayRecord.
     key : str
-        Of its Array; of its first one, where it is kept in parts.
+        Name of its Array, or of the first Array if it is stored in parts.
     what : str
-        What it is, for the log.
+        A label for log messages.
     """
 
     record: str
@@ -37,15 +37,15 @@ class NodeVector:
     what: str
 
     def load(self, state: RecordDict, size: int, dtype: torch.dtype) -> Tensor | None:
-        """Return the vector, or None where there is none; it is not to be written to.
+        """Return the stored vector, which must not be modified, or None if there is none.
 
-        One of another size or dtype (the model changed, or the state is another app's) is dropped with a warning.
+        A vector of another size or dtype (the model changed, or the state is another app's) is dropped with a warning.
         """
         parts = self.load_parts(state, [size], dtype)
         return None if parts is None else parts[0]
 
     def load_parts(self, state: RecordDict, sizes: Sequence[int], dtype: torch.dtype) -> Sequence[Tensor] | None:
-        """Return the vector as `load` does, in parts of these sizes: without a copy where it was kept in such parts."""
+        """Load the vector as `load` does, split into parts of these sizes; without a copy if it was stored in such parts."""
         record = state.get(self.record)
         if not isinstance(record, ArrayRecord) or self.key not in record:
             return None
@@ -58,11 +58,11 @@ class NodeVector:
         return parts if [part.numel() for part in parts] == list(sizes) else torch.split(torch.cat(parts), list(sizes))
 
     def kept(self, *parts: Tensor) -> ArrayRecord:
-        """Return the vector as it stands in a node's state, under ``record``: an Array for each part, in their order."""
+        """Serialise the vector's parts as the ArrayRecord to store in the node's state under ``record``, one Array per part."""
         return self.record_of([wire.to_array(part) for part in parts])
 
     def record_of(self, arrays: Sequence[Array]) -> ArrayRecord:
-        """Return the same of parts that are Arrays already."""
+        """Return the ArrayRecord to store in the node's state, given the vector's parts as Arrays."""
         record = ArrayRecord()
         for n, array in enumerate(arrays):
             record[f"{self.key}.{n}" if n else self.key] = array

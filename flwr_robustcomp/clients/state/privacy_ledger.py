@@ -1,4 +1,4 @@
-"""The privacy that a node has spent, in a file that outlives runs and restarts."""
+"""The privacy ledger: a file that records a node's spent differential privacy budget across runs and restarts."""
 
 from __future__ import annotations
 
@@ -15,27 +15,27 @@ from flwr_robustcomp.errors import ConfigurationError
 __all__ = ["ledger_path", "spend"]
 
 _FORMAT = 1
-"""A new ledger begins with the line ``format 1``. One without such a line has the same costs, and stays without."""
+"""The ledger's format version, written as the first line ``format 1``. Ledgers without that line stay valid as they are."""
 
 _FORMAT_LINE = re.compile(rb"format ([0-9]{1,9})\n")
 
 
 def ledger_path(folder: Path, partition: object | None) -> Path:
-    """Return a node's file. Its name has neither the run id nor the node id, because the server chooses both."""
+    """Return the path of a node's privacy ledger. It omits the run id and the node id, because the server chooses both."""
     suffix = "" if partition is None else f"-{quote(str(partition), safe='')}"
     return folder / f"privacy-spent{suffix}.txt"
 
 
 def spend(path: Path, cost: float, replies: int, *, earlier: int = 0) -> None:
-    """Record one reply on disk, before it is sent.
+    """Charge one reply to the privacy ledger on disk, before the reply is sent.
 
     Parameters
     ----------
     path : Path
-        The ledger: its format, and then a line for each reply, with its cost.
+        The ledger: a format line, then the cost of each reply on a line.
     cost : float
-        (clipping norm / deviation)^2. Gaussian mechanisms compose by the sum of these (Dong, Roth and Su 2022), so replies
-        under other settings count for what they revealed.
+        (clipping norm / noise standard deviation)^2. These costs add up under composition (Dong, Roth and Su 2022), so replies
+        made with other settings are counted correctly.
     replies : int
         The budget, in replies of this cost.
     earlier : int

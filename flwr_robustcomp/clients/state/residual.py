@@ -1,7 +1,7 @@
 """Error feedback: the residual that a node adds to its next update (Algorithm 3; Karimireddy et al. 2019).
 
-A failed training call leaves the residual unchanged. That of a frozen array waits until the array trains again. When ``start``
-or a new run of a series begins with another model than the last one, the nodes drop their residuals and momenta.
+A failed training call leaves the residual unchanged. A frozen array's residual is held back until the array trains again. Nodes
+drop their residuals and momenta when ``start``, or a new run of a series, begins with a different model than the last.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ if TYPE_CHECKING:
 __all__ = ["RESIDUAL", "compress_with_feedback", "feedback_helps", "hold_back"]
 
 RESIDUAL = NodeVector("robustcomp.residual", "e", "Residual")
-"""e, which a node keeps between rounds."""
+"""The state entry for the error feedback residual e, which a node keeps between rounds."""
 
 
 def feedback_helps(compressors: Iterable[Compressor]) -> bool:
     """Return whether error feedback is known to help: every lossy compressor is a contraction, and none is unbiased.
 
     An unbiased compressor loses nothing on average, and one without a delta can let the residual grow without bound
-    (Karimireddy et al. 2019, section 3). `Arraywise` delivers the whole update at once, and does not count.
+    (Karimireddy et al. 2019, section 3). `Arraywise` does not shrink the update, and is ignored.
 
     Examples
     --------
@@ -53,20 +53,20 @@ def compress_with_feedback(
     *,
     in_place: bool = False,
 ) -> tuple[list[tuple[Payload, ...]], Tensor]:
-    """Take one step of error feedback for k nodes.
+    """Compress the updates of k nodes with error feedback; return the payloads and the new residuals.
 
     Parameters
     ----------
     rows : Tensor, shape (k, d)
         The updates x. They become p = x + e in place.
     residuals : sequence of Tensor, shape (d,), or None; k of them
-        e, what earlier rounds dropped; None stands for zero.
+        The residuals e from earlier rounds; None means zero.
     spans : sequence of Span
-        The vectors that are compressed.
+        The slices of a row that are compressed separately, each with its compressor.
     rngs : sequence of numpy.random.Generator or None; k of them
         For randomized compressors.
     in_place : bool
-        Whether the rows go on to become e', where nobody needs p.
+        Whether to overwrite the rows with the new residuals e', if the caller does not need p.
 
     Returns
     -------
@@ -86,9 +86,9 @@ def compress_with_feedback(
 
 
 def hold_back(x: Tensor, residual: Tensor | None, slots: Sequence[Slot]) -> tuple[Tensor | None, Tensor | None]:
-    """Split the residual of neighbouring arrays into what is sent now and what waits; None stands for zero.
+    """Split the residual of consecutive arrays into the part to send now and the part to hold back; None means zero.
 
-    The residual of an array waits while its update is zero, because it is frozen or left out of the reply.
+    An array's residual is held back while its update is zero, because the array is frozen or left out of the reply.
     """
     if residual is None:
         return None, None

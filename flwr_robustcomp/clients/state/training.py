@@ -1,7 +1,7 @@
-"""Drops what a node kept for an earlier training: of the same run, or of an earlier run of the same series.
+"""Reset a node's training state (residual, momentum, estimates) when a new training starts, in the same run or a later one.
 
-Flower hands a node's state on to the next run of a series. That run is the same training only if its server resumed from a
-checkpoint, or if it begins with the model that the node evaluated last.
+Flower passes a node's state on to the next run of a series. That run continues the same training only if its server resumed
+from a checkpoint, or if it begins with the model that the node evaluated last.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from flwr_robustcomp.wire.offer import RESUMED, TRAINING, offered
 __all__ = ["RUN", "in_training", "is_inherited", "note_run", "remember_model"]
 
 _OF_ONE_TRAINING = ("robustcomp.residual", "robustcomp.momentum", "robustcomp.page", "robustcomp.estimate")
-"""Replicas are named by digests, and spent privacy stays spent."""
+"""Prefixes of the state records that a new training clears. Replicas (checked by digest) and spent privacy are kept."""
 
 RUN = "robustcomp.run"
-"""The record with the ``id`` of the run that made these vectors, and the checksums of the ``models`` evaluated since."""
+"""Name of the state record with the ``id`` of the run that last trained, and checksums of the ``models`` last evaluated."""
 
 
 @contextlib.contextmanager
 def in_training(content: RecordDict, context: Context) -> Iterator[None]:
-    """Let a node answer a training message without the vectors of other trainings, and note the run of those it leaves."""
+    """Wrap a training call: first clear the state left by an earlier training, afterwards tag the state with the run id."""
     state = context.state
     if is_inherited(context):
         state.pop(TRAINING, None)  # each run counts its trainings from zero
@@ -45,18 +45,18 @@ def in_training(content: RecordDict, context: Context) -> Iterator[None]:
 
 
 def is_inherited(context: Context) -> bool:
-    """Whether a node's vectors are those of another run."""
+    """Whether the node's training state, such as its residual, was written by an earlier run."""
     return RUN in context.state and context.state[RUN].get("id") != str(context.run_id)
 
 
 def note_run(context: Context) -> None:
-    """Mark the vectors of a node that has trained as this run's."""
+    """Tag the node's training state, if it has any, with the current run id."""
     if any(name.startswith(_OF_ONE_TRAINING) for name in context.state):
         context.state[RUN] = ConfigRecord({"id": str(context.run_id)})
 
 
 def remember_model(content: RecordDict, context: Context) -> None:
-    """Note the model that a node with vectors of this run evaluates, because the next run may go on from it."""
+    """Store the checksum of the model being evaluated, to recognise a later run that continues training from it."""
     if RUN in context.state and not is_inherited(context) and content.array_records:
         context.state[RUN] = ConfigRecord({"id": str(context.run_id), "models": _checksums(content)})
 
