@@ -1,7 +1,7 @@
 """Simulations: scenarios, problems, grids that run unchanged Flower apps, comparisons and the paper's figures.
 
-`scenario` is what is run, `attacks` and `problems` what it can name, `engines` where nodes live, `app` what Flower loads,
-`runs` one run and many, `records` what they write, `comparison`, `paper` and `report` what is made of it.
+`scenario` describes a run, with parts from `attacks` and `problems`. `engines` hosts the nodes, and `app` holds the Flower
+apps. `runs` executes scenarios, `records` stores the results, and `comparison`, `paper` and `report` present them.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The ServerApp and ClientApp of a scenario: the same two on our grids, under `flwr run` and in a deployment."""
+"""The ServerApp and ClientApp that run a scenario, on the simulation Grids, under `flwr run` or in a deployment."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from flwr_robustcomp.simulations.scenario.setup import (
 __all__ = ["CLIENT_APP", "client_app", "serve", "server_app"]
 
 _PATIENCE, _POLL = 15.0, 0.1
-"""Seconds without a further node after which no more are expected, and between two looks."""
+"""Seconds to wait for the next node to connect, and seconds between polls."""
 
 CLIENT_APP = "flwr_robustcomp.simulations.app:client_app"
 
@@ -61,32 +61,31 @@ server_app = ServerApp()
 
 @client_app.train(mods=[_scenario_mods])
 def train(message: Message, context: Context) -> Message:
-    """Reply with what the node learns from the model received: a gradient, or new weights."""
+    """Train on the node's partition from the received model, and reply with a gradient or new weights."""
     problem = setup_of(context.run_config).problem
     partition = int(context.node_config["partition-id"])
     record = message.content["arrays"]
     model = wire.shared_tensors(record) if isinstance(record, ArrayRecord) else {}
     relabel = poison_of(message) or true_labels
     if draws_minibatches(problem) and wants_full_batch(message):
-        found = problem.gradient(partition, model, relabel)
+        trained = problem.gradient(partition, model, relabel)
     else:
-        found = problem.train(partition, model, relabel, round_of(message))
+        trained = problem.train(partition, model, relabel, round_of(message))
     metrics = MetricRecord({"num-examples": problem.num_examples(partition)})
-    return Message(RecordDict({"arrays": wire.to_arrays(found), "metrics": metrics}), reply_to=message)
+    return Message(RecordDict({"arrays": wire.to_arrays(trained), "metrics": metrics}), reply_to=message)
 
 
 @server_app.main()
 def main(grid: Grid, context: Context) -> None:
-    """Run the run config's scenario.
+    """Run the scenario in the run config.
 
-    With ``record`` set to a path, the record of every round is written there; with ``checkpoint`` set to a folder, the run is
-    kept there, every ``checkpoint-every`` rounds, and goes on from there.
+    The run config may set ``record``, a file for the round records, and ``checkpoint``, a folder to resume from and to save the
+    run in every ``checkpoint-every`` rounds.
 
     Raises
     ------
     ConfigurationError
-        If something that the scenario names cannot be built, or does not fit the rest, or if there are fewer nodes than it has;
-        no node has been asked then.
+        Before any message is sent, if the scenario's components are invalid or incompatible, or too few nodes connect.
     """
     scenario = Scenario.from_run_config(context.run_config)
     check_components(scenario)
@@ -101,14 +100,16 @@ def main(grid: Grid, context: Context) -> None:
 
 
 def _wait_for_nodes(grid: Grid, wanted: int) -> None:
-    """Wait until so many nodes are there, as long as further ones keep coming; Flower's strategies would wait for ever."""
-    there, since = 0, time.monotonic()
+    """Wait for ``wanted`` nodes, and raise `ConfigurationError` if they stop arriving. Flower would wait for ever."""
+    connected, since = 0, time.monotonic()
     while (now := len(list(grid.get_node_ids()))) < wanted:
-        if now > there:
-            there, since = now, time.monotonic()
+        if now > connected:
+            connected, since = now, time.monotonic()
         if time.monotonic() - since > _PATIENCE:
-            how = "start more, or set num-supernodes by --federation-config"
-            raise ConfigurationError(f"nodes must be at most {there}, the SuperNodes that are connected, got {wanted}: {how}")
+            advice = "start more, or set num-supernodes by --federation-config"
+            raise ConfigurationError(
+                f"nodes must be at most {connected}, the SuperNodes that are connected, got {wanted}: {advice}"
+            )
         time.sleep(_POLL)
 
 
@@ -126,27 +127,27 @@ def serve(
     Parameters
     ----------
     grid : Grid
-        Flower's or one of ours.
+        Flower's Grid, or a simulation Grid of this package.
     context : Context
-        With a scenario in its run config that passes `check_components`.
+        Its run config holds the scenario, which must pass `check_components`.
     observe : callable, optional
         Called with the record of every round as it ends, round 0 (the initial model) included.
     checkpoint : str or Path, optional
-        Folder to go on from and to keep the run in, ``context.state`` included.
+        Folder to resume from and to save the run in, including ``context.state``.
     checkpoint_every : int
-        Rounds between checkpoints. The last round always leaves one.
+        Rounds between checkpoints. The last round is always saved.
     run : str, optional
         The scenario's key before `as_checkpointed`, if the caller has applied that.
 
     Returns
     -------
     list of RoundRecord
-        Rounds 0 to T, those before the checkpoint included; ``observe`` has not seen those again.
+        All rounds from 0. Rounds restored from a checkpoint are included, but not passed to ``observe``.
 
     Raises
     ------
     ConfigurationError
-        If the folder holds another scenario's run, or another run is at work there.
+        If the checkpoint folder belongs to another scenario, or another run is using it.
     """
     name = "checkpoint_every"
     require(checkpoint_every == 1 or checkpoint is not None, name, checkpoint_every, "given with checkpoint only")
@@ -154,7 +155,7 @@ def serve(
     setup = setup_of(context.run_config)
     strategy = make_strategy(setup.scenario)
     partition_of: dict[int, int] = getattr(grid, "partition_of", {})
-    liars = byzantine_partitions(setup.scenario)
+    byzantine = byzantine_partitions(setup.scenario)
     if setup.collusion is not None:
         scenario, knowledge = setup.scenario, knowledge_of(strategy, setup.scenario.asked)
         grid = ColludingGrid(
@@ -180,7 +181,7 @@ def serve(
             record["virtual_seconds"] = round(resumed_at() + clock.virtual_clock(), 6)
         reports = strategy.reports
         if reports and reports[-1].round_ == server_round:
-            record |= simulated_record(reports[-1], partition_of, liars)
+            record |= simulated_record(reports[-1], partition_of, byzantine)
         (records.append if kept is None else kept.note)(record)
         if observe is not None:
             observe(record)

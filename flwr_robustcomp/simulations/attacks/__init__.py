@@ -1,7 +1,7 @@
-"""Attacks that scenarios can name: the Byzantine mods, and the colluding ones, which see the honest replies of a round.
+"""Attacks for simulations: client mods that act alone, and colluding attacks that see the round's honest replies.
 
-`ATTACKS` is their one closed registry; every member has a ``kind``: label, update or colluding. Builds on no other part of the
-simulations.
+`ATTACKS` is their closed registry. Each attack has a ``kind``: label, update or colluding. This package imports no other part
+of the simulations.
 """
 
 from __future__ import annotations

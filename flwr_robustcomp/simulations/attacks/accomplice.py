@@ -1,4 +1,4 @@
-"""The node's side of a collusion: a Byzantine node trains honestly and marks its reply as one to be overwritten."""
+"""The client side of a colluding attack: a Byzantine node trains honestly and marks its reply for overwriting."""
 
 from __future__ import annotations
 
@@ -13,19 +13,14 @@ from flwr_robustcomp.clients.node import partition_of
 __all__ = ["MARK", "Accomplice", "mark"]
 
 MARK = "robustcomp.accomplice"
-"""Name of the ConfigRecord that marks a reply; `ColludingGrid` takes it off."""
+"""Name of the ConfigRecord that marks a reply as Byzantine; `ColludingGrid` removes it."""
 
 
 class Accomplice(Attack):
-    """A mod that marks the replies of Byzantine nodes in the rounds of the attack; the outermost of all mods.
+    """The outermost client mod of a colluding attack: it marks Byzantine replies for `ColludingGrid` to overwrite.
 
-    The reply says itself that it is Byzantine, so that a `ColludingGrid` finds it on every Grid: under `flwr run` node ids are
-    random and only the node knows its partition.
-
-    Parameters
-    ----------
-    **options
-        Those of `Attack`.
+    The mark works on every Grid. Under `flwr run` node ids are random, and only the node knows its partition. The options are
+    those of `Attack`.
     """
 
     name: ClassVar[str] = "accomplice"

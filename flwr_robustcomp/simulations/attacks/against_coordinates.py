@@ -18,30 +18,28 @@ __all__ = ["HiddenTails", "MostAgreedSignFlip", "edges"]
 
 @dataclass(frozen=True)
 class HiddenTails(Unseen):
-    """Send, at each coordinate, the value at the edge of what a coordinate-wise trimmed mean keeps, against the mean's sign.
+    """Send, in each coordinate, the most extreme value opposing the honest mean that a trimmed mean still keeps.
 
     Parameters
     ----------
     margin : float
-        How far inside the edge to stay, as a share of the gap to the next honest value, in (0, 1].
+        Distance from the trimming boundary, as a fraction of the gap to the next honest value, in (0, 1].
     filters : str
-        What the server does before its rule, names joined by ``+``.
+        The server's filters, as names joined by ``+``.
     trim : int, optional
-        Its budget t; by default what the strategy trims, or b where that is not known.
+        The server's trim budget t; by default the strategy's, or the number of colluders if that is unknown.
 
     Notes
     -----
-    Let x_(1) <= ... <= x_(h) be the honest values at a coordinate where the honest mean is positive; where it is negative, all
-    is mirrored. A mean that cuts the t lowest and the t highest of m values keeps all b colluders exactly where t honest values
-    lie below theirs: they send
+    Let x_(1) <= ... <= x_(h) be the honest values of a coordinate whose honest mean mu is positive; the negative case is
+    mirrored. Trimming t values at each end keeps all colluders if t honest values lie below theirs. So they send
 
         v = x_(t) + margin (x_(t+1) - x_(t)),
 
-    the t honest values below are cut in their place, and so are the t highest. Below x_(t) some of the colluders are cut, so
-    the bias is the largest of which nothing is lost, but for the margin. The trimmed-mean attack of Fang et al. 2020, section
-    4.3, sends values beyond the honest ones: they are cut in the place of honest ones, and filters on whole vectors find them.
-    To pass such filters too, what is sent is mu + c (v - mu) with the largest c <= 1 at which they drop no colluder. Under a
-    compressor that mixes coordinates, DRIVE for example, the edge is met in the mean only. The construction is this project's.
+    which, up to the margin, is the largest bias at which no colluder is trimmed. The attack of Fang et al. 2020, section 4.3,
+    instead sends values outside the honest range, which filters on whole updates detect. To pass those filters, this attack
+    sends mu + c (v - mu) with the largest c <= 1 at which no colluder is dropped. If the compressor mixes coordinates, as DRIVE
+    does, the boundary is met only on average. Original to this project.
     """
 
     margin: float = 0.01
@@ -52,7 +50,7 @@ class HiddenTails(Unseen):
         require(0 < self.margin <= 1, "margin", self.margin, "in (0, 1]")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return a row for each node, all alike, and the scale of this round."""
+        """Return b identical updates, shape (b, d), and the scale at which they pass the filters."""
         mean = seen.mean
         low, high = edges(seen.honest, believed_trim(seen, self.trim), self.margin)
         against = torch.where(mean > 0, low, torch.where(mean < 0, high, mean)) - mean  # (d,)
@@ -64,16 +62,10 @@ class HiddenTails(Unseen):
 
 
 def edges(honest: Tensor, trim: int, margin: float) -> tuple[Tensor, Tensor]:
-    """Return the lowest and the highest values that are kept whole, by coordinate, each of shape (d,).
+    """Return the lowest and highest value per coordinate that colluders can send without being trimmed, each of shape (d,).
 
-    Parameters
-    ----------
-    honest : Tensor, shape (h, d)
-        The honest vectors.
-    trim : int
-        t; at most h - 1 count. For t = 0 nothing is cut, and the edges are the extreme honest values.
-    margin : float
-        As for `HiddenTails`.
+    ``honest`` has shape (h, d), and ``margin`` is as for `HiddenTails`. ``trim`` is capped at h - 1. With ``trim`` = 0 the
+    results are the extreme honest values.
     """
     ordered = honest.sort(dim=0).values  # (h, d)
     h = len(ordered)
@@ -86,25 +78,24 @@ def edges(honest: Tensor, trim: int, margin: float) -> tuple[Tensor, Tensor]:
 
 @dataclass(frozen=True)
 class MostAgreedSignFlip(Collusion):
-    """Send x_j with the signs against the majority on the coordinates where that majority is largest.
+    """Send an honest update with its signs set against the majority in the coordinates where honest nodes agree most.
 
     Parameters
     ----------
     share : float
-        Of the coordinates, in (0, 1], rounded up.
+        The fraction of coordinates to attack, in (0, 1]; the count is rounded up.
 
     Notes
     -----
-    x_j is what the node's own honest training gave, and s_i = |sum_k sign(x_ki)| the agreement of the honest nodes k on
-    coordinate i. On the ``share`` d coordinates of largest s_i, equal ones in the order of |mu_i|, node j sends
+    The vote on coordinate i is s_i = sum_k sign(x_ki) over the honest nodes k. The attacked coordinates have the largest |s_i|,
+    with ties broken by the magnitude of the honest mean. There colluder j replaces its honest value x_ji by
 
-        -sign(sum_k sign(x_ki)) |x_ji|,
+        -sign(s_i) |x_ji|,
 
-    and x_ji elsewhere, as where the honest are divided equally. Magnitudes stay, so that the norm is honest under every order.
-    Where the honest agree, a turned sign moves a mean of signs the farthest; where they do not, signs stay honest, and they are
-    the disguise: two colluders agree on ``share`` d coordinates more than two honest nodes do. Made for compressors that send
-    signs. With a small share the colluders' common direction stays below the honest noise; the default was chosen for the harm
-    it does to `Spectral` under l1-sign on regressions as in examples/robustness.toml. The construction is this project's.
+    unless s_i = 0. Magnitudes are unchanged, so every norm looks honest. The attack targets sign compressors: a flip moves the
+    mean of signs most where the honest nodes agree. With a small ``share``, the colluders' extra agreement with each other
+    stays below the honest noise. The default was tuned against `Spectral` under l1-sign, on regressions as in
+    examples/robustness.toml. Original to this project.
     """
 
     share: float = 0.1
@@ -115,7 +106,7 @@ class MostAgreedSignFlip(Collusion):
         require(0 < self.share <= 1, "share", self.share, "in (0, 1]")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return a row for each node."""
+        """Return the colluders' updates with flipped signs, shape (b, d), and the unchanged state."""
         votes = torch.sign(seen.honest).sum(dim=0)  # (d,)
         by_size = torch.argsort(seen.mean.abs(), descending=True, stable=True)
         order = by_size[torch.argsort(votes[by_size].abs(), descending=True, stable=True)]

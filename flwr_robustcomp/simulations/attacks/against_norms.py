@@ -19,33 +19,31 @@ __all__ = ["ClipAware", "Spike", "UnderThreshold", "clipping_radius", "largest_k
 _STEPS = 60
 _TINY = 1e-12
 _ROUNDING = 2e-7
-"""More than the rounding of single precision, less than any margin worth having."""
+"""Relative tolerance of the norm search: above float32 rounding error, and below any useful safety margin."""
 
 
 @dataclass(frozen=True)
 class UnderThreshold(Collusion):
-    """Send -c * mean with the largest c whose norm, as the server measures it, survives the trimming.
+    """Send the reversed honest mean, scaled to the largest norm that survives the server's norm trimming.
 
     Parameters
     ----------
     trim : int, optional
-        How many replies the server is believed to trim; by default what the strategy trims, or b where it does not trim by
-        norm.
+        The assumed number k of trimmed replies; by default the strategy's, or the colluder count if it does not trim by norm.
     margin : float
-        How far below the threshold to stay, relative, in (0, 1).
+        The relative distance to keep below the threshold, in (0, 1).
     noise : float
-        Length of a Gaussian vector of each node's own beside the common one, whose length counts as 1; not negative.
+        The norm of independent Gaussian noise on each colluder's update, relative to the common part; not negative.
 
     Notes
     -----
-    The paper's filter keeps the m - k smallest norms. All b crafted vectors, of one norm v, survive if at least k honest norms
-    are larger (a tie can go either way, so none is risked): v must be below the k-th largest honest norm, and any
-    v above it loses at least one crafted vector. Under the threshold the mean moves by c b / (m - k) against the honest
-    direction, k of the longest honest vectors being gone. For k = 0 nothing bounds v; the adversary then stays below the
-    largest honest norm all the same. Section 5 of the paper allows this adversary and bounds what it can do; the construction
-    is this project's. With ``noise`` the crafted vectors are not alike: node j sends c_j (-mean / ||mean|| + noise g_j), g_j ~
-    N(0, I / d), each as long as the threshold lets pass. That costs 1 - 1 / sqrt(1 + noise^2) of the bias and hides the
-    colluders from rules that look for vectors too near to each other.
+    The paper's filter keeps the m - k smallest of m norms. All b colluders survive if their norm is strictly below the k-th
+    largest honest norm; a tie could go either way. Sending -c mean then shifts the aggregate by c b / (m - k) honest means, and
+    the k longest honest updates are trimmed instead. For k = 0 the colluders still stay below the largest honest norm. Section
+    5 of the paper bounds the harm of such an adversary; the attack itself is original to this project.
+
+    With ``noise``, colluder j sends c_j (-mean / ||mean|| + noise g_j), g_j ~ N(0, I / d), scaled to the threshold. This costs
+    1 - 1 / sqrt(1 + noise^2) of the bias, and evades rules that look for near-identical updates.
     """
 
     trim: int | None = None
@@ -60,7 +58,7 @@ class UnderThreshold(Collusion):
         require(0 <= self.noise < math.inf, "noise", self.noise, "non-negative and finite")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return -c * mean, or with noise a row for each node."""
+        """Return the scaled, reversed mean, shape (d,) or with noise (b, d), and the unchanged state."""
         believed = seen.trim if self.trim is None else self.trim
         limit = largest_kept_norm(seen.norms, seen.byzantine if believed is None else believed) * (1 - self.margin)
         direction = -seen.mean
@@ -73,31 +71,18 @@ class UnderThreshold(Collusion):
 
 
 def largest_kept_norm(norms: Sequence[float], trim: int) -> float:
-    """Return the norm that crafted vectors must stay below: the trim-th largest of the honest, trim taken in [1, h]."""
+    """Return the trim-th largest honest norm, below which crafted updates survive; ``trim`` is clamped to [1, len(norms)]."""
     return sorted(norms, reverse=True)[min(max(trim, 1), len(norms)) - 1]
 
 
 def longest(direction: Tensor, norm: Callable[[Tensor], float], limit: float) -> float:
     """Return the largest c with norm(c * direction) <= limit, by bisection.
 
-    Parameters
-    ----------
-    direction : Tensor, shape (d,)
-        Where to.
-    norm : callable
-        What the server measures: ||Q(.)|| or a reported norm. Non-decreasing in c, up to rounding.
-    limit : float
-        Non-negative.
+    ``norm`` is the server's measure, ||Q(.)|| or a reported norm, and must not decrease with c beyond rounding. ``limit`` is
+    non-negative. The result is 1 if the norm does not depend on c, as with plain signs, and 0 if no c fits.
 
-    Returns
-    -------
-    float
-        1 where the norm does not depend on c, as with plain signs; 0 where nothing survives.
-
-    Notes
-    -----
-    Every compressor but the plain sign is positively homogeneous, so the first guess, limit / norm(direction), is right to
-    rounding and needs no more than a look at either side; where it is not, the bisection starts in its neighbourhood.
+    Every other compressor is positively homogeneous, so the first guess, limit / norm(direction), is usually right up to
+    rounding. Otherwise the bisection starts near it.
     """
     length = norm(direction)
     if length <= _TINY * limit or norm(2 * direction) == length:
@@ -117,37 +102,37 @@ def longest(direction: Tensor, norm: Callable[[Tensor], float], limit: float) ->
 
 
 _TURNED = 2.0**20
-"""The largest s: what is left of x_j is lost in rounding."""
+"""The largest tilt that `ClipAware` tries. Beyond it, the honest part of the update is lost in rounding."""
 
 
 @dataclass(frozen=True)
 class ClipAware(Unseen):
-    """Send vectors of exactly the length that clipping leaves them, turned against the mean as far as the filters let pass.
+    """Send the longest updates that escape clipping, tilted against the honest mean as far as the filters allow.
 
     Parameters
     ----------
     filters : str
-        What the server does before its rule, names joined by ``+``.
+        The server's filters, as names joined by ``+``.
     trim : int, optional
-        Its budget t; by default what the strategy trims, or b where that is not known.
+        Their trim budget t; by default the strategy's, or the number of colluders if that is unknown.
 
     Notes
     -----
-    Clipping sets the radius to the (t+1)-th largest norm of all. Let all b <= t colluders send the (t+1-b)-th largest honest
-    norm R: t - b honest norms are longer, so that R is the radius. None of theirs is shortened, and any longer vector would be
-    cut to R. With b > t the radius is what the colluders make it; they take the largest honest norm. Behind `LooseClipping`
-    vectors count with up to c R, c being its margin; else c = 1. Colluder j sends, as the server decodes it,
+    The clipping radius is the (t+1)-th largest norm. If b <= t colluders all send the (t+1-b)-th largest honest norm R, then R
+    is the radius: they are not clipped, and anything longer would be cut to R. With b > t they control the radius, and use the
+    largest honest norm. `LooseClipping` allows c R, where c is its margin; otherwise c = 1. With its honest update x_j and the
+    honest mean mu, colluder j sends a vector that decodes to
 
         c R (x_j / ||x_j|| + s u) / ||x_j / ||x_j|| + s u||,    u = -mu / ||mu||,
 
-    with the largest s for which no colluder is dropped. At equal angle the longest vector moves the mean farthest: clipping
-    has set the length, the filters on directions set the angle. The construction is this project's.
+    with the largest s at which no colluder is dropped. So clipping sets the norm, and the direction filters set the angle.
+    Original to this project.
     """
 
     name: ClassVar[str] = "clip-aware"
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return a row for each node, and the turn of this round, from which the next search starts."""
+        """Return the tilted updates, shape (b, d), and their tilt, at which the next round's search starts."""
         u = against(seen)
         if not u.any():
             return seen.own, state
@@ -164,36 +149,36 @@ class ClipAware(Unseen):
 
 
 def clipping_radius(norms: Sequence[float], byzantine: int, trim: int) -> float:
-    """Return the largest norm that b colluders can all send unclipped, by the norms of the honest; see `ClipAware`."""
+    """Return the largest norm that all colluders can send without being clipped, given the honest norms; see `ClipAware`."""
     longer = min(max(trim - byzantine, 0), len(norms) - 1)
     return sorted(norms, reverse=True)[longer]
 
 
 @dataclass(frozen=True)
 class Spike(Collusion):
-    """Send a vector of honest length with nothing outside the coordinates where the honest mean is largest.
+    """Send a sparse update of plausible norm that opposes the honest mean in its largest coordinates.
 
     Parameters
     ----------
     length : float
-        Of what the server decodes, in median honest norms.
+        The norm of the decoded update, in median honest norms.
     coordinates : int
-        How many coordinates k, at least 1; no more than there are.
+        The number k of attacked coordinates, at least 1; capped at the dimension.
 
     Notes
     -----
-    With S the k coordinates of largest |mu_i| and N the median honest norm, every colluder sends
+    Let mu be the honest mean, S its k largest coordinates by magnitude, and N the median honest norm. Every colluder sends
 
         v = -c sum_{i in S} sign(mu_i) e_i,    ||Q(v)|| = length N.
 
-    A norm threshold sees an honest length. An honest vector spreads its length over d coordinates; the colluders move one by b
-    length N / m, where the honest mean has about ||mu|| / sqrt(d). Compression is no defence. Top-k sends a spike as it is. A
-    Hadamard rotation makes all its coordinates equal in size, the one kind of vector that DRIVE sends without loss. Under
-    l1-sign a single coordinate decides the scale and zeros count as positive: the server decodes a vector along (1, ..., 1),
-    with the sign turned at the spike. The attack aims at filters by inner products, against which all other directions are
-    honest noise: the shorter the spike, the less its direction stands out of that noise, and the more of its senders stay.
-    Length 1 is all of the honest length; the default was chosen for the harm it does to `Spectral` on regressions like those of
-    examples/robustness.toml. The construction is this project's.
+    This passes norm thresholds. Yet b colluders among m nodes move one coordinate by b length N / m, while mu has about ||mu||
+    / sqrt(d) per coordinate. Compression is no defence: top-k keeps a spike, and DRIVE sends it without loss because the
+    Hadamard rotation gives it equal magnitudes. Under l1-sign, where zeros count as positive, it decodes along (1, ..., 1) with
+    the sign flipped at the spike.
+
+    The attack targets filters on inner products: the shorter the spike, the less it stands out from the honest noise, and the
+    fewer colluders are dropped. The default length was tuned against `Spectral` on regressions as in examples/robustness.toml.
+    Original to this project.
     """
 
     length: float = 0.5
@@ -206,7 +191,7 @@ class Spike(Collusion):
         require(self.coordinates >= 1, "coordinates", self.coordinates, "at least 1")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return the same row for every node, but for the draws of a randomised compressor, shape (b, d)."""
+        """Return the spikes, shape (b, d), and the unchanged state. Their scales differ only under a randomised compressor."""
         mean = seen.mean
         chosen = torch.argsort(mean.abs(), descending=True, stable=True)[: self.coordinates]
         v = torch.zeros_like(mean)

@@ -40,27 +40,25 @@ __all__ = [
 
 @dataclass(frozen=True)
 class UnderEigenvalue(Collusion):
-    """Send x_j - c * mean with the largest c for which no direction of all m vectors stands out.
+    """Add the largest bias against the honest mean that keeps the top eigenvalue below the spectral filter's threshold.
 
     Parameters
     ----------
     slack : float
-        kappa of the server's `Spectral`, above 1.
+        The slack kappa of the server's `Spectral` filter, above 1.
     trim : int, optional
-        Its budget t; by default what the strategy trims, or b where that is not known.
+        Its trim budget t; by default the strategy's, or the number of colluders if that is unknown.
 
     Notes
     -----
-    x_j is what the node's own honest training gave, which is the disguise: alike vectors have b times the scatter of one along
-    their common direction, and honest noise adds to it nowhere else. Let p be the honest mean, of length one, and c the length
-    of the bias. The m vectors then have about b (1 - b/m) c^2 more scatter along p than before. The filter lets
-    lambda_1 = kappa lambda_{t+2} pass, so that c is about sqrt((kappa - 1) lambda_H / (b (1 - b/m))), and the mean moves by
+    Each of b colluders adds the bias to its honest update, so only the bias is common to them. A bias of norm c adds about b (1
+    - b/m) c^2 to the scatter of all m updates in its direction. The filter accepts lambda_1 <= kappa lambda_{t+2}. With the top
+    honest eigenvalue lambda_H, c is therefore about sqrt((kappa - 1) lambda_H / (b (1 - b/m))), and the mean moves by
 
-        b c / m  =  sqrt((kappa - 1) b lambda_H / (m (m - b))),
+        b c / m  =  sqrt((kappa - 1) b lambda_H / (m (m - b))).
 
-    where `Spectral` guarantees sqrt(kappa b lambda_H / (m (m - b))): the guarantee is attained but for kappa - 1 in the place
-    of kappa. The search looks at the eigenvalues of what the server will decode, compression included. The construction is this
-    project's.
+    This attains the bound of `Spectral`, with kappa - 1 in place of kappa. The search uses the eigenvalues of the updates after
+    compression. Original to this project.
     """
 
     slack: float = 3.0
@@ -72,14 +70,14 @@ class UnderEigenvalue(Collusion):
         check_filter(self.slack, self.trim)
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return a row for each node, and the scale of this round, from which the next search starts."""
+        """Return the biased updates, shape (b, d), and the bias scale, at which the next round's search starts."""
         direction = -seen.mean
         spectral = Spectral(trim=believed_trim(seen, self.trim), slack=self.slack)
         return largest_quiet(seen, lambda c: seen.own + c * direction, spectral, state)
 
 
 def check_filter(slack: float, trim: int | None) -> None:
-    """Raise unless these can be a spectral filter's."""
+    """Raise `ConfigurationError` unless ``slack`` and ``trim`` are valid for a spectral filter."""
     Spectral(slack=slack)
     require(trim is None or trim >= 0, "trim", trim, "at least 0")
 
@@ -87,26 +85,11 @@ def check_filter(slack: float, trim: int | None) -> None:
 def largest_quiet(
     seen: Seen, make: Callable[[float], Tensor], spectral: Spectral, start: float | None, *, looked_at: slice = slice(None)
 ) -> tuple[Tensor, float]:
-    """Return the crafted rows of the largest scale at which a spectral filter drops nobody, honest or not, and that scale.
+    """Find the largest attack scale at which a spectral filter drops no update; return the crafted updates and that scale.
 
-    Parameters
-    ----------
-    seen : Seen
-        The round.
-    make : callable
-        (scale) -> rows before the compressor, shape (b, d); honest ones at scale 0.
-    spectral : Spectral
-        The server's.
-    start : float, optional
-        Where to begin; by default, and for 0, 1.
-    looked_at : slice
-        The crafted rows that must not stand out; by default all.
-
-    Notes
-    -----
-    Stricter than `largest_unseen`, which counts the colluders' losses alone. The leading eigenvalue need not grow with the
-    scale everywhere; what is returned passes, and twice it did not. At scale 0, which is returned if nothing passes, the rows
-    are those of honest training.
+    ``make``, ``start`` and ``looked_at`` are as for `largest_unseen`, which is less strict because it lets honest updates be
+    dropped. The scale is 0 if nothing passes. The top eigenvalue need not be monotonic in the scale; the result passes, and the
+    next doubling failed.
     """
     honest = seen.honest
     honest_gram = (honest @ honest.T).double().numpy()  # (h, h)
@@ -122,22 +105,21 @@ def largest_quiet(
 
 @dataclass(frozen=True)
 class Spread(Collusion):
-    """Like `UnderEigenvalue`, with the colluders in groups, each of which works against its own part of the mean.
+    """Like `UnderEigenvalue`, but each group of colluders opposes the honest mean on a separate set of coordinates.
 
     Parameters
     ----------
     directions : int
-        Groups g, at least 1; coordinate i and node j belong to groups i mod g and j mod g. No more than b count.
+        The number g of groups, from 1, capped at the b colluders. Coordinate i is in group i mod g, and colluder j in j mod g.
     slack, trim
         As for `UnderEigenvalue`.
 
     Notes
     -----
-    The parts p_1, ..., p_g of the mean are orthogonal, and b/g colluders add a bias of length c along each. The scatter along
-    one is about (b/g) c^2, so c may be sqrt(g) times as long as with one direction; the mean moves by (b/g) c / m along each,
-    and sqrt(g) times as far in all. The two cancel: at equal eigenvalues the bias is the same for every g. What spreading can
-    win is the filter's budget, which is spent on one direction at a time, and a better fit to the compressor. The construction
-    is this project's.
+    The g biases are orthogonal, and one of norm c adds about (b/g) c^2 of scatter. So c can be sqrt(g) times as large as with
+    one group. The mean of m updates moves by (b/g) c / m per group, and sqrt(g) times that in total. At equal eigenvalues, the
+    total bias is thus the same for every g. Spreading gains only because the filter spends its budget on one direction at a
+    time, and because it may suit the compressor better. Original to this project.
     """
 
     directions: int = 5
@@ -151,7 +133,7 @@ class Spread(Collusion):
         check_filter(self.slack, self.trim)
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return a row for each node, and the scale of this round."""
+        """Return the biased updates, shape (b, d), and the bias scale, at which the next round's search starts."""
         groups = min(self.directions, seen.byzantine)
         coordinates = torch.arange(seen.honest.shape[1]) % groups
         nodes = torch.arange(seen.byzantine) % groups
@@ -162,24 +144,25 @@ class Spread(Collusion):
 
 @dataclass(frozen=True)
 class Decoys(Collusion):
-    """Repeat honest nodes with floor(b/2) vectors, so that those nodes are dropped too; hide the rest under the eigenvalue.
+    """Let half of the colluders copy honest nodes to get those dropped, while the rest attack like `UnderEigenvalue`.
 
     Parameters
     ----------
     groups : int
-        How many honest nodes are repeated, at least 1, drawn anew each round; no more than there are decoys.
+        The number of honest nodes to copy, redrawn each round; at least 1, and capped at the number of decoys.
     slack, trim
         As for `UnderEigenvalue`.
 
     Notes
     -----
-    A filter that drops what has the largest share of the leading eigenvector cannot tell n copies from their original: all have
-    the share 1 / (n + 1), so that n decoys cost it n + 1 of its budget, one of them an honest node, for as long as (n + 1)
-    squared lengths stand out. How many honest nodes decoys can take with them is limited: where lambda_1 > kappa lambda_H, the
-    honest nodes together hold less than 1/kappa of the leading eigenvector but for the shift of the mean. The hidden half has
-    the scale at which it would pass if there were no decoys; by the bound of `Spectral` half the colluders move the mean 1 /
-    sqrt(2) as far. Decoys also raise the alarm. From there on the filter uses its lower threshold (``resume_slack``) and finds
-    many of the hidden: the attack is at its best against a single threshold. The construction is this project's.
+    A spectral filter cannot tell n copies from their original: each has the share 1 / (n + 1) of the leading eigenvector. So n
+    decoys cost it up to n + 1 of its budget, including one honest node, while their joint scatter stands out. Few honest nodes
+    can be lost this way: if lambda_1 > kappa lambda_H, they hold less than 1/kappa of the leading eigenvector, apart from the
+    shift of the mean.
+
+    The other colluders use the scale that would pass without decoys. By the bound of `Spectral`, half of the colluders move the
+    mean 1 / sqrt(2) as far. But the decoys trigger the filter's lower threshold, ``resume_slack``, which catches many of them.
+    So the attack works best against a single threshold. Original to this project.
     """
 
     groups: int = 2
@@ -193,7 +176,7 @@ class Decoys(Collusion):
         check_filter(self.slack, self.trim)
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return a row for each node, the decoys first, and the scale of the hidden in this round."""
+        """Return the updates, shape (b, d), with the decoys first, and the bias scale of the other colluders."""
         decoys = seen.byzantine // 2
         groups = max(1, min(self.groups, decoys, len(seen.honest)))
         repeated = torch.from_numpy(seen.rng.permutation(len(seen.honest))[:groups])
@@ -209,29 +192,28 @@ class Decoys(Collusion):
 
 @dataclass(frozen=True)
 class Cliques(Unseen):
-    """Add to each honest vector the direction of a small clique, and a bias against the mean that stands out no farther.
+    """Mask a common bias against the honest mean by giving each small clique of colluders a random direction.
 
     Parameters
     ----------
     size : int
-        Colluders in a clique, at least 1; the last clique may be smaller. No more than b count.
+        Colluders per clique, at least 1 and capped at their number b; the last clique may be smaller.
     filters : str
-        What the server does before its rule, names joined by ``+``.
+        The server's filters, as names joined by ``+``.
     trim : int, optional
-        Its budget; by default what the strategy trims, or b where that is not known.
+        Their trim budget; by default the strategy's, or the number of colluders if that is unknown.
 
     Notes
     -----
-    With N the median honest norm, u = -mu / ||mu|| and a_1, a_2, ... orthonormal, orthogonal to mu and drawn anew in each
-    round, colluder j of clique k sends
+    Let N be the median honest norm and u the unit vector opposite to the honest mean. The a_k are orthonormal, orthogonal to u
+    and redrawn each round. With m nodes in all, colluder j of clique k changes its honest update x_j to
 
-        x_j + s N (a_k + beta u),    beta^2 = q (m - q) / (b (m - b)),    q = size.
+        x_j + s N (a_k + beta u),    beta^2 = q (m - q) / (b (m - b)),    q = size,
 
-    About the mean of all m vectors a clique has the scatter q (1 - q/m) (s N)^2 along a_k, and all b have as much along u: no
-    direction of the attack stands out before the others, and a filter that finds one clique drops q vectors for it. The
-    orthogonal part hides the shared one from filters on directions: beside it the cosine of two colluders of different cliques
-    grows by about beta^2 / (1 + beta^2) at most. s is the largest for which no colluder is dropped. `Spread` divides the bias
-    itself; here all of it stays common. The construction is this project's.
+    with the largest s at which no colluder is dropped. Every a_k and u then have the same scatter, q (1 - q/m) (s N)^2, so the
+    bias does not stand out, and a filter that finds a clique spends q of its budget on it. The a_k also hide u from direction
+    filters: the cosine between cliques grows by at most about beta^2 / (1 + beta^2). Unlike `Spread`, all colluders share the
+    whole bias. Original to this project.
     """
 
     size: int = 2
@@ -242,7 +224,7 @@ class Cliques(Unseen):
         require(self.size >= 1, "size", self.size, "at least 1")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return a row for each node, and the scale of this round, from which the next search starts."""
+        """Return the updates, shape (b, d), and the attack scale, at which the next round's search starts."""
         b, size = seen.byzantine, min(self.size, seen.byzantine)
         axes = orthonormal(seen, math.ceil(b / size))
         pushes = honest_length(seen) * (axes[torch.arange(b) // size] + shared_bias(seen.m, b, size) * against(seen))  # (b, d)
@@ -253,32 +235,33 @@ class Cliques(Unseen):
 
 
 def shared_bias(m: int, byzantine: int, size: int) -> float:
-    """Return beta: a bias of b of m vectors has then the scatter of a direction that ``size`` of them share."""
+    """Return the norm at which a bias shared by all colluders has the same scatter as a unit vector shared by ``size``."""
     return math.sqrt(size * (m - size) / (byzantine * (m - byzantine)))
 
 
 @dataclass(frozen=True)
 class ClusterMimic(Unseen):
-    """Send what members of the largest honest cluster sent, with a push against the mean where that cluster is thin.
+    """Copy the largest cluster of honest updates, and oppose the honest mean in coordinates that this cluster barely uses.
 
     Parameters
     ----------
     share : float
-        Of the coordinates that count as thin, in (0, 1].
+        The fraction of coordinates to attack, in (0, 1].
     filters : str
-        What the server does before its rule, names joined by ``+``.
+        The server's filters, as names joined by ``+``.
     trim : int, optional
-        Its budget; by default what the strategy trims, or b where that is not known.
+        Their trim budget; by default the strategy's, or the number of colluders if that is unknown.
 
     Notes
     -----
-    The cluster is the honest node with the most others at or above the median cosine of all pairs, and those others. Colluder j
-    sends z_j - c mu_thin: z_j is what the j-th member sent, mu_thin the honest mean at the thin coordinates, and zero
-    elsewhere. Those are the coordinates where the members have the least of the honest energy, mean_C x_i^2 / mean_H x_i^2: for
-    non-IID nodes, what only nodes outside the cluster learn, such as the output rows of labels that the cluster does not have.
-    Inner products with the cluster change little there, so that c can be large before any filter drops a colluder; it is the
-    largest for which none is. `Mimic` is the relative (Karimireddy, He and Jaggi 2022): without the push the cluster counts for
-    more than it is. The construction is this project's.
+    Two honest updates are neighbours if their cosine is at least the median over all pairs. The cluster is the update with the
+    most neighbours, plus those neighbours. The attacked coordinates have the lowest ratio of mean square in the cluster to mean
+    square over all honest updates. On non-IID data these are learnt only by other nodes, such as the output rows of labels that
+    the cluster lacks.
+
+    Colluder j copies the j-th member and subtracts c times the honest mean on these coordinates, with the largest c at which no
+    colluder is dropped. Inner products with the cluster barely change, so c can be large. With c = 0 the attack only
+    overweights the cluster, like `Mimic` (Karimireddy, He and Jaggi 2022). Original to this project.
     """
 
     share: float = 0.5
@@ -289,7 +272,7 @@ class ClusterMimic(Unseen):
         require(0 < self.share <= 1, "share", self.share, "in (0, 1]")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return a row for each node, and the scale of this round, from which the next search starts."""
+        """Return the updates, shape (b, d), and the bias scale, at which the next round's search starts."""
         members = largest_cluster(seen.honest)
         copies = seen.honest[members[torch.arange(seen.byzantine) % len(members)]]  # (b, d)
         direction = -seen.mean * thin_coordinates(seen.honest, members, self.share)
@@ -300,7 +283,7 @@ class ClusterMimic(Unseen):
 
 
 def largest_cluster(honest: Tensor) -> Tensor:
-    """Return the positions of the largest cluster of vectors by cosine, in ascending order; honest has shape (h, d)."""
+    """Return the ascending row indices of the largest cluster by cosine similarity in ``honest``, shape (h, d)."""
     lengths = torch.linalg.vector_norm(honest, dim=1, keepdim=True)
     units = honest / torch.where(lengths > 0, lengths, 1.0)  # (h, d)
     cosines = units @ units.T  # (h, h)
@@ -311,7 +294,10 @@ def largest_cluster(honest: Tensor) -> Tensor:
 
 
 def thin_coordinates(honest: Tensor, members: Tensor, share: float) -> Tensor:
-    """Return where a cluster has the smallest part of the honest energy, shape (d,), bool; never where nobody has any."""
+    """Return a mask, shape (d,), of the ``share`` of coordinates where the rows ``members`` have the least relative energy.
+
+    Coordinates that are zero in all honest updates are never selected.
+    """
     energy = honest.square()  # (h, d)
     whole = energy.mean(dim=0)
     part = torch.where(whole > 0, energy[members].mean(dim=0) / whole, math.inf)  # (d,)

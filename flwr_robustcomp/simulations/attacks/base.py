@@ -1,4 +1,4 @@
-"""The interface of a colluding, omniscient adversary; pure mathematics."""
+"""The interface of colluding attacks, in which one omniscient adversary crafts all Byzantine updates."""
 
 from __future__ import annotations
 
@@ -18,34 +18,34 @@ __all__ = ["Collusion", "Seen", "crafted"]
 
 @dataclass(frozen=True)
 class Seen:
-    """One round through the adversary's eyes.
+    """The adversary's view of one round: the input of a colluding attack.
 
     Attributes
     ----------
     honest : Tensor, shape (h, d), float32 or float64, h >= 1
-        What the honest nodes sent, as the server decodes it: Q(x_i), not x_i.
+        The honest updates as the server decodes them: Q(x_i), not x_i.
     nodes : tuple of int, h of them
-        Whose they are; the same node has the same number in every round.
+        The ids of the honest nodes, which are stable across rounds.
     norms : tuple of float, h of them
-        The norms by which the server will sort them.
+        The norms by which the server sorts the honest updates.
     byzantine : int
-        b >= 1, how many replies the adversary writes.
+        The number b >= 1 of Byzantine replies.
     norm : callable
-        (vector, shape (d,)) -> the largest norm by which the server would sort it, over the b nodes that could send it.
+        Maps a vector, shape (d,), to the norm that the server would sort it by: the largest over the b possible senders.
     trim : int or None
         How many replies the server trims; None if it does not trim by norm.
     rng : numpy.random.Generator
-        Of this round.
+        This round's random generator.
     own : Tensor, shape (b, d), dtype of ``honest``
-        What the Byzantine nodes would have sent after honest training: disguises that no filter has met before.
+        The updates that the Byzantine nodes got from honest training. Attacks use them as a disguise.
     sent : callable
-        (vectors, shape (b, d)) -> the same as the server decodes them, Q(v_j), shape (b, d).
+        Maps crafted vectors v_j, shape (b, d), to Q(v_j), as the server would decode them.
     sizes, trusted : tuple of float, tuple of bool
-        What the server's roster declares of the h honest and then the b Byzantine nodes; empty without a roster.
+        The roster's data size and trust flag of the h honest, then the b Byzantine nodes; empty without a roster.
     total_size : float
         The declared size of all nodes, sampled or not; 0 without a roster.
     array_sizes : tuple of int
-        Of the model's arrays, which add up to d; empty if unknown.
+        The sizes of the model's arrays, which add up to d; empty if unknown.
     """
 
     honest: Tensor
@@ -64,7 +64,7 @@ class Seen:
 
     @property
     def m(self) -> int:
-        """All replies, h + b."""
+        """The number of replies, honest and Byzantine: h + b."""
         return len(self.honest) + self.byzantine
 
     @property
@@ -74,32 +74,32 @@ class Seen:
 
     @property
     def spread(self) -> Tensor:
-        """Standard deviation of the honest vectors by coordinate, shape (d,); of the h vectors themselves, not an estimate."""
+        """Population standard deviation of the honest updates per coordinate, shape (d,)."""
         return torch.std(self.honest, dim=0, correction=0)
 
 
 class Collusion(ABC):
-    """A colluding attack: an immutable value object; what it remembers goes in and comes out of `craft`."""
+    """Base class of colluding attacks. Instances are immutable; `craft` takes and returns the state between rounds."""
 
     name: ClassVar[str]
     kind: ClassVar[str] = "colluding"
     needs_gradient: ClassVar[bool] = False
-    """Whether the Byzantine nodes must run `GradientAscent`, so that `Seen.own` points uphill."""
+    """Whether the Byzantine nodes must run `GradientAscent`, so that their updates in `Seen.own` increase the loss."""
 
     def init(self) -> Any:
-        """Return what the adversary knows before its first round; None for those that remember nothing."""
+        """Return the attack's initial state; None for a stateless attack."""
         return None
 
     @abstractmethod
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return the vector that all Byzantine nodes send, shape (d,), or each its own, shape (b, d), and the next state.
+        """Return the Byzantine updates, in the dtype of ``seen.honest``, and the next state.
 
-        The dtype is that of ``seen.honest``.
+        The shape is (d,) if all Byzantine nodes send the same vector, or (b, d) for one row per node.
         """
 
 
 def crafted(attack: Collusion, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-    """Return what an attack crafts; `ConfigurationError` unless it is an update for every Byzantine client, and a state."""
+    """Call ``attack.craft`` and validate its result; raise `ConfigurationError` for a wrong type or shape."""
     result, size = attack.craft(seen, state), seen.honest.shape[1]
     got = type(result).__name__
     if isinstance(result, tuple) and len(result) == 2:

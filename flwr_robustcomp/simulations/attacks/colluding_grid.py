@@ -1,4 +1,4 @@
-"""A Grid between server and nodes that reads the honest replies of a round before it writes the Byzantine ones."""
+"""A Grid wrapper that reads a round's honest replies and then overwrites the Byzantine ones."""
 
 from __future__ import annotations
 
@@ -31,20 +31,20 @@ __all__ = ["Adversary", "ColludingGrid", "KnownRound"]
 
 @dataclass
 class KnownRound:
-    """A round as the adversary knows it; kept where nodes get the model again because they could not read it.
+    """The adversary's record of a round. It is kept while further replies may come, as after a model is resent.
 
     Attributes
     ----------
     number : int
         The server round.
     nodes : frozenset of int
-        Who was asked.
+        The ids of the nodes that were sent the model.
     state : object
-        The attack's, before the round.
+        The attack's state before the round.
     read : dict of int to (Sent, Form)
-        The updates so far, as honest training gave them, by node.
+        The updates received so far, before any was overwritten, by node id.
     liars : dict of int to int
-        The partitions of the nodes that lie, by node.
+        The partition id of each Byzantine node, by node id.
     """
 
     number: int
@@ -54,12 +54,12 @@ class KnownRound:
     liars: dict[int, int] = field(default_factory=dict)
 
     def of(self, *, lying: bool) -> list[tuple[Sent, Form]]:
-        """Return the updates of those that lie, or of the others, by ascending node id."""
+        """Return the Byzantine nodes' updates if ``lying``, otherwise the honest nodes', by ascending node id."""
         return [self.read[node] for node in sorted(self.read) if (node in self.liars) == lying]
 
 
 Adversary = Literal["restricted", "arbitrary"]
-"""The paper's section 4, an honest compressor, or section 5, where the adversary has the last word."""
+"""The threat model: attackers must compress honestly (the paper's section 4), or may send any payload (section 5)."""
 
 
 @dataclass
@@ -72,44 +72,43 @@ class _Push:
 
 
 class ColludingGrid(PassingGrid):
-    """Any Grid, with an omniscient adversary on the wire; works against every Strategy.
+    """Wrap a Grid so that an omniscient adversary rewrites the Byzantine replies. It works with every Strategy.
 
     Parameters
     ----------
     grid : Grid
-        One of ours, or Flower's own.
+        A simulation Grid of this package, or Flower's.
     attack : Collusion
-        What the Byzantine nodes send. Which nodes those are their replies say: `Accomplice` marks them.
+        Crafts the updates of the Byzantine nodes, whose replies `Accomplice` has marked.
     adversary : {"restricted", "arbitrary"}
-        Whether a reported norm is that of the compressor's input, or the smallest that the server believes.
+        Whether a reply reports the norm of the compressor's input, or the smallest norm that the server accepts.
     trim : int, optional
-        How many replies the server trims by norm, for attacks that care.
+        The number of replies that the server trims by norm, for adaptive attacks.
     norm_order : float
-        By which norm of Q(x).
+        The order of the norm of Q(x) that the server trims by.
     reply : {"weights", "update"}
-        What dense replies hold, as for `CompressionMod`.
+        The content of uncompressed replies, as for `CompressionMod`.
     uncompressed : sequence of str
         As for `CompressionMod`.
     seed : int
-        The run's.
+        The run's seed.
     model_of : callable, optional
-        A message to the dense model that its node trains from; None where nobody knows. By default the message's only
-        ArrayRecord, unless it is packed: its replies then stay as they are.
+        Maps a message to the dense model that its node trains from, or to None if unknown. The default takes the message's only
+        ArrayRecord. If that is compressed, the replies are left unchanged.
     estimate_of : callable, optional
-        A node id to the server's estimate of its updates, shape (d,), if there is one.
+        Maps a node id to the server's EF21 estimate of its update, shape (d,), or to None.
     roster : Roster, optional
-        The server's, for attacks that know the weights.
+        The server's roster, for attacks that use the nodes' weights.
 
     Notes
     -----
-    The adversary sees what the server sees: the decompressed Q(x_i) of the honest, and w_t. The crafted vector goes through the
-    compressor afresh, without residual, since the decoder takes only members of its image. For identity, sign, l1-sign and
-    top-k, Q(v) is a nearest such member to v, so nothing is lost by it.
+    Like the server, the adversary sees the model w_t and the decompressed honest updates Q(x_i). The server accepts only valid
+    payloads, so a crafted vector v is compressed too, without error feedback. For identity, sign, l1-sign and top-k, Q(v) is a
+    nearest representable vector to v, so this does not weaken the attack.
 
-    A reply is overwritten in place of the honest one; error replies stay, replies that never come are not made up, and the
-    honest ones pass untouched. `push_messages` and `pull_messages` hold marked replies until every message of their push is
-    answered. Nodes that get the model again in a round are overwritten as if they had replied with the others.
-    Strategies that read replies as they come wait here for all: who sees every honest reply answers last.
+    Honest replies and error replies pass unchanged, and missing replies are not invented. `pull_messages` withholds marked
+    replies until all messages pushed with theirs are answered. So a strategy that streams replies also waits for all of them.
+    If the model is resent to a node within a round, its reply is overwritten as if it had arrived with the others.
     """
 
     whole_rounds = True
@@ -152,7 +151,7 @@ class ColludingGrid(PassingGrid):
 
     @property
     def partition_of(self) -> dict[int, int]:
-        """Partition id by node id; empty where the grid inside does not know."""
+        """Partition id by node id; empty if the wrapped Grid does not provide it."""
         return getattr(self._grid, "partition_of", {})
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
@@ -166,9 +165,9 @@ class ColludingGrid(PassingGrid):
     def pull_messages(  # type: ignore[override]  # the form of Flower 1.43; calls in the older form fit it too
         self, reply_to_message_ids: Iterable[str] | None = None, *, message_ids: Iterable[str] | None = None
     ) -> Iterable[Message]:
-        """Return those replies that have come, each once; the marked ones when all of their push have.
+        """Return the replies that have arrived, each once; the parameters are as for `LocalGrid.pull_messages`.
 
-        The parameters are those of `LocalGrid.pull_messages`.
+        Byzantine replies are withheld until all messages pushed with theirs are answered.
         """
         asked = wanted_ids(reply_to_message_ids, message_ids)
         wanted = [*self._ready, *self._open] if asked is None else asked
@@ -189,14 +188,14 @@ class ColludingGrid(PassingGrid):
         return [self._ready.pop(message_id) for message_id in wanted if message_id in self._ready]
 
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> Iterable[Message]:
-        """Send, wait until all replies or the timeout have come, overwrite the marked ones."""
+        """Send messages, wait for all replies or the timeout, and overwrite the Byzantine replies."""
         sent = list(messages)
         replies = list(self._grid.send_and_receive(sent, timeout=timeout))
         self.collude(sent, replies)
         return replies
 
     def collude(self, messages: Sequence[Message], replies: Sequence[Message]) -> None:
-        """Overwrite the marked replies among these, in place."""
+        """Overwrite the replies that are marked as Byzantine with crafted updates, in place."""
         attackers = {reply.metadata.src_node_id: _take_mark(reply) for reply in replies if _is_marked(reply)}
         if not messages or not is_training(messages[0]):
             return
@@ -217,20 +216,20 @@ class ColludingGrid(PassingGrid):
                 sent = read_sent(reply, form := forms[node])
                 known.read[node] = sent.on_estimate(self._estimate_of(node), named[node], self._norm_order), form
                 fresh.add(node)
-            except ValueError as error:  # the server's to reject
+            except ValueError as error:  # the server will reject it
                 LOG.warning("The adversary cannot read the reply of node %d: %s", node, error)
         if fresh & attackers.keys() and known.of(lying=False):
             self._write(known, fresh)
 
     def _known(self, round_: int, nodes: frozenset[int]) -> KnownRound:
-        """Return what is known of a round: of the last messages' if these go to nodes that gave no update in it yet."""
+        """Return the open record of this round if none of ``nodes`` has sent an update in it; otherwise a new record."""
         last = self._round
         if last is not None and last.number == round_ and nodes.isdisjoint(last.read):
             return last
         return KnownRound(round_, nodes, self._state)
 
     def _forms(self, messages: Sequence[Message]) -> dict[int, Form]:
-        """Return how each node's reply carries its update, for those whose model is known."""
+        """Return the `Form` for decoding each node's reply, by node id. Nodes whose model is unknown are left out."""
         made: dict[int, Form] = {}
         forms: dict[int, Form] = {}
         models = [(message.metadata.dst_node_id, self._model_of(message)) for message in messages]
@@ -254,16 +253,16 @@ class ColludingGrid(PassingGrid):
         return models[0] if len(models) == 1 else None
 
     def _write(self, known: KnownRound, fresh: set[int]) -> None:
-        """Overwrite the replies of those that lie and have just replied."""
+        """Run the attack, and overwrite the replies of the Byzantine nodes in ``fresh``, which have just arrived."""
         honest = [sent for sent, _ in known.of(lying=False)]
         byzantine = [sent for sent, _ in known.of(lying=True)]
-        form = known.of(lying=True)[0][1]  # whose model is of no account for norms
+        form = known.of(lying=True)[0][1]  # any form will do: norms do not depend on the model
 
-        def rng(one: Sent) -> Any:  # the same numbers each time, so that what was measured is what is sent
-            partition = known.liars[one.message.metadata.src_node_id]
+        def rng(attacker: Sent) -> Any:  # reseeded on each call, so the payload sent is the payload measured
+            partition = known.liars[attacker.message.metadata.src_node_id]
             return generator(self._seed, "collusion compress", round_=known.number, partition=partition)
 
-        # A compressor that draws nothing gives all of them the same norm.
+        # A deterministic compressor gives every sender the same norm.
         draws = byzantine if any(compressor.randomized for compressor, _ in byzantine[0].packed) else byzantine[:1]
 
         def norm(x: torch.Tensor) -> float:
@@ -290,16 +289,16 @@ class ColludingGrid(PassingGrid):
         )
         try:
             x, self._state = crafted(self._attack, seen, known.state)
-        except ConfigurationError:  # the attack is wrong, not its numbers
+        except ConfigurationError:  # a faulty attack class, not a numerical problem
             raise
-        except ValueError as error:  # what honest training gave is sent
+        except ValueError as error:  # the honest updates are sent instead
             LOG.warning("Round %d: no update can be crafted: %s", known.number, error)
             return
         try:
-            for (one, its), row in zip(known.of(lying=True), x.expand(len(byzantine), -1), strict=True):
-                if one.message.metadata.src_node_id in fresh:
-                    one.overwrite(row, its, rng(one))
-        except ValueError as error:  # it overflows the dtype: what honest training gave is sent
+            for (attacker, attacker_form), row in zip(known.of(lying=True), x.expand(len(byzantine), -1), strict=True):
+                if attacker.message.metadata.src_node_id in fresh:
+                    attacker.overwrite(row, attacker_form, rng(attacker))
+        except ValueError as error:  # the update overflows the dtype, so the honest one is sent
             LOG.warning("Round %d: the crafted update cannot be sent: %s", known.number, error)
 
 
@@ -308,6 +307,6 @@ def _is_marked(reply: Message) -> bool:
 
 
 def _take_mark(reply: Message) -> int:
-    """Remove the mark; return the node's partition."""
+    """Remove the Byzantine mark from a reply, and return the partition id stored in it."""
     record = reply.content.pop(MARK)
     return int(str(record["partition"])) if isinstance(record, ConfigRecord) else 0

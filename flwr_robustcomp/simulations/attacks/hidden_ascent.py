@@ -1,4 +1,4 @@
-"""Gradient ascent by attackers who see the honest replies, and copy their statistics."""
+"""Gradient ascent, disguised with the statistics of the honest updates."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ __all__ = ["HiddenAscent"]
 
 @dataclass(frozen=True)
 class HiddenAscent(Collusion):
-    """Match the honest norm and inner products in every array, and spend the rest of the length uphill.
+    """Match the honest norm and inner products in every array, and use the remaining norm for gradient ascent.
 
     Parameters
     ----------
     per : {"array", "coordinate"}
-        With "coordinate", the uphill part also has the honest magnitude at each coordinate, against rules on coordinates.
+        With "coordinate", the ascent part also follows the honest magnitude per coordinate, to evade coordinate-wise rules.
     agreement : float
-        In [-1, 1]: the inner product with each honest update, as a multiple of that update's mean one with the others.
+        In [-1, 1]: the inner product with each honest update, relative to that update's mean inner product with the others.
 
     Notes
     -----
-    The direction is the Byzantine node's own gradient, less its part in the span of the honest updates.
+    The ascent direction is the Byzantine node's gradient, projected off the span of the honest updates.
 
     Examples
     --------
@@ -54,7 +54,7 @@ class HiddenAscent(Collusion):
         return torch.cat(list(arrays), dim=1), state
 
     def _hidden(self, honest: Tensor, uphill: Tensor) -> Tensor:
-        """Craft one array from the honest ones, shape (h, n), and the uphill directions, shape (b, n)."""
+        """Craft one model array, shape (b, n), from its honest updates, shape (h, n), and ascent directions, shape (b, n)."""
         gram = (honest @ honest.T).double()
         if not gram.isfinite().all():
             raise ValueError("the honest updates overflow")

@@ -1,4 +1,4 @@
-"""Attacks that hide a push behind very long vectors."""
+"""Attacks that hide a bias behind updates of very large norm."""
 
 from __future__ import annotations
 
@@ -18,23 +18,23 @@ __all__ = ["CancellingPairs", "Rod", "RodWithResiduals", "Swamp"]
 
 @dataclass(frozen=True)
 class Rod(Collusion):
-    """Send one vector of enormous length, and let the others push against the mean in its shadow.
+    """Send one enormous update (the rod) to inflate a filter's tolerance, while the other colluders oppose the honest mean.
 
     Parameters
     ----------
     length : float
-        Of the rod, in median honest norms; at most what the dtype carries.
+        The rod's norm, in median honest norms; capped to fit the dtype.
     push : float
-        Length of all other colluders' vectors, as decoded, in median honest norms.
+        The decoded norm of the other colluders' updates, in median honest norms.
 
     Notes
     -----
-    With N the median honest norm and u = -mu / ||mu||, node 1 sends length N u and each other v with Q(v) along Q(u) and
-    ||Q(v)|| = push N. Every filter drops or shortens the rod. What counts is what it remembers of it: a tolerance that is
-    measured on all m vectors, such as eps max |G_ij|, is then (length N)^2 eps, and below it all other vectors are the same.
-    With eps = 2^-52 a push is under it if push^2 b < eps m length^2, so that a length of 1e15 shadows every push up to 1e7.
-    Rules without such a tolerance see a push of 10 at once. Single precision carries the default for N up to 18, and a shorter
-    rod beyond. The construction is this project's.
+    Let N be the median honest norm and u the unit vector opposite to the honest mean. One colluder sends length N u, and the
+    others send u scaled to the decoded norm push N. Every filter drops or clips the rod. But a tolerance computed from all m
+    updates, such as eps max |G_ij| of the Gram matrix, grows to (length N)^2 eps and makes the other updates look equal. With
+    eps = 2^-52, b colluders stay below it if push^2 b < eps m length^2, so a length of 1e15 hides any push up to 1e7. Rules
+    without such a tolerance detect a push of 10 at once. In float32 the default rod is shortened if N exceeds 18. Original to
+    this project.
     """
 
     length: float = 1e15
@@ -47,7 +47,7 @@ class Rod(Collusion):
         require(0 < self.push < math.inf, "push", self.push, "positive and finite")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return the rod and the pushes, shape (b, d)."""
+        """Return the updates, shape (b, d), with the enormous one first, and the unchanged state."""
         u, n = against(seen), honest_length(seen)
         rows = decoded_at(seen, u.repeat(seen.byzantine, 1), self.push * n)
         rows[0] = u * carried(self.length * n, u.dtype)
@@ -56,29 +56,27 @@ class Rod(Collusion):
 
 @dataclass(frozen=True)
 class RodWithResiduals(Collusion):
-    """Add to each honest vector a push against the mean, and to some of them a ladder of rods.
+    """Add a bias against the honest mean to honest updates, and mask it with a few enormous ones (rods) of falling norm.
 
     Parameters
     ----------
     length : float
-        Of the longest rod, in median honest norms; at most what the dtype carries.
+        The longest rod's norm, in median honest norms; capped to fit the dtype.
     push : float
-        What all other colluders add, in median honest norms.
+        The norm of the other colluders' bias, in median honest norms.
     rungs : int
-        Rods k, at least 1; no more than half of the colluders.
+        The number k of rods, at least 1; capped at half of the colluders.
 
     Notes
     -----
-    x_j is what the node would have sent after honest training, its residual included where error feedback is on. With N the
-    median honest norm and u = -mu / ||mu||, node j sends
+    Let x_j be colluder j's honest update, including any error feedback residual, N the median honest norm, and u the unit
+    vector opposite to the honest mean. Colluder j sends
 
-        x_j + length^(1 - j/k) push^(j/k) N u  for j = 0, ..., k - 1,     x_j + push N u  for all others:
+        x_j + length^(1 - j/k) push^(j/k) N u  for j = 0, ..., k - 1,     x_j + push N u  for all others.
 
-    the rungs fall geometrically from length to push. A server that drops the longest vector and looks again finds the next one.
-    Every rung longer than push sqrt(b / (eps m)) shadows the push as in `Rod`, so that a rule which mends its tolerance once,
-    after the first drop, is shadowed again; one that measures it on what is left pays k of its budget, for k colluders. The
-    push is no longer than an honest vector and lies on one, so that norms and single cosines tell little. The construction is
-    this project's.
+    Every rod longer than push sqrt(b / (eps m)) hides the bias as in `Rod`. So a rule that recomputes its tolerance only after
+    the first drop is fooled by the next rod, and a rule that always recomputes it spends k of its budget on the rods. The
+    default bias is no longer than an honest update, so norms and single cosines reveal little. Original to this project.
     """
 
     length: float = 1e15
@@ -93,7 +91,7 @@ class RodWithResiduals(Collusion):
         require(self.rungs >= 1, "rungs", self.rungs, "at least 1")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return a row for each node, the longest first."""
+        """Return the updates, shape (b, d), with the longest first, and the unchanged state."""
         n, dtype = honest_length(seen), seen.honest.dtype
         k = max(1, min(self.rungs, seen.byzantine // 2))
         scales = [self.length ** (1 - j / k) * self.push ** (j / k) for j in range(k)] + [self.push] * (seen.byzantine - k)
@@ -103,24 +101,23 @@ class RodWithResiduals(Collusion):
 
 @dataclass(frozen=True)
 class CancellingPairs(Collusion):
-    """Send p + a and p - a in pairs, each pair with a long axis of its own, so that the mean of all pairs is the push p.
+    """Send pairs p + a and p - a, where long random vectors a mask a common bias p and cancel in the mean.
 
     Parameters
     ----------
     length : float
-        Of the axes, in median honest norms; at most what the dtype carries.
+        The norm of each a, in median honest norms; capped to fit the dtype.
     push : float
-        Of p, in median honest norms.
+        The norm of p, in median honest norms.
 
     Notes
     -----
-    With N the median honest norm and u = -mu / ||mu||, the pairs i = 1, ..., floor(b/2) send push N u +- length N a_i, the a_i
-    drawn anew in each round, orthogonal to each other and to mu; an odd colluder sends push N u. Two of different pairs have a
-    cosine of push^2 / (push^2 + length^2): a long axis hides what they have in common, and in the scatter the push is one of
-    floor(b/2) + 1 directions and not the leading one. Rules that drop one of a pair give its axis to the other, which is what
-    huge lengths aim at: clipping, medians and budgets that end in the middle of a pair. Lengths near 1 pass norm thresholds and
-    are the better disguise. A compressor of signs turns the axis into dither: Q(p + a) + Q(p - a) is zero but where |p_i| >
-    |a_i|, and there it has the sign of p. The construction is this project's.
+    p is opposite to the honest mean. The vectors a are redrawn each round, orthogonal to each other and to p. An unpaired
+    colluder sends p. Updates of different pairs have the cosine push^2 / (push^2 + length^2), and p is not the leading
+    direction of their scatter. If a rule drops one update of a pair, the other's a no longer cancels. Huge lengths exploit this
+    against clipping, medians and budgets that end within a pair; lengths near 1 pass norm thresholds and are harder to detect.
+    Under sign compression a acts as dither: Q(p + a) + Q(p - a) has the sign of p where |p_i| > |a_i|, and is zero elsewhere.
+    Original to this project.
     """
 
     length: float = 1e3
@@ -133,7 +130,7 @@ class CancellingPairs(Collusion):
         require(0 < self.push < math.inf, "push", self.push, "positive and finite")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return a row for each node, pair by pair."""
+        """Return the updates, shape (b, d), with each pair in adjacent rows, and the unchanged state."""
         n, b, dtype = honest_length(seen), seen.byzantine, seen.honest.dtype
         axes = orthonormal(seen, b // 2).repeat_interleave(2, dim=0) * carried(self.length * n, dtype)  # (2 (b // 2), d)
         axes[1::2] *= -1
@@ -144,27 +141,26 @@ class CancellingPairs(Collusion):
 
 @dataclass(frozen=True)
 class Swamp(Collusion):
-    """Send long vectors, orthogonal to each other, from a part of the colluders, and push against the mean with the rest.
+    """Exhaust a filter's budget with long, mutually orthogonal updates, while the other colluders oppose the honest mean.
 
     Parameters
     ----------
     length : float
-        Of the orthogonal vectors, in median honest norms; at most what the dtype carries.
+        The norm of the orthogonal updates, in median honest norms; capped to fit the dtype.
     share : float
-        Of the colluders that send them, in (0, 1), rounded down.
+        The fraction of colluders that send them, in (0, 1); the count is rounded down.
 
     Notes
     -----
-    With N the median honest norm, u = -mu / ||mu|| and s = floor(share b), nodes 1 to s send length N a_i, orthonormal and
-    orthogonal to mu, and the b - s others all send
+    Let N be the median honest norm and u the unit vector opposite to the honest mean. Of b colluders, s = floor(share b) send
+    updates of norm length N, orthogonal to each other and to u. The others all send
 
         length N / sqrt(b - s) u.
 
-    Every a_i is a direction of its own, of scatter (length N)^2, for which a filter can drop one vector only; the push has b -
-    s vectors and the same scatter, so that it stands out no farther. A filter that drops one direction after the other spends s
-    of its budget on noise that moves the mean by no more than length N sqrt(s) / m. lambda_{t+2}, the estimate of honest
-    scatter in `Spectral`, is not raised by t colluders at all; a rule that estimates it by a mean or a median of all
-    eigenvalues is. The construction is this project's.
+    Each of these s + 1 directions has the scatter (length N)^2, so the bias stands out no more than the noise. A filter that
+    removes one direction at a time spends s of its budget on noise, which moves the mean of m updates by at most length N
+    sqrt(s) / m. `Spectral` estimates the honest scatter by lambda_{t+2}, which t colluders cannot raise; they can raise a mean
+    or median of all eigenvalues. Original to this project.
     """
 
     length: float = 2.0
@@ -177,7 +173,7 @@ class Swamp(Collusion):
         require(0 < self.share < 1, "share", self.share, "in (0, 1)")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return a row for each node, the noise first."""
+        """Return the updates, shape (b, d), with the orthogonal ones first, and the unchanged state."""
         noisy = math.floor(self.share * seen.byzantine)
         length = carried(self.length * honest_length(seen), seen.honest.dtype)
         others = seen.byzantine - noisy

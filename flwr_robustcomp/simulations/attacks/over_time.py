@@ -23,21 +23,22 @@ _BISECTIONS = 12
 
 @dataclass(frozen=True)
 class Drift(Collusion):
-    """Send x_j + c u with u fixed in the first round and a bias of z honest standard deviations along u.
+    """Add a small bias in one fixed direction to honest updates, so that it accumulates over the rounds.
 
     Parameters
     ----------
     z : float
-        Positive. At 1 the colluders are no farther from the honest mean, along u, than the average honest node.
+        The bias, in honest standard deviations along that direction; positive. At 1 it equals a typical honest deviation.
 
     Notes
     -----
-    Karimireddy et al. 2021, section 3: a rule without memory cannot tell this from honest noise, whose standard deviation along
-    u is sigma_u, and while honest noise cancels over the rounds the bias of b z sigma_u / m adds up. Momentum on the clients
-    shrinks sigma_u by sqrt((1 - beta) / (1 + beta)), and with it what can be hidden, but not a mean. u is the first round's
-    honest mean, reversed; x_j is what the node's own honest training gave, after momentum where there is one. c is the least
-    for which the vectors that the server decodes are z sigma_u away from the honest mean on average; where a compressor lets no
-    c do that, the largest that was tried.
+    Colluder j sends x_j + c u. Here x_j is its honest update, after any momentum, and u is the unit vector opposite to the
+    first round's honest mean. Let sigma_u be the honest standard deviation along u. c is the least value that puts the decoded
+    updates z sigma_u from the honest mean on average, or the largest value tried if the compressor prevents that.
+
+    A rule without memory cannot tell this bias from noise (Karimireddy et al. 2021, section 3). With b colluders among m nodes
+    it adds b z sigma_u / m in each round, while honest noise cancels. Client momentum shrinks sigma_u, and so the bias that can
+    be hidden, by sqrt((1 - beta) / (1 + beta)).
     """
 
     z: float = 1.0
@@ -48,7 +49,7 @@ class Drift(Collusion):
         require(0 < self.z < math.inf, "z", self.z, "positive and finite")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return a row for each node, and u."""
+        """Return the biased updates, shape (b, d), and the drift direction as the state."""
         u = state
         if u is None or u.shape != seen.mean.shape:
             u = against(seen)
@@ -58,16 +59,9 @@ class Drift(Collusion):
 
 
 def biased(seen: Seen, u: Tensor, z: float) -> Tensor:
-    """Return x_j + c u with the least c for which the decoded are z honest deviations along u from the mean, shape (b, d).
+    """Shift the colluders' honest updates along the unit vector u, shape (d,); return them with shape (b, d).
 
-    Parameters
-    ----------
-    seen : Seen
-        The round.
-    u : Tensor, shape (d,)
-        Where to; of length one.
-    z : float
-        Not negative.
+    The shift is the least that puts their decoded mean z >= 0 honest standard deviations beyond the honest mean along u.
     """
     projections = seen.honest @ u
     wanted = float(projections.mean() + z * projections.std(correction=0))
@@ -89,22 +83,21 @@ def biased(seen: Seen, u: Tensor, z: float) -> Tensor:
 
 @dataclass(frozen=True)
 class SlowDrift(Collusion):
-    """Send x_j + c_t u like `Drift`, with a bias that grows in equal steps from zero.
+    """Like `Drift`, add a bias in one fixed direction, but ramp it up linearly from zero.
 
     Parameters
     ----------
     z : float
-        The bias along u at its end, in honest standard deviations; positive.
+        The final bias, in honest standard deviations along that direction; positive.
     rounds : int
-        How many rounds it grows, at least 1.
+        The length of the ramp, at least 1.
 
     Notes
     -----
-    In the t-th round of the attack, t = 1, 2, ..., the decoded vectors are z min(1, t / rounds) honest standard deviations from
-    the honest mean along u, the first round's mean reversed. No round differs from the last by more than z / rounds deviations:
-    rules that compare a node with its own past, or the aggregate with the last one, find no jump, and a threshold that is
-    learnt from past rounds learns the bias. At its end the bias is larger than one that hides in the noise of a single round,
-    the 1 of `Drift`. The construction is this project's.
+    In attack round t = 1, 2, ... the bias is z min(1, t / rounds), opposite to the first round's honest mean. It changes by at
+    most z / rounds per round. So rules that compare a node or the aggregate with its past see no jump, and a threshold learnt
+    from past rounds adapts to the bias. The final bias exceeds the z = 1 that one round's noise can hide. Original to this
+    project.
     """
 
     z: float = 3.0
@@ -117,7 +110,7 @@ class SlowDrift(Collusion):
         require(self.rounds >= 1, "rounds", self.rounds, "at least 1")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return a row for each node, and the rounds so far and u."""
+        """Return the biased updates, shape (b, d), and the state: the position on the ramp and the drift direction."""
         past, u = (0, None) if state is None else state
         if u is None or u.shape != seen.mean.shape:
             u = against(seen)
@@ -129,20 +122,21 @@ class SlowDrift(Collusion):
 
 @dataclass(frozen=True)
 class Bounce(Collusion):
-    """Push along one axis, kept for the whole run, as far as the longest honest vector reaches, and turn around.
+    """Push back and forth along one fixed axis, with the norm of the longest honest update.
 
     Parameters
     ----------
     period : int
-        Rounds between two turns, at least 1.
+        Rounds between reversals, at least 1.
 
     Notes
     -----
-    With u = -mu / ||mu|| of the first round, every colluder sends v_t with Q(v_t) along (-1)^floor(t / period) Q(u) and
-    ||Q(v_t)|| = max_i ||Q(x_i)||, t = 0, 1, .... Over two periods the pushes cancel; the model moves to and fro, and honest
-    gradients with it, by b max_i ||Q(x_i)|| / m times curvature and step. The attack aims at error feedback: the residual of
-    one round is what compression left of a gradient that points the other way by now, its bound grows with the gradients, and
-    longer honest vectors allow a longer push in turn. The construction is this project's.
+    Let u be the unit vector opposite to the first round's honest mean. In round t = 0, 1, ... every colluder's decoded update
+    points along (-1)^floor(t / period) Q(u) and has the norm L = max_i ||Q(x_i)||. The pushes cancel over two periods, but the
+    model oscillates. With b colluders among m nodes, honest gradients swing by b L / m times curvature and step size.
+
+    The attack targets error feedback. A residual stems from a gradient that has since reversed, its bound grows with the
+    gradients, and longer honest updates allow a longer push in turn. Original to this project.
     """
 
     period: int = 1
@@ -153,7 +147,7 @@ class Bounce(Collusion):
         require(self.period >= 1, "period", self.period, "at least 1")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return a row for each node, and the rounds so far and u."""
+        """Return this round's pushes, shape (b, d), and the state: the round count and the axis."""
         rounds, u = (0, None) if state is None else state
         if u is None or u.shape != seen.mean.shape:
             u = against(seen)
@@ -166,32 +160,32 @@ class Bounce(Collusion):
 
 @dataclass(frozen=True)
 class WarmUp(Unseen):
-    """Send x_j - c_t mu with a c_t that grows for some rounds under what the filters let pass, and then turns to all of it.
+    """Attack weakly during a warm-up to build a good history, then switch to the largest bias that passes the filters.
 
     Parameters
     ----------
     rounds : int
-        Of the warm-up, at least 1.
+        The length of the warm-up, at least 1.
     share : float
-        Of what passes, reached at the end of the warm-up, in (0, 1].
+        The bias at the end of the warm-up, as a fraction of the largest that passes, in (0, 1].
     turn : float
-        What follows, in units of what passes; positive. Above 1 a server is needed that trusts a node for its past.
+        The later bias, in the same unit; positive. Above 1 it passes only a server that trusts nodes for their history.
     filters : str
-        What the server does before its rule, names joined by ``+``.
+        The server's filters, as names joined by ``+``.
     trim : int, optional
-        Its budget; by default what the strategy trims, or b where that is not known.
+        Their trim budget; by default the strategy's, or the number of colluders if that is unknown.
 
     Notes
     -----
-    Let c* be the largest scale of the round for which no colluder is dropped. In round t = 1, 2, ... of the attack
+    Colluder j sends its honest update minus c_t times the honest mean. Let c* be the round's largest scale at which no colluder
+    is dropped. In attack round t = 1, 2, ...
 
         c_t = share c* t / rounds    for t <= rounds,        c_t = turn c*    afterwards.
 
-    It is made against servers that look at a node's past. Over W rounds honest noise adds up to sqrt(W) times that of one, and
-    the bias of the warm-up to share c* (W + 1) / 2: a filter that looks at sums sees share (W + 1) / (2 sqrt(W)) of what it
-    lets pass, 0.87 for the defaults. So neither the rounds nor their sum tell the colluders from others when they turn, and
-    their records are as good as anybody's. `SlowDrift` grows too and never turns; its steps know no filter. The construction is
-    this project's.
+    The attack targets servers that track each node's history. Over W warm-up rounds, honest noise grows by sqrt(W) and the bias
+    sums to share c* (W + 1) / 2. A filter on sums therefore sees share (W + 1) / (2 sqrt(W)) of its threshold, 0.87 for the
+    defaults. So the colluders' history looks honest when they switch. `SlowDrift` also ramps up, but ignores the filters and
+    never switches. Original to this project.
     """
 
     rounds: int = 10
@@ -206,7 +200,7 @@ class WarmUp(Unseen):
         require(0 < self.turn < math.inf, "turn", self.turn, "positive and finite")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return a row for each node, and the rounds so far and what passes in this one."""
+        """Return the biased updates, shape (b, d), and the state: the round count and the largest scale that passes."""
         past, start = (0, None) if state is None else state
         if not seen.mean.any():
             return seen.own, (past, start)
@@ -219,32 +213,30 @@ class WarmUp(Unseen):
 
 @dataclass(frozen=True)
 class ResidualPumping(Unseen):
-    """Send honest vectors for some rounds, keep the push that they lack in a residual, and release what passes of it at once.
+    """Send honest updates while accumulating a bias, then release as much of it as passes the filters in one round.
 
     Parameters
     ----------
     wait : int
         Rounds from one release to the next, at least 1.
     push : float
-        What each round adds to the residual, in honest means; positive.
+        The bias accumulated per round, as a multiple of the honest mean; positive.
     filters : str
-        What the server does before its rule, names joined by ``+``.
+        The server's filters, as names joined by ``+``.
     trim : int, optional
-        Its budget; by default what the strategy trims, or b where that is not known.
+        Their trim budget; by default the strategy's, or the number of colluders if that is unknown.
 
     Notes
     -----
-    The colluders keep the account of error feedback (Stich et al. 2018, Algorithm 1) over a push that nobody sees: with e_0 = 0
+    The colluders keep the unsent bias in a residual, as in error feedback (Stich et al. 2018, Algorithm 1). With e_0 = 0,
 
         e_t = e_(t-1) - push mu_t - r_t,
 
-    where r_t is what all of them add to their honest x_j: nothing while they wait, and in every ``wait``-th round s e or s e',
-    0 <= s <= 1, whichever is longer. So all that was ever released and what is left of the residual add up to all pushes, and a
-    release undoes at once what the honest have gained since the last one. e' is e without its part along the leading direction
-    of the honest scatter: there lambda_1 is at its highest, and every other direction has more room under the threshold. s is
-    the largest for which no colluder is dropped. In between all rounds are honest, and a node's past is mostly made of them.
-    `RodWithResiduals` uses the residuals that honest training left and adds a push in each round. The construction is this
-    project's.
+    where mu_t is the honest mean and each colluder adds r_t to its honest update. r_t is zero except in every ``wait``-th
+    round. It is then the longer of s e and s e', each with the largest s <= 1 at which no colluder is dropped. e' is e without
+    its component along the honest updates' first principal direction, which has the least room below a spectral threshold. No
+    bias is lost, a release undoes the honest progress since the last one, and most of a node's history is honest.
+    `RodWithResiduals` instead uses the residuals of honest training, and attacks in every round. Original to this project.
     """
 
     wait: int = 3
@@ -257,7 +249,7 @@ class ResidualPumping(Unseen):
         require(0 < self.push < math.inf, "push", self.push, "positive and finite")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return a row for each node, and the rounds so far and the residual, shape (d,)."""
+        """Return the updates, shape (b, d), and the state: the round count and the unsent bias, shape (d,)."""
         past, residual = (0, None) if state is None else state
         if residual is None or residual.shape != seen.mean.shape:
             residual = torch.zeros_like(seen.mean)
@@ -274,13 +266,13 @@ class ResidualPumping(Unseen):
 
 
 def _release(seen: Seen, part: Tensor, chain: list[Filter]) -> Tensor:
-    """Return the most of a vector that passes, shape (d,)."""
+    """Return the largest fraction of ``part``, shape (d,), that the colluders can add to their updates undetected."""
     _, scale = largest_unseen(seen, lambda s: seen.own + s * part, chain, 1.0, most=1.0)
     return scale * part
 
 
 def leading_direction(seen: Seen) -> Tensor:
-    """Return the unit vector along which the honest vectors scatter most, shape (d,); zero where they do not."""
+    """Return the first principal direction of the honest updates as a unit vector, shape (d,); zero if they are all equal."""
     centred = seen.honest - seen.mean  # (h, d)
     leading = np.linalg.eigh((centred @ centred.T).double().numpy())[1][:, -1]  # (h,)
     axis = torch.from_numpy(leading).to(centred.dtype) @ centred

@@ -19,17 +19,17 @@ __all__ = ["Direction", "InnerProduct", "LittleIsEnough", "Memory", "Mimic", "Mi
 
 @dataclass(frozen=True)
 class LittleIsEnough(Collusion):
-    """Send mean - z * std, coordinate by coordinate (Baruch et al. 2019, Algorithm 3).
+    """Send the honest mean minus z standard deviations in each coordinate (Baruch et al. 2019, Algorithm 3).
 
     Parameters
     ----------
     z : float, optional
-        How many standard deviations; by default `largest_z` of the round's m and b.
+        The number of standard deviations; by default `largest_z` for the round's node counts.
 
     Notes
     -----
-    Meant against medians and trimmed means, where s honest nodes beyond the crafted value make a majority with it. Against norm
-    thresholding what counts is the norm: ||mean - z std|| stays near the honest norms for moderate z.
+    The attack targets medians and trimmed means: the colluders and the honest nodes beyond the crafted value form a majority.
+    It also passes norm thresholds for moderate z, because ||mean - z std|| stays near the honest norms.
     """
 
     z: float | None = None
@@ -46,21 +46,10 @@ class LittleIsEnough(Collusion):
 
 
 def largest_z(m: int, b: int) -> float:
-    """Return z_max of the paper's Algorithm 3.
+    """Return z_max of "a little is enough" (Baruch et al. 2019, Algorithm 3) for m nodes, b of them Byzantine.
 
-    Parameters
-    ----------
-    m : int
-        All nodes.
-    b : int
-        The Byzantine ones.
-
-    Returns
-    -------
-    float
-        Phi^-1((m - b - s) / (m - b)) with s = floor(m/2 + 1) - b, the honest nodes that b needs for a majority. Of m - b normal
-        values, s are expected beyond it. Not below 0, where even the mean has the supporters; with b a majority of its
-        own, s is taken as 1.
+    The attackers need s = max(1, floor(m/2 + 1) - b) honest nodes for a majority. Of m - b normal values, s are expected to lie
+    beyond z_max = Phi^-1((m - b - s) / (m - b)). A negative result is raised to 0.
     """
     honest = m - b
     supporters = max(1, math.floor(m / 2 + 1) - b)
@@ -71,13 +60,13 @@ def largest_z(m: int, b: int) -> float:
 
 @dataclass(frozen=True)
 class InnerProduct(Collusion):
-    """Send -epsilon * mean (Xie et al. 2020, "Fall of empires").
+    """Send -epsilon times the honest mean (Xie et al. 2020, "Fall of empires").
 
     Parameters
     ----------
     epsilon : float
-        Positive. The mean of all m has the inner product (h - epsilon b) / m ||mean||^2 with the honest one: negative, and the
-        step ascends, for epsilon > h / b. Smaller ones slow down, and survive norm thresholds.
+        Positive. With h honest and b Byzantine updates, the overall mean is (h - epsilon b) / (h + b) times the honest mean. So
+        epsilon > h / b reverses the step. Smaller values only slow training, but pass norm thresholds.
     """
 
     epsilon: float = 0.5
@@ -93,17 +82,17 @@ class InnerProduct(Collusion):
 
 
 Direction = Literal["unit", "sign", "std"]
-"""The perturbation p: -mean / ||mean||, -sign(mean), or minus the standard deviation by coordinate."""
+"""The perturbation of min-max and min-sum: -mean / ||mean||, -sign(mean), or minus the standard deviation per coordinate."""
 
 
 @dataclass(frozen=True)
 class _Perturbed(Collusion):
-    """Mean + gamma p with the largest gamma that a bound on distances allows.
+    """Base of min-max and min-sum: send the honest mean + gamma p, with the largest gamma that a distance bound allows.
 
     Parameters
     ----------
     direction : {"unit", "sign", "std"}
-        p (Shejwalkar and Houmansadr 2021).
+        The perturbation p (Shejwalkar and Houmansadr 2021).
     """
 
     direction: Direction = "std"
@@ -116,7 +105,7 @@ class _Perturbed(Collusion):
         """Return mean + gamma p."""
         mean = seen.mean
         p = _perturbation(seen, self.direction)
-        if not p.any():  # the honest agree on every coordinate that p would move
+        if not p.any():  # the honest updates agree on every coordinate that p would move
             return mean, state
         centred = seen.honest - mean  # (h, d)
         gram = (centred @ centred.T).double()  # (h, h)
@@ -132,13 +121,14 @@ class _Perturbed(Collusion):
 
 @dataclass(frozen=True)
 class MinMax(_Perturbed):
-    """Stay within the largest distance between two honest vectors, from every one of them.
+    """Perturb the honest mean, staying within the largest honest pairwise distance of every honest update.
 
     Notes
     -----
-    ||mean + gamma p - x_i||^2 = gamma^2 ||p||^2 - 2 gamma <c_i, p> + ||c_i||^2 <= D^2 is a quadratic inequality for each i,
-    so the largest gamma is the least of h roots; the paper's search by bisection, without its tolerance. The mean lies in the
-    convex hull, hence ||c_i|| <= D and every root is real and non-negative.
+    Let D be that distance, p the perturbation and c_i = x_i - mean. Each honest update gives a quadratic inequality, gamma^2
+    ||p||^2 - 2 gamma <c_i, p> + ||c_i||^2 <= D^2. The largest gamma is the least of their upper roots, which Shejwalkar and
+    Houmansadr (2021) approximate by bisection. The mean lies in the convex hull, so ||c_i|| <= D and these roots are real and
+    non-negative.
     """
 
     name: ClassVar[str] = "min-max"
@@ -150,12 +140,12 @@ class MinMax(_Perturbed):
 
 @dataclass(frozen=True)
 class MinSum(_Perturbed):
-    """Stay within the largest sum of squared distances from one honest vector to the others.
+    """Perturb the honest mean until its sum of squared distances to the honest updates equals their largest such sum.
 
     Notes
     -----
-    sum_i ||mean + gamma p - x_i||^2 = h gamma^2 ||p||^2 + sum_i ||c_i||^2, the mixed term being zero, so gamma is one square
-    root. The mean minimises that sum, hence the root is real.
+    For h honest updates, the perturbation p and c_i = x_i - mean, that sum is h gamma^2 ||p||^2 + sum_i ||c_i||^2. So gamma is
+    a square root, which is real because the mean minimises the sum.
     """
 
     name: ClassVar[str] = "min-sum"
@@ -166,7 +156,7 @@ class MinSum(_Perturbed):
 
 
 def _perturbation(seen: Seen, direction: Direction) -> Tensor:
-    """Return p, shape (d,)."""
+    """Return the perturbation vector of min-max and min-sum, shape (d,)."""
     if direction == "std":
         return -seen.spread
     mean = seen.mean
@@ -178,16 +168,16 @@ def _perturbation(seen: Seen, direction: Direction) -> Tensor:
 
 @dataclass(frozen=True)
 class Memory:
-    """What mimic has learnt.
+    """The state of the `Mimic` attack.
 
     Attributes
     ----------
     rounds : int
-        Rounds seen, at most the warm-up's.
+        The number of warm-up rounds so far.
     direction : Tensor or None
-        z, shape (d,), of norm one: the direction in which the honest differ most.
+        The unit vector z, shape (d,), along which the honest updates vary most.
     scores : mapping of int to float
-        sum over the rounds of <z, x_i - mean> for each node.
+        For each node id, the sum of <z, x_i - mean> over the rounds.
     """
 
     rounds: int = 0
@@ -197,19 +187,19 @@ class Memory:
 
 @dataclass(frozen=True)
 class Mimic(Collusion):
-    """Send x_i* of the honest node i* that lies farthest along the leading direction (Karimireddy et al. 2022, section 3.2).
+    """Copy the honest node that lies farthest along the direction of largest variance (Karimireddy et al. 2022, section 3.2).
 
     Parameters
     ----------
     warmup : int
-        Rounds in which z and i* are learnt, at least 1; then i* is kept. In a round without i* the next best stands in.
+        Rounds in which the direction and the node are chosen, at least 1. If that node is absent, the next best is copied.
 
     Notes
     -----
-    z is learnt by Oja's rule, one power iteration a round: z' is proportional to t z + sum_i <x_i - mean, z> (x_i - mean), with
-    the honest vectors centred and scaled to a total square of one, so that no round outweighs another; projections are of
-    these vectors too, so that a large common mean chooses nobody. Every vector sent is one that an honest node sent: no
-    filter on single vectors can find it, and where nodes have the same data it does no harm.
+    The direction z is learnt by Oja's rule, one power iteration per round: z' is proportional to t z + sum_i <c_i, z> c_i. The
+    c_i are the honest updates, centred so that their mean has no influence, and scaled to a total squared norm of one so that
+    rounds count equally. The nodes are ranked by projections of the same c_i. Only honest updates are sent, so no filter on
+    single updates can detect the attack. It is harmless on IID data.
     """
 
     warmup: int = 10
@@ -233,7 +223,7 @@ class Mimic(Collusion):
 
 
 def _learn(seen: Seen, memory: Memory) -> Memory:
-    """Return the memory after one more round."""
+    """Update the mimic attack's direction and node scores with one round's honest updates."""
     centred = seen.honest - seen.mean  # (h, d)
     total = torch.linalg.vector_norm(centred)
     if total > 0:

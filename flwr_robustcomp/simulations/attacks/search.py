@@ -1,4 +1,4 @@
-"""Sizing an attack: its length beside honest updates, and the largest push that a filter chain lets pass."""
+"""Helpers for adaptive attacks: scaling crafted updates, and searching for the strongest attack that passes the filters."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ __all__ = [
 ]
 
 _ROOM = 2.0**-10
-"""What compressors keep below the root of the largest number, for sums of squares and of up to a million terms."""
+"""Headroom below the square root of a dtype's maximum, so that compressors can sum a million squares without overflow."""
 
 
 def honest_length(seen: Seen) -> float:
@@ -39,40 +39,25 @@ def honest_length(seen: Seen) -> float:
 
 
 def against(seen: Seen) -> Tensor:
-    """Return the unit vector against the honest mean, shape (d,); zero where the mean is zero."""
+    """Return the unit vector opposite to the honest mean, shape (d,); zero if the mean is zero."""
     length = torch.linalg.vector_norm(seen.mean)
     return -seen.mean / length if length > 0 else torch.zeros_like(seen.mean)
 
 
 def carried(length: float, dtype: torch.dtype) -> float:
-    """Return a length, or the largest whose square the dtype holds with room to spare.
+    """Cap a norm so that its square fits safely in the dtype.
 
-    A compressor that refuses a vector has the honest one sent in its place, and the attack is none.
+    A compressor would reject a longer vector, and the honest update would be sent instead of the attack.
     """
     return min(length, _ROOM * math.sqrt(torch.finfo(dtype).max))
 
 
 def decoded_at(seen: Seen, rows: Tensor, length: float) -> Tensor:
-    """Return rows, scaled so that the server decodes them at a length.
+    """Scale each row, shape (b, d), so that its l2 norm after compression and decoding is ``length``.
 
-    Parameters
-    ----------
-    seen : Seen
-        The round.
-    rows : Tensor, shape (b, d)
-        One for each colluder.
-    length : float
-        l2 norm of Q(row).
-
-    Returns
-    -------
-    Tensor, shape (b, d)
-        A row of which nothing is decoded stays as it is.
-
-    Notes
-    -----
-    Q(c x) = c Q(x) for every compressor but the plain sign, where Q(c x) = Q(x) and no scale matters. A compressor shortens
-    some directions more than others: a single coordinate loses a factor sqrt(d) under l1-sign, and nothing under top-k.
+    A row that decodes to zero is not scaled. Scaling works because Q(c x) = c Q(x) for every compressor except the plain sign,
+    which ignores the scale. The factor depends on the direction: a vector with one non-zero coordinate shrinks by sqrt(d) under
+    l1-sign, and not at all under top-k.
     """
     decoded = torch.linalg.vector_norm(seen.sent(rows), dim=1)  # (b,)
     before = torch.linalg.vector_norm(rows, dim=1)  # (b,)
@@ -84,7 +69,7 @@ def decoded_at(seen: Seen, rows: Tensor, length: float) -> Tensor:
 def orthonormal(seen: Seen, count: int) -> Tensor:
     """Return random unit vectors, orthogonal to each other and to the honest mean, shape (count, d).
 
-    There are d - 1 of them at most; beyond, they repeat.
+    Only d - 1 such vectors exist, so a larger ``count`` repeats them.
     """
     d = seen.honest.shape[1]
     room = max(1, min(count, d - 1))
@@ -95,29 +80,29 @@ def orthonormal(seen: Seen, count: int) -> Tensor:
 
 
 CHAIN = "length+loose-clipping+directions+spectral"
-"""The default filters on inner products alone (`RECIPE`); the length screen is a filter here."""
+"""The filters that attacks assume by default: those of `RECIPE` that need only inner products, with the length screen."""
 
 LENGTH_SCREEN = 5.0
-"""The factor of that screen."""
+"""The ``factor`` that attacks assume for the server's ``length`` filter, which drops updates of excessive norm."""
 
 _DOUBLINGS = 24
 _BISECTIONS = 5
-"""The scale is found within a factor of 2^(1/32)."""
+"""Bisection steps of the scale search; five find the scale within a factor of 2^(1/32)."""
 
 _ROUNDING = 1e-9
-"""Of a weight, which is a product of a few numbers."""
+"""Relative tolerance for rounding errors when aggregation weights are compared."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Unseen(Collusion):
-    """An attack that reckons with the server's filters: it sends as much as these let pass.
+    """Base class of adaptive attacks that simulate the server's filters and send the strongest updates that pass.
 
     Parameters
     ----------
     filters : str
-        What the server does before its rule, names joined by ``+``.
+        The server's filters, as names joined by ``+``.
     trim : int, optional
-        Its budget t; by default what the strategy trims, or b where that is not known.
+        Their trim budget; by default the strategy's, or the number of colluders if that is unknown.
     """
 
     filters: str = CHAIN
@@ -129,12 +114,12 @@ class Unseen(Collusion):
             require(not stage.looks_at, "filters", stage.name, "names of filters that need inner products only, joined by +")
 
     def chain(self, seen: Seen) -> list[Filter]:
-        """Return the filters, each with the budget that the adversary believes in."""
+        """Return the adversary's copy of the server's filters, with the assumed trim budget."""
         return _filters(self.filters, believed_trim(seen, self.trim))
 
 
 def believed_trim(seen: Seen, trim: int | None) -> int:
-    """Return the budget that the adversary reckons with."""
+    """Return the trim budget that the adversary assumes: ``trim`` if given, else the server's, else the colluder count."""
     known = seen.trim if trim is None else trim
     return seen.byzantine if known is None else known
 
@@ -156,33 +141,15 @@ def largest_unseen(
     looked_at: slice = slice(None),
     most: float = math.inf,
 ) -> tuple[Tensor, float]:
-    """Return the crafted rows of the largest scale at which no filter of a chain acts against a colluder, and that scale.
+    """Find the largest attack scale at which the filters penalise no colluder; return the crafted updates and that scale.
 
-    Parameters
-    ----------
-    seen : Seen
-        The round.
-    make : callable
-        (scale) -> rows before the compressor, shape (b, d); honest ones at scale 0.
-    filters : sequence of Filter
-        The server's, in order; they are run on the inner products of what the server will decode.
-    start : float, optional
-        Where to begin; by default, and for 0, 1.
-    looked_at : slice
-        The crafted rows that must pass; by default all.
-    most : float
-        The largest scale to try, positive.
+    ``make`` maps a scale to updates before compression, shape (b, d), which are honest at scale 0. The filters run in order on
+    the Gram matrix of the decoded updates. Only the crafted rows in ``looked_at`` are tested. ``start`` and ``most`` are as for
+    `largest_scale`. The scale is 0 if nothing passes, or if the filters have too few updates and will skip the round.
 
-    Returns
-    -------
-    (Tensor, shape (b, d), float)
-        Scale 0 where nothing passes, or where the filters have too few vectors and will skip the round.
-
-    Notes
-    -----
-    A colluder passes if its weight in the aggregate is at least its fair share: what those filters of the chain that drop
-    nobody make of it, 1 / m without such filters. So clipping alone is no harm, and whoever is dropped has less. Filters need
-    not grow stricter with the scale everywhere; what is returned passes, and twice it did not.
+    A colluder passes if its aggregation weight is at least the weight it gets from the filters that drop no update, or 1 / m
+    without such filters. So being clipped passes, and being dropped fails. Passing need not be monotonic in the scale; the
+    result passes, and the next doubling failed or exceeded ``most``.
     """
     honest = seen.honest
     honest_gram = (honest @ honest.T).double().numpy()  # (h, h)
@@ -202,16 +169,9 @@ def largest_unseen(
 
 
 def largest_scale(passes: Callable[[float], bool], start: float | None, most: float = math.inf) -> float:
-    """Return the largest scale that passes, by doubling and bisection; 0 where none does.
+    """Return the largest scale that passes, by doubling and bisection; 0 if none does.
 
-    Parameters
-    ----------
-    passes : callable
-        (scale) -> whether it does.
-    start : float, optional
-        Where to begin; by default, and for 0, 1.
-    most : float
-        The largest scale to try, positive.
+    The search begins at ``start``, or at 1 if that is None or 0. It never exceeds ``most``, which must be positive.
     """
     low = high = min(start or 1.0, most)
     if passes(low):
@@ -239,6 +199,6 @@ def largest_scale(passes: Callable[[float], bool], start: float | None, most: fl
 
 
 def gram_of(own: Matrix, honest: Tensor, crafted: Tensor) -> Matrix:
-    """Return the inner products of honest and crafted vectors, shape (h + k, h + k), from those of the honest."""
+    """Extend ``own``, the Gram matrix of the h honest updates, by k crafted updates; the result has shape (h + k, h + k)."""
     across = (honest @ crafted.T).double().numpy()  # (h, k)
     return np.block([[own, across], [across.T, (crafted @ crafted.T).double().numpy()]])

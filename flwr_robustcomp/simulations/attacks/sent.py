@@ -1,4 +1,4 @@
-"""A client's reply as the adversary reads it, and the same reply with another update in it."""
+"""Decoding a client's reply for the adversary, and overwriting its update with a crafted one."""
 
 from __future__ import annotations
 
@@ -25,21 +25,21 @@ __all__ = ["Form", "Sent", "read_sent"]
 
 @dataclass(frozen=True)
 class Form:
-    """How a reply carries its update.
+    """The context that the adversary needs to decode and rewrite a reply.
 
     Attributes
     ----------
     layout : Layout
-        Of the model.
+        The positions of the model's arrays in the flat update.
     model : dict of str to Tensor
-        w_t.
+        The global model w_t that the node trained from.
     reply : {"weights", "update"}
-        What a dense reply holds.
+        Whether an uncompressed reply holds the new weights or the update.
     norm_order : float
-        The order of the norm of Q(x) that the server sorts by, where none is reported.
+        The order of the norm of Q(x) that the server sorts by if the reply reports no norm.
     liar : bool
-        Whether the adversary may report any norm that the server would believe (the arbitrary adversary), or must report that
-        of the compressor's input (the restricted one).
+        True for the arbitrary adversary, which may report any norm that the server accepts. False for the restricted adversary,
+        which must report the norm of the compressor's input.
     """
 
     layout: Layout
@@ -49,7 +49,7 @@ class Form:
     liar: bool
 
     def sorted_by(self, x: Tensor, sent: Sent, payloads: Sequence[Payload]) -> float:
-        """Return the norm by which the server sorts x, once compressed to these payloads."""
+        """Return the norm by which the server would sort the update x, compressed to ``payloads``."""
         if not payloads:
             return vector_norm(x, self.norm_order)
         if sent.base is not None:
@@ -59,10 +59,10 @@ class Form:
         return sort_norm(sent.fresh(payloads), sent.reported, self.told(x, sent, payloads))
 
     def told(self, x: Tensor, sent: Sent, payloads: Sequence[Payload]) -> float:
-        """Return the norm that the adversary reports of x, once compressed to these payloads.
+        """Return the norm that the adversary reports for the update x, compressed to ``payloads``.
 
-        Not the one that the server sorts by: where Q(x) is longer than any x that it could come from, as unbiased forms are,
-        a report of ||Q(x)|| would be refused.
+        This can differ from `sorted_by`. An unbiased compressor can make Q(x) longer than any possible input, and the server
+        would then reject a report of ||Q(x)||.
         """
         order = float(sent.reported or self.norm_order)
         if not self.liar:
@@ -72,26 +72,26 @@ class Form:
 
 @dataclass(frozen=True)
 class Sent:
-    """One reply.
+    """A client's reply, with its update decoded for the adversary.
 
     Attributes
     ----------
     message : Message
         The reply itself.
     x : Tensor, shape (d,), working precision
-        Its update, decompressed.
+        The decompressed update.
     norm : float
-        By which the server sorts it.
+        The norm by which the server sorts the update.
     reported : float or None
-        The order of the norm that it reports, if it does.
+        The order of the norm that the reply reports; None if it reports none.
     names : tuple of str
-        Its packed Arrays; empty where the reply is dense.
+        The names of the compressed Arrays; empty for an uncompressed reply.
     packed : tuple of (Compressor, Payload)
-        What they hold.
+        The compressor and payload of each of these Arrays.
     base : Tensor, shape (d,), or None
-        The server's estimate of this node, to which it adds a payload that names it (`protocol.ef21_estimate`).
+        The server's EF21 estimate of this node's update. A payload that refers to it is added to it (`protocol.ef21_estimate`).
     named : Estimate or None
-        Its name.
+        The identifier of that estimate.
     """
 
     message: Message
@@ -104,16 +104,9 @@ class Sent:
     named: Estimate | None = None
 
     def on_estimate(self, base: Tensor | None, named: Estimate | None, order: float) -> Self:
-        """Return the reply as a server reads it that has an estimate of this node; the reply itself where there is none.
+        """Return the reply as the server decodes it with its EF21 estimate of this node; unchanged if there is none.
 
-        Parameters
-        ----------
-        base : Tensor, shape (d,), or None
-            The estimate.
-        named : Estimate or None
-            What the server called it.
-        order : float
-            Of the norm that the server sorts by.
+        ``base``, shape (d,), is the estimate and ``named`` its identifier. ``order`` is the order of the server's sorting norm.
         """
         if base is None or named is None:
             return self
@@ -121,7 +114,7 @@ class Sent:
         return replace(self, x=x, norm=vector_norm(x, order), base=base, named=named)
 
     def compress(self, x: Tensor, rng: np.random.Generator) -> list[Payload]:
-        """Return x, shape (d,), as payloads of this reply's own kind; none where the reply is dense."""
+        """Compress x, shape (d,), with this reply's compressors; return no payloads if the reply is uncompressed."""
         if not self.packed:
             return []
         x = x if self.base is None else x - self.base
@@ -132,31 +125,28 @@ class Sent:
         ]
 
     def fresh(self, payloads: Sequence[Payload]) -> list[tuple[Compressor, Payload]]:
-        """Return other payloads of this reply's own kind, each with its compressor."""
+        """Pair new payloads with this reply's compressors."""
         return [(compressor, payload) for (compressor, _), payload in zip(self.packed, payloads, strict=True)]
 
     def decoded(self, x: Tensor, rng: np.random.Generator) -> Tensor:
-        """Return x, shape (d,), as the server decodes it once this reply has carried it; x itself where the reply is dense."""
+        """Return x, shape (d,), after a round trip through this reply's compressors; x itself if there are none."""
         return self.unpacked(self.compress(x, rng)).to(x.dtype) if self.packed else x
 
     def unpacked(self, payloads: Sequence[Payload]) -> Tensor:
-        """Return what the server makes of other payloads of this reply's own kind, shape (d,)."""
+        """Decompress payloads from `compress` into one vector, shape (d,), and add the server's estimate if there is one."""
         parts = [compressor.decompress(payload).reshape(-1) for compressor, payload in self.fresh(payloads)]
         x = torch.cat([part.to(self.x.dtype) for part in parts])
         return x if self.base is None else x + self.base
 
     def overwrite(self, x: Tensor, form: Form, rng: np.random.Generator) -> None:
-        """Put x in the place of the update; metrics, and arrays that travel uncompressed, stay those of honest training.
+        """Replace the reply's update by x, in place. Metrics and uncompressed buffers keep their honest values.
 
-        Raises
-        ------
-        ValueError
-            If the compressor refuses x; the reply is then as it was.
+        If the compressor rejects x, `ValueError` is raised and the reply is unchanged.
         """
         key, arrays = only_arrays(self.message.content, "the reply")
         if not self.packed:
-            _, aside = dense_update(form.layout, form.model, arrays, form.reply)
-            self.message.content[key] = with_update(form.layout, form.model, x, aside, form.reply)
+            _, buffers = dense_update(form.layout, form.model, arrays, form.reply)
+            self.message.content[key] = with_update(form.layout, form.model, x, buffers, form.reply)
             return
         payloads = self.compress(x, rng)
         fresh = {
@@ -172,13 +162,7 @@ class Sent:
 
 
 def read_sent(message: Message, form: Form) -> Sent:
-    """Read a reply of this run's own nodes.
-
-    Raises
-    ------
-    ValueError
-        If it holds no update of the model.
-    """
+    """Decode the reply of a simulated node; raise `ValueError` if it holds no update of the model."""
     _, arrays = only_arrays(message.content, "the reply")
     names = tuple(packed_names(arrays, form.layout))
     if not names:

@@ -15,7 +15,7 @@ __all__ = ["SizeClaim"]
 
 @dataclass(frozen=True)
 class SizeClaim:
-    """A mod that reports ``examples`` as ``num-examples`` on the nodes and in the rounds of ``attack``."""
+    """A client mod that falsely reports ``examples`` as ``num-examples`` whenever ``attack`` is active on the node."""
 
     attack: Attack
     examples: int

@@ -1,4 +1,4 @@
-"""An adaptive attack on weighted aggregation: it knows the roster, and tries its updates on a copy of the defence."""
+"""An adaptive attack on weighted aggregation. It knows the nodes' weights and tests its updates on a copy of the defence."""
 
 from __future__ import annotations
 
@@ -24,27 +24,27 @@ _STRETCHES = (1.0, 2.0, 4.0)
 
 @dataclass(frozen=True)
 class WeightAware(Unseen):
-    """Send the updates that set the weighted, filtered mean back the most, of twelve turns and lengths tried in each round.
+    """Try twelve directions and norms each round, and send the updates that most harm the weighted, filtered mean.
 
     Parameters
     ----------
     filters : str
-        What the server does before its rule, names joined by ``+``.
+        The server's filters, as names joined by ``+``.
     trim : int, optional
-        Its budget t; by default what the strategy trims, or b where that is not known.
+        Their trim budget; by default the strategy's, or the number of colluders if that is unknown.
 
     Notes
     -----
-    Let u be the unit vector against the weighted honest mean. Colluder j turns its honest update to x_j / ||x_j|| + s u, and
-    sends that at c times the length that its declared size explains. Each pair (s, c) goes through the compressor, the fit of
-    lengths to sizes, the filters and the weighted mean; the one whose aggregate goes farthest along u is sent. So the attack
-    also profits where it bends the fit, or gets a heavy honest node clipped. The construction is this project's.
+    Let u be the unit vector opposite to the weighted honest mean. Colluder j tilts its honest update to x_j / ||x_j|| + s u,
+    and scales that to c times the norm expected for its declared data size. Each pair (s, c) goes through the compressor, the
+    server's fit of norms to sizes, the filters and the weighted mean. The pair that moves the aggregate farthest along u is
+    sent. So the attack also gains by skewing the fit, or by getting a heavy honest node clipped. Original to this project.
     """
 
     name: ClassVar[str] = "weight-aware"
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return a row for each node."""
+        """Return the most harmful updates found, shape (b, d), and the unchanged state."""
         honest, h = seen.honest, len(seen.honest)
         sizes = np.maximum(np.array(seen.sizes or [1] * seen.m, dtype=np.float64), 1.0)
         shares = sizes / sizes.sum()
@@ -83,6 +83,6 @@ class WeightAware(Unseen):
 
 
 def _lengths(rows: Tensor) -> Tensor:
-    """Return l2 norms to divide by: 1 for a zero vector."""
+    """Return the l2 norm of each row, with 1 for a zero row so that division is safe."""
     norms = torch.linalg.vector_norm(rows, dim=-1, keepdim=True)
     return torch.where(norms > 0, norms, 1.0)

@@ -1,9 +1,9 @@
-"""All nodes of a shard in one call: the numbers of the one-by-one path, without its overhead for each message.
+"""Batched training of many simulated nodes in one call, which avoids the overhead per message.
 
-A small problem's gradient takes microseconds, and passing one message through a ClientApp and its mods ten times as long; a
-network's gradients are cheaper many at a time. Nodes that live in one process and received the same model share that work:
-`train_batch` computes the same replies with the compressor applied to the rows of one matrix, byte for byte where the
-problem computes gradients one by one, to rounding where it stacks them (tests hold both).
+A small problem's gradient takes microseconds, and passing a message through a ClientApp takes ten times as long. A network's
+gradients are also cheaper in batches. For nodes in one process that received the same model, `train_batch` compresses all
+updates as the rows of one matrix. The replies equal the unbatched ones byte for byte, or up to rounding if the problem stacks
+its gradients.
 """
 
 from __future__ import annotations
@@ -40,22 +40,20 @@ from flwr_robustcomp.simulations.scenario.setup import Setup, setup_of
 __all__ = ["Batch", "BatchClientApp", "train_batch"]
 
 _CHUNK_ENTRIES = 1 << 20
-"""Entries of the gradients held at a time, 4 MB in single precision, so that what is done to them finds them in the cache.
+"""The number of gradient entries processed at a time: 4 MB in float32, which fits the CPU cache.
 
-Four times as many was slower for large networks, a quarter as many for small ones. Where a gradient has more than half as many
-entries, as that of the paper's network has, nodes go one by one.
+Larger chunks are slower for large networks, and smaller chunks for small ones. A model of more than half this size, such as the
+paper's network, gets one node per chunk.
 """
 
 Batch = Callable[[Sequence[Message], Sequence[Context]], list[Message] | None]
 
 
 class BatchClientApp(ClientApp):
-    """A ClientApp that our grids may also ask for the replies of many nodes at once.
+    """A ClientApp that can also compute the replies of many nodes in one call, for the simulation Grids.
 
-    Parameters
-    ----------
-    batch : callable
-        (messages, contexts) -> replies in the same order, or None to be asked one by one. The messages share one content.
+    ``batch`` maps messages that share one content, and their contexts, to replies in the same order. It returns None to have
+    the messages handled one by one.
     """
 
     def __init__(self, batch: Batch) -> None:
@@ -64,11 +62,11 @@ class BatchClientApp(ClientApp):
 
 
 def train_batch(messages: Sequence[Message], contexts: Sequence[Context]) -> list[Message] | None:
-    """Return the training replies of many nodes; None where only the one-by-one path will do.
+    """Return the training replies of many nodes, or None if the messages must be handled one by one.
 
-    That is: evaluation, replies of weights, an adversary behind the compressor, arrays that travel uncompressed, an update that
-    is not finite, a packed model that one of the nodes cannot read, a server that keeps an estimate of each node, a second
-    training or run, and `Arraywise`, under which each node chooses its exact arrays.
+    Batching does not support evaluation, replies of weights, attacks after compression, uncompressed buffers, non-finite
+    updates, a compressed model that a node cannot decode, EF21 estimates on the server, or a second training or run on the same
+    nodes. Nor does it support `Arraywise`, under which each node chooses which arrays to send exactly.
     """
     setup = setup_of(contexts[0].run_config)
     mods = _mods(setup)
@@ -88,17 +86,17 @@ def train_batch(messages: Sequence[Message], contexts: Sequence[Context]) -> lis
     replies: list[Message] = []
     states: list[_States] = []
     size = min(len(messages), max(1, _CHUNK_ENTRIES // layout.dim))
-    buffer = torch.empty(size, layout.dim, dtype=layout.working_dtype)  # one for all chunks: it stays in the cache
+    buffer = torch.empty(size, layout.dim, dtype=layout.working_dtype)  # reused, so that it stays in the cache
     for start in range(0, len(messages), size):
         now = slice(start, start + size)
         rows = buffer[: len(messages[now])]
         try:
             answered, kept_by_each = _answer(setup, mods, model, layout, messages[now], contexts[now], rows, arrived[now])
-        except ConfigurationError:  # the compressor's, of an update that is not finite
+        except ConfigurationError:  # the compressor rejected a non-finite update
             return None
         replies += answered
         states += kept_by_each
-    # Only now: a batch that raises or gives up is asked again one by one, and no update may count twice.
+    # Store state last: a failed batch is retried node by node, and no update may count twice.
     for context, kept in zip(contexts, states, strict=True):
         context.state.update(kept)
         note_run(context)
@@ -106,14 +104,14 @@ def train_batch(messages: Sequence[Message], contexts: Sequence[Context]) -> lis
 
 
 _States = dict[str, ArrayRecord | ConfigRecord]
-"""What a node keeps for the next round."""
+"""The records to store in a node's `Context.state` for the next round."""
 
 
 def _received(content: RecordDict, contexts: Sequence[Context]) -> list[Received | None] | None:
-    """Return what each node gets from a packed model, None each where it is not packed; None where one of them cannot read it.
+    """Decode a compressed model for each node; return a list of None if the model is not compressed.
 
-    What is received follows from the message and from what the node keeps of the replica. Nodes that keep the same records,
-    which they have had from here, receive the same.
+    Return None if a node cannot decode it, or the nodes get different models. Nodes that share their replica records share one
+    decoding.
     """
     if not has_downlink(content):
         return [None] * len(contexts)
@@ -124,17 +122,17 @@ def _received(content: RecordDict, contexts: Sequence[Context]) -> list[Received
         if keeps not in known:
             try:
                 known[keeps] = receive(content, context.state)
-            except Unreadable:  # the node has to say so, and is asked by itself
+            except Unreadable:  # the node reports this in the unbatched path
                 return None
         arrived.append(known[keeps])
-    models = [one.model for one in arrived if one is not None and one.key == "arrays"]
-    alike = len(models) == len(contexts) and all(model is models[0] for model in models)
-    return arrived if alike else None
+    models = [received.model for received in arrived if received is not None and received.key == "arrays"]
+    same_model = len(models) == len(contexts) and all(model is models[0] for model in models)
+    return arrived if same_model else None
 
 
 @dataclass(frozen=True)
 class _Mods:
-    """The scenario's mods, by what they do."""
+    """The scenario's client mods, by role."""
 
     compression: CompressionMod
     attack: UpdateAttack | LabelAttack | Accomplice | None
@@ -152,9 +150,9 @@ def _answer(
     rows: Tensor,
     arrived: Sequence[Received | None],
 ) -> tuple[list[Message], list[_States]]:
-    """Return the replies of a chunk of k nodes and their new states; as every compressor, raise if an update is not finite.
+    """Return the replies and new states of a chunk of k nodes; raise `ConfigurationError` for a non-finite update.
 
-    ``rows``, shape (k, d), is where the updates are formed; nothing of it is kept. ``arrived`` says what each node received.
+    ``rows``, shape (k, d), is a scratch buffer for the updates. ``arrived`` holds each node's decoded downlink message.
     """
     seed, server_round = setup.scenario.seed, round_of(messages[0])
     compression, attack = mods.compression, mods.attack
@@ -164,7 +162,7 @@ def _answer(
     if (privacy := mods.privacy) is not None:
         for kept, context in zip(states, contexts, strict=True):
             kept[privacy.record] = privacy.counted(context.state)
-        privacy.release(rows, [privacy.generator(privacy.seed, server_round, one) for one in partitions])
+        privacy.release(rows, [privacy.generator(privacy.seed, server_round, partition) for partition in partitions])
     if mods.momentum is not None:
         for kept, momentum in zip(states, mods.momentum.mix(rows, [context.state for context in contexts]), strict=True):
             kept[MOMENTUM.record] = momentum
@@ -172,7 +170,7 @@ def _answer(
         attack.falsify(rows, partitions, server_round, seed)
     packing, feedback = compression.for_message(messages[0])
     spans = packing.spans(layout, server_round)
-    rngs = [compression.generator(seed, server_round, one) if compression.packing.randomized else None for one in partitions]
+    rngs = [compression.generator(seed, server_round, p) if compression.packing.randomized else None for p in partitions]
     split = [
         hold_back(row, RESIDUAL.load(context.state, layout.dim, rows.dtype), layout.compressed)
         for row, context in (zip(rows, contexts, strict=True) if feedback else ())
@@ -195,8 +193,8 @@ def _answer(
             for span, payload in zip(spans, packed.payloads[i], strict=True)
         }
         metrics = _metrics(setup.problem.num_examples(partition))
-        told = {DELTA_METRIC: packed.deltas[i]} if packed.deltas and math.isfinite(packed.deltas[i]) else None
-        reply = quick_reply(message, arrays, metrics, records, now, more=told)
+        delta_metric = {DELTA_METRIC: packed.deltas[i]} if packed.deltas and math.isfinite(packed.deltas[i]) else None
+        reply = quick_reply(message, arrays, metrics, records, now, more=delta_metric)
         if isinstance(attack, Accomplice) and attack.lies(partition, server_round, seed):
             mark(reply, partition)
         replies.append(reply)
@@ -222,12 +220,12 @@ def _gradients(
             rows[:, slot.start : slot.stop] = stacked[slot.name].reshape(len(partitions), -1)
         return
     for row, partition, relabel in zip(rows, partitions, relabels, strict=True):
-        found = (
+        gradient = (
             problem.train(partition, model, relabel, server_round)
             if minibatches
             else problem.gradient(partition, model, relabel)
         )
-        layout.flatten(found, out=row)
+        layout.flatten(gradient, out=row)
 
 
 @functools.lru_cache(maxsize=64)
@@ -236,7 +234,7 @@ def _metrics(num_examples: int) -> MetricRecord:
 
 
 def _mods(setup: Setup) -> _Mods | None:
-    """Return the scenario's mods if the compression has the last word, as it has in the paper's section 4."""
+    """Return the mods by role if they can be batched, else None. Compression must run last, as in the paper's section 4."""
     momentum = next((mod for mod in setup.mods if isinstance(mod, ClientMomentum)), None)
     privacy = next((mod for mod in setup.mods if isinstance(mod, LocalPrivacy)), None)
     match [mod for mod in setup.mods if mod is not momentum and mod is not privacy]:

@@ -1,4 +1,4 @@
-"""`ClockedGrid`: nodes that take their time, on a virtual clock."""
+"""`ClockedGrid`: simulated training and transfer times on a virtual clock."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ __all__ = ["ClockedGrid"]
 
 
 class ClockedGrid(PassingGrid):
-    """Computes each reply at once, and holds it back until it is due. So no result depends on the machine or the engine.
+    """Wrap a Grid to delay replies on a virtual clock, so that timing does not depend on the machine or the engine.
 
-    ``seconds`` takes a partition and the bytes of a message and its reply, and returns how long the node needs for them. The
-    clock moves only while the server waits.
+    Each reply is computed at once and withheld until it is due. ``seconds`` maps a partition id and the bytes of a message plus
+    its reply to the delay. The clock advances only while the server waits.
     """
 
-    whole_rounds = False  # whatever the Grid inside says
+    whole_rounds = False  # regardless of the wrapped Grid
 
     def __init__(self, grid: Grid, seconds: Callable[[int, int], float]) -> None:
         super().__init__(grid)
@@ -30,7 +30,7 @@ class ClockedGrid(PassingGrid):
         self._due: dict[str, tuple[float, Message]] = {}
 
     def virtual_clock(self) -> float:
-        """Return the seconds since this Grid was made. A strategy reads this in place of the system's clock."""
+        """Return the virtual seconds since this Grid was created. Strategies use this instead of the system clock."""
         return self._now
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
@@ -48,7 +48,7 @@ class ClockedGrid(PassingGrid):
         return [self._due.pop(key)[1] for key in message_ids if self._due[key][0] <= self._now]
 
     def wait_for_any(self, message_ids: Iterable[str], timeout: float | None) -> bool:
-        """Move the clock to the next of these replies, by ``timeout`` at most."""
+        """Advance the virtual clock until the next reply to these messages is due, by at most ``timeout``."""
         end = math.inf if timeout is None else self._now + timeout
         self._now = max(self._now, min([end, *(self._due[key][0] for key in message_ids)]))
         return True

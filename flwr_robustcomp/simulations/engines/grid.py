@@ -22,14 +22,14 @@ _run_ids = itertools.count(1)
 
 
 class LocalGrid(Grid):
-    """A Grid whose nodes belong to this run alone; a context manager that lets go of them.
+    """Base class of the simulation Grids, which host their nodes for one run. As a context manager it closes on exit.
 
     Parameters
     ----------
     num_nodes : int
-        m, at least 1. Partition i has a fixed node id.
+        The number of nodes, at least 1. Each partition has a fixed node id.
     run_config : dict, optional
-        What every app sees as its run config.
+        The run config that the ServerApp and every ClientApp receive.
 
     Attributes
     ----------
@@ -68,36 +68,27 @@ class LocalGrid(Grid):
     def pull_messages(  # type: ignore[override]  # the form of Flower 1.43; calls in the older form fit it too
         self, reply_to_message_ids: Iterable[str] | None = None, *, message_ids: Iterable[str] | None = None
     ) -> Iterable[Message]:
-        """Return those replies that have come, each once.
+        """Return the replies that have arrived for the given message ids, each once.
 
-        Parameters
-        ----------
-        reply_to_message_ids : iterable of str, optional
-            Of the messages whose replies are wanted; by default of all messages. Not every Flower knows the default.
-        message_ids : iterable of str, optional
-            The same, under the name that it has until Flower 1.42.
-
-        Raises
-        ------
-        TypeError
-            If both are given.
+        By default all replies are returned, which not every Flower version supports. ``message_ids`` is the parameter's name up
+        to Flower 1.42; passing both raises `TypeError`.
         """
         return self._pull(wanted_ids(reply_to_message_ids, message_ids))
 
     def wait_for_any(self, message_ids: Iterable[str], timeout: float | None) -> bool:
-        """Wait until there may be further replies to these messages; return False where none will come any more.
+        """Wait until another reply to these messages may be ready; return False if no more will come.
 
-        Flower's own grids can only be asked again and again. Strategies that read replies as they come look for this method.
+        Strategies that stream replies use this method if the Grid has it. Flower's Grids can only be polled.
         """
         return False
 
     def _pull(self, wanted: list[str] | None) -> list[Message]:
-        """Return those replies to these messages, or to all, that have come, each once."""
+        """Return the arrived replies to the ``wanted`` message ids, or to all messages if None, each once."""
         raise NotImplementedError(f"{type(self).__name__} must define pull_messages or _pull")
 
     @abstractmethod
     def close(self) -> None:
-        """Let go of the nodes and whatever was started for them."""
+        """Release the nodes and any processes started for them."""
 
     def __enter__(self) -> Self:
         """Return self."""

@@ -1,4 +1,4 @@
-"""All nodes in this process, one after the other: no start-up, nothing to stop, easy to debug."""
+"""A Grid that runs all nodes sequentially in this process. It starts instantly and is easy to debug."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ class InProcessGrid(LocalGrid):
     Parameters
     ----------
     client_app : ClientApp or str
-        Unchanged, or ``"package.module:attribute"``.
+        An unmodified ClientApp, or its import path ``"package.module:attribute"``.
     num_nodes : int
-        m.
+        The number of nodes.
     run_config : dict, optional
-        What every app sees as its run config.
+        The run config that the ServerApp and every ClientApp receive.
 
     Notes
     -----
@@ -55,7 +55,7 @@ class InProcessGrid(LocalGrid):
         return [self._replies.pop(message_id) for message_id in ids if message_id in self._replies]
 
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> Iterable[Message]:
-        """Push, then pull."""
+        """Run the nodes on their messages and return the replies; ``timeout`` is ignored."""
         return self.pull_messages(self.push_messages(messages))
 
     def node_states(self) -> dict[int, RecordDict]:
@@ -63,9 +63,9 @@ class InProcessGrid(LocalGrid):
         return self._shard.states()
 
     def restore_node_states(self, states: Mapping[int, RecordDict]) -> None:
-        """Put states in the place of the nodes' own; a node without one is as new."""
+        """Replace each node's `Context.state`, by node id; nodes missing from ``states`` get an empty state."""
         self._shard.restore(states)
 
     def close(self) -> None:
-        """Forget replies that nobody pulled."""
+        """Discard the replies that were never pulled."""
         self._replies.clear()

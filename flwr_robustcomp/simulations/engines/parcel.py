@@ -14,14 +14,17 @@ from flwr.app import Array
 __all__ = ["Parcel", "seal", "unseal"]
 
 _APART_BYTES = 65536
-"""Arrays of at least this size travel beside the pickle. A content without any travels with the call, past the object store."""
+"""The size from which an Array is sent outside the pickle. Messages without such Arrays bypass Ray's object store."""
 
 Parcel = tuple[bytes, list[int], list[npt.NDArray[np.uint8]]]
-"""Pickled objects; for each large Array in them the place of its bytes; and those bytes, each once."""
+"""A serialised value: the pickle, the buffer index of each large Array in it, and the deduplicated buffers."""
 
 
 def seal(value: Any) -> Parcel:
-    """Pickle in C, where Ray calls back into Python for every object; dressed as numpy arrays, bytes are not copied twice."""
+    """Serialise a value for Ray, with the bytes of large Arrays outside the pickle.
+
+    The C pickler avoids Ray's Python callback per object. Wrapping the bytes as NumPy arrays avoids a second copy.
+    """
     order: list[int] = []
     blobs: dict[int, npt.NDArray[np.uint8]] = {}
     place: dict[int, int] = {}
@@ -43,7 +46,7 @@ def seal(value: Any) -> Parcel:
 
 
 def unseal(parcel: Parcel) -> Any:
-    """Return what `seal` packed, the bytes of its large Arrays copied out of Ray's store once each."""
+    """Deserialise the result of `seal`, copying each large buffer out of Ray's object store once."""
     objects, order, blobs = parcel
     data = [blob.tobytes() for blob in blobs]
     return pickle.loads(objects, buffers=[data[i] for i in order])

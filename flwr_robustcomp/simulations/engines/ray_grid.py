@@ -25,15 +25,15 @@ __all__ = ["RayGrid"]
 
 
 class _ShardActor:
-    """Runs on a Ray worker; handles a batch of messages that share one content."""
+    """A Ray actor that hosts a shard of the nodes, and handles batches of messages that share one content."""
 
     def __init__(self, *shard: Any) -> None:
         import torch  # noqa: PLC0415 (in the worker)
 
-        # One core an actor: threads of several actors would fight over the same cores.
+        # One thread per actor, so that actors do not compete for cores.
         torch.set_num_threads(1)
         self._shard = NodeShard(*shard)
-        gc.freeze()  # what is imported stays: collections in the rounds need not walk through it
+        gc.freeze()  # spare later garbage collections from scanning the imported modules
 
     def ready(self) -> None:
         """Return once the actor has been constructed."""
@@ -55,15 +55,15 @@ class RayGrid(LocalGrid):
     Parameters
     ----------
     client_app : ClientApp or str
-        Unchanged, or ``"package.module:attribute"``, which each worker imports for itself.
+        An unmodified ClientApp, or its import path ``"package.module:attribute"``, which each worker imports.
     num_nodes : int
-        m.
+        The number of nodes.
     num_workers : int, optional
         How many actors share the nodes; by default one for each of Ray's cores. Results do not depend on it.
     ray_address : str, optional
-        Of an existing cluster; by default Ray is started here and stopped by `close`.
+        The address of an existing cluster; by default Ray is started locally and stopped by `close`.
     run_config : dict, optional
-        What every app sees as its run config.
+        The run config that the ServerApp and every ClientApp receive.
 
     Raises
     ------
@@ -118,7 +118,7 @@ class RayGrid(LocalGrid):
             metadata = envelope(message, self._next_message_id())
             ids.append(metadata.message_id)
             contents[id(message.content)] = message.content
-            # A node that is not there is the first worker's, whose reply says so.
+            # A message to an unknown node goes to the first worker, which replies with an error.
             worker = self.partition_of.get(metadata.dst_node_id, 0) % len(self._actors)
             batches.setdefault(id(message.content), {}).setdefault(worker, []).append(metadata)
         for key, by_worker in batches.items():
@@ -136,21 +136,21 @@ class RayGrid(LocalGrid):
         return [self._replies.pop(message_id) for message_id in ids if message_id in self._replies]
 
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> Iterable[Message]:
-        """Push, wait until all replies or the timeout have come, pull."""
+        """Send messages, wait for all replies or the timeout, and return the replies that arrived."""
         ids = list(self.push_messages(messages))
         self._collect(ids, timeout=timeout)
         return self.pull_messages(ids)
 
     def wait_for_any(self, message_ids: Iterable[str], timeout: float | None) -> bool:
-        """Wait until an actor has finished a batch with one of these messages; return False if none has one."""
+        """Wait until an actor finishes a batch with one of these messages; return False if none of them is pending."""
         wanted = set(message_ids)
-        busy = [batch for batch, messages in self._pending.items() if any(one.message_id in wanted for one in messages)]
+        busy = [batch for batch, messages in self._pending.items() if any(sent.message_id in wanted for sent in messages)]
         if busy:
             self._ray.wait(busy, timeout=timeout)
         return bool(busy)
 
     def node_states(self) -> dict[int, RecordDict]:
-        """Return `Context.state` of every node by its id; nodes whose actor has died have lost theirs and are left out."""
+        """Return every node's `Context.state` by node id, omitting nodes whose actor has died."""
         states: dict[int, RecordDict] = {}
         for reference in [actor.states.remote() for actor in self._actors]:
             with contextlib.suppress(self._ray.exceptions.RayActorError):
@@ -158,12 +158,12 @@ class RayGrid(LocalGrid):
         return states
 
     def restore_node_states(self, states: Mapping[int, RecordDict]) -> None:
-        """Put states in the place of the nodes' own; a node without one is as new."""
+        """Replace each node's `Context.state`, by node id; nodes missing from ``states`` get an empty state."""
         by_actor: list[dict[int, RecordDict]] = [{} for _ in self._actors]
         for node, state in states.items():
             if node in self.partition_of:
                 by_actor[self.partition_of[node] % len(self._actors)][node] = state
-        self._ray.get([actor.restore.remote(seal(own)) for actor, own in zip(self._actors, by_actor, strict=True)])
+        self._ray.get([actor.restore.remote(seal(shard)) for actor, shard in zip(self._actors, by_actor, strict=True)])
 
     def close(self) -> None:
         """Stop the actors, and Ray if it was started here."""
@@ -174,7 +174,7 @@ class RayGrid(LocalGrid):
         self._stack.close()
 
     def _collect(self, message_ids: Iterable[str], *, timeout: float | None) -> None:
-        """Move batches to the replies as they finish, until those of these messages have or the timeout is over."""
+        """Store the replies of finished batches until all these messages are answered or the timeout expires."""
         deadline = None if timeout is None else time.monotonic() + timeout
         wanted = set(message_ids)
         while any(metadata.message_id in wanted for batch in self._pending.values() for metadata in batch):
@@ -193,7 +193,7 @@ class RayGrid(LocalGrid):
 def _lost(metadata: Metadata, error: Exception) -> Message:
     """Return the error reply of a node whose worker is gone."""
     request = addressed(RecordDict(), copy.copy(metadata))
-    cause = getattr(error, "cause", None)  # what the worker raised, where it lives on
+    cause = getattr(error, "cause", None)  # the worker's original exception, if Ray kept it
     reason = f"{type(cause).__name__}: {cause}" if cause is not None else str(error) or type(error).__name__
     return Message(
         Error(code=UNKNOWN_ERROR, reason=f"the node's Ray worker failed: {reason.strip().splitlines()[0]}"), reply_to=request

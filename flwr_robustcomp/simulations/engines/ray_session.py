@@ -1,4 +1,4 @@
-"""Starting Ray, or joining it, and leaving nothing behind."""
+"""Starting or joining a Ray cluster, and shutting it down afterwards."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _CONNECT_SECONDS = 3.0
 
 @contextlib.contextmanager
 def ray_session(address: str | None = None, *, num_cpus: int | None = None) -> Iterator[Any]:
-    """Yield the ``ray`` module, connected; stop what was started here, and only that.
+    """Connect to Ray and yield the ``ray`` module. On exit, shut down only a session that this call opened.
 
     Parameters
     ----------
@@ -27,7 +27,7 @@ def ray_session(address: str | None = None, *, num_cpus: int | None = None) -> I
         ``"HOST:PORT"`` or ``"ray://HOST:PORT"`` of an existing cluster, or ``"auto"``. By default Ray is started on this
         machine, unless the caller has initialised it already.
     num_cpus : int, optional
-        Cores of a Ray that is started here; by default all.
+        The number of cores for a locally started Ray; by default all.
 
     Raises
     ------
@@ -63,17 +63,17 @@ def ray_session(address: str | None = None, *, num_cpus: int | None = None) -> I
 
 
 def gpu_share(ray: Any, workers: int) -> float:
-    """Return the part of a GPU that each of so many actors may ask for: 1 at most, 0 where no GPU is free.
+    """Return the fraction of a GPU that each of ``workers`` actors should request: at most 1, and 0 if no GPU is free.
 
-    Ray hides GPUs from actors that ask for none. A part of a GPU never spans two, so that the share is one over the actors that
-    the fullest GPU has to take, rounded down to Ray's four digits.
+    Ray hides GPUs from actors that request none, and a fraction cannot span two GPUs. So the result is one over the number of
+    actors on the fullest GPU, rounded down to Ray's four decimals.
     """
     gpus = int(ray.available_resources().get("GPU", 0))
     return math.floor(1e4 / math.ceil(workers / gpus)) / 1e4 if gpus else 0.0
 
 
 def _must_answer(address: str) -> None:
-    """Raise in seconds where Ray's own retries would take a minute."""
+    """Raise `ConfigurationError` within seconds if the Ray address is unreachable; Ray itself would retry for a minute."""
     if address in ("auto", "local"):
         return
     host, _, port = address.removeprefix("ray://").rpartition(":")

@@ -1,4 +1,4 @@
-"""A share of a simulation's nodes: their contexts stay here, messages come in, replies go out."""
+"""`NodeShard`: a group of simulated nodes that one process hosts."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _FIRST_NODE_ID = 1000
 
 
 def node_id_of(partition: int) -> int:
-    """Return the node id of a partition: fixed, so that replies sort alike on every one of our engines."""
+    """Return the node id of a partition. It is fixed, so that replies sort the same way on every simulation engine."""
     return _FIRST_NODE_ID + partition
 
 
@@ -40,20 +40,10 @@ def load_client_app(app: ClientApp | str) -> ClientApp:
 
 
 class NodeShard:
-    """Nodes that live in this process.
+    """A group of simulated nodes in this process: it keeps their contexts and runs the ClientApp on their messages.
 
-    Parameters
-    ----------
-    client_app : ClientApp or str
-        What each node runs, unchanged; or where to import it from.
-    partitions : iterable of int
-        The nodes of this shard, by partition id.
-    num_partitions : int
-        The number of all nodes.
-    run_id : int
-        Of the run.
-    run_config : dict
-        Shared by all nodes, as Flower's run config is.
+    ``client_app`` may be an import path. ``partitions`` lists this shard's partition ids, out of ``num_partitions`` in the
+    whole run. All nodes share ``run_config``.
     """
 
     def __init__(
@@ -77,15 +67,14 @@ class NodeShard:
         return {node: context.state for node, context in self._contexts.items()}
 
     def restore(self, states: Mapping[int, RecordDict]) -> None:
-        """Put states in the place of those of this shard's nodes; a node without one is as new."""
+        """Replace each node's `Context.state`, by node id; nodes missing from ``states`` get an empty state."""
         for node, context in self._contexts.items():
             context.state = states.get(node, RecordDict())
 
     def handle_all(self, messages: Sequence[Message]) -> list[Message]:
-        """Run the app on messages to different nodes; an app that raises becomes an error reply, as in a deployment.
+        """Run the app on messages to distinct nodes; an exception becomes an error reply, as in a deployment.
 
-        A `BatchClientApp` is first asked for all replies at once to the messages that share one content. There are several
-        where nodes hold several versions of the replica.
+        A `BatchClientApp` gets one batch per distinct message content. Contents differ if nodes hold different model versions.
         """
         if not isinstance(self._app, BatchClientApp):
             return [self._handle(message) for message in messages]
@@ -102,13 +91,13 @@ class NodeShard:
         """Return all replies at once, or None if that is not possible."""
         try:
             return batch(messages, [self._contexts[m.metadata.dst_node_id] for m in messages])
-        except Exception:  # noqa: BLE001 (one by one, each node's fault becomes that node's own error reply)
+        except Exception:  # noqa: BLE001 (the retry node by node gives each fault its error reply)
             return None
 
     def _handle(self, message: Message) -> Message:
-        own = addressed(private_copy(message.content), message.metadata)
+        delivered = addressed(private_copy(message.content), message.metadata)
         try:
-            return self._app(own, self._contexts[message.metadata.dst_node_id])
+            return self._app(delivered, self._contexts[message.metadata.dst_node_id])
         except (Exception, SystemExit) as error:  # noqa: BLE001 (a client's fault must not end the run, whatever it is)
             reason = " ".join(f"the ClientApp raised {type(error).__name__}: {error}".split())
             return Message(Error(code=UNKNOWN_ERROR, reason=reason), reply_to=message)

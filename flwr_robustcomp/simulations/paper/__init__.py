@@ -1,7 +1,7 @@
-"""The paper's figures: `robustcomp reproduce`.
+"""Reproduction of the paper's figures, for `robustcomp reproduce`.
 
-`figures` has 1 to 3, on the regression problem, and `figure4` the network on MNIST; `step_size` has the rules for what the
-paper leaves open. Builds on `comparison`, for its plots, and on `runs`, `records` and `scenario`.
+`figures` has figures 1 to 3 (regression), `figure4` the network on MNIST, and `step_size` chooses the step sizes that the paper
+omits. Builds on `comparison` for plots, and on `runs`, `records` and `scenario`.
 """
 
 from __future__ import annotations

@@ -25,10 +25,10 @@ from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions
 __all__ = ["PANELS", "NetworkCurve", "NetworkPanel", "reproduce_figure4"]
 
 HIDDEN, EVALUATED = 1000, 5000
-"""The network's width, as in section 7; the training images that the loss is measured on."""
+"""The hidden layer's width, as in the paper's section 7, and the number of training images for measuring the loss."""
 
 STEPS = (0.5, 1.0, 2.0, 4.0, 8.0)
-"""The constant steps that are tried."""
+"""The constant step sizes that the pilot runs try."""
 
 RULE = (
     "one constant gamma for every curve with error feedback and one for every curve without; the paper gives none. Each is the "
@@ -39,7 +39,7 @@ RULE = (
 
 @dataclass(frozen=True)
 class NetworkPanel:
-    """A panel of the figure: what the Byzantine nodes do to their labels, and whether clients keep residuals."""
+    """A panel of figure 4: its title, the label attack, and whether clients use error feedback."""
 
     title: str
     attack: str
@@ -51,12 +51,12 @@ PANELS = (
     NetworkPanel("labels 9 - y", "shifted-labels", error_feedback=False),
     NetworkPanel("labels 9 - y, error feedback", "shifted-labels", error_feedback=True),
 )
-"""(a), (b) and (c)."""
+"""Panels (a), (b) and (c) of the paper's figure 4."""
 
 
 @dataclass(frozen=True)
 class NetworkCurve:
-    """One curve: an algorithm against some Byzantine nodes."""
+    """The settings of one curve in figure 4: the attack, the number of Byzantine nodes and the defence."""
 
     label: str
     attack: str
@@ -87,29 +87,29 @@ def reproduce_figure4(
     Parameters
     ----------
     out : Path
-        Folder; rounds that its record already holds are not run again.
+        The output folder. Runs that are already recorded there are reused.
     data_dir : Path, optional
         Folder of MNIST's files; by default flwr-datasets downloads them.
     runs, rounds, seed, jobs, recommended, advance, finished
-        As for `reproduce`. With one job torch's own threads share the cores; several jobs need 400 MB each.
+        As for `reproduce`. A single job uses torch's threads; parallel jobs need 400 MB each.
     pairs : sequence of (int, int)
-        Byzantine and trimmed nodes.
+        The numbers of Byzantine and of trimmed nodes to run.
     panels : sequence of NetworkPanel
-        What is drawn.
+        The panels to draw.
     problem : dict, optional
-        Parameters of the problem that replace the figure's own.
+        Overrides of the problem's parameters.
     nodes : int
-        m.
+        The number of nodes.
 
     Returns
     -------
     str
-        A line for each panel: what it shows of the last pair.
+        One line per panel, which summarises the result for the last pair.
 
     Raises
     ------
     ConfigurationError
-        If there are no data: one line with both ways to get them.
+        If MNIST is unavailable. The message names both ways to get it.
     """
     require(runs >= 1, "runs", runs, "at least 1")
     require(rounds >= 1, "rounds", rounds, "at least 1")
@@ -124,8 +124,8 @@ def reproduce_figure4(
     total = (len(curves) * runs + len(clean) * len(STEPS)) * rounds
 
     def pilot(curve: NetworkCurve, step_size: float) -> list[RoundRecord]:
-        one = _scenario(curve, settings, nodes, rounds, seed, step_size)
-        return run_cells([one], out, advance=lambda done: advance(done, total), finished=finished)[one.key]
+        scenario = _scenario(curve, settings, nodes, rounds, seed, step_size)
+        return run_cells([scenario], out, advance=lambda done: advance(done, total), finished=finished)[scenario.key]
 
     gammas: dict[bool, float] = {}
     pilots: dict[bool, dict[str, list[float]]] = {}
@@ -134,8 +134,8 @@ def reproduce_figure4(
         pilots[curve.error_feedback] = losses
         total -= (len(STEPS) - len(losses)) * rounds
     cells = {(c, s): _scenario(c, settings, nodes, rounds, s, gammas[c.error_feedback]) for c in curves for s in seeds}
-    found = run_cells(cells.values(), out, jobs=jobs, advance=lambda done: advance(done, total), finished=finished)
-    records = {curve: [found[cells[curve, s].key] for s in seeds] for curve in curves}
+    results = run_cells(cells.values(), out, jobs=jobs, advance=lambda done: advance(done, total), finished=finished)
+    records = {curve: [results[cells[curve, s].key] for s in seeds] for curve in curves}
     document = {
         "figure": "figure4",
         "settings": {
@@ -168,7 +168,7 @@ def reproduce_figure4(
 
 
 def _curves(panel: NetworkPanel, pairs: Sequence[tuple[int, int]], recommended: bool) -> list[NetworkCurve]:
-    """Return a panel's curves: without Byzantine nodes, then each pair with the recipe if asked for, threshold, and none."""
+    """Return a panel's curves: no attack, then per pair the recommended filters if requested, the threshold and no defence."""
     feedback = panel.error_feedback
     # The run without Byzantine nodes has no attack, so panels share it.
     curves = [NetworkCurve("no Byzantine", "shifted-labels", feedback, 0, 0)]
@@ -189,7 +189,7 @@ def _scenario(curve: NetworkCurve, problem: dict[str, Any], nodes: int, rounds: 
             "nodes": nodes,
             "byzantine": curve.byzantine,
             "attack": curve.attack,
-            "compressor": {"name": "l1-sign", "plus_zero": True},  # the paper's own bit; MNIST has pixels that are always dark
+            "compressor": {"name": "l1-sign", "plus_zero": True},  # as in the paper; some MNIST pixels are always zero
             "error_feedback": curve.error_feedback,
             "strategy": recommended_strategy(curve.trim, step_size) if curve.strategy == RECOMMENDED else threshold,
             "rounds": rounds,
@@ -213,7 +213,7 @@ def _verdict(
     records: dict[NetworkCurve, list[list[RoundRecord]]],
     cells: dict[tuple[NetworkCurve, int], Scenario],
 ) -> str:
-    """Say how the last pair ended, and since when all of the Byzantine nodes were among the trimmed."""
+    """Summarise a panel's last pair: final loss and accuracy, and the round from which all Byzantine nodes were trimmed."""
     clean, robust, vanilla = curves[0], curves[-2], curves[-1]
     shown = [curve for curve in curves if curve.byzantine in (0, robust.byzantine)]
     loss, accuracy = (
@@ -243,7 +243,7 @@ def _verdict(
 
 
 def _all_caught_since(byzantine: frozenset[int], run: Sequence[RoundRecord]) -> float:
-    """Return the first round from which on all Byzantine nodes were trimmed in every round; infinite if there is none."""
+    """Return the round from which all Byzantine nodes were always trimmed; infinity if there is none."""
     missed = [record["round"] for record in run[1:] if not byzantine <= set(record.get("trimmed") or ())]
     since = max(missed, default=0) + 1
     return since if since < len(run) else math.inf

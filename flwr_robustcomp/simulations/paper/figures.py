@@ -22,20 +22,20 @@ from flwr_robustcomp.strategies.robust_compressed import RECIPE
 __all__ = ["FIGURES", "Curve", "Figure", "recommended_strategy", "reproduce"]
 
 NODES, SAMPLES, DIMENSION, VARIANCE = 200, 4000, 1000, 10.0
-"""m, N, d and the variance of the Byzantine noise, as in section 7."""
+"""Node count m, sample count N, dimension d and the variance of the Byzantine noise, as in the paper's section 7."""
 
 PAIRS = ((5, 7), (10, 12), (20, 22))
-"""Byzantine nodes and trimmed nodes, as in section 7."""
+"""The numbers of (Byzantine, trimmed) nodes in the paper's section 7."""
 
 _PILOT_SEED_OFFSET = 1_000_000
-"""Pilots never share a seed with the runs of a figure."""
+"""Added to the seed of pilot runs, so that step sizes are tuned on held-out seeds."""
 
 THRESHOLD, VANILLA, VOTE, RECOMMENDED = "norm-threshold", "vanilla", "majority-vote", "robust-compressed"
 
 
 @dataclass(frozen=True)
 class Curve:
-    """One curve of a figure: an algorithm in a setting."""
+    """The settings of one curve in a figure: the algorithm, and the numbers of Byzantine and trimmed nodes."""
 
     label: str
     strategy: str
@@ -47,16 +47,9 @@ class Curve:
 
 @dataclass(frozen=True)
 class Figure:
-    """What a figure shows.
+    """The definition of a figure: its title and its curves, in legend order.
 
-    Attributes
-    ----------
-    title : str
-        Over the picture.
-    curves : tuple of Curve
-        In the order of the legend.
-    verdict : callable
-        From the mean final error of each curve to the sentence that says what the figure shows.
+    ``verdict`` turns the curves' mean final errors into a one-sentence summary.
     """
 
     title: str
@@ -75,7 +68,7 @@ def _gradient(error_feedback: bool) -> tuple[Curve, ...]:
 
 
 def recommended_strategy(trim: int, step_size: float) -> dict[str, Any]:
-    """Return the clipping and spectral filters as a scenario has them, for a known number of Byzantine nodes."""
+    """Return a scenario's ``strategy`` table for the recommended clipping and spectral filters, with a fixed ``trim``."""
     return {"name": RECOMMENDED, "filters": RECIPE, "trim": trim, "step_size": step_size}
 
 
@@ -143,26 +136,26 @@ def reproduce(
     name : str
         A key of `FIGURES`.
     out : Path
-        Folder; rounds that its record already holds, from this or another figure, are not run again.
+        The output folder. Runs that are already recorded there, for any figure, are reused.
     runs : int
-        Seeds ``seed`` to ``seed + runs - 1``.
+        Runs per curve, with the seeds ``seed`` to ``seed + runs - 1``.
     rounds : int
-        T.
+        Rounds per run.
     seed : int
-        Of the first run.
+        The first seed.
     jobs : int
-        Cells at a time.
+        The number of parallel runs.
     recommended : bool
-        Whether to add what the paper does not have: the clipping and spectral filters in the place of the threshold.
+        Whether to add curves for the clipping and spectral filters, which are not in the paper.
     advance : callable
-        Called with (rounds just finished, rounds in all).
+        Progress callback, called with (rounds just finished, total rounds).
     finished : callable
-        Called with each scenario that has run now, and the record of its last round.
+        Called with each newly run scenario and the record of its last round.
 
     Returns
     -------
     str
-        One sentence: what the figure shows.
+        A one-sentence summary of the result.
     """
     require(name in FIGURES, "figure", name, f"one of {', '.join(FIGURES)}")
     require(runs >= 1, "runs", runs, "at least 1")
@@ -174,8 +167,8 @@ def reproduce(
     total = len(curves) * runs * rounds
 
     def run(scenarios: Sequence[Scenario]) -> list[list[RoundRecord]]:
-        found = run_cells(scenarios, out, jobs=jobs, advance=lambda done: advance(done, total), finished=finished)
-        return [found[scenario.key] for scenario in scenarios]
+        results = run_cells(scenarios, out, jobs=jobs, advance=lambda done: advance(done, total), finished=finished)
+        return [results[scenario.key] for scenario in scenarios]
 
     steps = {"gradient": inverse_smoothness(SAMPLES, DIMENSION)}
     pilots: dict[str, float] = {}
@@ -187,7 +180,8 @@ def reproduce(
 
     records = run([_scenario(curve, _step(curve, steps), rounds, s) for curve in curves for s in seeds])
     errors = {
-        curve: [[r["error"] for r in one[1:]] for one in records[i * runs : (i + 1) * runs]] for i, curve in enumerate(curves)
+        curve: [[r["error"] for r in rounds_of[1:]] for rounds_of in records[i * runs : (i + 1) * runs]]
+        for i, curve in enumerate(curves)
     }
     settings = {
         "nodes": NODES,
@@ -222,7 +216,7 @@ def _recommended(figure: Figure) -> tuple[Curve, ...]:
 
 
 def _described(curve: Curve) -> dict[str, Any]:
-    """Return a curve as the JSON names it: a label of its own, and the strategy that runs it."""
+    """Return a curve's entry for the JSON file, with a unique label and the name of the strategy that runs it."""
     setting = f" ({curve.byzantine} Byzantine, {curve.trim} trimmed)" if curve.byzantine else ""
     strategy = THRESHOLD if curve.strategy == VANILLA else curve.strategy
     return {**asdict(curve), "label": curve.label + setting, "strategy": strategy}
@@ -254,7 +248,7 @@ def _step(curve: Curve, steps: dict[str, float]) -> float:
 
 
 def _panels(errors: dict[Curve, list[list[float | None]]]) -> list[Panel]:
-    """Return one panel for each Byzantine count; the run without Byzantine nodes stands in all of them."""
+    """Return one panel per Byzantine count; each also shows the run without Byzantine nodes."""
     panels: list[Panel] = []
     for byzantine, trim in PAIRS:
         lines = [

@@ -23,19 +23,10 @@ def inverse_smoothness(samples: int, dimension: int) -> float:
 
 
 def best_step(run: Callable[[Sequence[float]], Sequence[Sequence[RoundRecord]]]) -> tuple[float, dict[str, float]]:
-    """Search the constant step with the smallest error after the last round.
+    """Find the constant step size with the smallest final error; return it and the final error of every step tried.
 
-    Parameters
-    ----------
-    run : callable
-        Runs one pilot for each of the steps given, and returns their records.
-
-    Returns
-    -------
-    best : float
-        On a grid of powers of two from 2^-11 to 2^-2, refined once by factors of sqrt(2).
-    errors : dict of str to float
-        The pilots' final errors by step.
+    ``run`` runs one pilot per given step and returns their records. The search tries the powers of two from 2^-11 to 2^-2, then
+    refines the best once by factors of sqrt(2).
     """
     errors: dict[float, float] = {}
 
@@ -52,21 +43,10 @@ def best_step(run: Callable[[Sequence[float]], Sequence[Sequence[RoundRecord]]])
 def largest_descending_step(
     run: Callable[[float], Sequence[RoundRecord]], steps: Sequence[float]
 ) -> tuple[float, dict[str, list[float]]]:
-    """Search the largest constant step with which the loss falls in every round of a pilot.
+    """Find the largest step size whose loss falls in every round; return it and the loss curve of every step tried.
 
-    Parameters
-    ----------
-    run : callable
-        Runs the pilot of one step, and returns its records.
-    steps : sequence of float
-        What to try, at least one.
-
-    Returns
-    -------
-    found : float
-        The largest such step; the smallest of all if there is none.
-    losses : dict of str to list of float
-        Of the pilots that were run, from the largest step on, by step.
+    ``run`` runs the pilot of one step and returns its records. ``steps`` must not be empty, and is tried in descending order.
+    If no step qualifies, the smallest is returned.
     """
     losses: dict[str, list[float]] = {}
     step = math.nan

@@ -1,7 +1,4 @@
-"""The learning problems that scenarios can name.
-
-`PROBLEMS` is their closed registry. Builds on no other part of the simulations.
-"""
+"""The learning problems for simulations, with their closed registry `PROBLEMS`. Imports no other part of the simulations."""
 
 from __future__ import annotations
 

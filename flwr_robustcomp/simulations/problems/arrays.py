@@ -21,13 +21,13 @@ _USUAL_CHANNELS = 4
 def images_from_arrays(
     x_train: np.ndarray, y_train: np.ndarray, x_test: np.ndarray, y_test: np.ndarray, data_format: str | None = None
 ) -> Images:
-    """Return the arrays as a data set; `ConfigurationError` where they are damaged or ambiguous.
+    """Build a data set from NumPy arrays; raise `ConfigurationError` if they are invalid or their layout is ambiguous.
 
     Parameters
     ----------
     x_train, x_test : numpy.ndarray
-        (n, height, width), that with channels first or last, or flat rows; rows of a square length are grey images.
-        Bytes are divided by 255. Floats within [0, 1] or with negative values count as normalised. Anything else is
+        Shape (n, height, width), optionally with a channel axis first or last, or flat rows. Rows of square length become grey
+        images. Bytes are divided by 255. Floats within [0, 1] or with negative values count as normalised. Anything else is
         divided by the largest training magnitude.
     y_train, y_test : numpy.ndarray
         Whole numbers, strings or one-hot rows. Classes are numbered from 0 in sorted order.
@@ -42,7 +42,7 @@ def images_from_arrays(
 
 
 def _pixels(name: str, x: np.ndarray, data_format: str | None) -> Tensor:
-    """Return a copy of shape (n, channels, height, width), uint8 or float32."""
+    """Validate images, and return a copy of shape (n, channels, height, width), uint8 or float32."""
     valid = x.dtype.kind in "biuf" and x.ndim in (2, 3, 4) and x.size > 0
     require(valid, name, f"{x.dtype} {x.shape}", "numbers in 2 to 4 axes, with the examples along the first")
     if x.ndim == 2:
@@ -81,7 +81,7 @@ def _white(x: np.ndarray) -> float:
 
 
 def _labels(name: str, y: np.ndarray, count: int) -> np.ndarray:
-    """Return one integer or string for each example."""
+    """Validate labels, and return one integer or string per example; one-hot rows become class indices."""
     if y.ndim == 2 and len(y) == count and y.shape[1] > 1 and y.dtype.kind in "biuf":
         _require_all(((y == 1).sum(axis=1) == 1) & ((y != 0).sum(axis=1) == 1), name, y, "one-hot")
         y = y.argmax(axis=1)

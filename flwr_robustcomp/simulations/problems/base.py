@@ -28,31 +28,31 @@ __all__ = [
 ]
 
 Relabel = Callable[[Tensor, int], Tensor]
-"""(labels, number of classes) -> the labels to train on. A `Poison` also changes the images: see `stamped`."""
+"""A function from (labels, number of classes) to the labels to train on. A `Poison` also alters images; see `stamped`."""
 
 
 def true_labels(labels: Tensor, num_classes: int) -> Tensor:
-    """Return the labels: an honest node's `Relabel`."""
+    """Return the labels unchanged. This is the `Relabel` function of an honest node."""
     return labels
 
 
 def stamped(images: Tensor, relabel: Relabel) -> Tensor:
-    """Return the images to train on: the node's own, or what a `Poison` makes of them."""
+    """Return the images to train on: altered by the attack if ``relabel`` is a `Poison`, otherwise unchanged."""
     return relabel.stamp(images) if isinstance(relabel, Poison) else images
 
 
 @runtime_checkable
 class Problem(Protocol):
-    """Data for every node, a model, its gradients and its error; deterministic in the seed, partition by partition.
+    """A learning task for simulations: per-node data, a model, training and evaluation. The seed determines each partition.
 
     Attributes
     ----------
     metric : str
         The key of `evaluate` that curves and tables show.
     better : {"lower", "higher"}
-        Which end of that metric is good.
+        Whether lower or higher values of the metric are better.
     labelled : bool
-        Whether `gradient` has labels to relabel; where it has none, an attack on labels would do nothing.
+        Whether the data have labels that a label attack can change.
     reply : {"weights", "update"}
         Whether `train` returns new weights, or the gradient for the server's step.
     """
@@ -63,13 +63,13 @@ class Problem(Protocol):
     reply: Reply
 
     def initial(self) -> dict[str, Tensor]:
-        """Return w_0."""
+        """Return the initial model."""
 
     def gradient(self, partition: int, model: dict[str, Tensor], relabel: Relabel) -> dict[str, Tensor]:
         """Return the full-batch gradient of a node's local loss F_i at ``model``, array by array."""
 
     def train(self, partition: int, model: dict[str, Tensor], relabel: Relabel, round_: int) -> dict[str, Tensor]:
-        """Return what a node replies with in a round."""
+        """Return a node's reply in a round: a gradient or new weights, as `reply` says."""
 
     def num_examples(self, partition: int) -> int:
         """Return the number n of a node's data points."""
@@ -84,11 +84,11 @@ class FullBatch:
     reply: Reply = "update"
 
     def gradient(self, partition: int, model: dict[str, Tensor], relabel: Relabel) -> dict[str, Tensor]:
-        """Return the gradient of F_i."""
+        """Return the full-batch gradient of the node's local loss."""
         raise NotImplementedError
 
     def train(self, partition: int, model: dict[str, Tensor], relabel: Relabel, round_: int) -> dict[str, Tensor]:
-        """Return the gradient; it is the same in every round."""
+        """Return the full-batch gradient, which does not depend on ``round_``."""
         return self.gradient(partition, model, relabel)
 
 
@@ -97,17 +97,17 @@ class BatchedProblem(Protocol):
     """A problem that computes the gradients of many nodes faster than one by one."""
 
     def gradients(self, partitions: Sequence[int], model: dict[str, Tensor], relabels: Sequence[Relabel]) -> dict[str, Tensor]:
-        """Return the k gradients stacked, each array of shape (k, ...); `gradient`'s numbers to rounding."""
+        """Return the gradients of k nodes, each array stacked to shape (k, ...). They equal `gradient` up to rounding."""
 
 
 @runtime_checkable
 class MinibatchProblem(Protocol):
-    """A problem whose nodes may reply with the gradient of one minibatch, a function of node and round.
+    """A problem whose nodes can reply with a minibatch gradient. The node and the round determine the minibatch.
 
     Attributes
     ----------
     minibatches : bool
-        Whether `Problem.train` does so here. `Problem.gradient` is that of all examples in any case.
+        Whether `Problem.train` uses a minibatch. `Problem.gradient` always uses all of a node's examples.
     """
 
     minibatches: bool
@@ -120,40 +120,28 @@ def draws_minibatches(problem: Problem) -> bool:
 
 @runtime_checkable
 class StampedProblem(Protocol):
-    """A problem of images that a backdoor can mark: `Problem.gradient` passes them through `stamped`."""
+    """An image problem that supports backdoor attacks: `Problem.gradient` passes its images through `stamped`."""
 
     def backdoor(self, model: dict[str, Tensor], size: int, target: int) -> float:
-        """Return the share of the marked test images, of classes other than ``target``, that the model calls ``target``."""
+        """Return the fraction of triggered test images of other classes that the model predicts as ``target``."""
 
 
 @runtime_checkable
 class RootedProblem(Protocol):
-    """A problem of which the server can hold a clean sample: what the sample is follows from the seed and its size alone."""
+    """A problem that can give the server a clean root data set, which depends only on the seed and its size."""
 
     def train_root(self, samples: int, model: dict[str, Tensor], round_: int, epochs: int = 1) -> dict[str, Tensor]:
-        """Return what an honest node with so many clean examples would reply with, after ``epochs`` times its local epochs."""
+        """Return an honest node's reply after training on the server's root data, with ``epochs`` times the local epochs."""
 
     def root_loss(self, samples: int, model: dict[str, Tensor]) -> float:
-        """Return the mean loss of a model on these examples."""
+        """Return the model's mean loss on the server's ``samples`` root examples."""
 
 
 def root_sample(seed: int, samples: int, examples: int) -> Tensor:
-    """Return the places of the server's examples, shape (samples,), int64, drawn without replacement.
+    """Draw the indices of the server's root data from ``examples`` training examples: int64, shape (samples,), no repeats.
 
-    Parameters
-    ----------
-    seed : int
-        Of the run.
-    samples : int
-        How many.
-    examples : int
-        How many there are to train on. The nodes keep theirs: the server has a copy, with the true labels (Cao et al. 2021,
-        section V-A, draw theirs from the training data too).
-
-    Raises
-    ------
-    ConfigurationError
-        For more examples than there are.
+    The server gets a copy with the true labels, and the nodes keep theirs. Cao et al. 2021, section V-A, also draw from the
+    training data. Raises `ConfigurationError` if ``samples`` exceeds ``examples``.
     """
     require(samples <= examples, "root_samples", samples, f"at most {examples}, the number of training examples")
     return torch.from_numpy(generator(seed, "root sample").permutation(examples)[:samples].copy())

@@ -1,4 +1,4 @@
-"""Classification of images or table rows, put together from a data source, a network, a partition and a way to train."""
+"""Classification of images or table rows, with a configurable data source, network, partition and training method."""
 
 from __future__ import annotations
 
@@ -27,53 +27,53 @@ from flwr_robustcomp.simulations.problems.training import LocalSGD, SecondOrderS
 __all__ = ["Classification", "Training"]
 
 Training = Literal["gradient", "minibatch", "local", "newton", "cubic"]
-"""Reply with the full-batch gradient, as in the paper, or that of a minibatch; or with the weights after training."""
+"""The content of a node's reply: a full-batch gradient (as in the paper), a minibatch gradient, or trained weights."""
 
 _EVALUATED_AT_ONCE = 1000
 
 
 class Classification:
-    """Cross-entropy of a network on images, or on the rows of CSV files.
+    """Train a network to classify images or the rows of CSV files, with cross-entropy loss.
 
     Parameters
     ----------
     nodes : int
-        m.
+        The number of nodes.
     seed : int
-        Of the partition, the initial weights, the order of minibatches and the images that are evaluated.
+        Seeds the partition, the initial weights, the minibatches and the choice of evaluation images.
     data : str
         "digits" (needs no files), "mnist", "cifar10", "folder" or "csv".
     data_dir : str, optional
-        Folder of the images; see `folder.EXPECTED`. Without one, mnist and cifar10 are downloaded by flwr-datasets.
-        Of "csv": a file, or a folder with a file per site.
+        Folder of the images; see `folder.EXPECTED`. Without one, mnist and cifar10 are downloaded by flwr-datasets. For "csv":
+        a file, or a folder with a file per site.
     label, site, features
-        Of "csv": columns; see `load_sites`. Each site is a node; the rows of a single site are shared out by ``partition``.
+        Column names for "csv"; see `load_sites`. Each site is a node; a single site is split by ``partition``.
     samples : int, optional
-        Share out so many training examples, drawn by the seed; by default all.
+        The number of training examples to use, drawn at random; by default all.
     model : str
         "mlp", "logistic", "cnn", "batch-norm-cnn", "resnet", "transformer", or "package.module:attribute".
     hidden, width, blocks : int
-        Of the models; see `ModelSpec`.
+        The network's size; see `ModelSpec`.
     partition : str
         "iid", "dirichlet", "shards", "sizes", "log-normal" or "rare-classes".
     alpha, shards, sizes, sigma, rare_nodes, rare_classes
-        Of the partitions; see `PartitionSpec`.
+        Options of the partition; see `PartitionSpec`.
     training : {"gradient", "minibatch", "local", "newton", "cubic"}
-        What nodes reply with: a gradient; or weights, after local epochs or one step of second order. The strategy's step_size
-        is then 1.
+        Nodes reply with a gradient, or with weights after local epochs or one second-order step. For weights, the strategy's
+        step_size is 1.
     epochs, batch_size, learning_rate, momentum, optimizer
-        Of "local"; see `LocalSGD`. "minibatch" has ``batch_size`` images, drawn anew in each round.
+        Options of "local"; see `LocalSGD`. "minibatch" draws ``batch_size`` images in each round.
     damping, smoothness, products
-        Of "newton" and "cubic"; see `SecondOrderStep`.
+        Options of "newton" and "cubic"; see `SecondOrderStep`.
     eval_examples : int, optional
-        Evaluate on so many training and so many test images, the same in all rounds; by default on all.
+        The size of the fixed training and test subsets for evaluation; by default all images are used.
     device : str
-        "auto" (a GPU where there is one), or a device of torch's.
+        A torch device, or "auto" for a GPU if there is one.
 
     Notes
     -----
     Metrics: ``accuracy`` on the test images and ``loss``, the mean cross-entropy on the training images with their true
-    labels. Buffers that are compressed are sent as differences, like weights; the batch statistics travel as they are.
+    labels. Buffers that are compressed are sent as differences, like weights; batch statistics are sent as values.
     """
 
     metric = "accuracy"
@@ -165,7 +165,7 @@ class Classification:
         self.minibatches = training == "minibatch"
 
     def initial(self) -> dict[str, Tensor]:
-        """Return the initial weights and buffers, torch's own defaults under the seed."""
+        """Return the initial weights and buffers, from torch's default initialisation under the seed."""
         return {name: tensor.clone() for name, tensor in self._initial.items()}
 
     def num_examples(self, partition: int) -> int:
@@ -173,19 +173,19 @@ class Classification:
         return len(self._shares[partition])
 
     def gradient(self, partition: int, model: dict[str, Tensor], relabel: Relabel) -> dict[str, Tensor]:
-        """Return the gradient of the node's mean cross-entropy; buffers as an update, or as they are where they stay aside."""
+        """Return the gradient of the node's mean cross-entropy. Compressed buffers hold old minus new, others the new value."""
         with seeded_torch(self._seed, "gradient", partition=partition):
             return self._gradient(model, *self._own(partition, relabel))
 
     def _gradient(self, model: dict[str, Tensor], images: Tensor, labels: Tensor) -> dict[str, Tensor]:
         self._module.train()
-        found = gradient(self._module, self._placed(model), images, labels)
+        update = gradient(self._module, self._placed(model), images, labels)
         for name in self._buffers - self._aside:
-            found[name] = model[name].to(found[name].device) - found[name]
-        return {name: tensor.cpu() for name, tensor in found.items()}
+            update[name] = model[name].to(update[name].device) - update[name]
+        return {name: tensor.cpu() for name, tensor in update.items()}
 
     def gradients(self, partitions: Sequence[int], model: dict[str, Tensor], relabels: Sequence[Relabel]) -> dict[str, Tensor]:
-        """Return k gradients stacked; nodes with equally many images share one call, where the network has no buffers."""
+        """Return the stacked gradients of k nodes. Without buffers, nodes of equal data size are computed in one call."""
         by_size: dict[int, list[int]] = {}
         for place, number in enumerate(partitions):
             by_size.setdefault(self.num_examples(number), []).append(place)
@@ -198,17 +198,17 @@ class Classification:
                     for name, tensor in self.gradient(partitions[place], model, relabels[place]).items():
                         stacked[name][place] = tensor
                 continue
-            own = [self._own(partitions[place], relabels[place]) for place in places]
-            images, labels = (torch.stack(part) for part in zip(*own, strict=True))  # (k, n, ...), (k, n)
-            found = stacked_gradients(self._module, placed, images, labels)
+            batches = [self._own(partitions[place], relabels[place]) for place in places]
+            images, labels = (torch.stack(part) for part in zip(*batches, strict=True))  # (k, n, ...), (k, n)
+            gradients = stacked_gradients(self._module, placed, images, labels)
             if len(places) == len(partitions):
-                return {name: found[name].cpu() for name in model}
-            for name, tensor in found.items():
+                return {name: gradients[name].cpu() for name in model}
+            for name, tensor in gradients.items():
                 stacked[name][places] = tensor.cpu()
         return stacked
 
     def train(self, partition: int, model: dict[str, Tensor], relabel: Relabel, round_: int) -> dict[str, Tensor]:
-        """Return the gradient, that of a minibatch, or weights and buffers after local epochs or a step of second order."""
+        """Return the node's reply for the ``training`` mode: a gradient, or the weights and buffers after training."""
         if self.training == "gradient":
             return self.gradient(partition, model, relabel)
         rng = generator(self._seed, "minibatches", round_=round_, partition=partition)
@@ -224,15 +224,15 @@ class Classification:
     ) -> dict[str, Tensor]:
         self._module.train()
         if self.training == "local":
-            found = local_weights(self._module, self._placed(model), images, labels, sgd, rng)
+            weights = local_weights(self._module, self._placed(model), images, labels, sgd, rng)
         else:
-            found = self._step.weights(self._module, self._placed(model), images, labels)
-        return {name: tensor.cpu() for name, tensor in found.items()}
+            weights = self._step.weights(self._module, self._placed(model), images, labels)
+        return {name: tensor.cpu() for name, tensor in weights.items()}
 
     def train_root(self, samples: int, model: dict[str, Tensor], round_: int, epochs: int = 1) -> dict[str, Tensor]:
-        """Return what a node with the server's images would: the gradient, or weights after ``epochs`` times its epochs."""
-        own = self._root(samples)
-        images, labels = self._pixels(own.pixels), own.labels.to(self._device)
+        """Train on the server's root images like a node: return the gradient, or weights after ``epochs`` times the epochs."""
+        root = self._root(samples)
+        images, labels = self._pixels(root.pixels), root.labels.to(self._device)
         with seeded_torch(self._seed, "root training", round_=round_):
             if self.reply == "update":
                 return self._gradient(model, images, labels)
@@ -241,7 +241,7 @@ class Classification:
 
     @torch.no_grad()
     def root_loss(self, samples: int, model: dict[str, Tensor]) -> float:
-        """Return the mean cross-entropy on the server's images; batch statistics are the model's."""
+        """Return the mean cross-entropy on the server's root images, in evaluation mode."""
         placed = self._placed(model)
         self._module.eval()
         return self._measure(placed, self._root(samples))[0]
@@ -251,7 +251,7 @@ class Classification:
 
     @torch.no_grad()
     def evaluate(self, model: dict[str, Tensor]) -> dict[str, float]:
-        """Return test accuracy and training loss; batch statistics are the model's, not the batch's."""
+        """Return test accuracy and training loss, in evaluation mode."""
         placed = self._placed(model)
         self._module.eval()
         (loss, _), (_, hits) = (self._measure(placed, split) for split in self._evaluated)
@@ -259,7 +259,7 @@ class Classification:
 
     @torch.no_grad()
     def backdoor(self, model: dict[str, Tensor], size: int, target: int) -> float:
-        """Return how many of the marked test images are called ``target``."""
+        """Return the fraction of triggered test images of other classes that the model predicts as ``target``."""
         _, test = self._evaluated
         others = test.take((test.labels != target).nonzero().flatten())
         placed = self._placed(model)
@@ -271,7 +271,7 @@ class Classification:
         return hits / len(others)
 
     def _measure(self, model: dict[str, Tensor], split: Split) -> tuple[float, float]:
-        """Return mean cross-entropy and share of hits."""
+        """Return the mean cross-entropy and the accuracy on a split."""
         loss = hits = 0.0
         for start in range(0, len(split), _EVALUATED_AT_ONCE):
             now = slice(start, start + _EVALUATED_AT_ONCE)
@@ -283,10 +283,10 @@ class Classification:
 
     def _own(self, partition: int, relabel: Relabel) -> tuple[Tensor, Tensor]:
         """Return a node's images, shape (n, channels, height, width), and the labels that it trains on."""
-        if (own := self._held.get(partition)) is None:  # taken once: a node is asked every round, and by one process
-            own = self._held[partition] = self._images.train.take(self._shares[partition])
-        pixels = stamped(self._pixels(own.pixels), relabel)
-        return pixels, relabel(own.labels, self._images.classes).to(self._device)
+        if (split := self._held.get(partition)) is None:  # cached: the same process trains this node in every round
+            split = self._held[partition] = self._images.train.take(self._shares[partition])
+        pixels = stamped(self._pixels(split.pixels), relabel)
+        return pixels, relabel(split.labels, self._images.classes).to(self._device)
 
     def _pixels(self, pixels: Tensor) -> Tensor:
         return self._images.scaled(pixels.to(self._device))

@@ -20,16 +20,16 @@ _CLASSES = 10
 
 
 class Digits(FullBatch):
-    """A 64-h-10 network with cross-entropy, in single precision; the training images are shared out equally at random.
+    """Classify scikit-learn's 8 x 8 digits with a float32 network of one hidden layer, on equal IID partitions.
 
     Parameters
     ----------
     nodes : int
-        m.
+        The number of nodes.
     seed : int
-        Of the split, the shares and the initial weights.
+        Seeds the test split, the partitions and the initial weights.
     hidden : int
-        h, the width of the hidden layer.
+        The width of the hidden layer.
     test_share : float
         Share of the images held out for ``accuracy``, in (0, 1).
 
@@ -69,8 +69,8 @@ class Digits(FullBatch):
 
     def gradient(self, partition: int, model: dict[str, Tensor], relabel: Relabel) -> dict[str, Tensor]:
         """Return the gradient of the mean cross-entropy on the node's images."""
-        own = slice(partition * self.share, (partition + 1) * self.share)
-        images, labels = (part[own] for part in self._train)
+        rows = slice(partition * self.share, (partition + 1) * self.share)
+        images, labels = (part[rows] for part in self._train)
         return _gradient(model, stamped(images, relabel), relabel(labels, _CLASSES))
 
     def train_root(self, samples: int, model: dict[str, Tensor], round_: int, epochs: int = 1) -> dict[str, Tensor]:
@@ -101,7 +101,7 @@ class Digits(FullBatch):
 
     @torch.no_grad()
     def backdoor(self, model: dict[str, Tensor], size: int, target: int) -> float:
-        """Return how many of the marked test images are called ``target``."""
+        """Return the fraction of triggered test images of other classes that the model predicts as ``target``."""
         images, labels = self._test
         marked = with_trigger(images[labels != target], size)
         return float((_forward(model, marked).argmax(dim=1) == target).double().mean())
@@ -122,7 +122,7 @@ def _forward(model: dict[str, Tensor], images: Tensor) -> Tensor:
 @functools.cache
 def _images() -> tuple[Tensor, Tensor]:
     """Return all images, shape (1797, 64) in [0, 1], and their labels."""
-    from sklearn.datasets import load_digits  # noqa: PLC0415 (a second's import that only this problem needs)
+    from sklearn.datasets import load_digits  # noqa: PLC0415 (a slow import that only this problem needs)
 
     data = load_digits()
     return torch.from_numpy(data.data).float() / 16, torch.from_numpy(data.target).long()

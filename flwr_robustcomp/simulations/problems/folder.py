@@ -25,10 +25,10 @@ EXPECTED = (
     "MNIST's four IDX files (train-images-idx3-ubyte, ...), one .npz with x_train, y_train, x_test, y_test, "
     "or cifar-10-binary.tar.gz"
 )
-"""What a folder may hold, for error lines."""
+"""A description of the supported data files, for error messages."""
 
 _KEYS = {"x_train": "train_images", "y_train": "train_labels", "x_test": "test_images", "y_test": "test_labels"}
-"""The arrays by their names in Keras and in MedMNIST."""
+"""The Keras name of each array in an .npz file, mapped to its MedMNIST name."""
 
 _IDX_NAME = re.compile(r"(.*)(train|t10k|test)-(images|labels)[-.]idx\d-ubyte")
 _UNSIGNED_BYTE = 0x08
@@ -44,9 +44,9 @@ def read_folder(folder: Path, *, prefer_cifar: bool = False) -> Images:
     Parameters
     ----------
     folder : Path
-        With `EXPECTED` in it, or the archive itself. See `images_from_arrays` for shapes and labels.
+        A folder with the files of `EXPECTED`, or the archive itself. See `images_from_arrays` for shapes and labels.
     prefer_cifar : bool
-        Whether CIFAR-10 comes first in a folder with several formats; by default IDX files do.
+        Whether to prefer CIFAR-10 if the folder has several formats; by default IDX files are preferred.
 
     Raises
     ------

@@ -1,4 +1,4 @@
-"""Least squares whose coordinates have scales that differ: where gradients crawl, and Newton directions do not."""
+"""Ill-conditioned least squares, on which gradient descent is slow and Newton's method is not."""
 
 from __future__ import annotations
 
@@ -19,27 +19,23 @@ __all__ = ["IllConditioned"]
 
 
 class IllConditioned(SecondOrder):
-    """Every node minimises (1/2n) ||A_i (w - w*)||^2 in double precision; the rows of A_i are drawn from N(0, S).
+    """Ill-conditioned least squares in float64: node i minimises (1/2n) ||A_i (w - w*)||^2, with n rows from N(0, S).
 
     Parameters
     ----------
-    nodes : int
-        m.
-    seed : int
-        Of A and w*.
-    samples : int
-        N, a multiple of m.
-    dimension : int
-        d.
+    nodes, seed : int
+        The number of nodes, and the seed of A and w*.
+    samples, dimension : int
+        The total number of rows, a multiple of ``nodes``, and the number of columns.
     condition : float
-        Of S, which is diagonal, from 1 down to 1 / condition in geometric steps.
+        The condition number of S, whose diagonal falls geometrically from 1 to 1 / condition.
     training, damping, smoothness
         As for `SecondOrder`.
 
     Notes
     -----
-    The metric is ``gradient_norm`` = ||S (w_t - w*)||_2, of the expected loss; w_0 = 0. A node with fewer rows than d has a
-    singular Hessian: it moves by the shortest step only with ``damping``.
+    The metric is ``gradient_norm`` = ||S (w_t - w*)||_2, for the expected loss; w_0 = 0. A node with fewer rows than columns
+    has a singular Hessian, and needs ``damping`` to take the minimum-norm step.
     """
 
     metric = "gradient_norm"
@@ -73,21 +69,21 @@ class IllConditioned(SecondOrder):
         return len(self._solution)
 
     def gradient(self, partition: int, model: dict[str, Tensor], relabel: Relabel) -> dict[str, Tensor]:
-        """Return H_i (w - w*)."""
+        """Return the node's gradient, H_i (w - w*), where H_i is its Hessian."""
         return {"w": self._hessian(partition) @ (model["w"] - self._solution)}
 
     def hessian(self, partition: int, model: dict[str, Tensor]) -> Tensor:
-        """Return H_i = A_i^T A_i / n."""
+        """Return the node's Hessian, A_i^T A_i / n."""
         return self._hessian(partition)
 
     def at_root(self, samples: int, model: dict[str, Tensor]) -> tuple[float, Tensor, Tensor]:
-        """Return them for rows of the server's own, drawn as a node's are."""
+        """Return the loss, gradient and Hessian on the server's root rows, which are drawn like a node's."""
         hessian, away = self._root(samples), model["w"] - self._solution
         gradient = hessian @ away
         return float(away @ gradient) / 2, gradient, hessian
 
     def num_examples(self, partition: int) -> int:
-        """Return n = N / m."""
+        """Return the number of rows per node."""
         return self.rows
 
     def evaluate(self, model: dict[str, Tensor]) -> dict[str, float]:

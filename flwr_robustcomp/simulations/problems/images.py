@@ -1,4 +1,4 @@
-"""Labelled images as every source gives them: bytes until they are used, channels first."""
+"""Containers for labelled images: channels first, and stored as bytes until used."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ __all__ = ["Images", "Split"]
 
 @dataclass(frozen=True)
 class Split:
-    """Images of one use, training or test.
+    """The training or the test split of an image data set.
 
     Attributes
     ----------
     pixels : Tensor, shape (n, channels, height, width), uint8
-        MNIST's 60,000 take 47 MB so, and four times that as float32. Data other than bytes are float32 from the start.
+        Bytes take a quarter of float32's memory: 47 MB for MNIST. Other data are stored as float32.
     labels : Tensor, shape (n,), int64
         In [0, classes).
     """
@@ -29,11 +29,11 @@ class Split:
     labels: Tensor
 
     def __len__(self) -> int:
-        """Return n."""
+        """Return the number of images."""
         return len(self.labels)
 
     def take(self, index: Tensor) -> Split:
-        """Return some of the images, in the order of ``index``."""
+        """Return the images and labels at ``index``, in that order."""
         return Split(self.pixels[index], self.labels[index])
 
 
@@ -46,9 +46,9 @@ class Images:
     train, test : Split
         At least one image each, all of one shape.
     white : float
-        The pixel value that stands for 1: 255 for bytes, 16 for scikit-learn's digits.
+        The pixel value that is scaled to 1: 255 for bytes, 16 for scikit-learn's digits.
     flat : bool
-        Whether they came as rows whose height and width are unknown.
+        Whether the examples were given as flat rows of unknown height and width.
     """
 
     train: Split
@@ -71,15 +71,15 @@ class Images:
 
     @functools.cached_property
     def classes(self) -> int:
-        """C: one more than the largest training label."""
+        """The number of classes: the largest training label plus one."""
         return int(self.train.labels.max()) + 1
 
     @property
     def shape(self) -> tuple[int, int, int]:
-        """(channels, height, width)."""
+        """The shape of one image: (channels, height, width)."""
         channels, height, width = self.train.pixels.shape[1:]
         return channels, height, width
 
     def scaled(self, pixels: Tensor) -> Tensor:
-        """Return pixels as float32, with ``white`` at 1."""
+        """Return pixels as float32, divided by ``white``."""
         return pixels.to(torch.float32, copy=True).div_(self.white)

@@ -16,22 +16,18 @@ __all__ = ["LeastSquares"]
 
 
 class LeastSquares(FullBatch):
-    """Rows of a Gaussian matrix, shared out equally; every node minimises (1/2n) ||A_i w - b_i||^2 in double precision.
+    """The paper's linear regression in float64: node i minimises (1/2n) ||A_i w - b_i||^2 over n Gaussian rows.
 
     Parameters
     ----------
-    nodes : int
-        m.
-    seed : int
-        Of A and w*; each node's rows are drawn from the partition's own generator, so a worker makes only what it needs.
-    samples : int
-        N, a multiple of m.
-    dimension : int
-        d.
+    nodes, seed : int
+        The number of nodes, and the seed of A and w*. Each partition has its own generator, so a worker draws only its rows.
+    samples, dimension : int
+        The total number of rows, a multiple of ``nodes``, and the number of columns.
 
     Notes
     -----
-    A server's root has rows of its own, drawn as a node's are. The metric is ``error`` = ||w_t - w*||_2; w_0 = 0.
+    The metric is ``error`` = ||w_t - w*||_2; w_0 = 0. The server's root data are separate rows, drawn like a node's.
     """
 
     metric = "error"
@@ -47,11 +43,11 @@ class LeastSquares(FullBatch):
         self._root = functools.lru_cache(maxsize=1)(self._draw_root)
 
     def initial(self) -> dict[str, Tensor]:
-        """Return zero."""
+        """Return the initial model, w = 0."""
         return {"w": torch.zeros(self.dimension, dtype=torch.float64)}
 
     def gradient(self, partition: int, model: dict[str, Tensor], relabel: Relabel) -> dict[str, Tensor]:
-        """Return (1/n) A_i^T (A_i w - b_i)."""
+        """Return the node's gradient, (1/n) A_i^T (A_i w - b_i)."""
         return self._gradient(*self._share(partition), model)
 
     def train_root(self, samples: int, model: dict[str, Tensor], round_: int, epochs: int = 1) -> dict[str, Tensor]:
@@ -65,12 +61,12 @@ class LeastSquares(FullBatch):
         return float(np.square(a @ model["w"].numpy() - b).mean() / 2)
 
     def num_examples(self, partition: int) -> int:
-        """Return n = N / m."""
+        """Return the number of rows per node."""
         return self.rows
 
     @np.errstate(over="ignore", invalid="ignore")
     def evaluate(self, model: dict[str, Tensor]) -> dict[str, float]:
-        """Return ||w - w*||_2."""
+        """Return ``error``, the l2 distance from the true solution."""
         return {"error": float(np.linalg.norm(model["w"].numpy() - self._solution))}
 
     def _draw(self, partition: int) -> tuple[np.ndarray, np.ndarray]:

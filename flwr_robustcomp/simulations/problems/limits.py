@@ -7,16 +7,16 @@ from flwr_robustcomp.errors import ConfigurationError, require
 __all__ = ["MAX_FEATURES", "MAX_PARAMETERS", "MAX_VALUES", "check_matrix", "check_size", "rows_per_node"]
 
 MAX_PARAMETERS = 10**9
-"""Of a model, and entries of a Hessian."""
+"""The limit on a model's parameters, and on a Hessian's entries."""
 
 MAX_FEATURES = 10**8
 
 MAX_VALUES = 10**10
-"""Examples times features of a data set, which is held dense."""
+"""The limit on examples times features of a data set, which is stored as a dense matrix."""
 
 
 def check_size(cause: str, count: int, limit: int, unit: str) -> None:
-    """Raise `ConfigurationError` if the setting or file ``cause`` gives more than the limit."""
+    """Raise `ConfigurationError` if ``count`` exceeds ``limit``. ``cause`` names the setting or file in the message."""
     if count > limit:
         raise ConfigurationError(f"{cause} must give at most {limit:,} {unit}, got {count:,}")
 
@@ -28,7 +28,7 @@ def check_matrix(samples: int, dimension: int) -> None:
 
 
 def rows_per_node(samples: int, dimension: int, nodes: int) -> int:
-    """Return each node's equal share of a synthetic data set; `ConfigurationError` if there is none, or it is too large."""
+    """Return samples / nodes; raise `ConfigurationError` if that is no positive integer or the data set is too large."""
     require(dimension >= 1, "problem.dimension", dimension, "at least 1")
     check_matrix(samples, dimension)
     require(samples >= nodes and samples % nodes == 0, "problem.samples", samples, f"a positive multiple of nodes ({nodes})")

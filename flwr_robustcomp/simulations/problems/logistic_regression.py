@@ -1,4 +1,4 @@
-"""Logistic regression with two classes on a table: the problem of the second-order literature."""
+"""Binary logistic regression on tabular data, the usual benchmark for second-order methods."""
 
 from __future__ import annotations
 
@@ -16,32 +16,32 @@ __all__ = ["LogisticRegression"]
 
 
 class LogisticRegression(SecondOrder):
-    """Every node minimises the mean of log(1 + exp(-y <a, w>)) plus (mu / 2) ||w||^2, y in {-1, 1}, in double precision.
+    """Binary logistic regression in float64: the mean of log(1 + exp(-y <a, w>)), y in {-1, 1}, plus (mu / 2) ||w||^2.
 
     Parameters
     ----------
     nodes : int
-        m.
+        The number of nodes.
     seed : int
-        Of the shares.
+        Seeds the partitions and minibatches.
     data, data_dir : str
         As for `load_table`.
     regularization : float
-        mu, at least 0.
+        The weight mu of the l2 penalty, at least 0.
     replicated : bool
-        Whether every node holds all examples. Else they are shared out at random, as equally as their number allows.
+        Whether every node holds all examples. Otherwise they are split at random, as equally as possible.
     training, damping, smoothness
         As for `SecondOrder`.
     batch_size : int, optional
-        With the training "gradient": reply with the gradient of so many of a node's examples, drawn anew in each round.
+        With ``training`` = "gradient": the size of a minibatch that is drawn in each round; by default the full batch.
 
     Notes
     -----
-    The metric is ``gradient_norm``, that of the mean loss on all examples with their true labels; w_0 = 0.
+    The metric is ``gradient_norm``, for the mean loss on all examples with their true labels; w_0 = 0.
 
-    *How far down it can go.* Nodes with examples of their own have minima of their own. The mean of their gradients vanishes
-    at w*, but the mean of those that a filter keeps does not, and nor does that of Newton directions. Both methods then end on
-    a floor. Only ``replicated`` nodes, whose minima are one, can take the norm to zero while some of them are left out.
+    Nodes with different data have different minima. The mean of all gradients vanishes at the optimum, but the mean of a
+    filtered subset does not, nor does the mean of Newton directions. So the metric levels off above zero. Only with
+    ``replicated`` can it reach zero while a filter drops nodes.
     """
 
     metric = "gradient_norm"
@@ -83,27 +83,27 @@ class LogisticRegression(SecondOrder):
         return self._features.shape[1]
 
     def gradient(self, partition: int, model: dict[str, Tensor], relabel: Relabel) -> dict[str, Tensor]:
-        """Return the gradient of F_i."""
-        own = self._shares[partition]
-        return {"w": self._gradient(self._features[own], relabel(self._labels[own], 2), model["w"])}
+        """Return the full-batch gradient of the node's local loss."""
+        share = self._shares[partition]
+        return {"w": self._gradient(self._features[share], relabel(self._labels[share], 2), model["w"])}
 
     def train(self, partition: int, model: dict[str, Tensor], relabel: Relabel, round_: int) -> dict[str, Tensor]:
-        """Return what ``training`` says, or the gradient on the round's minibatch."""
+        """Return the node's reply for the ``training`` mode, or a minibatch gradient if ``batch_size`` is set."""
         if not self.minibatches:
             return super().train(partition, model, relabel, round_)
-        own, rng = self._shares[partition], generator(self._seed, "minibatches", round_=round_, partition=partition)
-        drawn = torch.from_numpy(rng.permutation(len(own))[: self._batch_size])
-        labels = relabel(self._labels[own], 2)  # of all: an attack may draw them
-        return {"w": self._gradient(self._features[own[drawn]], labels[drawn], model["w"])}
+        share, rng = self._shares[partition], generator(self._seed, "minibatches", round_=round_, partition=partition)
+        drawn = torch.from_numpy(rng.permutation(len(share))[: self._batch_size])
+        labels = relabel(self._labels[share], 2)  # relabel the whole share, since an attack may draw labels at random
+        return {"w": self._gradient(self._features[share[drawn]], labels[drawn], model["w"])}
 
     def hessian(self, partition: int, model: dict[str, Tensor]) -> Tensor:
         """Return A^T diag(p (1 - p)) A / n + mu I, with p the node's predictions."""
         return self._hessian(self._features[self._shares[partition]], model["w"])
 
     def at_root(self, samples: int, model: dict[str, Tensor]) -> tuple[float, Tensor, Tensor]:
-        """Return them for examples drawn from all, with their true labels."""
-        own, w = root_sample(self._seed, samples, len(self._labels)), model["w"]
-        a, labels = self._features[own], self._labels[own]
+        """Return the loss, gradient and Hessian on the server's root data, a sample of all examples with true labels."""
+        chosen, w = root_sample(self._seed, samples, len(self._labels)), model["w"]
+        a, labels = self._features[chosen], self._labels[chosen]
         return self._loss(a, labels, w), self._gradient(a, labels, w), self._hessian(a, w)
 
     def num_examples(self, partition: int) -> int:

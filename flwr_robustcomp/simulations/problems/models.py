@@ -1,4 +1,4 @@
-"""The networks that scenarios can name, and anybody's `torch.nn.Module` by its import path."""
+"""The built-in networks for scenarios, and loading of a user's `torch.nn.Module` by import path."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class ResidualBlock(nn.Module):
     Parameters
     ----------
     channels_in, channels_out : int
-        Where they differ or the stride is 2, the input goes through a 1 x 1 convolution (the paper's option B).
+        Where they differ or the stride is 2, the input goes through a 1 x 1 convolution (ResNet's option B).
     stride : int
         1, or 2 to halve the image.
     """
@@ -48,16 +48,10 @@ class ResidualBlock(nn.Module):
 
 
 def resnet(channels: int, classes: int, *, width: int = 16, blocks: int = 3) -> nn.Sequential:
-    """Return a residual network for small images.
+    """Return a three-stage ResNet for small images.
 
-    Parameters
-    ----------
-    channels, classes : int
-        Of the images.
-    width : int
-        Channels of the first stage; the next two double them and halve the image.
-    blocks : int
-        For each stage: 3 is ResNet-20.
+    The first stage has ``width`` channels; each later stage doubles them and halves the image. Every stage has ``blocks``
+    residual blocks, so 3 gives ResNet-20.
     """
     stages: list[nn.Module] = []
     before = width
@@ -71,7 +65,7 @@ def resnet(channels: int, classes: int, *, width: int = 16, blocks: int = 3) -> 
 
 @dataclass(frozen=True, kw_only=True)
 class ModelSpec:
-    """Which network.
+    """The architecture and size of a network.
 
     Attributes
     ----------
@@ -79,11 +73,11 @@ class ModelSpec:
         A key of `MODELS`, or ``"package.module:attribute"``: a module class, or a function that returns a module, without
         arguments. It gets images, (n, channels, height, width), float32 in [0, 1], and returns logits, (n, classes).
     hidden : int
-        Of mlp: the width of its hidden layer.
+        For "mlp": the width of the hidden layer.
     width : int
         The channels of the first convolution; a transformer has four heads of this size.
     blocks : int
-        Of resnet: residual blocks in each of its three stages, 6 blocks + 2 layers in all.
+        For "resnet": residual blocks in each of three stages, giving 6 * blocks + 2 layers.
     """
 
     name: str = "mlp"
@@ -98,7 +92,7 @@ class ModelSpec:
 
 
 def make_model(spec: ModelSpec, shape: tuple[int, int, int], classes: int, seed: int) -> nn.Module:
-    """Make a network with the initial weights of the seed; torch's own generator is left as it was.
+    """Build a network with initial weights from ``seed``, leaving torch's global generator unchanged.
 
     Raises
     ------
@@ -136,12 +130,12 @@ def _within_memory(name: str) -> Iterator[None]:
 
 def _lacks_memory(error: Exception) -> bool:
     """Whether an allocation failed; torch has no class of error for that on the CPU."""
-    said = isinstance(error, RuntimeError) and ("allocate" in str(error) or "out of memory" in str(error))
-    return said or isinstance(error, MemoryError)
+    in_message = isinstance(error, RuntimeError) and ("allocate" in str(error) or "out of memory" in str(error))
+    return in_message or isinstance(error, MemoryError)
 
 
 def _imported(path: str) -> nn.Module:
-    """Return the user's module."""
+    """Import ``"package.module:attribute"``, call it, and return the resulting network."""
     wanted = f'one of {", ".join(sorted(MODELS))}, or importable as "package.module:attribute"'
     module, colon, attribute = path.partition(":")
     require(bool(module and colon and attribute), "problem.model", path, wanted)
@@ -162,13 +156,13 @@ def _logistic(spec: ModelSpec, shape: tuple[int, int, int], classes: int) -> nn.
 
 
 def _mlp(spec: ModelSpec, shape: tuple[int, int, int], classes: int) -> nn.Module:
-    """Return the paper's network: one hidden layer of ReLUs (section 7, with 1000)."""
+    """Return an MLP with one hidden ReLU layer. The paper's section 7 uses 1000 hidden units."""
     pixels = shape[0] * shape[1] * shape[2]
     return nn.Sequential(nn.Flatten(), nn.Linear(pixels, spec.hidden), nn.ReLU(), nn.Linear(spec.hidden, classes))
 
 
 def _cnn(spec: ModelSpec, shape: tuple[int, int, int], classes: int) -> nn.Module:
-    """Return two 3 x 3 convolutions, each halved by pooling, and a linear layer; nodes can be batched."""
+    """Return a CNN of two 3 x 3 convolutions with pooling, and a linear layer. It has no buffers, so nodes can be batched."""
     channels, height, width = shape
     require(height >= 4 and width >= 4, "problem.model", "cnn", f"one that takes images of {height} x {width} pixels")
     return nn.Sequential(

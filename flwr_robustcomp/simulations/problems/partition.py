@@ -21,22 +21,22 @@ _Integers = npt.NDArray[np.int64]
 
 @dataclass(frozen=True, kw_only=True)
 class PartitionSpec:
-    """How images are shared out.
+    """Settings for partitioning a training set among nodes.
 
     Attributes
     ----------
     name : str
         A key of `PARTITIONS`, "log-normal" or "rare-classes".
     alpha : float
-        Of dirichlet: the concentration, positive; the smaller, the fewer classes a node sees (Hsu, Qi and Brown 2019).
+        For "dirichlet": the concentration, positive. Smaller values give a node fewer classes (Hsu, Qi and Brown 2019).
     shards : int
-        Of shards: how many each node gets of the images sorted by label (McMahan et al. 2017, with 2).
+        For "shards": shards per node, cut from the images sorted by label (McMahan et al. 2017 use 2).
     sizes : tuple of int
-        Of sizes: how many images each node gets.
+        For "sizes": the number of images of each node.
     sigma : float, optional
-        Of log-normal: the standard deviation of the logarithms of the sizes; 1 by default.
+        For "log-normal": the standard deviation of the log sizes; 1 by default.
     rare_nodes, rare_classes : int, optional
-        Of rare-classes: the first ``rare_nodes`` nodes hold the last ``rare_classes`` classes, and nothing else; 1 by default.
+        For "rare-classes": the first ``rare_nodes`` nodes hold exactly the last ``rare_classes`` classes; 1 by default.
     """
 
     name: str = "iid"
@@ -62,28 +62,10 @@ class PartitionSpec:
 
 
 def partition(labels: npt.NDArray[np.int64], nodes: int, seed: int, spec: PartitionSpec) -> list[npt.NDArray[np.int64]]:
-    """Share out images.
+    """Split a training set among nodes; return each node's indices into ``labels``, disjoint and non-empty.
 
-    Parameters
-    ----------
-    labels : numpy.ndarray, shape (n,), int64
-        Of all training images.
-    nodes : int
-        m.
-    seed : int
-        Of the run. Images are shuffled by it first, since some partitioners take them as they come.
-    spec : PartitionSpec
-        How.
-
-    Returns
-    -------
-    list of numpy.ndarray, int64
-        The positions of each node's images, disjoint; none is empty.
-
-    Raises
-    ------
-    ConfigurationError
-        If a node would be left without images, or flwr-datasets is missing.
+    ``labels`` has shape (n,). The examples are first shuffled by ``seed``, because some partitioners keep their order. Raises
+    `ConfigurationError` if a node would get no examples, or flwr-datasets is missing.
     """
     require(nodes <= len(labels), "nodes", nodes, f"at most {len(labels)}, the number of training images")
     if spec.name == "sizes":
@@ -96,7 +78,7 @@ def partition(labels: npt.NDArray[np.int64], nodes: int, seed: int, spec: Partit
     if spec.name == "rare-classes":
         return _rare_classes(order, labels, nodes, spec.rare_nodes or 1, spec.rare_classes or 1)
     try:
-        # Half a second and pyarrow: only problems that share out images pay for it.
+        # Imported here, because it takes half a second and loads pyarrow.
         from datasets import Dataset  # noqa: PLC0415
 
         partitioners = importlib.import_module("flwr_datasets.partitioner")
@@ -107,7 +89,7 @@ def partition(labels: npt.NDArray[np.int64], nodes: int, seed: int, spec: Partit
     rows = Dataset.from_dict({"label": labels[order], "position": order})
     try:
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # it draws anew where a node is empty, and raises after ten times
+            warnings.simplefilter("ignore")  # the partitioner redraws if a node is empty, and raises after ten tries
             partitioner = PARTITIONS[spec.name](partitioners, spec, nodes, int(rng.integers(2**31)))
             partitioner.dataset = rows
             shares = [np.asarray(partitioner.load_partition(i)["position"], dtype=np.int64) for i in range(nodes)]

@@ -1,4 +1,4 @@
-"""Phase retrieval: a loss that is not convex, and a start that gradients and Newton directions never leave."""
+"""Phase retrieval: a non-convex problem whose starting point traps gradient descent and Newton's method."""
 
 from __future__ import annotations
 
@@ -18,27 +18,23 @@ __all__ = ["PhaseRetrieval"]
 
 
 class PhaseRetrieval(SecondOrder):
-    """Every node minimises the mean of (<a, w>^2 - <a, w*>^2)^2 / 4 over its rows a, which are standard normal; ||w*|| = 1.
+    """Non-convex phase retrieval: nodes minimise the mean of (<a, w>^2 - <a, w*>^2)^2 / 4 over standard normal rows a.
 
     Parameters
     ----------
-    nodes : int
-        m.
-    seed : int
-        Of the rows and w*.
-    samples : int
-        N, a multiple of m.
-    dimension : int
-        d.
+    nodes, seed : int
+        The number of nodes, and the seed of the rows and of the unit vector w*.
+    samples, dimension : int
+        The total number of rows, a multiple of ``nodes``, and the number of columns.
     training, damping, smoothness
         As for `SecondOrder`.
 
     Notes
     -----
-    The metric is ``error``, the distance from w_t to the nearer of w* and -w*, which no <a, w>^2 tells apart.
+    The metric is ``error``, the distance from w_t to the nearer of the two solutions w* and -w*.
 
-    *The start.* At w_0 = 0 every gradient is zero and every Hessian is negative. Gradients and Newton directions stay there.
-    Near w*, the second derivative of the expected loss changes by up to 18 per unit of length: a ``smoothness`` for "cubic".
+    At w_0 = 0 every gradient is zero and every Hessian is negative, so gradient and Newton steps never leave it. Near w*, the
+    Hessian of the expected loss has a Lipschitz constant of up to 18, which is the default ``smoothness`` for "cubic".
     """
 
     metric = "error"
@@ -68,20 +64,20 @@ class PhaseRetrieval(SecondOrder):
         return len(self._solution)
 
     def gradient(self, partition: int, model: dict[str, Tensor], relabel: Relabel) -> dict[str, Tensor]:
-        """Return the gradient of F_i."""
+        """Return the full-batch gradient of the node's local loss."""
         return {"w": self._gradient(self._features(partition), model["w"])}
 
     def hessian(self, partition: int, model: dict[str, Tensor]) -> Tensor:
-        """Return the mean of (3 <a, w>^2 - <a, w*>^2) a a^T."""
+        """Return the node's Hessian: the mean of (3 <a, w>^2 - <a, w*>^2) a a^T over its rows a."""
         return self._hessian(self._features(partition), model["w"])
 
     def at_root(self, samples: int, model: dict[str, Tensor]) -> tuple[float, Tensor, Tensor]:
-        """Return them for rows of the server's own, drawn as a node's are."""
+        """Return the loss, gradient and Hessian on the server's root rows, which are drawn like a node's."""
         a, w = self._rows_of(generator(self._seed, "root sample"), samples), model["w"]
         return float(self._off(a, w).square().mean()) / 4, self._gradient(a, w), self._hessian(a, w)
 
     def num_examples(self, partition: int) -> int:
-        """Return n = N / m."""
+        """Return the number of rows per node."""
         return self._rows
 
     def evaluate(self, model: dict[str, Tensor]) -> dict[str, float]:

@@ -1,4 +1,4 @@
-"""Problems whose nodes know their Hessian, and may reply with a second-order step in the place of a gradient."""
+"""Problems whose nodes can compute their Hessian, and reply with a second-order step instead of a gradient."""
 
 from __future__ import annotations
 
@@ -21,27 +21,27 @@ from flwr_robustcomp.strategies.research.fed_nl import HESSIAN
 __all__ = ["Order", "SecondOrder"]
 
 Order = Literal["gradient", "newton", "cubic", "hessian"]
-"""Reply with the full-batch gradient, with the weights after one Newton step or a cubic one, or with gradient and Hessian."""
+"""The content of a node's reply: the full-batch gradient, weights after a Newton or cubic step, or gradient and Hessian."""
 
 
 class SecondOrder(ABC):
-    """Base of the problems over one vector ``w`` in double precision, with Hessians small enough to be held.
+    """Base class of problems with one float64 weight vector ``w`` and a Hessian that fits in memory.
 
     Parameters
     ----------
     training : {"gradient", "newton", "cubic", "hessian"}
-        What a node replies with: g_i; w_t - (H_i + lambda I)^-1 g_i; w_t less the `cubic_direction`; or g_i and H_i, for the
-        strategy `FedNL`.
+        A node's reply, given its gradient g_i and Hessian H_i: g_i; w_t - (H_i + lambda I)^-1 g_i; w_t minus the
+        `cubic_direction`; or g_i and H_i, for the strategy `FedNL`.
     damping : float
-        lambda of "newton".
+        The damping lambda of "newton".
     smoothness : float
-        M of "cubic".
+        The Hessian's Lipschitz constant M, for "cubic".
 
     Notes
     -----
-    A node that replies with weights needs no server of its own kind: `CompressionMod` forms x = w_t - w_local, which is the
-    direction, and compresses it. With `NormThreshold`, "newton" is COMRADE (Ghosh, Maity and Mazumdar 2020), and "cubic" the
-    method of Ghosh, Maity, Mazumdar and Ramchandran (2021). The strategy's ``step_size`` is then 1.
+    Replies of weights need no special strategy: `CompressionMod` compresses x = w_t - w_local, which is the step direction.
+    With `NormThreshold`, "newton" is COMRADE (Ghosh, Maity and Mazumdar 2020), and "cubic" is the method of Ghosh, Maity,
+    Mazumdar and Ramchandran (2021). The strategy's ``step_size`` is then 1.
     """
 
     labelled = False
@@ -61,7 +61,7 @@ class SecondOrder(ABC):
         """Number of coordinates of ``w``."""
 
     def initial(self) -> dict[str, Tensor]:
-        """Return zero; with an array for Hessians, where nodes reply with theirs."""
+        """Return the initial model, w = 0, plus a zero Hessian array if the nodes send Hessians."""
         if self.training != "gradient":
             check_size(f"problem.training = {self.training!r}", self.dimension**2, MAX_PARAMETERS, "entries of a Hessian")
         w = torch.zeros(self.dimension, dtype=torch.float64)
@@ -69,18 +69,18 @@ class SecondOrder(ABC):
 
     @abstractmethod
     def gradient(self, partition: int, model: dict[str, Tensor], relabel: Relabel) -> dict[str, Tensor]:
-        """Return the gradient of F_i."""
+        """Return the full-batch gradient of the node's local loss."""
 
     @abstractmethod
     def hessian(self, partition: int, model: dict[str, Tensor]) -> Tensor:
-        """Return the Hessian of F_i, shape (d, d); in these problems it does not depend on labels."""
+        """Return the Hessian of the node's local loss, shape (d, d). In these problems it does not depend on the labels."""
 
     def train(self, partition: int, model: dict[str, Tensor], relabel: Relabel, round_: int) -> dict[str, Tensor]:
-        """Return what ``training`` says; the same in every round."""
+        """Return the node's reply for the ``training`` mode; it does not depend on ``round_``."""
         return self._replied(model, self.gradient(partition, model, relabel)["w"], lambda: self.hessian(partition, model))
 
     def train_root(self, samples: int, model: dict[str, Tensor], round_: int, epochs: int = 1) -> dict[str, Tensor]:
-        """Return what a node with the server's examples would; there are no epochs to multiply."""
+        """Return the reply that a node would compute from the server's root data; ``epochs`` is ignored."""
         _, gradient, hessian = self.at_root(samples, model)
         return self._replied(model, gradient, lambda: hessian)
 

@@ -26,16 +26,16 @@ __all__ = ["Sites", "load_sites"]
 _SUFFIXES = (".csv", ".tsv", ".data")
 _TEST_SHARE = 0.2
 _MAX_CATEGORIES = 100
-"""A text column with more values holds ids or free text, and its one-hot code would grow with the square of the rows."""
+"""The limit on distinct values in a text column. More suggest ids or free text, whose one-hot code grows quadratically."""
 
 _FEWEST = 5
-"""Rows from which a text among numbers is no typo."""
+"""The number of rows in which a text must occur in a numeric column to count as a category instead of a typo."""
 
 _MANY = 20
-"""Different values above which a column no longer looks like a list of categories."""
+"""The number of distinct values above which a column no longer looks categorical."""
 
 _NO_VALUE = ("", "?", "#N/A")
-"""Missing even as a site or a class, which can be called "NA" or "none"."""
+"""Cells that count as missing even in site and label columns, where "NA" and "none" are valid names."""
 
 _TIMESTAMP = re.compile(
     r"\d{4}([-/.])\d\d?\1\d\d?(?!\d)|\d\d?([-/. ])(\d\d?|[a-z]{3,9})\2\d{4}|\d\d?/\d\d?/\d\d|\d\d?:\d\d:\d\d"
@@ -54,11 +54,11 @@ class Sites:
     Attributes
     ----------
     examples : Images
-        Each row as a float32 image of shape (1, 1, features), so that the networks for images take it.
+        Each row as a float32 image of shape (1, 1, features), so that the image networks accept it.
     names : list of str
-        The sites in sorted order, which is that of the partition ids.
+        The site names, sorted; a site's index is its partition id.
     shares : list of numpy.ndarray
-        Each site's positions in ``examples.train``.
+        Each site's row indices in ``examples.train``.
     """
 
     examples: Images
@@ -66,7 +66,7 @@ class Sites:
     shares: list[_Integers]
 
     def check_count(self, nodes: int) -> None:
-        """Raise unless there are so many sites; name the smallest, because a typo or a row of totals makes a site."""
+        """Raise unless ``nodes`` equals the number of sites. The error lists the smallest, which may be typos or totals."""
         smallest = sorted(zip(map(len, self.shares), self.names, strict=True))[:3]
         sizes = ", ".join(f"{name!r} {size}" for size, name in smallest)
         allowed = f"{len(self.names)}, the number of sites (fewest training rows: {sizes})"
@@ -81,11 +81,11 @@ def load_sites(path: str, seed: int, *, label: str, site: str | None = None, fea
     path : str
         A file, or a folder of files.
     seed : int
-        Of the held-out rows.
+        Seeds the choice of test rows.
     label : str
         The column with the class. Columns of a file without a header are called "1", "2", ...
     site : str, optional
-        The column that names the site; by default each file is one.
+        The column that names the site; by default each file is one site.
     features : sequence of str
         The columns to learn from; by default all others.
 
@@ -130,7 +130,7 @@ def _files(path: Path) -> list[Path]:
 
 @functools.lru_cache(maxsize=1)
 def _read(file: Path, modified: int, label: str) -> Table:
-    """Read a file once for all seeds; ``modified`` only keys the cache."""
+    """Read a CSV file, cached across seeds; ``modified`` only keys the cache."""
     table = read_table(file, header=None) if label.isdecimal() else read_table(file, expect=(label,))
     if label.isdecimal() and label not in table.columns and _header_is_data(whole := read_table(file, header=False), label):
         table = whole
@@ -142,7 +142,7 @@ def _read(file: Path, modified: int, label: str) -> Table:
 
 
 def _header_is_data(table: Table, label: str) -> bool:
-    """Whether the label or most cells of the first row occur again in their columns, as in text without a header."""
+    """Whether the first row is data, not a header: its label or at least half of its cells recur in their columns."""
     again = {name: table.rows[0][index] in table.texts(index)[1:] for index, name in enumerate(table.columns)}
     return again.get(label, False) or 2 * sum(again.values()) >= len(again)
 
@@ -183,7 +183,7 @@ def _feature_columns(tables: Sequence[Table], label: str, site: str | None, feat
 
 
 def _filled(table: Table, column: str) -> list[str]:
-    """Return a column that every row needs."""
+    """Return the cells of a required column; raise `ConfigurationError` if one is missing."""
     cells = table.texts(column)
     for row, cell in enumerate(cells):
         if cell in _NO_VALUE:
@@ -192,7 +192,10 @@ def _filled(table: Table, column: str) -> list[str]:
 
 
 def _is_numeric(cells: Sequence[str]) -> bool:
-    """Return whether most cells are numbers. Rare text among them is then a typo; frequent text, as "5more", a category."""
+    """Return whether a column is numeric: at least half of its cells are numbers, and any text looks like typos.
+
+    If every text is frequent, like "5more", the column is categorical instead.
+    """
     counts = Counter({cell: count for cell, count in Counter(cells).items() if not is_missing(cell)})
     text = [count for cell, count in counts.items() if not is_number(cell)]
     frequent = bool(text) and min(text) >= max(_FEWEST, counts.total() / 100) and len(counts) <= _MAX_CATEGORIES
@@ -200,7 +203,7 @@ def _is_numeric(cells: Sequence[str]) -> bool:
 
 
 def _is_quantity(cells: Sequence[str]) -> bool:
-    """Return whether a feature is read as numbers. A few codes beside a frequent "unknown" are categories."""
+    """Return whether a feature column is read as numbers. A few numeric codes with a frequent "unknown" are categories."""
     if _is_numeric(cells):
         return True
     bare = bare_numbers(cells)
@@ -208,7 +211,7 @@ def _is_quantity(cells: Sequence[str]) -> bool:
 
 
 def _within_edits(one: str, other: str, edits: int) -> bool:
-    """Return whether so many letters added, dropped, changed or swapped turn one text into the other."""
+    """Return whether two strings differ by at most ``edits`` insertions, deletions, substitutions or adjacent swaps."""
     if abs(len(one) - len(other)) > edits:
         return False
     same = next((i for i, (a, b) in enumerate(zip(one, other, strict=False)) if a != b), None)
@@ -222,14 +225,14 @@ def _within_edits(one: str, other: str, edits: int) -> bool:
 
 
 def _is_misspelling(name: str, other: str, *, rare: bool) -> bool:
-    """Return whether two classes differ in punctuation only or, for a rare one, by a slip. Other numbers are no slip."""
-    one, two = (re.sub(r"(?<=[^\W\d])-(?=[^\W\d])|(?<!\d)\.|\.(?!\d)|[\s_'\"*]", "", text) for text in (name, other))
-    if one == two:
+    """Return whether two class names differ only in punctuation or, if ``rare``, by a typo that changes no number."""
+    first, second = (re.sub(r"(?<=[^\W\d])-(?=[^\W\d])|(?<!\d)\.|\.(?!\d)|[\s_'\"*]", "", text) for text in (name, other))
+    if first == second:
         return True
-    if not rare or re.findall(r"-?\d+", one) != re.findall(r"-?\d+", two):
+    if not rare or re.findall(r"-?\d+", first) != re.findall(r"-?\d+", second):
         return False
-    longest = max(len(one), len(two))
-    return longest >= 3 and _within_edits(one, two, 2 if longest > 8 else 1)
+    longest = max(len(first), len(second))
+    return longest >= 3 and _within_edits(first, second, 2 if longest > 8 else 1)
 
 
 def _warn_of_odd_classes(column: str, cells: Sequence[str]) -> None:
@@ -271,19 +274,19 @@ def _cells(tables: Sequence[Table], column: str) -> list[str]:
 
 
 def _categories(cells: Sequence[str]) -> list[str]:
-    """Return the different texts in sorted order; all missing values are the one category ""."""
+    """Return a column's distinct values, sorted; all missing values become the empty string."""
     return sorted({"" if is_missing(cell) else cell for cell in set(cells)})
 
 
 def _refuse_free_text(tables: Sequence[Table], features: Sequence[str]) -> None:
-    """Name all columns with too many texts at once, and the setting that leaves them out."""
+    """Raise `ConfigurationError` that lists every text column with too many distinct values, and how to exclude them."""
     refused = {}
     for column in features:
         cells = _cells(tables, column)
         if len(texts := _categories(cells)) <= _MAX_CATEGORIES:
             continue
         words = [text for text in bare_numbers(texts) if text and not is_number(text)]
-        if len(words) > _MANY or not _is_quantity(cells):  # so many words among numbers are codes, and no typos
+        if len(words) > _MANY or not _is_quantity(cells):  # this many words among numbers are codes, not typos
             example = next(text for text in reversed(texts) if not is_number(text))
             refused[column] = f"{column!r} ({len(texts)} texts such as {printable(example, 30)!r})"
     if not refused:

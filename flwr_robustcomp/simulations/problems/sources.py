@@ -21,19 +21,10 @@ _TEST_SHARE = 0.2
 
 
 def load_images(data: str, data_dir: str | None = None) -> Images:
-    """Load a data set; the same one again is not read twice by a process.
+    """Load the data set ``data``, a key of `SOURCES`, with a cache per process.
 
-    Parameters
-    ----------
-    data : str
-        A key of `SOURCES`.
-    data_dir : str, optional
-        The folder to read it from. Without one, mnist and cifar10 are downloaded, and folder cannot be.
-
-    Raises
-    ------
-    ConfigurationError
-        In one line that says every way to get at the data.
+    It is read from ``data_dir`` if that is given. Otherwise "mnist" and "cifar10" are downloaded, and "folder" is an error. If
+    the data are unavailable, the `ConfigurationError` lists the ways to get them.
     """
     require_one_of(sorted(SOURCES), "problem.data", data)
     require(data_dir is None or data != "digits", "problem.data_dir", data_dir, "absent for digits, which need no files")
@@ -47,7 +38,7 @@ def _load(data: str, data_dir: str | None) -> Images:
 
 def _digits() -> Images:
     """Return scikit-learn's 1797 digits of 8 x 8 pixels, a fifth of them held out; the split is the same for every seed."""
-    from sklearn.datasets import load_digits  # noqa: PLC0415 (an extra, and a second's import)
+    from sklearn.datasets import load_digits  # noqa: PLC0415 (optional, and slow to import)
 
     data = load_digits()
     pixels = torch.from_numpy(data.images.astype(np.uint8))[:, None]  # (1797, 1, 8, 8)
@@ -58,13 +49,13 @@ def _digits() -> Images:
 
 
 def _download(name: str, repository: str, columns: tuple[str, str]) -> Images:
-    """Download by flwr-datasets, which keeps what it downloaded."""
+    """Download a data set with flwr-datasets, which caches it on disk."""
     ways = (
         f"problem.data {name!r} needs its images: either --data-dir DIR (problem.data_dir) with {EXPECTED}, "
         "or a network and flwr-datasets (pip install 'flwr-datasets>=0.6,<0.7')"
     )
     try:
-        from flwr_datasets import FederatedDataset  # noqa: PLC0415 (an extra, and seconds of import)
+        from flwr_datasets import FederatedDataset  # noqa: PLC0415 (optional, and slow to import)
 
         whole = FederatedDataset(dataset=repository, partitioners={})
         splits = []
@@ -75,7 +66,7 @@ def _download(name: str, repository: str, columns: tuple[str, str]) -> Images:
             splits.append(Split(torch.from_numpy(pixels.copy()), torch.from_numpy(np.asarray(rows[columns[1]][:], np.int64))))
     except MemoryError:
         raise
-    except Exception as error:  # whatever a download runs into, there are the same two ways out
+    except Exception as error:  # every failed download has the same two remedies
         why = " ".join(f"{type(error).__name__}: {error}".split())
         raise ConfigurationError(f"{ways}, got neither ({why[:160]})") from error
     return Images(splits[0], splits[1])
@@ -91,4 +82,4 @@ SOURCES: dict[str, Callable[[], Images]] = {
     "folder": _no_folder,
     "mnist": functools.partial(_download, "mnist", "ylecun/mnist", ("image", "label")),
 }
-"""Every source by the name that scenarios use, as it loads without a folder."""
+"""The loader for each data set name, used when no ``data_dir`` is given."""

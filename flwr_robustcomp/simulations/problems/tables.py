@@ -1,4 +1,4 @@
-"""Tables of examples with two classes: those that scikit-learn brings, and LIBSVM files from a folder."""
+"""Tabular data for binary classification: scikit-learn's bundled sets, and LIBSVM files."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ PACKAGED = ("breast-cancer", "digits")
 
 @functools.lru_cache(maxsize=2)
 def load_table(data: str, data_dir: str | None) -> tuple[Tensor, Tensor]:
-    """Return features and labels.
+    """Load a binary classification data set, and return its standardised features and its labels.
 
     Parameters
     ----------
     data : str
-        One of `PACKAGED`; with a folder the name of a file in it, in LIBSVM's format, plain or compressed.
+        One of `PACKAGED`, or the name of a LIBSVM file, plain or compressed, in ``data_dir``.
     data_dir : str, optional
-        The folder.
+        The folder of that file.
 
     Returns
     -------
     features : Tensor, shape (N, d + 1), float64
-        Each column with mean 0 and variance 1, constant ones zero; the last is 1, for the intercept.
+        Columns have mean 0 and variance 1, or are zero if constant. The last column is 1, for the intercept.
     labels : Tensor, shape (N,), int64
         0 or 1; the file's larger label is 1.
 
@@ -55,7 +55,7 @@ def load_table(data: str, data_dir: str | None) -> tuple[Tensor, Tensor]:
 def _packaged(data: str) -> tuple[np.ndarray, np.ndarray]:
     allowed = f"one of {', '.join(PACKAGED)}, or a file's name together with problem.data_dir"
     require(data in PACKAGED, "problem.data", data, allowed)
-    from sklearn import datasets  # noqa: PLC0415 (a second's import that only this problem needs)
+    from sklearn import datasets  # noqa: PLC0415 (a slow import that only this problem needs)
 
     if data == "digits":
         features, labels = datasets.load_digits(return_X_y=True)

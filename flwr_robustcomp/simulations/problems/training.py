@@ -1,6 +1,6 @@
 """Local training: gradients, weights after local epochs, or one second-order step.
 
-Pure functions of a module's structure; the weights come from the server in every call.
+The module only supplies the architecture; every call takes the weights as an argument.
 """
 
 from __future__ import annotations
@@ -25,20 +25,20 @@ __all__ = ["LocalSGD", "SecondOrderStep", "gradient", "local_weights", "stacked_
 
 @dataclass(frozen=True, kw_only=True)
 class LocalSGD:
-    """Minibatch SGD on the node (McMahan et al. 2017).
+    """Settings of local minibatch training on a node (McMahan et al. 2017).
 
     Attributes
     ----------
     epochs : int
         Passes over the node's images in a round.
     batch_size : int
-        Images of a step; the last of an epoch may have fewer.
+        Images per step; the last batch of an epoch may be smaller.
     learning_rate : float
-        Of the node; the strategy's step_size then is 1.
+        The local learning rate; the strategy's step_size is then 1.
     momentum : float
-        In [0, 1), torch's heavy ball, started anew in every round. `ClientMomentum` is the one that lasts.
+        Heavy-ball momentum in [0, 1), reset in every round. `ClientMomentum` persists across rounds instead.
     optimizer : {"sgd", "adam"}
-        Adam also starts anew in every round, and takes no ``momentum``.
+        Adam is also reset in every round, and takes no ``momentum``.
     """
 
     epochs: int = 1
@@ -58,23 +58,10 @@ class LocalSGD:
 
 
 def gradient(module: nn.Module, model: Mapping[str, Tensor], images: Tensor, labels: Tensor) -> dict[str, Tensor]:
-    """Return the gradient of the mean cross-entropy, and buffers as the forward pass leaves them.
+    """Return the gradient of the mean cross-entropy for each parameter, and each buffer's value after the forward pass.
 
-    Parameters
-    ----------
-    module : nn.Module
-        The structure, in training mode; its own weights are not used.
-    model : mapping of str to Tensor
-        Parameters and buffers.
-    images : Tensor, shape (n, channels, height, width)
-        Full batch.
-    labels : Tensor, shape (n,), int64
-        In [0, classes).
-
-    Returns
-    -------
-    dict of str to Tensor
-        In the order of ``model``: gradients of parameters, new values of buffers such as batch statistics.
+    ``module`` supplies the architecture and must be in training mode. ``model`` supplies parameters and buffers, and the order
+    of the result. ``images`` has shape (n, channels, height, width), and ``labels`` shape (n,), int64.
     """
     names = {name for name, _ in module.named_parameters()}
     # Batch normalisation writes its statistics into the buffers that it is given, so these are copied.
@@ -86,27 +73,14 @@ def gradient(module: nn.Module, model: Mapping[str, Tensor], images: Tensor, lab
 
 
 def stacked_gradients(module: nn.Module, model: Mapping[str, Tensor], images: Tensor, labels: Tensor) -> dict[str, Tensor]:
-    """Return the gradients of k nodes with n images each, in one vmapped call.
+    """Return the gradients of k nodes with n images each, stacked to shape (k, ...), from one vmapped call.
 
-    Parameters
-    ----------
-    module : nn.Module
-        Without buffers: vmap cannot give each node's batch statistics back.
-    model : mapping of str to Tensor
-        Parameters, the same for all nodes.
-    images : Tensor, shape (k, n, channels, height, width)
-        Full batches.
-    labels : Tensor, shape (k, n), int64
-        In [0, classes).
-
-    Returns
-    -------
-    dict of str to Tensor, each of shape (k, ...)
-        `gradient` of every node, to rounding: sums are taken in another order.
+    ``images`` has shape (k, n, channels, height, width), and ``labels`` shape (k, n). ``module`` must have no buffers, because
+    vmap cannot return batch statistics per node. The results equal those of `gradient` up to rounding.
     """
 
-    def loss(weights: dict[str, Tensor], own: Tensor, truth: Tensor) -> Tensor:
-        return functional.cross_entropy(functional_call(module, weights, (own,)), truth)
+    def loss(weights: dict[str, Tensor], inputs: Tensor, truth: Tensor) -> Tensor:
+        return functional.cross_entropy(functional_call(module, weights, (inputs,)), truth)
 
     gradients: dict[str, Tensor] = vmap(grad(loss), in_dims=(None, 0, 0))(dict(model), images, labels)
     return gradients
@@ -115,16 +89,9 @@ def stacked_gradients(module: nn.Module, model: Mapping[str, Tensor], images: Te
 def local_weights(
     module: nn.Module, model: Mapping[str, Tensor], images: Tensor, labels: Tensor, sgd: LocalSGD, rng: np.random.Generator
 ) -> dict[str, Tensor]:
-    """Return parameters and buffers after local epochs from ``model``.
+    """Train from ``model`` for the local epochs, and return the new parameters and buffers.
 
-    Parameters
-    ----------
-    module, model, images, labels
-        As for `gradient`; the module's own weights are overwritten.
-    sgd : LocalSGD
-        The steps.
-    rng : numpy.random.Generator
-        Of the order of images, anew in every epoch.
+    The first four arguments are as for `gradient`, but the module's weights are overwritten. ``rng`` shuffles each epoch.
     """
     module.load_state_dict(dict(model))
     optimizer = (
@@ -143,18 +110,18 @@ def local_weights(
 
 @dataclass(frozen=True, kw_only=True)
 class SecondOrderStep:
-    """One step on all of a node's images, by products with the Hessian of the mean cross-entropy.
+    """Settings of one full-batch second-order step on a node, computed with Hessian-vector products of the cross-entropy.
 
     Attributes
     ----------
     order : {"newton", "cubic"}
-        `newton_weights` or `cubic_weights`.
+        Selects `newton_weights` or `cubic_weights`.
     damping : float
-        Of "newton". Where it does not exceed the negative curvature of the loss by far, a step can overshoot.
+        For "newton". A step can overshoot unless this far exceeds the negative curvature of the loss.
     smoothness : float
-        Of "cubic".
+        For "cubic": the Hessian's Lipschitz constant.
     products : int
-        At most; each costs about two gradients.
+        The limit on Hessian-vector products; each costs about two gradients.
     """
 
     order: Literal["newton", "cubic"]
@@ -168,7 +135,7 @@ class SecondOrderStep:
         require(self.products >= 1, "problem.products", self.products, "at least 1")
 
     def weights(self, module: nn.Module, model: Mapping[str, Tensor], images: Tensor, labels: Tensor) -> dict[str, Tensor]:
-        """Return parameters after the step, and buffers as a forward pass leaves them; arguments as for `gradient`."""
+        """Return the parameters after the step, and the buffers after a forward pass; arguments are as for `gradient`."""
         names = {name for name, _ in module.named_parameters()}
 
         def logits(parameters: Mapping[str, Tensor], buffers: Mapping[str, Tensor]) -> Tensor:

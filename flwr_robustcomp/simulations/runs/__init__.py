@@ -1,7 +1,6 @@
-"""Running scenarios.
+"""Running scenarios: `run` executes one, and `sweep` executes many in parallel, with recording and resumption.
 
-`run` runs one on an engine. `sweep` runs many, some at a time, recorded and resumed. Builds on `app`, `engines`, `records`
-and `scenario`.
+Builds on `app`, `engines`, `records` and `scenario`.
 """
 
 from __future__ import annotations

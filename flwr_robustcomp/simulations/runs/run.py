@@ -1,4 +1,4 @@
-"""Running one scenario on one of our engines."""
+"""Running one scenario, in this process or on Ray."""
 
 from __future__ import annotations
 
@@ -35,35 +35,35 @@ def run_scenario(
     checkpoint: str | Path | None = None,
     checkpoint_every: int = 1,
 ) -> list[RoundRecord]:
-    """Run a scenario.
+    """Simulate a scenario, and return the record of every round.
 
     Parameters
     ----------
     scenario : Scenario
-        What to run.
+        The run's configuration.
     engine : {"inprocess", "ray"}
-        All nodes in this process, or on Ray actors. The curve is the same.
+        Whether the nodes run in this process or on Ray actors. The results are the same.
     observe : callable, optional
         Called with the record of every round as it ends.
     num_workers : int, optional
-        Ray actors; by default one a core.
+        The number of Ray actors; by default one per core.
     ray_address : str, optional
-        Of an existing Ray cluster.
+        The address of an existing Ray cluster.
     checkpoint : str or Path, optional
-        Folder in which the run is kept after every round, and from which it goes on if it is there, on either engine.
+        Folder to save the run in. An existing checkpoint is resumed, on either engine.
     checkpoint_every : int
-        Rounds between checkpoints. The last round always leaves one.
+        Rounds between checkpoints. The last round is always saved.
 
     Returns
     -------
     list of RoundRecord
-        Rounds 0 to T, those before the checkpoint included; ``observe`` has not seen those again.
+        All rounds from 0. Rounds restored from a checkpoint are included, but not passed to ``observe``.
 
     Raises
     ------
     ConfigurationError
-        If something that the scenario names cannot be built, or does not fit the rest, before a node is started; if the folder
-        holds the run of another scenario, or another run is at work there.
+        Before any node starts, if the scenario's components are invalid or incompatible. Also if the checkpoint folder belongs
+        to another scenario, or another run is using it.
     """
     require(engine in get_args(Engine), "engine", engine, f"one of {', '.join(get_args(Engine))}")
     key, scenario = scenario.key, as_checkpointed(scenario, checkpoint, log=True)
@@ -85,7 +85,7 @@ def run_scenario(
 
 @contextmanager
 def quiet_flower(level: int = logging.ERROR) -> Iterator[None]:
-    """Silence Flower's log below ``level``: its lines for every round would drown a progress bar."""
+    """Silence Flower's log below ``level`` within the context, so that it does not disturb a progress bar."""
     logger = logging.getLogger("flwr")
     before = logger.level
     logger.setLevel(level)

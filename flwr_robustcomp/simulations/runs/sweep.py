@@ -1,4 +1,4 @@
-"""Running many scenarios: cells in parallel on Ray, recorded round by round, resumed where they stopped."""
+"""Running many scenarios (cells) in parallel on Ray. Each round is recorded, and a repeated sweep skips finished cells."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from flwr_robustcomp.simulations.scenario.setup import check_all
 __all__ = ["Finished", "SweepError", "run_cells"]
 
 Finished = Callable[[Scenario, RoundRecord], None]
-"""(scenario that has run to its end, record of its last round)."""
+"""A callback that receives a finished scenario and the record of its last round."""
 
 _FLUSH_SECONDS = 0.3
 _POLL_SECONDS = 0.2
@@ -30,7 +30,7 @@ _CLOSE_SECONDS = 10.0
 
 
 class SweepError(RuntimeError):
-    """Cells that ended with an exception; the others were run and recorded."""
+    """Some scenarios of a sweep failed; the others were run and recorded."""
 
 
 def run_cells(
@@ -43,48 +43,48 @@ def run_cells(
     observe: Observe = lambda key, record: None,
     finished: Finished = lambda scenario, record: None,
 ) -> Curves:
-    """Run scenarios, or take them from the folder's record where they are complete.
+    """Run many scenarios (cells) and return their curves, reusing complete runs that are recorded in ``out``.
 
     Parameters
     ----------
     scenarios : iterable of Scenario
         The cells; equal ones run once.
     out : Path
-        Folder of the record. Where its runs had other defaults, further runs get those.
+        The folder of the records. If its runs used other defaults, new runs use those too.
     jobs : int
-        Cells at a time. 1 runs them in this process, without Ray.
+        The number of parallel runs. 1 runs them in this process, without Ray.
     ray_address : str, optional
-        Of an existing cluster; used with any number of jobs.
+        The address of an existing Ray cluster; used with any number of jobs.
     advance : callable
-        Called with the number of rounds just finished, the ones found in the record included.
+        Progress callback, called with the number of rounds just finished or reused.
     observe : callable
         Called with the key of a cell and the record of each of its rounds, as they come in.
     finished : callable
-        Called with each scenario that has run now, and the record of its last round.
+        Called with each newly run scenario and the record of its last round.
 
     Returns
     -------
     Curves
-        Of exactly these scenarios, rounds 0 to T each.
+        The records of these scenarios by key, from round 0 to the last.
 
     Raises
     ------
     ConfigurationError
-        Before the first cell, if one that is to be run cannot be.
+        Before any run starts, if a scenario that has to run is invalid.
     SweepError
-        After all other cells have run, if some raised.
+        If some runs failed; raised after all others have finished.
     RecordError
-        At once, if the record cannot be written: no other cell could be kept either.
+        Immediately, if the records cannot be written.
     """
     require(jobs >= 1, "jobs", jobs, "at least 1")
     cells = {scenario.key: scenario for scenario in scenarios}
     known = read_curves(out)
     resumed = as_recorded(cells, [line for line in read_cells(out) if line.cell in known], out)
     todo = {key: cell for key, cell in resumed.items() if len(known.get(key, ())) != cell.rounds + 1}
-    with quiet_flower():  # each is built to see that it can be, and Flower's strategies have something to say each time
+    with quiet_flower():  # validation builds every strategy, and Flower's strategies log when built
         check_all(todo.values())
-    if found := sum(cell.rounds for key, cell in cells.items() if key not in todo):
-        advance(found)
+    if reused := sum(cell.rounds for key, cell in cells.items() if key not in todo):
+        advance(reused)
     if todo:
         with (
             Recorder(out / CELLS_FILE) as index,
@@ -115,14 +115,14 @@ def run_cells(
         torn: list[SkippedLine] = []
         known = read_curves(out, torn.append)
         for key in todo:
-            if len(known.get(key, ())) < cells[key].rounds + 1:  # a metric of a kind that no reader takes, for example
+            if len(known.get(key, ())) < cells[key].rounds + 1:  # for example, a metric of an unreadable type
                 why = f", for example {torn[-1]}" if torn else ""
                 raise SweepError(f"cell {key}: its record does not read back whole: {len(torn)} lines are skipped{why}")
     return {key: known[key][: cell.rounds + 1] for key, cell in cells.items()}
 
 
 def _in_one_line(failures: dict[str, str]) -> str:
-    """Give each cause once, with its cells."""
+    """Format the failures as one line that lists each cause once, with its first cell and the number of others."""
     by_cause: dict[str, list[str]] = {}
     for key, cause in failures.items():
         by_cause.setdefault(" ".join(cause.split()), []).append(key)
@@ -136,7 +136,7 @@ Charge = Callable[[str, dict[str, Any]], None]
 
 
 def _run_here(todo: dict[str, Scenario], keep: Keep, charge: Charge) -> dict[str, str]:
-    """Run cells one after the other; return why which of them failed."""
+    """Run scenarios sequentially in this process; return the error message of each failed one, by key."""
     failures: dict[str, str] = {}
     with quiet_flower():
         for key, scenario in todo.items():
@@ -149,7 +149,7 @@ def _run_here(todo: dict[str, Scenario], keep: Keep, charge: Charge) -> dict[str
             try:
                 run_scenario(scenario, observe=observe)
                 charge(key, meter.cost())
-            except RecordError:  # no fault of the cell, and every other cell would meet it after its first round
+            except RecordError:  # not this cell's fault: every other cell would fail too
                 raise
             except Exception as error:  # noqa: BLE001 (whatever it is, the other cells can run)
                 failures[key] = f"{type(error).__name__}: {error}"
@@ -157,7 +157,7 @@ def _run_here(todo: dict[str, Scenario], keep: Keep, charge: Charge) -> dict[str
 
 
 class _CellWorker:
-    """Runs cells on a Ray worker and sends their records home a few times a second."""
+    """A Ray actor that runs scenarios and sends their round records to the driver a few times a second."""
 
     def __init__(self, queue: Any, apps: dict[str, bytes]) -> None:
         import torch  # noqa: PLC0415 (in the worker)
@@ -188,13 +188,13 @@ class _CellWorker:
         try:
             with quiet_flower():
                 run_scenario(scenario, observe=observe)
-        finally:  # a cell that fails keeps the rounds before it did
+        finally:  # keep the finished rounds of a failed cell
             self._queue.put((key, batch))
         return meter.cost()
 
 
 def _run_on_ray(todo: dict[str, Scenario], keep: Keep, charge: Charge, jobs: int, ray_address: str | None) -> dict[str, str]:
-    """Run cells on Ray workers, ``jobs`` at a time; return why which of them failed."""
+    """Run scenarios on Ray workers, ``jobs`` at a time; return the error message of each failed one, by key."""
     failures: dict[str, str] = {}
     with ray_session(ray_address, num_cpus=jobs) as ray:
         from ray.util.queue import Empty, Queue  # noqa: PLC0415 (Ray is an extra)
@@ -213,7 +213,7 @@ def _run_on_ray(todo: dict[str, Scenario], keep: Keep, charge: Charge, jobs: int
                 worker = idle.pop()
                 running[worker.run.remote(key, scenario.model_dump())] = (key, worker)
             done, _ = ray.wait(list(running), num_returns=1, timeout=_POLL_SECONDS)
-            # A worker's last records are in the queue before its task ends, so they are taken after asking who is done.
+            # A worker's last records are in the queue before its task ends, so drain the queue after the wait.
             while queue.qsize():
                 try:
                     keep(*queue.get_nowait())
@@ -225,7 +225,7 @@ def _run_on_ray(todo: dict[str, Scenario], keep: Keep, charge: Charge, jobs: int
                     charge(key, ray.get(reference))
                     idle.append(worker)
                 except ray.exceptions.RayError as error:
-                    cause = getattr(error, "cause", None)  # what the cell raised, where it lives on
+                    cause = getattr(error, "cause", None)  # the cell's original exception, if Ray kept it
                     failures[key] = f"{type(cause).__name__}: {cause}" if cause is not None else str(error)
                     idle.append(cell_worker.remote(queue, apps))
         if folders:  # Ray kills its workers, which would leave their copies of an app behind

@@ -1,8 +1,7 @@
-"""A run as data, and what it names.
+"""Scenarios: the declarative configuration of a simulated run.
 
-`scenario` is the value: the fields of a run, read and checked without building anything. `suite` is a comparison of many.
-`setup` builds what a scenario names, and `check_components` there refuses one whose parts cannot be built or do not fit
-together. Builds on `attacks` and `problems`.
+`scenario` parses and validates the fields without building anything. `suite` describes a comparison of many scenarios. `setup`
+builds the components, and its `check_components` rejects invalid or incompatible ones. Builds on `attacks` and `problems`.
 """
 
 from __future__ import annotations

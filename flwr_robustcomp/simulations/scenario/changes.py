@@ -1,4 +1,4 @@
-"""Values that the command line puts in the place of a file's."""
+"""Command-line overrides of the values in a scenario or suite file."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ __all__ = ["changed"]
 
 
 def changed(data: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
-    """Return tables with some values replaced or added.
+    """Return a copy of nested tables with overrides applied.
 
     Parameters
     ----------
     data : mapping
-        Nested tables, as a scenario file has them; they stay as they are.
+        Nested tables, as in a scenario file; they are not modified.
     changes : mapping of str to object
-        New values by their keys, with dots for nesting. In a list, a number picks an entry and any other key applies to all.
+        New values by dotted key. In a list, a numeric key selects one entry, and any other key applies to all.
 
     Raises
     ------
     ConfigurationError
-        If a key leads through a value that has no parts.
+        If a key descends into a value that cannot have fields.
 
     Examples
     --------
@@ -40,7 +40,7 @@ def changed(data: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, An
 
 
 def _replaced(current: Any, path: list[str], depth: int, value: Any) -> Any:
-    """Return a copy of ``current``, which stands at ``path[:depth]``, with the value at the end of the path."""
+    """Return a copy of ``current`` with ``value`` set at the nested keys ``path[depth:]``."""
     if depth == len(path):
         return value
     key = path[depth]
@@ -49,7 +49,7 @@ def _replaced(current: Any, path: list[str], depth: int, value: Any) -> Any:
             return [_replaced(entry, path, depth, value) for entry in current]
         require(int(key) < len(current), ".".join(path), int(key), f"about an entry in [0, {len(current) - 1}]")
         return [_replaced(entry, path, depth + 1, value) if i == int(key) else entry for i, entry in enumerate(current)]
-    table = {"name": current} if isinstance(current, str) else current  # a component by its name alone
+    table = {"name": current} if isinstance(current, str) else current  # a string is short for a component's name
     if not isinstance(table, Mapping):
         raise ConfigurationError(f"{'.'.join(path)} must stand in a table, got another value at {path[depth - 1]!r}")
     return {**table, key: _replaced(table.get(key, {}), path, depth + 1, value)}

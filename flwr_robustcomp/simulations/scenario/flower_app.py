@@ -1,4 +1,4 @@
-"""A Flower app as a scenario names it, in place of a problem."""
+"""The ``app`` field of a scenario, which runs a user's Flower app instead of a built-in problem."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from flwr_robustcomp.component import flatten
 __all__ = ["DESCRIBING", "PEER", "UNCHANGED", "FlowerApp"]
 
 UNCHANGED = "app"
-"""The strategy name that stands for the app as it is: its own strategy, without the plugin."""
+"""The strategy name that runs an app unchanged: with its own strategy, and without the plugin."""
 
 PEER = {"rule": "fed-trimmed-avg"}
-"""The only parameters that it takes: Flower's FedTrimmedAvg then combines the replies."""
+"""The only parameters that the strategy ``"app"`` accepts. They make Flower's FedTrimmedAvg aggregate the replies."""
 
 DESCRIBING = ("robustcomp.reply", "robustcomp.uncompressed", "robustcomp.key", "robustcomp.partial")
-"""The settings that describe an app's replies, and so hold for every recipe."""
+"""The run config keys that describe the format of an app's replies, and so apply to every compared configuration."""
 
 
 class FlowerApp(BaseModel):
-    """``app = "my-app"``, or a table.
+    """The Flower app that a scenario runs, given as a path (``app = "my-app"``) or as a table of these fields.
 
     Attributes
     ----------
@@ -60,16 +60,16 @@ class FlowerApp(BaseModel):
 
     @model_serializer(mode="wrap")
     def _without_empty_node_config(self, serialise: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        """Leave it out, so that the runs in earlier records keep their keys."""
+        """Omit an empty ``node_config`` when serialising, so that runs recorded by earlier releases keep their keys."""
         return {name: value for name, value in serialise(self).items() if name != "node_config" or value}
 
     def __hash__(self) -> int:
-        """Hash what is no dict."""
+        """Hash the path, digest and metric; the config fields are not hashable."""
         return hash((self.path, self.digest, self.metric))
 
     @property
     def reply(self) -> Literal["weights", "update"]:
-        """What its nodes reply with."""
+        """Whether the app's clients reply with new weights or with an update."""
         return "update" if self.run_config.get("robustcomp.reply") == "update" else "weights"
 
     def config_of(self, partition: int) -> dict[str, str | int | float | bool]:

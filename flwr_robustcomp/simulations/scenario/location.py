@@ -17,22 +17,17 @@ __all__ = ["line_of", "located"]
 _Path = tuple[str | int, ...]
 
 _ONE_OF = {"attacks": "attack", "compressors": "compressor", "seeds": "seed", "strategies": "strategy"}
-"""Lists of a suite, and the field of a scenario that each element becomes."""
+"""Maps each list field of a suite to the scenario field that its elements set."""
 
 _MAX_PARSED = 10**7
-"""Lines times characters of a file in which a line is looked for: the search parses every prefix."""
+"""The limit on lines times characters for locating an error in a file. The search parses every prefix, so it is quadratic."""
 
 
 @contextmanager
 def located(path: str | Path, elsewhere: Collection[str] = ()) -> Iterator[None]:
-    """Put the file, and the line where it is known, before a `ConfigurationError` that is raised inside.
+    """Prefix a `ConfigurationError` raised in this context with the TOML file's path and, if known, the line number.
 
-    Parameters
-    ----------
-    path : str or Path
-        A scenario or a suite.
-    elsewhere : collection of str
-        Keys whose values do not come from the file.
+    Errors about the keys in ``elsewhere``, whose values do not come from the file, pass unchanged.
     """
     try:
         yield
@@ -45,19 +40,19 @@ def located(path: str | Path, elsewhere: Collection[str] = ()) -> Iterator[None]
 
 
 def line_of(text: str, message: str) -> int | None:
-    r"""Return the line at which the value that an error line is about begins.
+    r"""Return the number of the TOML line that sets the value which an error message is about.
 
     Parameters
     ----------
     text : str
         Valid TOML.
     message : str
-        In the house form: the field is its first word, and the value stands in it.
+        An error message that begins with the field's name and quotes its value.
 
     Returns
     -------
     int or None
-        None where the file does not have the field, has several that could be meant, or is very long.
+        None if the field is absent or ambiguous, or the file is very long.
 
     Examples
     --------
@@ -68,23 +63,23 @@ def line_of(text: str, message: str) -> int | None:
     if text.count("\n") * len(text) > _MAX_PARSED:
         return None
     field = _as_scenario([part for part in _field(message).split(".") if not part.isdigit()])
-    found = [(line, value) for line, key, value in _written(text) if key in (field, (*field, "name"))]
-    if len({line for line, _ in found}) > 1:
-        found = [(line, value) for line, value in found if repr(value) in message]
-    lines = {line for line, _ in found}
+    candidates = [(line, value) for line, key, value in _written(text) if key in (field, (*field, "name"))]
+    if len({line for line, _ in candidates}) > 1:
+        candidates = [(line, value) for line, value in candidates if repr(value) in message]
+    lines = {line for line, _ in candidates}
     return max(lines) if len(lines) == 1 else None
 
 
 def _field(message: str) -> str:
-    found = re.match(r"[\w.-]+", message)
-    return found[0].rstrip(".") if found else ""
+    match = re.match(r"[\w.-]+", message)
+    return match[0].rstrip(".") if match else ""
 
 
 def _written(text: str) -> Iterator[tuple[int, tuple[str, ...], Any]]:
-    """Yield the values of a file with their keys and the lines of their statements.
+    """Yield (line number, key, value) for every value in a TOML text.
 
-    tomllib does not say where it is. But a file that is cut off behind a statement is a file, and what it has more than the one
-    before it is what that statement wrote.
+    tomllib reports no positions. So every prefix that ends after a statement is parsed, and the values that are new in it are
+    attributed to that statement.
     """
     lines = text.splitlines(keepends=True)
     start, seen = 1, set[_Path]()
@@ -98,7 +93,7 @@ def _written(text: str) -> Iterator[tuple[int, tuple[str, ...], Any]]:
 
 
 def _values(value: Any, path: _Path = ()) -> Iterator[tuple[_Path, Any]]:
-    """Yield everything inside tables and lists, with the keys and places that lead to it."""
+    """Yield every value nested in tables and lists, with its path of keys and indices."""
     inside = value.items() if isinstance(value, dict) else enumerate(value) if isinstance(value, list) else ()
     for key, inner in inside:
         yield (*path, key), inner
@@ -106,6 +101,6 @@ def _values(value: Any, path: _Path = ()) -> Iterator[tuple[_Path, Any]]:
 
 
 def _as_scenario(path: Sequence[str | int]) -> tuple[str, ...]:
-    """Return the field of a scenario that a place in a file is for: those of a suite become fields of many."""
+    """Convert a key path to a scenario field: drop indices and ``base``, and map a suite's ``attacks`` to ``attack``, etc."""
     names = [name for name in path if isinstance(name, str)]
     return tuple(_ONE_OF.get(name, name) for name in (names[1:] if names[:1] == ["base"] else names))

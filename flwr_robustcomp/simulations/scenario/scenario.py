@@ -1,4 +1,4 @@
-"""A simulated run as data: who learns what, with which compressor and strategy, and who lies."""
+"""`Scenario`: the problem, nodes, attack, compressor and strategy of one simulated run."""
 
 from __future__ import annotations
 
@@ -42,31 +42,31 @@ _YOUNGER = (
     *("client_momentum", "double_momentum", "root_samples", "root_epochs", "downlink", "sampled", "step", "privacy"),
     *("page_probability", *_TIMING),
 )
-"""Fields that are younger than the first records, which are to be found."""
+"""Fields that the first records lack. `Scenario.key` omits them at their defaults, so that those records stay valid."""
 
 _Amount = Annotated[float, Field(ge=0, le=1e6)]
 _ByNode = _Amount | Annotated[list[_Amount], Field(min_length=1)]
 
 
 class Scenario(BaseModel):
-    """One run, complete: two equal scenarios give the same curve on every engine.
+    """The complete configuration of one simulated run. Equal scenarios give the same results on every engine.
 
-    A name of a registry may also be the import path of a class of one's own, ``"package.module:Name"``; see docs/extending.md.
+    A component's name may also be the import path of a custom class, ``"package.module:Name"``; see docs/extending.md.
 
-    A scenario is a value. Making or reading one checks what the fields themselves say, and imports, builds and downloads
-    nothing: a record from somebody else is read like a file of one's own. `setup.check_components` says whether its parts can
-    be built and fit together; whatever runs a scenario asks that first.
+    Creating or reading a scenario only validates its fields. Nothing is imported, built or downloaded, so it is safe to read
+    one from another person's records. Every runner first calls `setup.check_components` to verify that the components can be
+    built and are compatible.
 
     Attributes
     ----------
     problem : Component
         One of `PROBLEMS`.
     app : FlowerApp, optional
-        A Flower app to run in place of the problem, in a suite. The strategy ``"app"`` is then its own, without the plugin.
+        A Flower app to run instead of the problem, in a suite. The strategy ``"app"`` runs it without the plugin.
     nodes : int
-        m.
+        The number of nodes.
     byzantine : int
-        How many of them lie; which ones follows from the seed, or they are the first of ``attack.partitions``.
+        The number of Byzantine nodes. They are the first of ``attack.partitions``, or else chosen by the seed.
     attack : Component
         One of `ATTACKS`, with ``start``, ``stop`` and ``fraction`` of its `Schedule`. With ``claimed_examples``,
         the attackers report that number of examples.
@@ -76,44 +76,44 @@ class Scenario(BaseModel):
     compressor : Component
         One of `COMPRESSORS`; by default "l1-sign", and "sign" with the strategy ``majority-vote``.
     error_feedback : bool or "auto"
-        Whether clients keep and add what compression dropped. "auto" is the default of an app: they do where it helps,
-        and a server that samples few nodes may choose the unbiased scale instead.
+        Whether clients add the compression error to their next update. "auto", an app's default, enables it where it helps; a
+        server that samples few nodes may choose the unbiased scale instead.
     client_momentum : float
-        beta of the clients' momentum, in [0, 1).
+        The clients' momentum coefficient beta, in [0, 1).
     double_momentum : bool
         Whether clients send a momentum of that momentum, as Byz-DM21 does.
     page_probability : float
-        p of the mod `PAGE` on every node, in (0, 1]; 0 for no such mod.
+        The probability p of the mod `PAGE` on every node, in (0, 1]; 0 disables the mod.
     privacy : Component
         "none", or "local" for the mod `LocalPrivacy` on every node, with ``epsilon``, ``clipping_norm`` and ``delta``. Unless
         ``replies`` says otherwise, the budget is for all rounds of the run.
     root_samples : int
-        How many clean training examples the server holds a copy of, for filters that trust a root; 0 for no root.
+        The number of clean training examples on the server, for filters that use a trusted root; 0 for none.
     root_epochs : int
-        How many times as many local epochs as a node the server trains on them.
+        The server's epochs on these examples, as a multiple of a node's local epochs.
     granularity : {"model", "array"}
         Whole-model or per-array compression.
     downlink : Component
-        How the model travels to the nodes, one of `DOWNLINKS`.
+        The encoding of the model that is sent to the nodes, one of `DOWNLINKS`.
     sampled : int
-        How many nodes a round asks, drawn anew in each; 0 for all. On our engines the seed says which. Under `flwr run` node
-        ids differ from run to run, and so do the nodes that are drawn.
+        The number of nodes sampled in each round; 0 for all. On the simulation engines the seed fixes the samples. Under `flwr
+        run` they vary between runs, because node ids do.
     strategy : Component
-        One of `SCENARIO_STRATEGIES`; ``trim`` may also read ``"byzantine+2"``. It is about the replies of a round: of a sample,
-        ``"byzantine"`` is the count that is expected in it, rounded up. ``roster = true`` declares the nodes' true sizes
-        and site names, and ``trusted`` lists the partitions that this roster trusts.
+        One of `SCENARIO_STRATEGIES`. ``trim`` applies to a round's replies, and may be written ``"byzantine+2"``; with
+        sampling, ``"byzantine"`` is the expected count, rounded up. ``roster = true`` declares the nodes' true sizes and site
+        names, and ``trusted`` lists the partitions that this roster trusts.
     step : Component
-        What the server does with the aggregate, one of `STEPS`; a strategy with a ``step_size`` of its own has "plain" alone.
+        The server optimiser, one of `STEPS`. A strategy with its own ``step_size`` allows only "plain".
     asynchronous : bool
         Whether rounds go at the pace of the faster nodes (`Arrivals`).
     node_seconds : float or list of float
-        How long a node trains, on a virtual clock. A list goes by partition, and its last entry holds for all further ones.
+        A node's training time on a virtual clock. A list is indexed by partition, and its last entry covers the rest.
     node_mbit : float or list of float
-        The Mbit/s of a node's link, given in the same way; 0 for a link that takes no time.
+        A node's bandwidth in Mbit/s, given in the same way; 0 for unlimited.
     rounds : int
-        T.
+        The number of rounds.
     seed : int
-        Of everything random.
+        Seeds all randomness.
 
     Notes
     -----
@@ -124,7 +124,7 @@ class Scenario(BaseModel):
     compressed file may unpack to 32 MiB, or to 100 times its size. NaN is an error in arrays and LIBSVM files, and a missing
     value in a CSV feature. Sites are numbered by their sorted names.
 
-    Text files may be in UTF-8, UTF-16, UTF-32 or Windows-1252. Categories are the same whatever their kind of space or accent.
+    Text files may be in UTF-8, UTF-16, UTF-32 or Windows-1252. Unicode variants of a space or accent give the same category.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True)
@@ -188,14 +188,14 @@ class Scenario(BaseModel):
         return self
 
     def partition_ids(self, field: str, value: Any) -> list[int]:
-        """Return the value of a field that lists partitions; `ConfigurationError` unless they are this scenario's."""
+        """Validate and return a field's list of partition ids; raise `ConfigurationError` unless distinct and in range."""
         valid = isinstance(value, list | tuple) and all(type(entry) is int and 0 <= entry < self.nodes for entry in value)
         require(valid and len(set(value)) == len(value), field, value, f"a list of distinct ids in [0, {self.nodes - 1}]")
         return list(value)
 
     @property
     def byzantine_partitions(self) -> frozenset[int]:
-        """The first of ``attack.partitions``, or partitions chosen by the seed."""
+        """The partition ids of the Byzantine nodes: the first of ``attack.partitions``, or else chosen by the seed."""
         if "partitions" in self.attack.params:
             return frozenset(self.attack.params["partitions"][: self.byzantine])
         order = generator(self.seed, "byzantine").permutation(self.nodes)
@@ -208,29 +208,23 @@ class Scenario(BaseModel):
 
     @property
     def asked(self) -> int:
-        """How many nodes a round asks."""
+        """The number of nodes sampled per round."""
         return self.sampled or self.nodes
 
     @property
     def is_timed(self) -> bool:
-        """Whether the nodes take time on a virtual clock."""
+        """Whether training or transfer times are simulated on a virtual clock."""
         return bool(self.node_seconds or self.node_mbit)
 
     def seconds_of(self, partition: int, size: int) -> float:
-        """Return how long a node takes to train, and to move so many bytes over its link."""
+        """Return the simulated seconds that a node needs to train and to transfer ``size`` bytes."""
         given = (values if isinstance(values, list) else [values] for values in (self.node_seconds, self.node_mbit))
         seconds, mbit = (values[min(partition, len(values) - 1)] for values in given)
         return seconds + (8e-6 * size / mbit if mbit else 0.0)
 
     @classmethod
     def parse(cls, data: Any) -> Self:
-        """Validate a mapping of the fields; like the constructor, with errors in one line.
-
-        Raises
-        ------
-        ConfigurationError
-            Naming every bad field, its value and what is allowed.
-        """
+        """Build a scenario from a mapping; raise a one-line `ConfigurationError` that names every invalid field."""
         if isinstance(data, Mapping):
             check_keys(data, cls.model_fields, "a scenario")
         try:
@@ -240,19 +234,9 @@ class Scenario(BaseModel):
 
     @classmethod
     def from_toml(cls, path: str | Path, changes: Mapping[str, Any] = MappingProxyType({})) -> Self:
-        """Read a scenario file.
+        """Read a scenario file, and apply ``changes``, a mapping of overrides by dotted key.
 
-        Parameters
-        ----------
-        path : str or Path
-            The file.
-        changes : mapping of str to object
-            Values in the place of the file's, by their keys, with dots for nesting.
-
-        Raises
-        ------
-        ConfigurationError
-            As `parse`, with the file and the line.
+        Errors are as for `parse`, with the file and line number.
         """
         data = load_toml(path)
         with located(path, changes):
@@ -280,12 +264,12 @@ class Scenario(BaseModel):
         return hashlib.sha256(json.dumps(fields, sort_keys=True).encode()).hexdigest()[:16]
 
     def varied(self, **changes: Any) -> Self:
-        """Return a scenario with some fields replaced, validated anew."""
+        """Return a validated copy with some fields replaced."""
         return self.parse({**self.model_dump(), **changes})
 
 
 def check_keys(data: Mapping[str, Any], known: Collection[str], what: str) -> None:
-    """Raise `UnknownKeyError` for the first key that is not known; it names the nearest one that is."""
+    """Raise `UnknownKeyError` for the first unknown key, suggesting the closest known key."""
     for name in data:
         if name not in known:
             hint = did_you_mean(name, known) or f", allowed: {', '.join(known)}"
@@ -293,7 +277,7 @@ def check_keys(data: Mapping[str, Any], known: Collection[str], what: str) -> No
 
 
 def load_toml(path: str | Path) -> dict[str, Any]:
-    """Read a TOML file; a missing, broken or empty one is a `ConfigurationError` of one line."""
+    """Read a TOML file; raise a one-line `ConfigurationError` if it is missing, invalid or empty."""
     path = user_path(path)
     try:
         data = parse_toml(decode_text(path.read_bytes()))

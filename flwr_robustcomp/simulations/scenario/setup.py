@@ -1,4 +1,4 @@
-"""From a scenario to the objects that it names: problem, compressor, mods and strategy."""
+"""Building and validating a scenario's components: problem, compressor, client mods and strategy."""
 
 from __future__ import annotations
 
@@ -73,14 +73,9 @@ __all__ = [
 
 
 def privacy_mods(scenario: Scenario, reply: Reply) -> list[Mod]:
-    """Return the mod that makes the replies of every node private; none without a budget.
+    """Return a list with the scenario's local differential privacy mod; empty if privacy is off.
 
-    Parameters
-    ----------
-    scenario : Scenario
-        Its rounds are the replies that the budget is for, unless ``privacy.replies`` says otherwise.
-    reply : {"weights", "update"}
-        What its nodes reply with.
+    The budget covers all rounds, unless ``privacy.replies`` is set.
     """
     if scenario.privacy == Scenario.model_fields["privacy"].default:
         return []
@@ -91,18 +86,13 @@ def privacy_mods(scenario: Scenario, reply: Reply) -> list[Mod]:
 
 
 def inner_mods(scenario: Scenario, reply: Reply) -> list[Mod]:
-    """Return these mods, outermost first; `ConfigurationError` where they do not fit together.
+    """Return the client mods that run before compression and attacks: momentum, PAGE and privacy, outermost first.
 
-    Parameters
-    ----------
-    scenario : Scenario
-        With ``client_momentum``, ``double_momentum``, ``page_probability`` and ``privacy``.
-    reply : {"weights", "update"}
-        What its nodes reply with.
+    Raises `ConfigurationError` if their settings are incompatible.
     """
     beta, double, page = scenario.client_momentum, scenario.double_momentum, scenario.page_probability
     require(bool(beta) or not double, "double_momentum", double, "false without client_momentum, which it doubles")
-    private = privacy_mods(scenario, reply)  # innermost: all others compute from what is private
+    private = privacy_mods(scenario, reply)  # innermost, so that the other mods see only privatised updates
     require(not (page and private), "page_probability", page, "0 with privacy: a node would tell of its data twice a round")
     mods: list[Mod] = []
     if beta:
@@ -113,14 +103,10 @@ def inner_mods(scenario: Scenario, reply: Reply) -> list[Mod]:
 
 
 def scenario_root(problem: Problem, name: str, samples: int, epochs: int) -> TrustedRoot:
-    """Return a root that trains on ``samples`` clean examples as an honest node does, ``epochs`` times as often.
+    """Return the server's `TrustedRoot`, which trains like an honest node on ``samples`` clean examples.
 
-    It runs where the strategy does, so the curve is the same on every engine.
-
-    Raises
-    ------
-    ConfigurationError
-        If the problem has no sample for a server, or fewer examples.
+    ``epochs`` multiplies the local epochs. Training runs on the server, so results are the same on every engine. Raises
+    `ConfigurationError` if the problem offers no root data, or too few examples.
     """
     if not isinstance(problem, RootedProblem):
         raise ConfigurationError(f"root_samples must be 0 for the problem {name!r}, which has none for a server, got {samples}")
@@ -134,12 +120,12 @@ def scenario_root(problem: Problem, name: str, samples: int, epochs: int) -> Tru
     def loss(server_round: int, arrays: ArrayRecord) -> float:
         return rooted.root_loss(samples, wire.from_arrays(arrays))
 
-    rooted.root_loss(samples, problem.initial())  # more samples than there are: now, and not in a round
+    rooted.root_loss(samples, problem.initial())  # fail now, not in a round, if there are too few examples
     return TrustedRoot(train, loss, reply=problem.reply)
 
 
 SCENARIO_STRATEGIES = tuple(name for name in STRATEGIES if name not in NEED_CLIENTS)
-"""Every strategy by the name that scenarios use. FedProx and q-FedAvg need a part in training that scenarios do not have."""
+"""The strategy names that scenarios accept. FedProx and q-FedAvg are excluded: they need support in client training."""
 
 _MAX_NODES = 1_000_000
 _APP_ALONE = "app must be named in a suite, for robustcomp compare, or be given to robustcomp trial"
@@ -148,19 +134,19 @@ _OF_EVERY_ATTACK = (*_SCHEDULE, "partitions", "claimed_examples")
 
 
 def make_packing(scenario: Scenario) -> Packing:
-    """Build what the scenario's clients and server share: how the model's arrays travel."""
+    """Build the `Packing` that clients and server share, from the scenario's compressor and granularity."""
     return Packing(build_compressor("compressor", scenario.compressor), scenario.granularity)
 
 
 def make_problem(scenario: Scenario) -> Problem:
-    """Build the scenario's problem; equal ones of the same process are made once."""
+    """Build the scenario's problem, with a cache per process."""
     if scenario.app:
         raise ConfigurationError(_APP_ALONE)
     return _problem(*_problem_key(scenario))
 
 
 def metric_of(scenario: Scenario) -> str:
-    """Return the name under which a scenario's records hold its result."""
+    """Return the name of the main metric in a scenario's round records."""
     return scenario.app.label if scenario.app else make_problem(scenario).metric
 
 
@@ -192,7 +178,7 @@ def app_settings(scenario: Scenario) -> RunConfig:
 
 
 def knowledge_of(strategy: CompressedStrategy | Decompressed, nodes: int) -> dict[str, Any]:
-    """Return what an omniscient adversary knows of a strategy in a round of so many nodes, as options of `ColludingGrid`."""
+    """Return the `ColludingGrid` options that tell the adversary about a strategy, for rounds with ``nodes`` nodes."""
     trim, norm_order = strategy.trimmed_by_norm(nodes) or (None, 2)
     return {
         "trim": trim,
@@ -209,10 +195,10 @@ def _problem_key(scenario: Scenario) -> tuple[str, int, int]:
 
 @functools.lru_cache(maxsize=2)
 def _problem(problem: str, nodes: int, seed: int) -> Problem:
-    # Two: the cells of a comparison alternate between few problems, and a least-squares problem holds 32 MB.
+    # Two cache entries: the cells of a comparison alternate between few problems, and a least-squares problem holds 32 MB.
     component = Component(**json.loads(problem))
     made = build("problem", PROBLEMS, component, reserved=("nodes", "seed"), base=object, nodes=nodes, seed=seed)
-    if not isinstance(made, Problem):  # one from an import path
+    if not isinstance(made, Problem):  # a custom class from an import path
         raise ConfigurationError(f"problem must have the attributes of problems.Problem, got {type(made).__name__!r}")
     return made
 
@@ -233,7 +219,7 @@ def make_strategy(scenario: Scenario) -> CompressedStrategy | Decompressed:
         packing=make_packing(scenario),
         downlink=build("downlink", DOWNLINKS, scenario.downlink),
         arrivals=Arrivals(asynchronous=True) if scenario.asynchronous else None,
-        fraction_train=scenario.asked / scenario.nodes,  # Flower rounds down, and then takes the larger of this and the next
+        fraction_train=scenario.asked / scenario.nodes,  # Flower rounds down, then applies min_train_nodes
         fraction_evaluate=0.0,
         min_train_nodes=scenario.asked,
         min_available_nodes=scenario.nodes,
@@ -241,12 +227,12 @@ def make_strategy(scenario: Scenario) -> CompressedStrategy | Decompressed:
     if scenario.sampled:
         strategy.history.sampling_seed = scenario.seed
     if "seed" not in scenario.strategy.params:
-        strategy.draw_from(scenario.seed)  # what a deployment draws in secret follows from the scenario's seed
+        strategy.draw_from(scenario.seed)  # a deployment would use a secret seed
     return strategy
 
 
 def _with_roster(scenario: Scenario, strategy: Component) -> tuple[Component, dict[str, Any]]:
-    """Turn ``roster = true`` and ``trusted`` into the option that declares every node's true size and name."""
+    """Replace ``roster = true`` and ``trusted`` by a ``roster`` option with every node's true size, name and trust flag."""
     params = strategy.params
     if params.get("roster") is False:
         del params["roster"]
@@ -266,7 +252,7 @@ def _with_roster(scenario: Scenario, strategy: Component) -> tuple[Component, di
 
 
 def _step(scenario: Scenario) -> dict[str, Any]:
-    """Return the server's step as an option; none for a plain one, which every strategy makes itself."""
+    """Return the strategy option for the server optimiser; empty for "plain", which is every strategy's default."""
     if scenario.step == Scenario.model_fields["step"].default:
         return {}
     _check_filtering(scenario, "step", '"plain"', "whose step is its own", scenario.step.name)
@@ -274,20 +260,20 @@ def _step(scenario: Scenario) -> dict[str, Any]:
 
 
 def _root(scenario: Scenario) -> TrustedRoot:
-    """Return the server's root, for a strategy that has the use of one."""
+    """Return the server's trusted root; raise `ConfigurationError` if the strategy cannot use one."""
     _check_filtering(scenario, "root_samples", "0", "which has no use for a root", scenario.root_samples)
     return scenario_root(make_problem(scenario), scenario.problem.name, scenario.root_samples, scenario.root_epochs)
 
 
 def _check_filtering(scenario: Scenario, field: str, allowed: str, why: str, value: object) -> None:
-    """Raise unless the strategy has filters and a step to set."""
+    """Raise `ConfigurationError` about ``field`` unless the strategy is a `RobustCompressed`."""
     factory = find_strategy("strategy", scenario.strategy.name)
     fits = isinstance(factory, type) and issubclass(factory, RobustCompressed)
     require(fits, field, value, f"{allowed} with the strategy {scenario.strategy.name!r}, {why}")
 
 
 def _with_trim(scenario: Scenario) -> Component:
-    """Return the strategy with ``trim`` as a number: ``"byzantine+2"`` becomes the count of a round, as expected, plus two."""
+    """Return the strategy with a validated, numeric ``trim``: ``"byzantine+2"`` is the expected count per round plus two."""
     params = scenario.strategy.params
     trim = typed = params.get("trim")
     if isinstance(trim, str):
@@ -299,7 +285,7 @@ def _with_trim(scenario: Scenario) -> Component:
     nodes = scenario.asked
     below = isinstance(trim, int | float) and 0 <= trim < math.inf and trim_of(trim, nodes) < nodes
     if scenario.root_samples and below:
-        return Component(name=scenario.strategy.name, **params)  # a root outweighs any majority; filters ask for what they need
+        return Component(name=scenario.strategy.name, **params)  # a root needs no honest majority; filters check their limits
     if isinstance(trim, int | float) and 0 <= trim and (trim == math.inf or 2 * trim_of(trim, nodes) >= nodes):
         allowed = f"below half of the {nodes} {'sampled ' if scenario.sampled else ''}nodes"
         if not isinstance(typed, str):
@@ -316,7 +302,7 @@ def byzantine_partitions(scenario: Scenario) -> frozenset[int]:
 
 
 def client_mods(scenario: Scenario) -> list[Mod]:
-    """Return the mods of every node, outermost first; the order is the threat model."""
+    """Return the mods of every node, outermost first. The attack's place relative to compression sets the threat model."""
     if scenario.app:
         return _around([] if scenario.strategy.name == UNCHANGED else [configured_mod], scenario, scenario.app.reply)
     reply = make_problem(scenario).reply
@@ -340,12 +326,12 @@ def _around(compression: list[Mod], scenario: Scenario, reply: Reply) -> list[Mo
     if isinstance(attack, Accomplice):
         if cast("type[Collusion]", _attack_type(scenario.attack)).needs_gradient:
             inner.insert(0, GradientAscent("array", partitions=attack.partitions, schedule=attack.schedule, reply=reply))
-        return [attack, *compression, *inner]  # a mark on the reply, whatever the adversary
+        return [attack, *compression, *inner]  # the mark is outermost under both threat models
     return [attack, *compression, *inner] if scenario.adversary == "arbitrary" else [*compression, attack, *inner]
 
 
 def _attack_mod(scenario: Scenario, reply: Reply) -> Mod:
-    """Return what the Byzantine nodes run; where they collude, that is a mark on their replies."""
+    """Return the attack mod of the Byzantine nodes. For a colluding attack it only marks their replies."""
     schedule, component = _scheduled(scenario.attack)
     given: dict[str, Any] = {"partitions": byzantine_partitions(scenario), "schedule": schedule}
     attack_type = _attack_type(component)
@@ -363,7 +349,7 @@ def _attack_type(component: Component) -> type[UpdateAttack] | type[LabelAttack]
 
 
 def make_collusion(scenario: Scenario) -> Collusion | None:
-    """Build the scenario's colluding attack; None where its Byzantine nodes act each on its own."""
+    """Build the scenario's colluding attack; None if its Byzantine nodes act independently."""
     _, component = _scheduled(scenario.attack)
     attack_type = _attack_type(component)
     if not issubclass(attack_type, Collusion):
@@ -372,7 +358,7 @@ def make_collusion(scenario: Scenario) -> Collusion | None:
 
 
 def _scheduled(attack: Component) -> tuple[Schedule, Component]:
-    """Return an attack's schedule, and the attack with only the parameters of its class."""
+    """Split an attack's settings into its `Schedule` and a component with only the attack class's parameters."""
     when = {key: value for key, value in attack.params.items() if key in _SCHEDULE}
     rest = {key: value for key, value in attack.params.items() if key not in _OF_EVERY_ATTACK}
     schedule = build("attack", {attack.name: Schedule}, Component(name=attack.name, **when))
@@ -427,7 +413,7 @@ def _check_app(scenario: Scenario, app: FlowerApp) -> None:
 
 
 def _check_transform(attack: UpdateAttack, size: int) -> None:
-    """Raise unless an attack returns what a node can send; in a round it would only cost that node its reply."""
+    """Raise unless the attack returns a Tensor of shape (size,). In a round, that fault would only lose the node's reply."""
     transformed = attack.transform(torch.zeros(size), generator(0, "trial"))
     if not isinstance(transformed, Tensor) or transformed.shape != (size,):
         shape = tuple(transformed.shape) if isinstance(transformed, Tensor) else type(transformed).__name__
@@ -435,7 +421,7 @@ def _check_transform(attack: UpdateAttack, size: int) -> None:
 
 
 def check_all(scenarios: Iterable[Scenario]) -> None:
-    """Check the components of many scenarios, those with equal problems one after the other: such a problem is made once."""
+    """Run `check_components` on many scenarios, grouped by problem so that each problem is built once."""
     for scenario in sorted(scenarios, key=_problem_key):
         check_components(scenario)
 
@@ -461,7 +447,7 @@ def _check_data(scenario: Scenario) -> None:
 
 @dataclass(frozen=True)
 class Setup:
-    """What the apps need in every message, built once for each run and process."""
+    """A scenario with its built problem, mods and attack; cached per run and process for the ServerApp and ClientApp."""
 
     scenario: Scenario
     problem: Problem
@@ -483,23 +469,23 @@ _SETUP: OneSlot[Setup] = OneSlot()
 
 
 def setup_of(config: RunConfig) -> Setup:
-    """Return the setup of a run config; the same dict object, which our grids pass every time, is not even hashed."""
+    """Return the cached `Setup` of a run config. Passing the same dict object again, as the Grids do, also skips hashing."""
     return _SETUP.get([config], None, lambda: _setup(json.dumps(config, sort_keys=True)))
 
 
 def outside_theory(scenario: Scenario) -> str | None:
-    """Return the line that a server would log at its start if it knew the adversary; None where a theorem covers the run."""
+    """Return a warning if no theorem covers the scenario's strategy and threat model; otherwise None."""
     layout = Layout.of(make_problem(scenario).initial())
     line = make_strategy(scenario).outside_theory(layout, scenario.asked, scenario.adversary)
     return None if line is None else line[1]
 
 
 def too_small_a_trim(scenario: Scenario) -> str | None:
-    """Return a line on a defence that expects fewer Byzantine nodes than there are; None for enough, and for none at all."""
+    """Return a warning if ``trim`` is positive but below the expected Byzantine count per round; otherwise None."""
     trim = scenario.strategy.params.get("trim")
     if isinstance(trim, bool) or not isinstance(trim, int | float) or not 0 < trim_of(trim, scenario.asked):
         return None
-    expected, there = trim_of(trim, scenario.asked), -(-scenario.byzantine * scenario.asked // scenario.nodes)
-    if expected >= there:
+    expected, attackers = trim_of(trim, scenario.asked), -(-scenario.byzantine * scenario.asked // scenario.nodes)
+    if expected >= attackers:
         return None
-    return f"strategy.trim = {trim} is for {expected} Byzantine nodes of a round, and {there} are to be expected"
+    return f"strategy.trim = {trim} is for {expected} Byzantine nodes of a round, and {attackers} are to be expected"

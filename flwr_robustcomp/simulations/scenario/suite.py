@@ -1,4 +1,4 @@
-"""A comparison as data: strategies x compressors x attacks x Byzantine counts x seeds over one base scenario."""
+"""`Suite`: a comparison of strategies x compressors x attacks x Byzantine counts x seeds over one base scenario."""
 
 from __future__ import annotations
 
@@ -36,12 +36,12 @@ _OWN_FIELDS = (
     *("error_feedback", "granularity", "client_momentum", "double_momentum", "page_probability"),
     *("privacy", "root_samples", "downlink", "step", "asynchronous"),
 )
-"""Of a scenario, which a strategy of a suite may have in its own way."""
+"""The scenario fields that each strategy of a suite may override."""
 
 
 @dataclass(frozen=True, order=True)
 class Group:
-    """What a row of the table stands for: all seeds of one combination."""
+    """One combination of a suite's settings. Its runs differ only in the seed, and form one row of the results table."""
 
     byzantine: int
     attack: str
@@ -58,42 +58,26 @@ class SuiteCell:
 
     @property
     def name(self) -> str:
-        """A name for files and lists, in which slashes group the runs of a setting."""
+        """The run's name for files and lists: Byzantine count and attack, compressor, strategy and seed, joined by slashes."""
         group = self.group
         return f"{group.byzantine} {group.attack}/{group.compressor}/{group.strategy}/seed {self.scenario.seed}"
 
 
 class SuiteStrategy(Component):
-    """A strategy in a comparison.
+    """A strategy in a comparison, with optional overrides of the base scenario.
 
     Attributes
     ----------
     label : str, optional
-        Its name in tables and pictures; by default the strategy's own.
+        Its name in tables and plots; by default the strategy's name.
     compressor : Component, optional
-        The one compressor that it runs with; by default each of the suite's.
-    error_feedback : bool or "auto", optional
-        By default the base scenario's.
-    granularity : {"model", "array"}, optional
-        By default the base scenario's.
-    client_momentum : float, optional
-        By default the base scenario's.
-    double_momentum : bool, optional
-        By default the base scenario's.
-    page_probability : float, optional
-        By default the base scenario's.
-    privacy : Component, optional
-        By default the base scenario's.
-    root_samples : int, optional
-        By default the base scenario's.
-    downlink : Component, optional
-        By default the base scenario's.
-    step : Component, optional
-        By default the base scenario's.
-    asynchronous : bool, optional
-        By default the base scenario's.
+        The only compressor to run it with; by default each of the suite's.
+    error_feedback, granularity, client_momentum, double_momentum, page_probability
+        Overrides of the `Scenario` fields of these names.
+    privacy, root_samples, downlink, step, asynchronous
+        Further such overrides.
     problem : dict
-        Parameters of the base scenario's problem that are others here, as ``training`` is for Newton directions.
+        Overrides of the problem's parameters, such as ``training`` for Newton directions.
     """
 
     label: str | None = None
@@ -112,18 +96,18 @@ class SuiteStrategy(Component):
 
 
 class Suite(BaseModel):
-    """A comparison.
+    """A comparison that runs every combination of strategies, compressors, attacks, Byzantine counts and seeds.
 
     Attributes
     ----------
     title : str
-        Heads the table and the picture.
+        The title of the table and the plot.
     base : dict
         Fields of `Scenario` that all cells share. A field that the suite varies, such as ``attack``, stands for a list of one.
     strategies : list of SuiteStrategy
         At least one.
     compressors : list of Component
-        For the strategies that name none of their own.
+        Used by the strategies that specify no compressor.
     attacks : list of Component
         Each is run with every positive Byzantine count.
     byzantine : list of int
@@ -154,14 +138,14 @@ class Suite(BaseModel):
 
     @classmethod
     def from_toml(cls, path: str | Path, changes: Mapping[str, Any] = MappingProxyType({})) -> Self:
-        """Read a suite file; like a scenario, it is read without building anything.
+        """Read and validate a suite file, without building any component.
 
         Parameters
         ----------
         path : str or Path
             The file.
         changes : mapping of str to object
-            As for `Scenario.from_toml`; a key that no suite has is one of its base scenario. ``attack`` replaces the list
+            Overrides by dotted key; a key that is no suite field applies to the base scenario. ``attack`` replaces the list
             ``attacks``, ``attack.factor`` changes all its entries, and ``attacks.0.factor`` the first.
 
         Raises
@@ -187,13 +171,13 @@ class Suite(BaseModel):
 
     @classmethod
     def parse(cls, data: Mapping[str, Any]) -> Self:
-        """Validate a mapping of the fields and every cell, with errors in one line."""
+        """Build a suite from a mapping and validate all its scenarios; raise a one-line `ConfigurationError` if invalid."""
         check_keys(data, cls.model_fields, "a suite")
         try:
             suite = cls.model_validate(data)
         except ValidationError as error:
             raise ConfigurationError(one_line(error)) from error
-        # Not in a validator: records of earlier releases hold suites with both, which ran the list.
+        # Not in a validator: older records hold suites that set both a base field and its list, and ran the list.
         for field, axis in _AXES.items():
             allowed = f"left out or among the list {axis}, which says what runs"
             require(field not in suite.base, f"base.{field}", suite.base.get(field), allowed)
@@ -202,7 +186,7 @@ class Suite(BaseModel):
 
     @property
     def size(self) -> int:
-        """The number of its runs, known before they are made."""
+        """The number of runs, computed without creating them."""
         settings = sum(len(self.attacks) if count else 1 for count in self.byzantine)
         pairs = sum(len(self._compressors_of(strategy)) for strategy in self.strategies)
         return pairs * settings * len(self.seeds)
@@ -211,7 +195,7 @@ class Suite(BaseModel):
         """Return every run, in the order of the file."""
         if self.size > _MAX_CELLS:
             raise ConfigurationError(f"suite must have at most {_MAX_CELLS:,} runs, got {self.size:,}: its lists multiply")
-        names = [Counter(one.name for one in among) for among in (self.strategies, self.compressors, self.attacks)]
+        names = [Counter(component.name for component in axis) for axis in (self.strategies, self.compressors, self.attacks)]
         combinations = [
             (strategy, compressor, byzantine, attack)
             for strategy in self.strategies
@@ -226,7 +210,7 @@ class Suite(BaseModel):
         return cells
 
     def unused_settings(self) -> list[str]:
-        """Return a line for each setting that has no effect on any run."""
+        """Return a warning for each setting that has no effect on any run."""
         overridden = [
             f"base.{field}"
             for field in _OWN_FIELDS
@@ -247,13 +231,13 @@ class Suite(BaseModel):
         return Scenario.parse({"problem": self.base["problem"]} if "problem" in self.base else {}).problem.model_dump()
 
     def _compressors_of(self, strategy: SuiteStrategy) -> Sequence[Component]:
-        """Return the strategy's own compressor or those of the suite; of these only one that fits, where the others cannot."""
+        """Return the compressors to run a strategy with: its override, else the type it requires, else all of the suite's."""
         if strategy.compressor:
             return [strategy.compressor]
-        own = {**OWN_COMPRESSOR, UNCHANGED: "identity"}.get(strategy.name)
-        if own is None:
+        required = {**OWN_COMPRESSOR, UNCHANGED: "identity"}.get(strategy.name)
+        if required is None:
             return self.compressors
-        return [one for one in self.compressors if one.name == own] or [Component(name=own)]
+        return [compressor for compressor in self.compressors if compressor.name == required] or [Component(name=required)]
 
     def _cell(
         self,
@@ -274,8 +258,8 @@ class Suite(BaseModel):
         if "attacks" in self.model_fields_set:  # a default that goes unused is worth no warning
             fields["attack"] = attack.model_dump()
         for field in _OWN_FIELDS:
-            if (own := getattr(strategy, field)) is not None:
-                fields[field] = own
+            if (override := getattr(strategy, field)) is not None:
+                fields[field] = override
         if strategy.problem:
             fields["problem"] = self._base_problem() | strategy.problem
         strategies, compressors, attacks = names
@@ -289,7 +273,7 @@ class Suite(BaseModel):
 
 
 def _with_axes(data: Any) -> Any:
-    """Move the varied fields from a suite's base into their lists; one that contradicts its list stays."""
+    """Move varied fields such as ``attack`` from a suite's ``base`` to their lists, unless they contradict the list."""
     if not isinstance(data, Mapping) or not isinstance(data.get("base"), Mapping):
         return data
     suite, base = dict(data), dict(data["base"])

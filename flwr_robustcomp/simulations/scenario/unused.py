@@ -24,11 +24,11 @@ _CONDITIONS = {
     },
     **dict.fromkeys(("ill-conditioned", "logistic-regression", "phase-retrieval"), _SECOND_ORDER),
 }
-"""By problem and parameter: the switch that it depends on, and the values with which it is used."""
+"""For each problem and parameter: the setting that it depends on, and the values of that setting that enable it."""
 
 
 def unused_settings(scenarios: Iterable[Scenario]) -> list[str]:
-    """Return a line for each given setting that has no effect in any of the scenarios."""
+    """Return a warning for each explicit setting that has no effect in any of the scenarios."""
     used: dict[str, bool] = {}
     for scenario in scenarios:
         for setting, condition, holds in _conditional_settings(scenario):
