@@ -1,4 +1,4 @@
-"""Small utilities that know nothing of federated learning."""
+"""Small general-purpose utilities, independent of federated learning."""
 
 from __future__ import annotations
 

@@ -10,5 +10,6 @@ __all__ = ["on_cpu"]
 
 
 def on_cpu() -> AbstractContextManager[object]:
-    """Return a context for our own work, and never for the app's. It slows every call of torch, so it is set only if needed."""
+    """Return a context that makes the CPU torch's default device. Use it around this package's code, never the app's."""
+    # A device context slows every torch call, so it is entered only if needed.
     return torch.device("cpu") if torch_is_loaded() and torch.get_default_device().type != "cpu" else nullcontext()

@@ -1,7 +1,6 @@
-"""Files in folders that somebody else may have handed over: writing stays inside, and nothing that is opened blocks.
+"""Safe file access in untrusted folders: a symbolic link at a file's name is never written through, and pipes never block.
 
-An archive or a repository can carry symbolic links. One in the place of a file that this package writes would have it write
-wherever the link points to.
+An archive or a repository can contain a symbolic link that would redirect this package's output to any path.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from typing import BinaryIO, cast
 
 __all__ = ["foreign_link", "open_own", "open_regular", "replace_file", "replacing"]
 
-# Not every system has these: Windows has no pipes among files, and makes no difference between 0 and the first two.
+# Flags that a platform lacks become 0: Windows has neither of the first two, and only Windows has the third.
 _NO_FOLLOW: int = getattr(os, "O_NOFOLLOW", 0)
 _NO_WAIT: int = getattr(os, "O_NONBLOCK", 0)
 _AS_IT_IS: int = getattr(os, "O_BINARY", 0)
@@ -26,80 +25,51 @@ _AS_IT_IS: int = getattr(os, "O_BINARY", 0)
 
 @contextmanager
 def replacing(path: Path, *, mode: int = 0o666) -> Iterator[BinaryIO]:
-    """Write a file as a whole: beside, as ``NAME.part``, and put in place when the block is left.
+    """Write a file atomically: yield a new sibling file with the suffix ``.part``, and rename it to ``path`` on exit.
 
-    Parameters
-    ----------
-    path : Path
-        Where it is to be.
-    mode : int
-        Who may read and write it, before the process' umask takes its share.
-
-    Yields
-    ------
-    binary file
-        To write to. It is new: whatever had its name, a link for example, is removed first.
-
-    Raises
-    ------
-    OSError
-        If it cannot be written.
-
-    Notes
-    -----
-    A link or a pipe at ``path`` is itself replaced; what a link points to is neither read nor written. Where the block raises,
-    what stood at ``path`` stays, and nothing lies beside it.
+    ``mode`` holds the permission bits, before the umask. A link or pipe at either name is replaced, never followed. If the
+    block raises, ``path`` is unchanged and the temporary file is removed. Raises OSError if the file cannot be written.
     """
-    beside = path.with_suffix(".part")
-    beside.unlink(missing_ok=True)
+    temporary = path.with_suffix(".part")
+    temporary.unlink(missing_ok=True)
     try:
-        number = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_EXCL | _NO_FOLLOW | _AS_IT_IS, mode)
-        with os.fdopen(number, "wb") as file:
+        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | _NO_FOLLOW | _AS_IT_IS, mode)
+        with os.fdopen(descriptor, "wb") as file:
             yield file
-        _replace(beside, path)
+        _replace(temporary, path)
     except BaseException:
         with contextlib.suppress(OSError):
-            beside.unlink()
+            temporary.unlink()
         raise
 
 
 def replace_file(path: Path, data: bytes) -> None:
-    """Write bytes as the whole of a file; see `replacing`."""
+    """Atomically replace a file's content with ``data``; see `replacing`."""
     with replacing(path) as file:
         file.write(data)
 
 
 def open_own(path: Path, *, append: bool = False) -> BinaryIO:
-    """Open a file to change it in its place, unbuffered; made if it is missing.
+    """Open or create a regular file for unbuffered in-place reading and writing, or only for appending.
 
-    Parameters
-    ----------
-    path : Path
-        A file, or nothing yet.
-    append : bool
-        Whether everything is written at its end; otherwise it can be read and written anywhere.
-
-    Raises
-    ------
-    OSError
-        If it cannot be opened, or is a link, a pipe or a device; ``strerror`` then says which.
+    Raises OSError if it cannot be opened or is a link, a pipe or a device; ``strerror`` says which.
     """
     with contextlib.suppress(FileNotFoundError):
         _check(path, path.lstat().st_mode)
     flags = (os.O_WRONLY | os.O_APPEND if append else os.O_RDWR) | os.O_CREAT
-    # The flags and the second look hold off whoever puts a link or a pipe there in between.
+    # The flags and the check after opening guard against a link or pipe that is swapped in meanwhile.
     return _opened(path, flags | _NO_FOLLOW, "ab" if append else "r+b")
 
 
 def open_regular(path: Path) -> BinaryIO:
-    """Open a file to read it; OSError at once where a pipe or a device is in its place, which need never end."""
+    """Open a regular file for reading. Raise OSError immediately for a pipe or a device, which could block forever."""
     return _opened(path, os.O_RDONLY, "rb", buffering=-1)
 
 
 def foreign_link(target: Path, folder: Path) -> Path | None:
-    """Return the first link on the way to a target that itself lies inside a folder; None where there is none.
+    """Return the first symbolic link on the path to ``target`` that lies inside the untrusted ``folder``, or None.
 
-    Links outside are the user's own, and so is one that is the folder.
+    Links outside the folder, and the folder itself if it is a link, belong to the user and are trusted.
     """
     inside = folder.resolve()
     for path in reversed([target, *target.parents]):
@@ -109,7 +79,7 @@ def foreign_link(target: Path, folder: Path) -> Path | None:
 
 
 def _replace(source: Path, target: Path) -> None:
-    """Rename a file over another. Windows refuses while either is open, in a virus scanner or a backup for example."""
+    """Rename ``source`` over ``target``. Retry on Windows, which refuses while a virus scanner or backup has either open."""
     for pause in (0.01, 0.1, 0.5, 1.0, 3.0):
         try:
             source.replace(target)
@@ -122,16 +92,16 @@ def _replace(source: Path, target: Path) -> None:
 
 
 def _opened(path: Path, flags: int, mode: str, buffering: int = 0) -> BinaryIO:
-    number = os.open(path, flags | _NO_WAIT | _AS_IT_IS, 0o666)
+    descriptor = os.open(path, flags | _NO_WAIT | _AS_IT_IS, 0o666)
     try:
-        _check(path, os.fstat(number).st_mode)
-        return cast(BinaryIO, os.fdopen(number, mode, buffering=buffering))
+        _check(path, os.fstat(descriptor).st_mode)
+        return cast(BinaryIO, os.fdopen(descriptor, mode, buffering=buffering))
     except BaseException:
-        os.close(number)
+        os.close(descriptor)
         raise
 
 
 def _check(path: Path, mode: int) -> None:
     if not stat.S_ISREG(mode):
-        what = "a link" if stat.S_ISLNK(mode) else "a folder" if stat.S_ISDIR(mode) else "a pipe or a device"
-        raise OSError(errno.ELOOP if stat.S_ISLNK(mode) else errno.EINVAL, f"{path.name} must be a file of its own, got {what}")
+        kind = "a link" if stat.S_ISLNK(mode) else "a folder" if stat.S_ISDIR(mode) else "a pipe or a device"
+        raise OSError(errno.ELOOP if stat.S_ISLNK(mode) else errno.EINVAL, f"{path.name} must be a file of its own, got {kind}")

@@ -20,7 +20,7 @@ _ROOT = "flwr_robustcomp"
 
 
 class _LazyModule(ModuleType):
-    """Stands for a module, and imports it when an attribute is first read."""
+    """A module proxy that imports the real module on first attribute access."""
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):  # inspect and doctest probe every global
@@ -35,20 +35,20 @@ else:
 
 
 def torch_is_loaded() -> bool:
-    """Whether anybody in this process has imported torch."""
+    """Whether torch has already been imported in this process."""
     return sys.modules.get("torch") is not None
 
 
 def is_instance(value: object, *classes: str) -> bool:
-    """Whether a value is an instance of one of this package's classes with these names, which need not have been imported."""
+    """Like `isinstance` for this package's classes, but by class name, so that the classes need not be imported."""
     return any(cls.__name__ in classes and cls.__module__.startswith(f"{_ROOT}.") for cls in type(value).__mro__)
 
 
 def lazy_exports(package: str) -> tuple[Callable[[str], Any], Callable[[], list[str]]]:
-    """Return a package's ``__getattr__`` and ``__dir__``.
+    """Return the ``__getattr__`` and ``__dir__`` that make a package import its exports on first use.
 
-    A name in its ``__all__`` comes from where the package imports it under ``if TYPE_CHECKING``, so the program, type checkers
-    and the API pages read one list. Any other name is tried as a submodule.
+    A name in ``__all__`` is resolved through the package's imports under ``if TYPE_CHECKING``, so the runtime, type checkers
+    and the API pages share one list. Any other name is tried as a submodule.
     """
     namespace = vars(sys.modules[package])
 
@@ -89,7 +89,7 @@ class Registry(dict[str, T]):
 
     @classmethod
     def of(cls, paths: Mapping[str, str]) -> Registry[Any]:
-        """Return the registry with these members, and add it to `instances`."""
+        """Create a registry from a mapping of names to ``"module:Class"`` paths, and record it in `instances`."""
         cls.instances.append(registry := Registry[Any](paths))
         return registry
 
@@ -103,7 +103,7 @@ class Registry(dict[str, T]):
         return super().__iter__()
 
     def get(self, name: str, default: Any = None, /) -> Any:
-        """Return a member, or the default."""
+        """Return the named class, importing it if needed; ``default`` for an unknown name."""
         return self[name] if name in self else default
 
     items, values, pop, popitem, setdefault = map(_loading_all, ("items", "values", "pop", "popitem", "setdefault"))

@@ -1,4 +1,4 @@
-"""The test of a numeric setting's type."""
+"""Type check for numeric settings."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A cache of one result, for callers in a row that pass the same objects, as the nodes of a round do."""
+"""A single-entry cache for consecutive calls with the same objects, such as those of a round's nodes."""
 
 from __future__ import annotations
 
@@ -12,11 +12,10 @@ T = TypeVar("T")
 
 
 class OneSlot(Generic[T]):
-    """Remember the last result.
+    """A cache that holds only the most recent result.
 
-    Notes
-    -----
-    One slot is enough: all nodes of a process work on one model. Threads may make a result twice, and never see half of one.
+    One entry suffices because all nodes in a process share one model. Threads may compute a result twice, but never see a
+    partial one.
 
     Examples
     --------
@@ -32,21 +31,15 @@ class OneSlot(Generic[T]):
         self._last: tuple[Sequence[object], object, T] | None = None
 
     def get(self, subjects: Sequence[object], options: object, make: Callable[[], T]) -> T:
-        """Return the last result if it was of these very subjects and of equal options; else ``make()``.
+        """Return the cached result if ``subjects`` are identical and ``options`` are equal; otherwise cache ``make()``.
 
-        Parameters
-        ----------
-        subjects : sequence of object
-            Compared by identity: large, or without an equality. They are kept alive with the result.
-        options : object
-            Compared by ``==``.
-        make : callable
-            Makes the result anew. What it raises is raised, and nothing is remembered.
+        ``subjects`` are compared with ``is``, which suits large objects, and are kept alive with the result. If ``make``
+        raises, the exception propagates and nothing is cached.
         """
         if (last := self._last) is not None:
-            known, same, made = last
-            if len(known) == len(subjects) and same == options and all(map(operator.is_, known, subjects)):
-                return made
-        made = make()
-        self._last = (subjects, options, made)
-        return made
+            old_subjects, old_options, result = last
+            if len(old_subjects) == len(subjects) and old_options == options and all(map(operator.is_, old_subjects, subjects)):
+                return result
+        result = make()
+        self._last = (subjects, options, result)
+        return result

@@ -1,4 +1,4 @@
-"""CSV files as spreadsheets save them: any usual encoding, delimiter and decimal mark, with titles and empty rows."""
+"""Read CSV files exported by spreadsheets, with any common encoding, delimiter and decimal mark, titles and empty rows."""
 
 from __future__ import annotations
 
@@ -19,21 +19,21 @@ from flwr_robustcomp.errors import ConfigurationError, did_you_mean, printable
 __all__ = ["Table", "bare_numbers", "column_key", "is_missing", "is_number", "plain_text", "read_table", "read_text"]
 
 _DELIMITERS = "\t;|,"
-"""In order of preference: rows with decimal commas split evenly at commas too."""
+"""Candidate delimiters in order of preference. The comma is last because it may also be the decimal mark."""
 
 _SAMPLED_LINES = 200
 _MISSING = frozenset({"", "?", "-", "na", "n/a", "#n/a", "nan", "null", "none"})
 _NO_NUMBER = re.compile(r"unknown|missing|n\.a\.?|<na>|\\n|\.+|-+|[\u2013\u2014]|#[a-z/0]+[!?]", re.IGNORECASE)
-"""What marks a missing value among numbers only, the errors of spreadsheets included. Among texts it is a category."""
+"""Missing-value markers, spreadsheet errors included, that apply only in numeric columns. In text they are categories."""
 
 _UNIT = re.compile(r"\s*([$%\u00a2-\u00a5\u20a0-\u20bf])\s*")
-"""A sign of currency, or percent."""
+"""Matches a currency or percent sign, with surrounding spaces."""
 
 _INVISIBLE = dict.fromkeys(map(ord, "\u00ad\u200b\u200e\u200f\u2060\ufeff"))
-"""The soft hyphen, spaces of no width and marks of direction. The joiners stay, because some scripts spell with them."""
+"""Characters to delete: soft hyphens, zero-width spaces and direction marks. Joiners stay, because some scripts need them."""
 
 _CELLS, _CELLS_PER_CHARACTER = 10**6, 10
-"""Short rows are padded up to so many cells, or so many for each character of the file if that is more."""
+"""Limit on a table's cells after short rows are padded: the larger of a fixed count and a count per character of the file."""
 
 _GROUPING = " '\u2019\u00a0\u202f"
 _NUMBER = {
@@ -44,7 +44,7 @@ _NUMBER = {
 
 @dataclass(frozen=True)
 class Table:
-    """The cells of a CSV file, as `plain_text`.
+    """A parsed CSV file. Every cell is a string, normalised by `plain_text`.
 
     Attributes
     ----------
@@ -57,7 +57,7 @@ class Table:
     lines : sequence of int
         Each row's line in the file, from 1.
     delimiter : str
-        What separated the cells.
+        The character that separates the cells.
     truncated : bool
         Whether the file ends inside a row: the last has no line end, and fewer cells than every other.
     """
@@ -94,14 +94,13 @@ class Table:
     def numbers(self, column: str | int, *, whole: bool = False, bare: bool = False) -> list[float | None]:
         """Return a column as finite numbers, with None for missing values.
 
-        The decimal mark is the one that the column proves, or else the file; in a comma-separated file without proof it is
-        the point. ``whole`` allows whole numbers only, which makes "1.250" and "1,250" both 1250. ``bare`` applies
-        `bare_numbers` first.
+        The decimal mark is inferred from the column, or else from the whole file; a comma-separated file defaults to the point.
+        ``whole`` allows only integers, so "1.250" and "1,250" both mean 1250. ``bare`` applies `bare_numbers` first.
 
         Raises
         ------
         ConfigurationError
-            For a cell that is no number, or that could be either of two.
+            For a cell that is not a number, or whose decimal mark is ambiguous.
         """
         name, cells = self.columns[self.index(column)], self.texts(column)
         cells = bare_numbers(cells) if bare else cells
@@ -137,15 +136,13 @@ def read_table(path: str | Path, *, header: bool | None = True, expect: Collecti
 
     Parameters
     ----------
-    path : str or Path
-        The file.
     header : bool or None
         Whether a row names the columns. None: it does if the table's first row has no number.
     expect : collection of str
         Column names. The first row with one of them is the header, and all above it is a title. Otherwise titles are the
         leading rows without a number that are at most half filled.
     most : int, optional
-        The bytes that a compressed file may unpack to.
+        Limit in bytes on the decompressed size of a compressed file.
 
     Raises
     ------
@@ -186,7 +183,7 @@ def read_table(path: str | Path, *, header: bool | None = True, expect: Collecti
 
 
 def read_text(path: Path, most: int | None = None) -> str:
-    """Return a text file, compressed or not, in any encoding of `decode_text`; `ConfigurationError` otherwise."""
+    """Read a possibly compressed text file in any encoding that `decode_text` supports, or raise `ConfigurationError`."""
     data = read_bytes(path, most)
     try:
         return decode_text(data)
@@ -201,9 +198,9 @@ def read_text(path: Path, most: int | None = None) -> str:
 
 
 def bare_numbers(cells: Sequence[str]) -> list[str]:
-    """Return a column of numbers without its sign of currency or percent, and with "" for "unknown", "#DIV/0!" and the like.
+    """Strip the currency or percent sign from a numeric column, and replace markers such as "unknown" or "#DIV/0!" by "".
 
-    Signs stay in a column that has several kinds of them.
+    The signs are kept if the column mixes different ones.
     """
     distinct = set(cells)
     one_unit = len({unit for cell in distinct for unit in _UNIT.findall(cell)}) == 1
@@ -214,14 +211,14 @@ def bare_numbers(cells: Sequence[str]) -> list[str]:
 
 
 def plain_text(text: str) -> str:
-    """Return the one form of texts that look alike: accents composed, nothing invisible, and plain spaces, none around it."""
+    """Normalise text for comparison: compose accents (NFC), delete invisible characters, unify spaces and strip the ends."""
     if not text.isascii():
         text = re.sub(r"[^\S\t\n]", " ", unicodedata.normalize("NFC", text.translate(_INVISIBLE)))
     return text.strip()
 
 
 def column_key(name: str) -> str:
-    """Return a column's name in the form in which names are compared."""
+    """Normalise a column name for comparison, ignoring case, spaces, dashes and underscores."""
     return re.sub(r"[\s_-]", "", plain_text(name)).casefold()
 
 
@@ -236,7 +233,7 @@ def is_number(cell: str) -> bool:
 
 
 def _delimiter(text: str) -> str:
-    """Return the delimiter that splits the most lines; spaces separate only where nothing else does."""
+    """Guess the delimiter from how many lines contain each candidate. A space is chosen only if no other candidate occurs."""
     lines = [re.sub(r'"[^"]*"', "_", line) for line in re.split(r"[\r\n]+", text, maxsplit=_SAMPLED_LINES)[:_SAMPLED_LINES]]
     split = {delimiter: sum(delimiter in line for line in lines) for delimiter in _DELIMITERS}
     most = max(split.values())
@@ -248,7 +245,7 @@ def _delimiter(text: str) -> str:
 
 
 def _split(path: Path, text: str, delimiter: str) -> list[tuple[int, list[str]]]:
-    """Return the line and the cells of each row that is not empty."""
+    """Parse the text into (line number, cells) pairs, skipping empty rows."""
     if delimiter == " ":
         text = "\n".join(map(str.strip, text.split("\n")))
     if delimiter == "\t" and '"' in text and len({line.count("\t") for line in text.split("\n") if line}) == 1:
@@ -264,7 +261,7 @@ def _split(path: Path, text: str, delimiter: str) -> list[tuple[int, list[str]]]
 
 
 def _between_tabs(line: str) -> list[str]:
-    """Split a line that is a whole row. Many TSV files do not quote, so a stray quotation mark is text."""
+    """Split one TSV line into cells. Many TSV files do not quote, so a stray quotation mark is kept as text."""
     cells = (cell.strip() for cell in line.split("\t"))
     return [cell[1:-1].replace('""', '"') if len(cell) > 1 and cell[0] == cell[-1] == '"' else cell for cell in cells]
 
@@ -284,7 +281,7 @@ def _has_number(cells: Iterable[str]) -> bool:
 
 
 def _number(cell: str, mark: str, *, whole: bool = False) -> float | None:
-    """Return the finite number that a cell is with this decimal mark, or None."""
+    """Parse a cell as a finite number with the decimal mark ``mark``; None if that fails."""
     cell = cell.replace("\u2212", "-")
     if not _NUMBER[mark].fullmatch(cell):
         return None
@@ -293,7 +290,7 @@ def _number(cell: str, mark: str, *, whole: bool = False) -> float | None:
 
 
 def _proven_mark(cells: Iterable[str], *, whole: bool = False) -> str:
-    """Return the decimal mark with which more of the cells are numbers; empty for a tie."""
+    """Return the decimal mark, "." or ",", under which more cells parse as numbers; "" for a tie."""
     marked = {cell for cell in cells if "." in cell or "," in cell}
     votes = Counter(mark for cell in marked for mark in _NUMBER if _number(cell, mark, whole=whole) is not None)
     return "" if votes["."] == votes[","] else votes.most_common(1)[0][0]

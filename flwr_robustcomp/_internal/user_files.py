@@ -1,4 +1,4 @@
-"""Paths, compressed files, text and TOML as users write them."""
+"""Read user-supplied files: path expansion, decompression, text decoding and TOML parsing."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ __all__ = ["COMPRESSED", "MAX_NESTING", "check_unpacked", "decode_text", "parse_
 COMPRESSED = (".gz", ".bz2", ".xz", ".zip")
 
 _SIGNATURES = {"gzip": rb"\x1f\x8b", "bz2": rb"BZh\d1AY&SY", "lzma": rb"\xfd7zXZ"}
-"""By module, which is imported on demand: some builds of Python lack bz2 and lzma."""
+"""Magic bytes of each compression format, by module name. Modules load on demand: some Python builds lack bz2 and lzma."""
 
 _UNPACKED_BYTES, _UNPACKED_RATIO = 2**25, 100
-"""A compressed data file may unpack to so many bytes, or to so many times its size if that is more."""
+"""Limit on a data file's decompressed size: the larger of a fixed byte count and a multiple of its compressed size."""
 
 MAX_NESTING = 32
-"""Levels of tables and lists in a configuration."""
+"""Maximum nesting depth of tables and lists in a configuration."""
 
 _TOO_DEEP = f"tables and lists must be nested at most {MAX_NESTING} deep"
 _DEEP_KEY = re.compile(rf"""(?:\.[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+){{{MAX_NESTING}}}""")
@@ -40,12 +40,12 @@ def user_path(path: str | os.PathLike[str]) -> Path:
 
 
 def plain_name(path: Path) -> Path:
-    """Return the path without the suffix of a compression."""
+    """Return the path without its compression suffix, such as ``.gz``."""
     return path.with_suffix("") if path.suffix.lower() in COMPRESSED else path
 
 
 def read_bytes(path: Path, most: int | None = None) -> bytes:
-    """Read a file, and decompress it by its content: browsers unpack downloads without renaming them.
+    """Read a file and decompress it if needed. The content decides, as browsers unpack downloads without renaming them.
 
     Raises
     ------
@@ -72,13 +72,13 @@ def read_bytes(path: Path, most: int | None = None) -> bytes:
 
 
 def check_unpacked(path: Path, packed: int, unpacked: int, most: int | None = None) -> None:
-    """Refuse a compressed file that is far larger than it looks, before it fills the memory."""
+    """Guard against decompression bombs: raise `ConfigurationError` if ``unpacked`` exceeds ``most`` or the default limit."""
     if unpacked > (most := most or max(_UNPACKED_BYTES, _UNPACKED_RATIO * packed)):
         raise ConfigurationError(f"{path} must unpack to at most {most:,} bytes, got more: store it without compression")
 
 
 def _unpacking(data: bytes) -> IO[bytes] | None:
-    """Return the content of compressed data as a stream; None for other data."""
+    """Return a stream that decompresses gzip, bz2, xz or single-file zip data; None for other data."""
     for module, signature in _SIGNATURES.items():
         if re.match(signature, data):
             stream: IO[bytes] = importlib.import_module(module).open(io.BytesIO(data))
@@ -109,7 +109,7 @@ def decode_text(data: bytes) -> str:
 
 
 def parse_toml(text: str) -> dict[str, Any]:
-    """Parse TOML that JSON can hold too; `ValueError` for bad syntax, a date, or nesting past `MAX_NESTING`."""
+    """Parse TOML into JSON-compatible values. Raise `ValueError` for bad syntax, a date, or nesting beyond `MAX_NESTING`."""
     if _DEEP_KEY.search(text):  # tomllib takes quadratic memory for a dotted key
         raise ValueError(_TOO_DEEP)
     try:

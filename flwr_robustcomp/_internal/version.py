@@ -1,4 +1,4 @@
-"""The release, for the modules that may not import the package itself."""
+"""The package version, in a separate module for code that must not import the top-level package."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The delta-approximate compressors of the paper's section 3: mathematics and packed form, free of flwr.
+"""The delta-approximate compressors of the paper's section 3 and their payload formats, independent of Flower.
 
-`COMPRESSORS` is the closed registry that the command line, the scenarios and the contract tests walk.
+`COMPRESSORS` is the closed registry used by the command line, the scenarios and the contract tests.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ COMPRESSORS: dict[str, type[Compressor]] = Registry.of(
         "top-k": "compressors.top_k:TopK",
     }
 )
-"""Every compressor by the name that scenarios and the wire use."""
+"""Registry of compressor classes, keyed by the name used in scenarios and on the wire."""
 
 CHOICES: dict[str, type[Choice]] = Registry.of(
     {
@@ -99,7 +99,7 @@ CHOICES: dict[str, type[Choice]] = Registry.of(
         "by-size": "compressors.choice:BySize",
     }
 )
-"""Every rule that gives each array a compressor, by the name that scenarios use."""
+"""Registry of the rules that choose a compressor per array, keyed by the name used in scenarios."""
 
 _WIRE_ONLY: dict[str, type[Compressor]] = Registry.of({"masked-drive": "compressors.masked_drive:MaskedDrive"})
-"""Codecs that no configuration names. `component.find_subclass` finds them for a payload that does."""
+"""Codecs that appear only on the wire, never in a configuration. `component.find_subclass` looks them up for decoding."""

@@ -26,10 +26,10 @@ if TYPE_CHECKING:
 __all__ = ["COMFORTABLE", "PART", "Rotated", "ScaledBlocks", "scale_blocks"]
 
 PART = 256 * MAX_BLOCK
-"""Coordinates that are packed or unpacked at a time: 4 MiB in single precision."""
+"""Number of coordinates encoded or decoded at a time: 4 MiB in float32."""
 
 COMFORTABLE = (1e-30, 1e30)
-"""Peaks of float32 vectors whose rotation neither overflows nor loses digits in float32; others are rotated in float64."""
+"""Range of max |x_i| in which a float32 rotation neither overflows nor loses precision. Other vectors use float64."""
 
 
 Floats = npt.NDArray[np.floating]
@@ -37,7 +37,7 @@ Floats = npt.NDArray[np.floating]
 
 @dataclass(frozen=True, kw_only=True)
 class Rotated(Compressor):
-    """Base of compressors of R x, with R the Hadamard rotation of (seed, round) that all nodes share.
+    """Base class of compressors that quantise R x, where R is a randomised Hadamard rotation shared by all nodes in a round.
 
     Parameters
     ----------
@@ -47,18 +47,18 @@ class Rotated(Compressor):
     Attributes
     ----------
     round_ : int
-        The server round, set by `for_round` alone; 0 outside of rounds.
+        The server round, set only by `for_round`; 0 outside rounds.
 
     Notes
     -----
-    Because the rotation is shared, the server adds packed vectors in the rotated basis and rotates back once a round, whatever
-    the number of clients; and <R x, R y> = <x, y> gives l2 norms and inner products without rotating at all. All this is why
-    the seed belongs to the round and not to the client. What holds in expectation over R holds for every x that was chosen
-    without knowing this round's R: an honest update depends on earlier rounds only; a Byzantine node can know R and choose an
-    x that compresses badly, which harms its own update alone.
+    R is derived from (seed, round). Because it is shared, the server sums payloads in the rotated basis and inverts the
+    rotation once per round, for any number of clients. Since <R x, R y> = <x, y>, l2 norms and inner products need no rotation
+    at all.
 
-    The server's sum holds the clients' vectors before they are rounded to the model's dtype, which in float16 and bfloat16 is
-    one rounding less than each client's own Q(x).
+    Guarantees in expectation over R hold for every x chosen without knowledge of this round's R. An honest update depends only
+    on earlier rounds. A Byzantine node can know R and choose an x that compresses badly, but that harms only its update.
+
+    In float16 and bfloat16, the server sums the vectors unrounded, while each client's Q(x) is rounded to the model's dtype.
     """
 
     seed: int = 0
@@ -70,7 +70,7 @@ class Rotated(Compressor):
         require(isinstance(self.seed, int) and 0 <= self.seed < 2**64, "seed", self.seed, "an integer in [0, 2**64)")
 
     def for_round(self, round_: int) -> Self:
-        """Return this compressor with the rotation of a round."""
+        """Return this compressor with the given round's rotation."""
         require(0 <= round_ < 2**32, "round", round_, "in [0, 2**32)")
         return self._with("round_", round_)
 
@@ -80,22 +80,22 @@ class Rotated(Compressor):
         return False
 
     def largest_body_size(self, d: int, dtype: torch.dtype) -> int:
-        """Return the most bytes for d coordinates or fewer; fewer can make more blocks, as 3 = 2 + 1 against 4."""
-        # The most blocks below d have the numbers that end in ones: a bit of d is cleared, and all lower ones are set.
+        """Return the largest body size for up to d coordinates. Shorter vectors can need more blocks: two for 3, one for 4."""
+        # Below d, the lengths with the most blocks end in binary ones: clear one bit of d, and set all lower bits.
         ends = (((d >> i) << i) - 1 for i in range(1, largest_block(d).bit_length() + 1))
         return max(self.body_size(n, dtype) for n in (d, *ends) if n > 0)
 
     def inner_products(
         self, payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None = None
     ) -> npt.NDArray[np.float64]:
-        """Return <R Q_i, R Q_j> = <Q_i, Q_j>: nothing is rotated back; a sketch takes runs of rotated coordinates.
+        """Return the Gram matrix, computed in the rotated basis. A sketch (``chosen``) samples rotated coordinates.
 
-        The payloads must be of one rotation, which `check` asks of each.
+        All payloads must share one rotation, which `check` enforces.
         """
         return dense_products(self._rotated_rows, payloads, chosen)
 
     def columns(self, payloads: Sequence[Payload]) -> Columns:
-        """Return the vectors in the rotated basis."""
+        """Return the payloads as `Columns` in the rotated basis, for coordinate-wise aggregation."""
         return Columns(payloads, payloads[0].size, self._rotated_rows, self._to_model)
 
     def _to_model(self, y: Tensor) -> Tensor:
@@ -114,7 +114,7 @@ class Rotated(Compressor):
         return torch.from_numpy(np.stack([self._rotated(payload) for payload in payloads]))
 
     def _sizes(self, d: int) -> tuple[int, ...]:
-        """Return the sizes of the blocks that have scalars of their own."""
+        """Return the block sizes for d coordinates. Each block is scaled separately."""
         return block_sizes(d)
 
     def _starts(self, d: int) -> npt.NDArray[np.int64]:
@@ -123,15 +123,15 @@ class Rotated(Compressor):
         return np.cumsum(sizes) - sizes
 
     def _parts(self, d: int) -> Iterator[tuple[slice, slice]]:
-        """Yield coordinates that are packed or unpacked at a time, and their blocks."""
+        """Yield a coordinate slice and the matching block slice for each part of at most `PART` coordinates."""
         for start in range(0, d, PART):
             stop, first = min(start + PART, d), start // MAX_BLOCK
             yield slice(start, stop), slice(first, first + len(block_sizes(stop - start)))
 
     def _rotate_in(self, flat: Tensor, first: int = 0) -> Floats:
-        """Return R x, shape (d,), in working precision, or in float64 where float32 has no room; `first` as for `rotate`.
+        """Return R x, shape (d,), in working precision, or in float64 if float32 could overflow or underflow.
 
-        Raises ValueError if x is not finite.
+        ``first`` is the offset of x in the whole vector. Raises ValueError if x is not finite.
         """
         x = as_numpy(flat)
         peak = array_norm(x, math.inf)
@@ -146,15 +146,15 @@ class Rotated(Compressor):
         return unrotate(y, self.seed, self.round_, out=out)
 
     def _rotated(self, payload: Payload) -> Floats:
-        """Return R Q(x), shape (d,), in working precision."""
+        """Return the decoded vector in the rotated basis, R Q(x), shape (d,), in working precision."""
         raise NotImplementedError
 
     def decode(self, payload: Payload) -> Tensor:
-        """Rotate back what the payload says in the rotated basis."""
+        """Decode in the rotated basis, then invert the rotation."""
         return torch.from_numpy(self._rotate_out(self._rotated(payload))).to(payload.dtype)
 
     def _check_header(self, payload: Payload, word: int, meaning: str) -> None:
-        """Ask for the configured seed, the current round and the configured parameters."""
+        """Raise `WireError` unless the header has the configured seed, the current round and the parameter word ``word``."""
         wanted: Scalars = (self.seed, self.round_, word)
         if payload.scalars != wanted:
             raise WireError(f"(seed, round, {meaning}) must be {wanted}, as configured, got {payload.scalars}")
@@ -163,7 +163,7 @@ class Rotated(Compressor):
         return is_finite(self.decode(payload))
 
     def _check_range(self, payload: Payload, bound: float) -> None:
-        """Ask for finite entries and a finite norm, given a bound of the entries, which are looked at where it is too large."""
+        """Raise `WireError` if an entry or the norm overflows. Decode only if the entries' ``bound`` exceeds the dtype."""
         with np.errstate(over="ignore", invalid="ignore"):
             fits = bound <= torch.finfo(payload.dtype).max or self._is_finite(payload)
             if not fits or not math.isfinite(self.norm(payload)):
@@ -181,24 +181,21 @@ def scale_blocks(y: Floats, scales: npt.NDArray[np.float64], sizes: Sequence[int
 
 @dataclass(frozen=True, kw_only=True)
 class ScaledBlocks(Rotated):
-    """Base of compressors whose R Q(x) is, block by block, a scale times levels that are whole multiples of one number.
+    """Base class of rotated compressors that send one scale per block and one quantisation level per coordinate.
 
-    The body starts with one scale a block, in the model's dtype.
+    The body starts with the scales, in the model's dtype.
 
     Notes
     -----
-    Q(x) is decoded as c (R^T q), with q the levels and c the scale, and not as R^T (c q). The levels are small integers times a
-    power of two: the sums of R^T q are exact, whatever their order, up to one root of two that is multiplied in last, and c is
-    one more multiplication. So every processor, BLAS and number of threads finds the same bits.
+    With levels q and scale c, Q(x) is decoded as c (R^T q), not as R^T (c q). The levels are small integers times a power of
+    two, so the sums in R^T q are exact in any order. A factor of sqrt(2) and the scale are multiplied in last. Decoding is
+    therefore bit-identical for every processor, BLAS and thread count.
     """
 
     exact_decode = True
 
     def decode(self, payload: Payload) -> Tensor:
-        """Rotate the levels back, without rounding, and multiply each block by its scale.
-
-        Beyond the result, memory is bounded: that of a million coordinates.
-        """
+        """Invert the rotation of the levels exactly, then scale each block. Works in parts (`PART`) to bound memory."""
         work = working_dtype(payload.dtype)
         out = torch.empty(payload.size, dtype=payload.dtype)
         factors: Floats = self._scales(payload).astype(np.float64 if work == torch.float64 else np.float32)
@@ -210,7 +207,7 @@ class ScaledBlocks(Rotated):
         return out
 
     def reader(self, payload: Payload) -> Reader:
-        """Rotate back the blocks of a range."""
+        """Return a function that decodes a coordinate range from only the blocks that overlap it."""
         factors: Floats = self._scales(payload).astype(np.float64 if payload.dtype == torch.float64 else np.float32)
 
         def read(start: int, stop: int) -> Floats:
@@ -222,19 +219,19 @@ class ScaledBlocks(Rotated):
         return aligned(read, MAX_BLOCK, payload.size)
 
     def subtract(self, rows: Tensor, payloads: Sequence[Payload]) -> None:
-        """Subtract part by part, so that no Q(x) is in memory as a whole."""
+        """Subtract each Q(x) from its row in place, part by part, so that no whole Q(x) is in memory."""
         for row, payload in zip(rows, payloads, strict=True):
             for part, decoded in self._decoded_parts(payload):
                 row[part].sub_(decoded)
 
     def _decoded_parts(self, payload: Payload) -> Iterator[tuple[slice, Tensor]]:
-        """Yield the parts of Q(x) that are not zero, each in the memory of the one before."""
+        """Yield (coordinates, values) for each non-zero part of Q(x). All parts reuse one buffer."""
         parts = list(self._parts(payload.size))
-        room = torch.empty(parts[0][0].stop, dtype=working_dtype(payload.dtype))
-        factors = self._scales(payload).astype(room.numpy().dtype)
+        buffer = torch.empty(parts[0][0].stop, dtype=working_dtype(payload.dtype))
+        factors = self._scales(payload).astype(buffer.numpy().dtype)
         for part, blocks in parts:
             if factors[blocks].any():
-                decoded = room[: part.stop - part.start]
+                decoded = buffer[: part.stop - part.start]
                 self._decode_part(decoded.numpy(), payload, part.start, factors[blocks])
                 yield part, decoded.to(payload.dtype)
 
@@ -245,7 +242,7 @@ class ScaledBlocks(Rotated):
         return scale_blocks(self._levels(payload), self._scales(payload), self._sizes(payload.size))
 
     def _decode_part(self, out: Floats, payload: Payload, first: int, factors: Floats) -> None:
-        """Write Q(x) to ``out`` from coordinate ``first`` on, given the scales of its blocks."""
+        """Decode the part of Q(x) that starts at coordinate ``first`` into ``out``; ``factors`` are its block scales."""
         raise NotImplementedError
 
     def _levels(self, payload: Payload) -> Floats:
@@ -253,7 +250,7 @@ class ScaledBlocks(Rotated):
         raise NotImplementedError
 
     def _rounded(self, scale: npt.NDArray[np.float64], dtype: torch.dtype) -> tuple[Tensor, npt.NDArray[np.intp]]:
-        """Return finite scales in the model's dtype, and which blocks send nothing because theirs is rounded to zero."""
+        """Return the scales clamped and rounded to the dtype, and the indices of the blocks whose scale underflows to zero."""
         scales = torch.from_numpy(scale).clamp(max=torch.finfo(dtype).max).to(dtype)
         return scales, np.flatnonzero((as_numpy(scales) == 0) & (scale > 0))
 
@@ -269,5 +266,5 @@ class ScaledBlocks(Rotated):
             return np.frombuffer(payload.body, f"<f{width}", blocks).astype(np.float64)
 
     def _codes_of(self, payload: Payload) -> bytes:
-        """Return what follows the scales."""
+        """Return the packed codes, which follow the scales in the body."""
         return payload.body[self._scale_size(payload.size, payload.dtype) :]

@@ -26,13 +26,13 @@ __all__ = ["Sparsified", "check_sparsity", "check_values", "kept_of", "largest_e
 
 
 def check_values(values: object) -> None:
-    """Raise unless the kept entries can go through it: a compressor of vectors that sees no round and no shape."""
+    """Validate a sparsifier's ``values``: it must be a compressor of flat vectors that wraps no other compressor."""
     simple = isinstance(values, Compressor) and not values.wants_matrices and values.codec == values.name
     require(simple, "values", values, "a Compressor that is not composed itself")
 
 
 def check_sparsity(compressor: str, k: int | None, ratio: float | None) -> None:
-    """Raise unless exactly one of ``k`` >= 1 and ``ratio`` in (0, 1] is given to a class of this name."""
+    """Raise unless exactly one of ``k`` >= 1 and ``ratio`` in (0, 1] is given. ``compressor`` names the class in the error."""
     if k is None and ratio is None:
         raise MissingParameterError("k or ratio", compressor, ratio=0.05)
     require(k is None or ratio is None, "k, ratio", (k, ratio), "given one or the other, not both")
@@ -43,39 +43,30 @@ def check_sparsity(compressor: str, k: int | None, ratio: float | None) -> None:
 
 
 def require_fits(k: int | None, d: int) -> None:
-    """Raise if a count is larger than the vector."""
+    """Raise if ``k`` exceeds the vector length d."""
     require(k is None or k <= d, "k", k, f"in [1, {d}], the number of coordinates")
 
 
 def kept_of(k: int | None, ratio: float | None, d: int) -> int:
-    """Return the number of kept coordinates out of d, at least 1; a share is rounded up."""
+    """Return how many of d coordinates to keep: ``k`` if given, else ceil(``ratio`` d), else all."""
     return k if k is not None else math.ceil(ratio * d) if ratio is not None else d
 
 
 _SAMPLE = 1 << 13
-"""Entries that are looked at first: they say within a few percent how large the k-th is."""
+"""Size of the sample from which top-k selection estimates the k-th largest magnitude, to within a few percent."""
 
 _SPARSE = 8
-"""From one kept entry in so many on, the others are worth a pass that sorts them out."""
+"""Top-k selection prefilters with a sampled threshold only if k <= d / `_SPARSE`."""
 
 Floats = npt.NDArray[np.floating]
 Places = npt.NDArray[np.int64]
 
 
 def largest_entries(x: Floats, k: int) -> Places:
-    """Return the positions of the k entries of largest magnitude, ascending; of equal ones the first count.
+    """Return the ascending positions of the k entries of largest magnitude. Ties go to the lower position.
 
-    Parameters
-    ----------
-    x : numpy.ndarray, shape (d,)
-        Finite.
-    k : int
-        In [1, d].
-
-    Notes
-    -----
-    Of a long vector a sample gives a bound that somewhat more than k entries pass, and only those are compared any further. The
-    result does not depend on the sample: where fewer than k pass, all entries are compared.
+    x is finite, of shape (d,), and 1 <= k <= d. For a long vector, a threshold estimated from a sample first selects slightly
+    more than k candidates. The result does not depend on the sample: if fewer than k pass, all entries are compared.
     """
     if x.size >= 4 * _SAMPLE and k * _SPARSE <= x.size:
         sample = np.abs(x[:: x.size // _SAMPLE])
@@ -88,10 +79,9 @@ def largest_entries(x: Floats, k: int) -> Places:
 
 
 def _largest(magnitude: Floats, k: int) -> Places:
-    """Return `largest_entries` of magnitudes.
+    """Return the ascending positions of the k largest magnitudes.
 
-    Partitioning the magnitudes alone and comparing with the k-th is several times faster than selecting positions, and makes
-    the choice among equals the same everywhere.
+    Finding the k-th value and thresholding is several times faster than selecting positions, and breaks ties portably.
     """
     threshold = np.partition(magnitude, magnitude.size - k)[magnitude.size - k]
     above = np.flatnonzero(magnitude > threshold)
@@ -102,7 +92,7 @@ def _largest(magnitude: Floats, k: int) -> Places:
 
 
 def _at_least(x: Floats, least: np.floating) -> Places:
-    """Return the places of the entries whose magnitude is at least ``least``, ascending."""
+    """Return the ascending positions of the entries whose magnitude is at least ``least``."""
     select = kernels.kernel(f"large_entries_f{8 * x.itemsize}") if x.flags.c_contiguous else None
     if select is None:
         return np.flatnonzero(np.abs(x) >= least).astype(np.int64)
@@ -112,14 +102,14 @@ def _at_least(x: Floats, least: np.floating) -> Places:
 
 
 class Sparsified(Compressor):
-    """A compressor that keeps k entries, by count or as a share of d; only `decode` makes a dense vector.
+    """Base class of sparsifiers, which keep k of d entries. Only `decode` builds a dense vector.
 
     Attributes
     ----------
     k : int, optional
         Number of entries kept.
     ratio : float, optional
-        Share of entries kept, rounded up. Exactly one of the two is given.
+        Fraction of entries kept, rounded up. Exactly one of the two is given.
     """
 
     k: int | None
@@ -132,33 +122,33 @@ class Sparsified(Compressor):
         """Return the ascending positions of the kept entries, and their values in working precision, each of shape (k,)."""
 
     def kept(self, d: int) -> int:
-        """Return k for vectors of d coordinates."""
+        """Return the number of entries kept from a vector of d coordinates."""
         return kept_of(self.k, self.ratio, d)
 
     def check_size(self, d: int) -> None:
-        """Ask for d >= k."""
+        """Raise ValueError if k exceeds d."""
         require_fits(self.k, d)
 
     def accumulate(self, out: Tensor, payloads: Sequence[Payload], weights: Sequence[float]) -> None:
-        """Add k entries for each payload."""
+        """Add each payload's k kept entries, times its weight, to ``out``."""
         accumulate_entries(out, map(self.entries, payloads), weights)
 
     def inner_products(
         self, payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None = None
     ) -> npt.NDArray[np.float64]:
-        """Multiply kept entries; see `sparse_products`."""
+        """Return the Gram matrix, computed from the kept entries by `sparse_products`."""
         return sparse_products(self.entries, payloads, [self.kept(p.size) for p in payloads], chosen)
 
     def dot(self, payloads: Sequence[Payload], x: Tensor) -> npt.NDArray[np.float64]:
-        """Multiply kept entries with those of x."""
+        """Return each payload's inner product with x, using only the kept entries."""
         return entry_dots(map(self.entries, payloads), widened(x))
 
     def reader(self, payload: Payload) -> Reader:
-        """Hold the k entries, and look up those of a range."""
+        """Return a function that decodes a coordinate range from the k kept entries."""
         return entries_reader(*self.entries(payload))
 
     def decode(self, payload: Payload) -> Tensor:
-        """Put the values at their positions."""
+        """Scatter the kept values into a dense vector of zeros."""
         out = torch.zeros(payload.size, dtype=working_dtype(payload.dtype))
         positions, values = self.entries(payload)
         out.numpy()[positions] = values

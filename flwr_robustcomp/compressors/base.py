@@ -32,32 +32,32 @@ Scalars = tuple[int | float, ...]
 
 
 _LARGE = (2**12, 2**12)
-"""Shape of a large array, for which a guarantee is asked without a model."""
+"""Stand-in shape of a large array, used by `Compressor.contracts` to query delta without a model."""
 
 _FLOATING_NAMES = f"one of {', '.join(DTYPE_NAMES)}"
 
 
 @compressor_aliases
 class Compressor(ABC):
-    """A delta-approximate compressor Q with its packed form; immutable, and free of any state.
+    """Base class of compressors: an immutable, stateless delta-approximate operator Q and its payload format.
 
-    A subclass is a frozen dataclass whose fields are its parameters. It says what its parameters guarantee (`delta`), how a
-    vector is packed (`encode`, `decode`) and what makes bytes a member of its image (`check`). Framing and validation stand
-    here once. The server's queries decode unless overridden. Few compressors see more than a flat vector; those override
-    the methods that take a shape (`delta_of`, `body_size_of`, `check_shape`, `encode_array`).
+    A subclass is a frozen dataclass whose fields are its parameters. It implements the error guarantee (`delta`), serialisation
+    (`encode`, `decode`, `body_size`) and the validation of received payloads (`check`). The server's queries, such as norms and
+    sums, decode by default. A compressor that needs the array's shape also overrides `delta_of`, `body_size_of`, `check_shape`
+    and `encode_array`.
 
     Attributes
     ----------
     name : str
         The name in the registry, in scenarios and on the wire.
     version : int
-        Version of the packed form; any change of a byte raises it, and the old form stays readable (`upgraded`).
+        Version of the payload format. Any change increments it, and the old format stays readable (`upgraded`).
     older_versions : tuple of int
         Versions that `upgraded` reads.
     header : str
         `struct` format, little-endian, of `Payload.scalars`.
     embeds_norm : bool
-        The paper's C_norm (True) or C_normless (False), section 3.
+        Whether Q(x) carries the magnitude of x: the paper's C_norm (True) or C_normless (False), section 3.
     randomized : bool
         Whether `compress` needs a generator.
     projects : bool
@@ -66,17 +66,17 @@ class Compressor(ABC):
     keeps_zeros : bool
         Whether Q(x) is zero wherever x is, for every x and every draw.
     flat : bool
-        Whether all entries of Q(x) have one magnitude: then every choice of coordinates shows the same share of its length.
+        Whether all entries of Q(x) have the same magnitude, so that its norm is spread evenly over the coordinates.
     wants_matrices : bool
-        Whether it is of use on arrays of two dimensions and more only, one by one.
+        Whether it applies only to individual arrays of two or more dimensions.
     sparse : bool
-        Whether most entries of Q(x) are zero, whatever x is: then a rule by coordinates has nothing to go by.
+        Whether most entries of Q(x) are zero for every x, which makes coordinate-wise aggregation rules unusable.
     refuses_non_finite : bool
-        Whether `encode` raises ValueError for NaN and infinity, so that nobody has to look for them before.
+        Whether `encode` raises ValueError for NaN and infinity, so that `compress` can skip that check.
     exact_size : bool
-        Whether every body has exactly `body_size` bytes; where an entropy coder decides, that is only the largest size.
+        Whether every body has exactly `body_size` bytes. With entropy coding, that is only an upper bound.
     exact_decode : bool
-        Whether `decode` gives the same bits on every processor, with any threads: no library chooses the order of a sum.
+        Whether `decode` is bit-identical for every processor and thread count: no library chooses the summation order.
 
     Examples
     --------
@@ -105,7 +105,7 @@ class Compressor(ABC):
     def __init_subclass__(cls, **options: object) -> None:
         super().__init_subclass__(**options)
         adapt_underscored(cls)
-        if "decode" in vars(cls) and "reader" not in vars(cls):  # its base's would decode something else
+        if "decode" in vars(cls) and "reader" not in vars(cls):  # an inherited reader would not match the new decode
             cls.reader = Compressor.reader  # type: ignore[method-assign]
 
     # -- mathematics ------------------------------------------------------------------------------------------------------
@@ -117,48 +117,37 @@ class Compressor(ABC):
 
     @property
     def pointwise(self) -> bool:
-        """Whether `delta` holds for every draw; if not, it holds in expectation over the compressor's own randomness."""
+        """Whether `delta` holds for every random draw, rather than only in expectation over the compressor's randomness."""
         return not self.randomized
 
     @abstractmethod
     def delta(self, d: int) -> float | None:
-        """Return the guaranteed delta of Definition 4 for vectors of d coordinates.
+        """Return the guaranteed delta in (0, 1] for d >= 1 coordinates: ||Q(x) - x||^2 <= (1 - delta) ||x||^2 for every x.
 
-        Parameters
-        ----------
-        d : int
-            Number of coordinates, at least 1.
-
-        Returns
-        -------
-        float or None
-            A number in (0, 1], in expectation for randomized compressors; None where no bound holds for every x.
+        Unless `pointwise` is true, the bound holds only in expectation. None means that there is no such bound.
         """
 
     def delta_of(self, shape: Sequence[int]) -> float | None:
-        """Return `delta` for arrays of a shape."""
+        """Return `delta` for an array of the given shape."""
         return self.delta(math.prod(shape))
 
     def omega(self, d: int) -> float | None:
-        """Return omega of an unbiased form, E||Q(x) - x||^2 <= omega ||x||^2 for every x; None where none is known."""
+        """Return the unbiased variant's variance factor, E||Q(x) - x||^2 <= omega ||x||^2 for every x; None if unknown."""
         return None
 
     def omega_of(self, shape: Sequence[int]) -> float | None:
-        """Return `omega` for arrays of a shape; None where Q is biased."""
+        """Return the variance factor `omega` for an array of the given shape; None if Q is biased."""
         return self.omega(math.prod(shape)) if self.unbiased else None
 
     @property
     def contracts(self) -> bool:
-        """Whether it guarantees a delta for large arrays, without which what it drops can grow from round to round."""
+        """Whether Q guarantees a delta on large arrays. Otherwise the error-feedback residual can grow from round to round."""
         return self.delta_of(_LARGE) is not None
 
     def measured_delta(self, x: Tensor, rng: np.random.Generator | None = None) -> float:
-        """Return 1 - ||Q(x) - x||^2 / ||x||^2 for one vector and, if Q is randomized, one draw.
+        """Compress x once and return the observed delta, 1 - ||Q(x) - x||^2 / ||x||^2.
 
-        Returns
-        -------
-        float
-            At most 1; negative where Q made things worse; 1 for the zero vector when Q(0) = 0.
+        The result is at most 1, and negative if the error is longer than x. It is 1 if x and Q(x) are both zero.
         """
         work = working_dtype(x.dtype)
         dense = x.to(work)
@@ -171,19 +160,7 @@ class Compressor(ABC):
     # -- packing ----------------------------------------------------------------------------------------------------------
 
     def compress(self, x: Tensor, rng: np.random.Generator | None = None) -> Payload:
-        """Compress a vector.
-
-        Parameters
-        ----------
-        x : Tensor, any shape, floating
-            The update; at least one entry, all finite.
-        rng : numpy.random.Generator, optional
-            Needed by randomized compressors, ignored by the others.
-
-        Returns
-        -------
-        Payload
-            Of x's shape and dtype.
+        """Compress an update of any shape into a `Payload`. Only randomised compressors need ``rng``.
 
         Raises
         ------
@@ -200,23 +177,23 @@ class Compressor(ABC):
         return Payload(tuple(x.shape), x.dtype, scalars, body)
 
     def compress_rows(self, x: Tensor, rngs: Sequence[np.random.Generator | None]) -> list[Payload]:
-        """Compress k tensors, stacked along a new first dimension, shape (k, ...); the payloads of k calls of `compress`."""
+        """Compress a batch of k tensors, shape (k, ...). The payloads equal those of k calls of `compress`."""
         return [self.compress(row, rng) for row, rng in zip(x, rngs, strict=True)]
 
     def encoded_size(self, d: int, dtype: torch.dtype) -> int:
-        """Return the number of bytes of a payload for d coordinates, header included; the largest where sizes vary."""
+        """Return the payload size in bytes for d coordinates, header included; an upper bound if sizes vary."""
         return struct.calcsize(self.header) + self.body_size(d, dtype)
 
     @abstractmethod
     def body_size(self, d: int, dtype: torch.dtype) -> int:
-        """Return the number of bytes of ``Payload.body``, known before anything is decoded; the largest where sizes vary."""
+        """Return the size of ``Payload.body`` in bytes for d coordinates; an upper bound if sizes vary."""
 
     def largest_body_size(self, d: int, dtype: torch.dtype) -> int:
-        """Return the most bytes of ``Payload.body`` for d coordinates or fewer."""
+        """Return the largest size of ``Payload.body`` in bytes over all vectors of up to d coordinates."""
         return self.body_size(d, dtype)
 
     def body_size_of(self, shape: Sequence[int], dtype: torch.dtype) -> int:
-        """Return `body_size` for arrays of a shape."""
+        """Return `body_size` for an array of the given shape."""
         return self.body_size(math.prod(shape), dtype)
 
     def check_shape(self, shape: Sequence[int]) -> None:
@@ -228,27 +205,27 @@ class Compressor(ABC):
 
     @abstractmethod
     def check(self, payload: Payload) -> None:
-        """Raise `WireError` unless the payload is the canonical encoding of a member of the image of Q.
+        """Validate a received payload: raise `WireError` unless it is the canonical encoding of Q(x) for some x.
 
-        Called on foreign payloads of the right length. Whatever passes is Q(x) for some x and, where Q draws, some draws.
+        The caller has already checked its length. For a deterministic compressor, validation makes an arbitrary adversary
+        (section 5) no stronger than a restricted one (section 4), because an honest compressor could have written the bytes.
 
-        So a compressor that draws nothing makes an arbitrary sender (section 5) no stronger than a restricted one (section 4):
-        the bytes are those of an honest compressor. One that draws does not: a sender of its own bytes chooses the draws too,
-        and can send what an honest one sends with probability zero. Nor does `check` see the norm that is reported. Both
-        are bounded by what replies are sorted by, `strategies.replies.sort_norm.sort_norm`.
+        For a randomised compressor it does not: the adversary also chooses the random draws, and can send a payload that an
+        honest client sends with probability zero. Nor does `check` see the reported norm. Both gaps are bounded by the norm
+        that ranks the replies, `strategies.replies.sort_norm.sort_norm`.
         """
 
     def encode_array(self, array: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
-        """Pack a contiguous tensor on the CPU, of any shape; finite unless the class `refuses_non_finite`."""
+        """Encode a contiguous CPU tensor of any shape. It is known to be finite unless `refuses_non_finite` is set."""
         return self.encode(array.reshape(-1), rng)
 
     @abstractmethod
     def encode(self, flat: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
-        """Pack a vector on the CPU, shape (d,), into the scalars of the header and the body; finite as for `encode_array`."""
+        """Encode a CPU vector, shape (d,), as header scalars and a body. It is finite unless `refuses_non_finite` is set."""
 
     @abstractmethod
     def decode(self, payload: Payload) -> Tensor:
-        """Unpack to shape (d,), in the payload's dtype; the inverse of `encode` on what `check` lets pass."""
+        """Return Q(x) as a flat vector, shape (d,), in the payload's dtype. The payload must pass `check`."""
 
     def decompress(self, payload: Payload) -> Tensor:
         """Return Q(x), of the payload's shape and dtype."""
@@ -259,7 +236,7 @@ class Compressor(ABC):
         return torch.stack([self.decode(payload) for payload in payloads])
 
     def subtract(self, rows: Tensor, payloads: Sequence[Payload]) -> None:
-        """Turn k vectors, shape (k, d) in working precision, into x - Q(x) in place, given their own payloads."""
+        """Turn each row x of ``rows``, shape (k, d) in working precision, into its residual x - Q(x), in place."""
         rows.sub_(self.decompress_rows(payloads))
 
     # -- the server's queries: override those that the packed form can answer without decoding -----------------------------
@@ -271,25 +248,18 @@ class Compressor(ABC):
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
         """Return the smallest and largest ||x||_q that any x with this Q(x) can have.
 
-        A norm that a client reports (Algorithm 1) is believed only inside these bounds.
+        A norm that a client reports (Algorithm 1) is trusted only within these bounds.
         """
         return 0.0, math.inf
 
     def sign_counts(self, payload: Payload) -> SignCounts:
-        """Return how many entries of Q(x) are negative, zero and positive; by default of the decoded vector."""
+        """Return how many entries of Q(x) are negative, zero and positive. The default decodes the payload."""
         return dense_counts(self.decode(payload))
 
     def accumulate(self, out: Tensor, payloads: Sequence[Payload], weights: Sequence[float]) -> None:
-        """Add sum_i weights[i] * Q_i to ``out`` in place.
+        """Add the weighted sum of the decoded payloads to ``out`` in place.
 
-        Parameters
-        ----------
-        out : Tensor, shape (d,), float32 or float64, contiguous, on the CPU
-            The accumulator.
-        payloads : sequence of Payload, m of them
-            All of d coordinates.
-        weights : sequence of float, m of them
-            Their weights.
+        All payloads have d coordinates. ``out`` is a contiguous float32 or float64 CPU tensor of shape (d,).
         """
         for payload, weight in zip(payloads, weights, strict=True):
             out.add_(self.decode(payload).to(out.dtype), alpha=weight)
@@ -297,44 +267,32 @@ class Compressor(ABC):
     def inner_products(
         self, payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None = None
     ) -> npt.NDArray[np.float64]:
-        """Return the inner products <Q_i, Q_j> of packed vectors.
+        """Return the Gram matrix <Q_i, Q_j> of m payloads of d coordinates: symmetric, shape (m, m), float64.
 
-        Parameters
-        ----------
-        payloads : sequence of Payload, m of them
-            All of d coordinates.
-        chosen : numpy.ndarray of int, shape (s,), optional
-            A sketch: only these runs of 64 coordinates count, out of ceil(d / 64), and the result is scaled up by their
-            share. Drawn uniformly without replacement, it is unbiased.
+        ``chosen`` requests an estimate (a sketch). It holds indices into the ceil(d / 64) runs of 64 coordinates. Only these
+        runs are used, and the result is divided by their fraction. Uniform sampling without replacement makes it unbiased.
 
-        Returns
-        -------
-        numpy.ndarray, shape (m, m), float64
-            Symmetric.
-
-        Notes
-        -----
-        This dense fall-back decodes each payload once; see `products.dense_products`.
+        The default decodes each payload once; see `products.dense_products`.
         """
         return dense_products(self.decompress_rows, payloads, chosen)
 
     def columns(self, payloads: Sequence[Payload]) -> Columns:
-        """Return packed vectors for a rule that goes by coordinates; all payloads are of one model and round."""
+        """Return the payloads as `Columns`, for coordinate-wise aggregation. They must share one model and round."""
         return Columns(payloads, payloads[0].size, self.decompress_rows)
 
     def reader(self, payload: Payload) -> Reader | None:
-        """Return a function that decodes a range of coordinates, at a cost and in memory that do not depend on the others.
+        """Return a function that decodes a coordinate range, with time and memory independent of the vector's length.
 
-        The entries are those of `decode`, but need not be rounded to a half type. None, the default, says that only the whole
-        vector can be decoded. Large vectors then wait in a temporary file while their coordinates are clipped.
+        Its entries match `decode`, but need not be rounded to half precision. The default, None, means that only the whole
+        vector can be decoded. Coordinate clipping then keeps large decoded vectors in a temporary file.
         """
         return None
 
     def dot(self, payloads: Sequence[Payload], x: Tensor) -> npt.NDArray[np.float64]:
-        """Return the inner products <Q_i, x> of m packed vectors with a dense one, shape (d,), as float64 of shape (m,).
+        """Return the inner products <Q_i, x> of m payloads with a dense vector of shape (d,), as float64 of shape (m,).
 
-        Equal to ``decompress(payload) @ x`` in double precision within 1e-6 ||Q_i|| ||x||, or 4 eps ||Q_i|| ||x|| for half
-        types, whose rounding of Q(x) a packed form need not share. This fall-back decodes one payload at a time.
+        The result is within 1e-6 ||Q_i|| ||x|| of ``decompress(payload) @ x`` in float64. In half precision the tolerance is
+        4 eps ||Q_i|| ||x||, because an override may skip the rounding of Q(x). The default decodes one payload at a time.
         """
         return dense_dots((as_numpy(self.decode(payload)) for payload in payloads), widened(x))
 
@@ -342,43 +300,36 @@ class Compressor(ABC):
 
     @property
     def codec(self) -> str:
-        """The name on the wire: the compressor's own, then ``+`` and the name of what it is composed with, if anything."""
+        """The codec name on the wire: `name`, followed by ``+`` and the inner compressor's name if there is one."""
         return self.name
 
     def for_round(self, round_: int) -> Self:
-        """Return the compressor of one round; another only where client and server draw the same numbers anew each round."""
+        """Return the compressor for the given round; ``self`` unless clients and server share per-round randomness."""
         return self
 
     def for_shapes(self, shapes: Sequence[Sequence[int]]) -> Self:
-        """Return the compressor of vectors that consist of arrays of these shapes; another only where that is of use."""
+        """Return the compressor for a concatenation of arrays with these shapes; ``self`` unless it uses the shapes."""
         return self
 
     def for_part(self, count: int, d: int) -> Compressor:
-        """Return the compressor of ``count`` out of d coordinates; another only where a parameter counts coordinates."""
+        """Return the compressor for a subset of ``count`` of d coordinates; ``self`` unless a count such as k must adapt."""
         return self
 
     @property
     def wants_non_zeros(self) -> bool:
-        """Whether mods and strategies give it the entries alone that are not zero, because it would give the others a value."""
+        """Whether mods and strategies wrap this compressor in `NonZeros`, because it would turn zeros into non-zero values."""
         return not self.keeps_zeros and not self.wants_matrices
 
     @classmethod
     def header_of(cls, inner: Sequence[type[Compressor]]) -> str:
-        """Return `header`, given the compressors named after the first ``+`` in `codec`."""
+        """Return the `struct` format of the header, given the inner compressor classes named after ``+`` in `codec`."""
         return cls.header
 
     @classmethod
     def from_payload(cls, scalars: Scalars, body: bytes, inner: Sequence[type[Compressor]]) -> Self:
-        """Return the compressor that wrote a payload; the wire carries every parameter that decoding needs.
+        """Reconstruct the compressor that wrote a payload. The payload carries every parameter needed for decoding.
 
-        Parameters
-        ----------
-        scalars : tuple of int or float
-            The payload's.
-        body : bytes
-            The payload's; a composed compressor finds the header of the other there.
-        inner : sequence of type
-            The compressors named after the first ``+`` in `codec`.
+        ``inner`` lists the classes named after ``+`` in `codec`. A composed compressor reads their headers from ``body``.
         """
         if inner:
             raise WireError(f"{cls.name!r} is not composed with anything")
@@ -386,43 +337,40 @@ class Compressor(ABC):
 
     @classmethod
     def from_scalars(cls, scalars: Scalars) -> Self:
-        """Return the compressor that wrote these scalars, for those that are not composed."""
+        """Reconstruct a compressor from its header scalars. Composed compressors override `from_payload` instead."""
         return cls()
 
     def writer_of(self, scalars: Scalars) -> Compressor:
-        """Return the compressor that wrote a header: this one, or the same configuration under an older version's defaults."""
+        """Return the compressor that wrote this header: ``self``, or the same settings with an older release's defaults."""
         return self
 
     def upgraded(self, payload: Payload, version: int) -> Payload:
-        """Return a payload of one of `older_versions` as one of the current version; `check` sees it next.
+        """Convert a payload from one of `older_versions` to the current format, before `check` validates it.
 
-        Raises
-        ------
-        WireError
-            If the payload is not canonical in its own version.
+        Raises `WireError` if the payload is not canonical in its original version.
         """
         raise WireError(f"{self.name!r} has no version {version}")
 
     @property
     def plain(self) -> Compressor | None:
-        """Another compressor whose payloads are read as this one's, through `adopted`; None where there is none."""
+        """The inner compressor whose unwrapped payloads this wrapper also accepts (see `adopted`), or None."""
         return None
 
     @property
     def other_forms(self) -> tuple[Compressor, ...]:
-        """All compressors whose payloads are read as this one's, first the one that users know."""
+        """The other compressors whose payloads this compressor also accepts, with the user-facing one first."""
         return () if self.plain is None else (self.plain,)
 
     def adopted(self, payload: Payload) -> Payload:
-        """Return a payload of one of `other_forms` as one of this compressor."""
+        """Convert a payload written by one of `other_forms` into a payload of this compressor."""
         return payload
 
     def sent_as(self, payload: Payload) -> tuple[Compressor, Payload]:
-        """Return what travels for a payload, and the compressor under whose name it does; the inverse of `adopted`."""
+        """Return the compressor whose codec name goes on the wire, and the payload in its format. The inverse of `adopted`."""
         return self, payload
 
     def _with(self, name: str, value: object) -> Self:
-        """Return this compressor with another value in a field that its constructor does not take, such as the round."""
+        """Return a copy with a non-constructor field, such as the round, set to ``value``; ``self`` if it is unchanged."""
         if getattr(self, name) == value:
             return self
         other = copy.copy(self)
@@ -431,14 +379,14 @@ class Compressor(ABC):
 
 
 class ShapeAware(Compressor):
-    """Base of the compressors that override `body_size_of` and `encode_array`; a vector is one more shape to them."""
+    """Base class of compressors that use the array's shape. They override `body_size_of` and `encode_array`."""
 
     def body_size(self, d: int, dtype: torch.dtype) -> int:
-        """Return that of a vector."""
+        """Return the body size in bytes for a flat vector of d coordinates."""
         return self.body_size_of((d,), dtype)
 
     def encode(self, flat: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
-        """Pack a vector."""
+        """Encode a flat vector through `encode_array`."""
         return self.encode_array(flat, rng)
 
 
@@ -447,7 +395,7 @@ def _of_values(name: str) -> Any:
 
 
 class Composed(Compressor):
-    """Base of the compressors that choose some entries, and hand them to the compressor ``values``."""
+    """Base class of compressors that select some entries and compress them with an inner compressor, ``values``."""
 
     values: Compressor
 

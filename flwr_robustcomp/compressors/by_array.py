@@ -1,6 +1,6 @@
-"""Queries by array and by coordinate for any compressor. `Arraywise` answers from the packed form.
+"""Per-array norms, weighted sums and coordinate-clipped sums of payloads, for any compressor.
 
-Others are decoded: one vector at a time for norms and sums, and a window of all vectors at a time for coordinates.
+Norms and sums use `Arraywise` payloads packed, and decode others one at a time. Clipping decodes all, a window at a time.
 """
 
 from __future__ import annotations
@@ -36,14 +36,16 @@ __all__ = ["DOUBLINGS", "Clipping", "PackedArrays", "array_norms", "has_ranges",
 DOUBLINGS = 3
 
 FLOOR = 1 / 3
-"""The narrowest range, in typical entries of the array: about the error of rounding to two bits."""
+"""Minimum half-width of a clipping range, relative to the array's typical entry. About the error of 2-bit quantisation."""
 
 _SAMPLED_FROM = 2.0
-"""From this first margin on, a sample of an array says which margins are too narrow, and saves their passes. Attackers know the
-sample, and could widen the range through it. That matters where the range is narrow, as among IID nodes."""
+"""Smallest initial clipping margin at which a sample of the array rules out narrow margins, to save full passes.
+
+Attackers know the sample and could use it to widen the range. That matters for narrow ranges, as among IID nodes.
+"""
 
 Shapes = tuple[tuple[int, ...], ...]
-"""Of the arrays that lie end to end in a payload."""
+"""Shapes of the arrays that are concatenated in a payload."""
 
 
 def array_norms(compressor: Compressor, payload: Payload, shapes: Shapes) -> Doubles:
@@ -56,18 +58,19 @@ def array_norms(compressor: Compressor, payload: Payload, shapes: Shapes) -> Dou
 
 
 def has_ranges(compressor: Compressor) -> bool:
-    """Whether the updates can give most coordinates a range, which takes a majority of values that are not zero.
+    """Whether the compressor's updates are dense enough for coordinate clipping, which needs a non-zero majority per entry.
 
-    Sparse ones cannot, unless they keep over half of the entries or share their positions. An attacker picks the others.
+    A sparsifier qualifies only if it keeps over half of the entries or shares its positions. Otherwise an attacker can pick
+    unclipped positions.
     """
     q = compressor.plain or compressor
     return not q.sparse or bool(getattr(q, "shared", False)) or (getattr(q, "ratio", None) or 0) > 0.5
 
 
 def unmasked_norms(compressor: Compressor, payload: Payload, shapes: Shapes) -> Doubles:
-    """Return the norms by array of a masked reply of `Drive` without its mask; zeros for any other reply.
+    """Return the per-array norms of a `MaskedDrive` payload before its row mask is applied; zeros for other payloads.
 
-    `array_norms` leaves out what lies under a mask, but a packed sum adds it wherever another reply touches these rows.
+    `array_norms` excludes the masked rows, but a packed sum includes them wherever another reply updates these rows.
     """
     if not _is_masked(compressor, payload):
         return np.zeros(len(shapes))
@@ -77,14 +80,14 @@ def unmasked_norms(compressor: Compressor, payload: Payload, shapes: Shapes) -> 
 
 @dataclass(frozen=True)
 class Clipping:
-    """The trim and the first margin of a `ClippedSum`.
+    """Settings for coordinate-wise clipping: the trim count and initial margin of a `ClippedSum`, and when to widen it.
 
-    Clipping noise takes up to a third of an honest array at a margin of 1, and far less at 2. Where more than ``trim`` vectors
-    lose over ``tolerance`` / margin^2 of an array, its extremes are honest signal, as with classes that few nodes have. That
-    array is summed again at twice the margin, up to `DOUBLINGS` times.
+    At a margin of 1, clipping removes up to a third of an honest array as noise, and at 2 far less. If more than ``trim``
+    updates lose over ``tolerance`` / margin^2 of an array, its extremes are honest signal, such as rare classes. That array is
+    summed again with twice the margin, up to `DOUBLINGS` times.
 
-    No margin widens a range that is almost a point, as in a row that most nodes move by weight decay alone. So ranges have a
-    `FLOOR`. An array that came unrounded may have tiny entries that matter, and gets it only after its first margin has failed.
+    A margin cannot widen a range of almost zero width, as in a row that most nodes change only by weight decay. So ranges have
+    a `FLOOR`. An unquantised array, whose tiny entries may matter, gets the floor only after its first margin fails.
     """
 
     trim: int
@@ -92,20 +95,20 @@ class Clipping:
     tolerance: float = 0.4
 
     def allows(self, shares: Doubles, margin: float) -> bool:
-        """Whether a margin that leaves these shares of an array, shape (m,), is wide enough."""
+        """Whether ``margin`` is wide enough, given the fraction of the array's l1 norm that each update retains, shape (m,)."""
         return bool(1 - np.sort(shares)[self.trim] <= self.tolerance / margin**2)
 
 
 @dataclass(frozen=True)
 class PackedArrays:
-    """m payloads, each with the same arrays."""
+    """The payloads of m updates with the same array shapes, to be summed with per-array weights or coordinate clipping."""
 
     compressor: Compressor
     payloads: Sequence[Payload]
     shapes: Shapes
 
     def add(self, out: Tensor, weights: Doubles) -> None:
-        """Add the sum with weights of shape (m, arrays) to ``out``."""
+        """Add the weighted sum of the payloads to ``out``. ``weights`` has shape (m, arrays)."""
         if isinstance(self.compressor, Arraywise):
             self.compressor.accumulate(out, self.payloads, weights)
             return
@@ -120,14 +123,10 @@ class PackedArrays:
     def write_clipped(
         self, out: Tensor, factors: Doubles, weights: Doubles, spared: Mask, clipping: Clipping, terms: Tensor | None = None
     ) -> Doubles:
-        """Write the `ClippedSum` of the vectors, times factors of shape (m, arrays), over the zeros in ``out``.
+        """Write the coordinate-clipped sum (`ClippedSum`) of the updates, scaled by ``factors`` (m, arrays), to ``out``.
 
-        The sum's m terms go over the zeros in ``terms``, if that is given.
-
-        Returns
-        -------
-        numpy.ndarray, shape (2, m, arrays)
-            The `ClippedSum.shares` and the `ClippedSum.cuts` of each array.
+        ``spared`` marks updates that are not clipped. ``terms``, if given, receives the m summands. Both outputs must start as
+        zeros. Returns the `ClippedSum.shares` and `ClippedSum.cuts` of each array, shape (2, m, arrays).
         """
         total = out.numpy()
         windows, rows = self._windows(factors, total.dtype), None if terms is None else terms.numpy()
@@ -159,7 +158,7 @@ def _write_array(
     clipping: Clipping,
     array: int,
 ) -> Doubles:
-    """Write one array at the first margin that leaves enough of it, and return its shares and cuts, shape (2, m)."""
+    """Write one array's clipped sum at the first margin that `Clipping.allows`; return its shares and cuts, shape (2, m)."""
     margins = [clipping.margin * 2.0**doubling for doubling in range(DOUBLINGS + 1)]
     floor = FLOOR * median(windows.quantised[:, array].tolist())
     with np.errstate(all="ignore"):  # a strategy refuses a step that is not finite
@@ -185,14 +184,14 @@ def _is_masked(compressor: Compressor, payload: Payload) -> bool:
 
 
 def _values(compressor: Compressor, payload: Payload) -> Floats:
-    """Return a decoded vector in working precision; a view, if the payload holds it as it is."""
+    """Return the decoded vector in working precision; a view of the payload if it is uncompressed."""
     if type(compressor) is Identity:
         return compressor.reader(payload)(0, payload.size)
     return as_numpy(compressor.decode(payload))
 
 
 def _readers(compressor: Compressor, payloads: Sequence[Payload]) -> list[Reader]:
-    """Return a reader of each vector. Those that are small together, or have no reader, are decoded at once."""
+    """Return a range reader for each payload. Payloads are decoded up front if their total is small or they have no reader."""
     at_once = fits_a_block(payloads) and type(compressor) is not Identity
     readers = [None if at_once else compressor.reader(payload) for payload in payloads]
     rows = iter(decoded_rows(compressor.decode, [p for p, read in zip(payloads, readers, strict=True) if read is None]))

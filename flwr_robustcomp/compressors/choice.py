@@ -17,15 +17,14 @@ __all__ = ["ByName", "ByShape", "BySize", "Choice", "is_matrix"]
 
 
 def is_matrix(shape: Sequence[int]) -> bool:
-    """Whether an array, read as a matrix of its first dimension by all others, has two sides longer than 1."""
+    """Whether an array, reshaped to (first dimension, all others), has more than one row and more than one column."""
     return len(shape) >= 2 and min(shape[0], math.prod(shape[1:])) > 1
 
 
 class Choice(ABC):
-    """A rule that gives each array of a model a compressor; immutable, and the same on clients and server.
+    """Base class of rules that choose a compressor for each array of a model. Immutable, and equal on clients and server.
 
-    Of use where arrays are compressed one by one (``granularity="array"``). What travels is what the chosen compressor writes,
-    under its own name: a choice has no form of its own on the wire.
+    A choice needs ``granularity="array"``. It has no wire format: each payload is sent under the chosen compressor's name.
 
     Examples
     --------
@@ -44,11 +43,11 @@ class Choice(ABC):
     @property
     @abstractmethod
     def branches(self) -> tuple[Compressor | Choice, ...]:
-        """What it chooses from."""
+        """The compressors and nested choices that this rule selects from."""
 
     @abstractmethod
     def branch_of(self, array: str, shape: Sequence[int]) -> Compressor | Choice:
-        """Return what an array of this name and shape goes through."""
+        """Return the member of `branches` that handles the array with this name and shape."""
 
     def __post_init__(self) -> None:
         for branch in self.branches:
@@ -56,7 +55,7 @@ class Choice(ABC):
 
     @property
     def compressors(self) -> tuple[Compressor, ...]:
-        """All compressors that it may choose, those of choices inside it included."""
+        """All compressors that this rule can select, including those of nested choices."""
         members: list[Compressor] = []
         for branch in self.branches:
             members += branch.compressors if isinstance(branch, Choice) else [branch]
@@ -72,14 +71,14 @@ class Choice(ABC):
 
 @dataclass(frozen=True)
 class ByShape(Choice):
-    """Matrices through one compressor, all other arrays through another.
+    """Use one compressor for matrices and another for all other arrays.
 
     Parameters
     ----------
     matrices : Compressor or Choice
         For arrays of two dimensions and more whose first dimension and product of the others both exceed 1.
     vectors : Compressor or Choice
-        For biases, scales and the like; by default they travel as they are.
+        For biases, scales and the like; by default they are uncompressed.
 
     Examples
     --------
@@ -96,7 +95,7 @@ class ByShape(Choice):
 
     @property
     def branches(self) -> tuple[Compressor | Choice, ...]:
-        """``matrices`` and ``vectors``."""
+        """The two alternatives, ``matrices`` and ``vectors``."""
         return self.matrices, self.vectors
 
     def branch_of(self, array: str, shape: Sequence[int]) -> Compressor | Choice:
@@ -106,14 +105,14 @@ class ByShape(Choice):
 
 @dataclass(frozen=True)
 class BySize(Choice):
-    """Large arrays through one compressor, small ones through another.
+    """Use one compressor for large arrays and another for small arrays.
 
     Parameters
     ----------
     large : Compressor or Choice
         For arrays of at least ``least`` entries.
     small : Compressor or Choice
-        For the others; by default they travel as they are.
+        For the others; by default they are uncompressed.
     least : int
         Entries, at least 1.
 
@@ -136,17 +135,17 @@ class BySize(Choice):
 
     @property
     def branches(self) -> tuple[Compressor | Choice, ...]:
-        """``large`` and ``small``."""
+        """The two alternatives, ``large`` and ``small``."""
         return self.large, self.small
 
     def branch_of(self, array: str, shape: Sequence[int]) -> Compressor | Choice:
-        """Return ``large`` for an array of so many entries, else ``small``."""
+        """Return ``large`` for an array of at least ``least`` entries, else ``small``."""
         return self.large if math.prod(shape) >= self.least else self.small
 
 
 @dataclass(frozen=True)
 class ByName(Choice):
-    """Arrays of some names through one compressor, the others through another.
+    """Use one compressor for arrays whose names match a pattern and another for the rest.
 
     Parameters
     ----------
@@ -181,9 +180,9 @@ class ByName(Choice):
 
     @property
     def branches(self) -> tuple[Compressor | Choice, ...]:
-        """``matching`` and ``others``."""
+        """The two alternatives, ``matching`` and ``others``."""
         return self.matching, self.others
 
     def branch_of(self, array: str, shape: Sequence[int]) -> Compressor | Choice:
-        """Return ``matching`` for a name that fits a pattern, else ``others``."""
+        """Return ``matching`` if the array's name matches a pattern, else ``others``."""
         return self.matching if any(fnmatchcase(array, pattern) for pattern in self._patterns) else self.others

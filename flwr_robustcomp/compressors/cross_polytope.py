@@ -1,4 +1,4 @@
-"""A few vertices of a cross-polytope: o(d) bits, without bias."""
+"""The vqSGD cross-polytope compressor: unbiased sampling of a few signed coordinates, in o(d) bits."""
 
 from __future__ import annotations
 
@@ -37,19 +37,19 @@ class CrossPolytope(Compressor):
 
     Notes
     -----
-    Any x is a convex combination of the vertices of a cross-polytope that holds it; a vertex drawn by its weights has x as its
-    mean (Gandikota et al. 2019). That paper takes the radius sqrt(d) ||x||_2, which holds every x of that norm; the smallest
-    cross-polytope that holds this one has the radius ||x||_1 <= sqrt(d) ||x||_2, and a smaller radius has less variance:
+    Any x is a convex combination of the vertices of a cross-polytope that contains it. A vertex sampled by these weights has
+    mean x (Gandikota et al. 2019). That paper uses the radius sqrt(d) ||x||_2. We use the smallest radius that contains x,
+    ||x||_1 <= sqrt(d) ||x||_2, which has less variance:
 
         E||Q(x) - x||^2 = (||x||_1^2 - ||x||_2^2) / R <= omega ||x||^2,  omega = (d - 1) / R,
 
     with equality for flat x and no error at all for a single spike. delta = 1 - omega where that is positive, or, divided by
     1 + omega, 1 / (1 + omega) = R / (R + d - 1), as for `QSGD`.
 
-    Wire: R and the form in one word, ||x||_1 in double precision, then R codes 2 i + (x_i < 0) of ceil(log2 2d) bits,
-    ascending: R log2(2d) bits, the o(d) of section 3.1. C_norm. The decoder enforces the configured R and form, a finite
-    non-negative norm, codes below 2 d in ascending order without both signs of one coordinate, zero codes for a zero norm,
-    and entries that do not overflow. Any such payload is one draw of the x that it decodes to in the unbiased form.
+    Wire: R and ``contraction`` in one word, ||x||_1 in double precision, then R codes 2 i + (x_i < 0) of ceil(log2 2d) bits,
+    ascending: R log2(2d) bits, the o(d) of section 3.1. C_norm. The decoder enforces the configured parameters, a finite
+    non-negative norm, codes below 2 d in ascending order without both signs of one coordinate, zero codes for a zero norm, and
+    entries that do not overflow. Any such payload is one draw of the x that it decodes to in the unbiased form.
 
     Examples
     --------
@@ -77,12 +77,12 @@ class CrossPolytope(Compressor):
 
     @classmethod
     def from_scalars(cls, scalars: Scalars) -> CrossPolytope:
-        """Read R and the form."""
+        """Reconstruct the compressor from the ``repetitions`` and ``contraction`` in a header."""
         return cls(repetitions=int(scalars[0]) >> 1, contraction=bool(int(scalars[0]) & 1))
 
     @property
     def unbiased(self) -> bool:
-        """Whether the form without division is chosen."""
+        """Whether E[Q(x)] = x, which holds unless ``contraction`` is set."""
         return not self.contraction
 
     def omega(self, d: int) -> float:
@@ -97,11 +97,11 @@ class CrossPolytope(Compressor):
         return 1 - omega if omega < 1 else None
 
     def body_size(self, d: int, dtype: torch.dtype) -> int:
-        """Return ceil(R * ceil(log2 2d) / 8)."""
+        """Return the body size in bytes, ceil(R ceil(log2 2d) / 8) for R ``repetitions``."""
         return packed_size(self.repetitions, _width(d))
 
     def check(self, payload: Payload) -> None:
-        """Ask for the configured R and form, an admissible norm, and ascending codes of different coordinates."""
+        """Validate the parameters, the l1 norm and the codes, which must ascend and give each coordinate one sign."""
         word, norm = payload.scalars
         if word != self._word:
             raise WireError(f"parameter word must be {self._word} (repetitions={self.repetitions}), got {word}")
@@ -123,12 +123,12 @@ class CrossPolytope(Compressor):
         return self._unit(payload) * float(np.linalg.norm(counts.astype(np.float64), ord=order))
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
-        """Return what the announced l1 norm allows: itself, down to 1/sqrt(d) of it (l2) or 1/d of it (l_inf)."""
+        """Bound ||x||_q by the transmitted l1 norm: at most that norm, and at least 1/sqrt(d) (l2) or 1/d (l_inf) of it."""
         norm = float(payload.scalars[1])
         return norm / payload.size ** (1.0 if order == math.inf else 1.0 - 1.0 / order), norm
 
     def accumulate(self, out: Tensor, payloads: Sequence[Payload], weights: Sequence[float]) -> None:
-        """Add at most R entries for each payload; nothing becomes dense."""
+        """Add each payload's sampled entries, times its weight, to ``out`` without building a dense vector."""
         for payload, weight in zip(payloads, weights, strict=True):
             positions, values = self._entries(payload)
             out.index_add_(0, positions, values.to(out.dtype), alpha=weight)
@@ -140,19 +140,18 @@ class CrossPolytope(Compressor):
         peak = float(np.abs(x).max())
         upto = np.cumsum(np.abs(x) / peak) if peak > 0 else np.zeros(x.size)
         draws = cast(np.random.Generator, rng).random(self.repetitions) * upto[-1]
-        # An entry of zero leaves the sum as it is, and from the right is never found; a product that is rounded up to the whole
-        # sum belongs to the last entry that is not zero.
+        # side="right" never selects a zero entry. A draw that rounds up to the total goes to the last non-zero entry.
         positions = np.minimum(np.searchsorted(upto, draws, side="right"), np.searchsorted(upto, upto[-1]))
         codes = np.sort(2 * positions + (x[positions] < 0))
         return (self._word, peak * float(upto[-1])), pack_uints(codes.astype(np.uint32), _width(x.size))
 
     def reader(self, payload: Payload) -> Reader:
-        """Hold the drawn entries, and look up those of a range."""
+        """Return a function that decodes a coordinate range from the sampled entries."""
         positions, values = self._entries(payload)
         return entries_reader(positions.numpy(), as_numpy(values))
 
     def decode(self, payload: Payload) -> Tensor:
-        """Return, at each drawn coordinate, the unit times the number of its draws."""
+        """Return the dense vector. Each sampled coordinate gets a fixed signed magnitude times its number of draws."""
         out = torch.zeros(payload.size, dtype=payload.dtype)
         positions, values = self._entries(payload)
         out[positions] = values
@@ -168,7 +167,7 @@ class CrossPolytope(Compressor):
         return unpack_uints(payload.body, self.repetitions, _width(payload.size)).astype(np.int64)
 
     def _unit(self, payload: Payload) -> float:
-        """Return what one drawn vertex adds to its entry."""
+        """Return the magnitude that one sampled vertex contributes to its coordinate."""
         shrink = 1 + self.omega(payload.size) if self.contraction else 1.0
         return float(payload.scalars[1]) / self.repetitions / shrink
 
@@ -178,5 +177,5 @@ class CrossPolytope(Compressor):
 
 
 def _width(d: int) -> int:
-    """Bits of a code below 2 d."""
+    """Return the number of bits in a code, which holds one of d positions and a sign."""
     return (2 * d - 1).bit_length()

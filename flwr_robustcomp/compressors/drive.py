@@ -1,4 +1,4 @@
-"""DRIVE: one bit a coordinate in a rotated basis."""
+"""DRIVE: one bit per coordinate in a randomly rotated basis."""
 
 from __future__ import annotations
 
@@ -58,9 +58,9 @@ class Drive(ScaledBlocks):
 
     *Least error:* c = ||y||_1 / B leaves ||x||^2 - ||y||_1^2 / B, so delta = ||y||_1^2 / (B ||x||^2), and over the blocks the
     errors add up. For every x that is at least 1/2 in expectation over the signs: y_j = sum_i +-s_i x_i / sqrt(B) is a
-    Rademacher sum, so E|y_j| >= ||x|| / sqrt(2 B) (Khintchine's inequality with Szarek's constant, 1976), E||y||_1 >=
-    sqrt(B/2) ||x||, and by Jensen E||y||_1^2 >= B ||x||^2 / 2. For large B and no dominant entry, y is near Gaussian and
-    delta near 2/pi. A scaled sign without rotation is only sure of 1/d.
+    Rademacher sum, so E|y_j| >= ||x|| / sqrt(2 B) (Khintchine's inequality with Szarek's constant, 1976), E||y||_1 >= sqrt(B/2)
+    ||x||, and by Jensen E||y||_1^2 >= B ||x||^2 / 2. For large B and no dominant entry, y is near Gaussian and delta near 2/pi.
+    A scaled sign without rotation guarantees only 1/d.
 
     *Unbiased scale:* c = ||x||^2 / ||y||_1 makes <Q(x), x> = ||x||^2, and with a uniformly random rotation E Q(x) = x
     (Vargaftik et al. 2021, Theorem 3). That is not so with a Hadamard rotation: for B = 2 and x = (2, 1), y = (+-2 +- 1, +-2
@@ -68,11 +68,11 @@ class Drive(ScaledBlocks):
     False, and ||Q(x) - x||^2 = (B ||x||^2 / ||y||_1^2 - 1) ||x||^2 has no useful bound for every x: no delta. Two equal entries
     leave an error as long as x.
 
-    *Which one with error feedback:* the scale of least error sends about 2/pi of an update at once and the rest later. The
-    unbiased scale sends all of it, and more noise. So it needs fewer rounds at the start, and defences see less clearly.
+    *With error feedback,* the least-error scale sends about 2/pi of an update at once and the rest later. The unbiased scale
+    sends all of it, with more noise. It needs fewer rounds early in training, but the noise weakens the defences.
 
-    Wire: seed, round and both switches; then one scale a block in the model's dtype, then d bits, 1 for y >= 0. C_norm: the
-    scale embeds ||y||_1 or ||x||^2 / ||y||_1. The decoder enforces the configured seed, the current round, the switches, zero
+    Wire: seed, round and both flags; then one scale per block in the model's dtype, then d bits, 1 for y >= 0. C_norm: the
+    scale embeds ||y||_1 or ||x||^2 / ||y||_1. The decoder enforces the configured seed, the current round, the flags, zero
     padding, scales that are finite and non-negative, bits that are all set in a block of scale zero, and entries that do not
     overflow. Every such payload is Q of what it decodes to: y = c sign(y) has ||y||_1 / B = ||y||^2 / ||y||_1 = c.
 
@@ -96,22 +96,22 @@ class Drive(ScaledBlocks):
 
     @classmethod
     def from_scalars(cls, scalars: Scalars) -> Drive:
-        """Read the seed, the round and the switches."""
+        """Reconstruct the compressor from the seed, round and flags in a header."""
         seed, round_, word = map(int, scalars)
         return cls(rotate=bool(word & 1), unbiased_scale=bool(word & 2), seed=seed).for_round(round_)
 
     def with_scale(self, *, unbiased: bool) -> Drive:
-        """Return this compressor, in the same round, with one of the two scales."""
+        """Return this compressor with ``unbiased_scale`` set to ``unbiased``, keeping its round."""
         return self if unbiased == self.unbiased_scale else replace(self, unbiased_scale=unbiased).for_round(self.round_)
 
     @property
     def projects(self) -> bool:  # type: ignore[override]
-        """Whether each block has the scale of least error."""
+        """Whether Q(x) is an orthogonal projection of x, which holds unless ``unbiased_scale`` is set."""
         return not self.unbiased_scale
 
     @property
     def pointwise(self) -> bool:
-        """Whether there is no rotation to take an expectation over."""
+        """Whether `delta` holds deterministically, which is the case only without rotation."""
         return not self.rotate
 
     def delta(self, d: int) -> float | None:
@@ -123,11 +123,11 @@ class Drive(ScaledBlocks):
         return 0.5 if self.rotate else 1.0 / d
 
     def body_size(self, d: int, dtype: torch.dtype) -> int:
-        """Return the bytes of one scale a block and of d bits."""
+        """Return the body size in bytes: one scale per block and d sign bits."""
         return self._scale_size(d, dtype) + packed_size(d)
 
     def check(self, payload: Payload) -> None:
-        """Ask for the configured header, zero padding, admissible scales, and positive signs where a scale is zero."""
+        """Validate the header, the padding and the scales. A block with a zero scale must have only positive signs."""
         self._check_header(payload, self._word, "rotate + 2 unbiased_scale")
         check_padding(payload.body, payload.size)
         scales, sizes = self._scales(payload), self._lengths(payload.size)
@@ -141,7 +141,7 @@ class Drive(ScaledBlocks):
                 self._check_range(payload, float((scales * np.sqrt(sizes)).max()) if self.rotate else 0.0)
 
     def _all_positive(self, payload: Payload, blocks: npt.NDArray[np.bool_]) -> bool:
-        """Whether all bits of some blocks are set; full blocks are compared as bytes."""
+        """Whether every sign bit is set in the blocks that ``blocks`` selects."""
         full = payload.size // MAX_BLOCK if self.rotate else 0
         packed, rest = np.split(view_bytes(self._codes_of(payload)), [full * MAX_BLOCK // 8])
         bits = np.unpackbits(rest, count=payload.size - full * MAX_BLOCK, bitorder="little")
@@ -149,21 +149,21 @@ class Drive(ScaledBlocks):
         return bool(packed.reshape(full, MAX_BLOCK // 8)[blocks[:full]].min(initial=0xFF) == 0xFF and bits[in_rest].all())
 
     def norm(self, payload: Payload, order: float = 2) -> float:
-        """Return ||Q(x)||_q; for q = 2, and without rotation for every q, from the scales alone."""
+        """Return ||Q(x)||_q. The scales suffice for q = 2, and for every q without rotation; other cases decode."""
         if order != 2 and self.rotate:
             return super().norm(payload, order)
         scales, sizes = self._scales(payload), self._lengths(payload.size)
         return array_norm(scales * sizes ** (0.0 if order == math.inf else 1.0 / order), order)
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
-        """Return what the scales say of ||x||_q.
+        """Return lower and upper bounds on ||x||_q, derived from the block scales.
 
         In a block, ||y||_1 = c B, or ||y||^2 / ||y||_1 = c with the unbiased scale; ||y||_1 / ||y||_2 lies in [1, sqrt(B)],
         and an entry of x is a sum of the y_j with factors +-1/sqrt(B).
         """
         low, high = _BOUNDS[self.rotate, self.unbiased_scale][order]
         scales, sizes = self._scales(payload), self._lengths(payload.size)
-        with np.errstate(over="ignore"):  # then nothing bounds it from above
+        with np.errstate(over="ignore"):  # the upper bound may be infinite
             return array_norm(scales * sizes**low, order), array_norm(scales * sizes**high, order)
 
     def accumulate(self, out: Tensor, payloads: Sequence[Payload], weights: Sequence[float]) -> None:
@@ -175,7 +175,7 @@ class Drive(ScaledBlocks):
     def sums(
         self, payloads: Sequence[Payload], weights: Sequence[float], dtype: npt.DTypeLike
     ) -> Iterator[tuple[slice, Floats]]:
-        """Yield the weighted sum part by part, each with its coordinates; parts where all scales are zero are left out."""
+        """Yield the payloads' weighted sum in parts, as (coordinates, values). Parts whose scales are all zero are skipped."""
         scales = np.stack([self._scales(p) for p in payloads]) * np.array(weights, np.float64)[:, None]  # (m, blocks)
         bitmaps = [memoryview(self._codes_of(p)) for p in payloads]
         for part, blocks in self._parts(payloads[0].size):
@@ -188,16 +188,16 @@ class Drive(ScaledBlocks):
     def inner_products(
         self, payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None = None
     ) -> npt.NDArray[np.float64]:
-        """Return the sums over blocks of c_i c_j (B - 2 Hamming distance), straight from the bits in the rotated basis."""
+        """Return the Gram matrix from the sign bits. A block of size B with scales c adds c_i c_j (B - 2 Hamming distance)."""
         return sign_products(self._signs(payloads), chosen) if payloads else np.zeros((0, 0))
 
     def columns(self, payloads: Sequence[Payload]) -> Columns:
-        """Return the signs and scales in the rotated basis."""
+        """Return the payloads as `Columns` of signs and scales in the rotated basis, for coordinate-wise aggregation."""
         to_model = self._to_model if self.rotate else None
         return replace(super().columns(payloads), signs=self._signs(payloads), to_model=to_model)
 
     def dot(self, payloads: Sequence[Payload], x: Tensor) -> npt.NDArray[np.float64]:
-        """Return the sum over blocks of c <sign(y), R x>, straight from the bits."""
+        """Return each payload's inner product with x, computed from the sign bits and the rotated x."""
         if not payloads:
             return np.zeros(0)
         bitmaps = [self._codes_of(p) for p in payloads]
@@ -206,16 +206,13 @@ class Drive(ScaledBlocks):
         return np.asarray((scales * signs).sum(axis=1))
 
     def encode(self, flat: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
-        """Pack the signs in the rotated basis, and a scale for each block.
-
-        With a rotation, memory beyond the payload is bounded: that of a million coordinates.
-        """
+        """Encode the rotated signs and one scale per block. With rotation, it works on a million coordinates at a time."""
         d = flat.numel()
         bitmap, scale = np.empty(packed_size(d), np.uint8), np.empty(len(self._sizes(d)))
         for part, blocks in self._parts(d):
             bitmap[part.start // 8 : packed_size(part.stop)], scale[blocks] = self._encode_part(flat[part], part.start)
-        scales, nothing = self._rounded(scale, flat.dtype)
-        for block in nothing:  # a block that sends nothing has positive signs; error feedback, where on, keeps it all
+        scales, underflowed = self._rounded(scale, flat.dtype)
+        for block in underflowed:  # a zero scale requires positive signs; error feedback, if on, keeps the whole block
             start = self._starts(d)[block]
             set_codes(bitmap, start, start + self._sizes(d)[block])
         return (self.seed, self.round_, self._word), values_to_bytes(scales) + bitmap.tobytes()
@@ -225,12 +222,12 @@ class Drive(ScaledBlocks):
         return Signs(scales, self._sizes(payloads[0].size), [self._codes_of(p) for p in payloads])
 
     def _encode_part(self, flat: Tensor, first: int) -> tuple[npt.NDArray[np.uint8], npt.NDArray[np.float64]]:
-        """Return the packed signs and the scales of a part that begins at a coordinate."""
+        """Return the packed signs and block scales of the part that starts at coordinate ``first``."""
         sizes = self._sizes(flat.numel())
         if self.rotate and not self.unbiased_scale:
             bitmap, sums = pack_rotated(as_numpy(flat), self.seed, self.round_, first=first)
             scale = np.divide(sums, sizes)
-            # A mean magnitude is not above the largest one, and says as well whether single precision had room.
+            # The mean magnitude is at most the peak, and equally shows whether float32 had enough range.
             if COMFORTABLE[0] < scale.max() < COMFORTABLE[1] or array_norm(as_numpy(flat), math.inf) == 0:
                 return bitmap, scale
         y = self._rotate_in(flat, first)
@@ -288,4 +285,4 @@ _BOUNDS: dict[tuple[bool, bool], dict[float, tuple[float, float]]] = {
     (False, False): {1: (1.0, 1.0), 2: (0.5, 1.0), math.inf: (0.0, 1.0)},
     (False, True): {1: (0.0, 1.0), 2: (0.0, 0.5), math.inf: (0.0, 0.5)},
 }
-"""(rotate, unbiased_scale) -> q -> exponents of B in the bounds of ||x||_q / c over one block."""
+"""Exponents (low, high) with c B^low <= ||x||_q <= c B^high in a block of size B and scale c; by (rotate, unbiased), q."""

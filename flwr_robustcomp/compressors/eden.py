@@ -1,4 +1,4 @@
-"""EDEN: a few bits a coordinate in a rotated basis, on levels made for the normal distribution."""
+"""EDEN: a few bits per coordinate in a rotated basis, on Lloyd-Max levels for the normal distribution."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ __all__ = ["POSITIVE_LEVELS", "UNIT", "Cells", "Eden", "cells_of"]
 # up to less than 2^24, which float32 holds exactly, in any order of additions.
 
 UNIT = 512
-"""What the integers below count as one."""
+"""Fixed-point denominator of `POSITIVE_LEVELS`: an entry n stands for the level n / `UNIT`."""
 
 # fmt: off
 POSITIVE_LEVELS: dict[int, tuple[int, ...]] = {
@@ -67,14 +67,14 @@ POSITIVE_LEVELS: dict[int, tuple[int, ...]] = {
     ),
 }
 # fmt: on
-"""The positive half of each table, ascending, by the number of bits; with one bit any level serves, for the scale is fitted."""
+"""Positive Lloyd-Max levels times `UNIT`, ascending, by bit width. At one bit any level works, as the scale is fitted."""
 
 
 _UNBOUNDED = 1 << 40
-"""Stands for the square of the outermost cells' outer edge; 4096 of them add up to less than 2^53."""
+"""Finite stand-in for the squared outer edge of the unbounded outermost quantisation cells. 4096 of them sum below 2^53."""
 
 _SQUARABLE = (1e-100, 1e100)
-"""Peaks of blocks whose squares a double holds with all digits that matter."""
+"""Range of a block's largest magnitude in which its entries can be squared in float64 without rescaling."""
 
 Floats = npt.NDArray[np.floating]
 Doubles = npt.NDArray[np.float64]
@@ -84,27 +84,27 @@ Counts = npt.NDArray[np.int64]
 
 @functools.cache
 def cells_of(bits: int) -> Cells:
-    """Return the cells of the table of 2^bits levels."""
+    """Return the cached Lloyd-Max quantiser with 2^bits levels."""
     return Cells(bits)
 
 
 class Cells:
-    """The levels of b bits and the edges half-way between them.
+    """A b-bit Lloyd-Max quantiser: its levels, and the cell edges half-way between them.
 
     Attributes
     ----------
     bits : int
-        b.
+        The bit width b.
     levels : numpy.ndarray, shape (2**b,), float64
-        Ascending, whole multiples of 1/`UNIT`. A code is the place of a level here.
+        Ascending, whole multiples of 1/`UNIT`. A code is an index into this array.
     zero : int
-        The code of zero: edges belong to the cell above them, away from zero.
+        The code that zero rounds to. A value on an edge rounds away from zero.
     error : float
-        The largest E||Q(x) - x||^2 / ||x||^2 that `Eden` derives.
+        The bound on E||Q(x) - x||^2 / ||x||^2 derived in `Eden`.
 
     Notes
     -----
-    Edges are whole numbers in halves of 1/`UNIT`, so that their squares are exact; vectors that are rounded have mean square 1.
+    Edges are integer multiples of 1 / (2 `UNIT`), so their squares are exact. Blocks are normalised to mean square 1.
     """
 
     def __init__(self, bits: int) -> None:
@@ -120,12 +120,9 @@ class Cells:
         self._by_place = (self.zero + np.searchsorted(edges, places, side="right")).astype(np.uint8)
 
     def nearest(self, rows: Doubles) -> tuple[Codes, Doubles]:
-        """Round rotated blocks, shape (n, B), to the nearest levels in units of their root mean squares.
+        """Normalise each rotated block, shape (n, B), by its root mean square, and round it to the nearest levels.
 
-        Returns
-        -------
-        tuple of numpy.ndarray
-            The codes, shape (n, B), and the scale of least error, shape (n,): zero for a block of zeros.
+        Returns the codes, shape (n, B), and the least-error scales, shape (n,). An all-zero block has scale zero.
         """
         magnitudes = np.abs(rows)
         peaks = magnitudes.max(axis=1)
@@ -144,13 +141,7 @@ class Cells:
         return codes, scales
 
     def pack(self, y: Floats) -> tuple[Codes, Doubles]:
-        """Round the blocks of a rotated vector, shape (d,), to the `nearest` levels.
-
-        Returns
-        -------
-        tuple of numpy.ndarray
-            The codes, b bits each, as ceil(d b / 8) bytes, and the scale of each block.
-        """
+        """Quantise a rotated vector, shape (d,); return its codes packed into ceil(d b / 8) bytes, and the block scales."""
         sizes = block_sizes(y.size)
         scales = np.empty(len(sizes))
         if (kernel := kernels.kernel(f"pack_eden_f{8 * y.itemsize}")) is not None:
@@ -165,7 +156,7 @@ class Cells:
         return view_bytes(pack_codes(codes, self.bits)), scales
 
     def unpack(self, out: Floats, packed: Codes) -> None:
-        """Write the levels that packed codes stand for to a vector, shape (d,)."""
+        """Decode packed codes into their unscaled levels, and write these to ``out``, shape (d,)."""
         levels = self.levels.astype(out.dtype)
         if (kernel := kernels.kernel(f"unpack_eden_f{8 * out.itemsize}")) is not None:
             kernel(kernels.address(out), kernels.address(packed), out.size, kernels.address(levels), self.bits)
@@ -173,7 +164,7 @@ class Cells:
             out[:] = look_up(packed.tobytes(), levels, out.size)
 
     def counts(self, packed: Codes, d: int) -> Counts:
-        """Return how often each block of d coordinates has each code, shape (blocks, 2**b)."""
+        """Return each block's histogram of codes, shape (blocks, 2**b), for a vector of d coordinates."""
         sizes, width = block_sizes(d), self.levels.size
         histogram = np.empty((len(sizes), width), np.int64)
         if (kernel := kernels.kernel("count_codes")) is not None:
@@ -186,16 +177,16 @@ class Cells:
         return histogram
 
     def squares(self, counts: Counts) -> Doubles:
-        """Return ||q||^2 of each block, shape (n,), from its counts; exact."""
+        """Return the exact squared norm of each block's levels, shape (n,), from its histogram of codes."""
         return np.asarray(counts @ np.square(self.levels))
 
     def possible(self, counts: Counts) -> npt.NDArray[np.bool_]:
-        """Return for each block, shape (n,), whether a vector of mean square 1 has its codes."""
+        """Return whether each block's histogram of codes could come from a vector of mean square 1, shape (n,)."""
         size = counts.sum(axis=1) * (2 * UNIT) ** 2
         return np.asarray((counts @ self._inner <= size) & (size <= counts @ self._outer))
 
     def longest(self, counts: Counts) -> Doubles:
-        """Return an upper bound of ||x|| / c, shape (n,), for blocks with these counts and a scale c.
+        """Return an upper bound on each block's original norm divided by its scale, ||x|| / c, from its histogram of codes.
 
         Notes
         -----
@@ -213,7 +204,7 @@ class Cells:
 
 
 def _error(levels: npt.NDArray[np.float64], edges: npt.NDArray[np.float64]) -> float:
-    """Return the least A(t) / sqrt(1 - 2 t) over hundredths t, see `Eden`, given the positive levels and the edges between."""
+    """Return the bound on `Eden`'s relative squared error, min A(t) / sqrt(1 - 2 t), for these positive levels and edges."""
     inner, outer = np.append(0.0, edges), np.append(edges, np.inf)
     errors = []
     for t in np.arange(1, 50) / 100:
@@ -257,14 +248,14 @@ class Eden(ScaledBlocks):
     8    0.000144        0.0000413
     ==== =============== ==========================
 
-    The last digits of half types add the rounding of Q(x) itself.
+    In half precision, rounding Q(x) to the dtype adds further error.
 
-    Wire: seed, round and b; then one scale a block in the model's dtype, then d codes of b bits, the levels in ascending order,
-    z = 0 above the middle. C_norm. The decoder enforces the configured seed and b, the current round, zero padding, scales that
-    are finite and non-negative, the code above the middle throughout a block of scale zero, and entries that do not overflow.
-    In any other block it asks that some z of mean square 1 has these codes: the squares of the cells' inner edges add up to at
-    most B, and those of the outer edges to at least B. Both sums are whole multiples of 2^-20 and the encoder's z, in double
-    precision, is off by less: no rounding makes it write what is refused.
+    Wire: seed, round and b; then one scale per block in the model's dtype, then d codes of b bits, which number the levels in
+    ascending order; z = 0 takes the smallest positive level. C_norm. The decoder enforces the configured seed and b, the
+    current round, zero padding, scales that are finite and non-negative, the code of z = 0 throughout a block of scale zero,
+    and entries that do not overflow. In any other block it requires that some z of mean square 1 has these codes: the squares
+    of the cells' inner edges add up to at most B, and those of the outer edges to at least B. Both sums are whole multiples of
+    2^-20 and the encoder's z, in double precision, is off by less: rounding never invalidates an honest payload.
 
     The errors match those of the authors' code within 1 % (tests/trajectories). Our levels are multiples of 1/512, and our
     scale minimises the error.
@@ -290,20 +281,20 @@ class Eden(ScaledBlocks):
 
     @classmethod
     def from_scalars(cls, scalars: Scalars) -> Eden:
-        """Read the seed, the round and b."""
+        """Reconstruct the compressor from the seed, round and bit width in a header."""
         seed, round_, bits = map(int, scalars)
         return cls(bits=bits, seed=seed).for_round(round_)
 
     def delta(self, d: int) -> float:
-        """Return what the derivation above gives, in expectation over the rotation."""
+        """Return the guaranteed delta, in expectation over the rotation. The class docstring derives it."""
         return 1.0 if d == 1 else 1.0 - cells_of(self.bits).error
 
     def body_size(self, d: int, dtype: torch.dtype) -> int:
-        """Return the bytes of one scale a block and of d codes of b bits."""
+        """Return the body size in bytes: one scale per block and d codes of ``bits`` bits."""
         return self._scale_size(d, dtype) + packed_size(d, self.bits)
 
     def check(self, payload: Payload) -> None:
-        """Ask for the configured header, zero padding, admissible scales, and codes that a vector of mean square 1 has."""
+        """Validate the header, the padding and the scales, and that a normalised block could have produced the codes."""
         self._check_header(payload, self.bits, "bits")
         check_padding(payload.body, payload.size * self.bits)
         scales = self._scales(payload)
@@ -326,13 +317,13 @@ class Eden(ScaledBlocks):
         return array_norm(self._scales(payload) * np.sqrt(cells_of(self.bits).squares(self._counts(payload))))
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
-        """Return what the codes and scales say of ||x||_q.
+        """Return lower and upper bounds on ||x||_q, derived from the codes and scales.
 
-        In a block, ||x|| >= <y, q> / ||q|| = ||Q(x)||; `Cells.longest` is the other side.
+        In each block ||x|| >= <y, q> / ||q|| = ||Q(x)||, and `Cells.longest` gives the upper bound.
         """
         cells, counts, scales = cells_of(self.bits), self._counts(payload), self._scales(payload)
         low = scales * np.sqrt(cells.squares(counts))
-        with np.errstate(over="ignore"):  # then nothing bounds it from above
+        with np.errstate(over="ignore"):  # the upper bound may be infinite
             high = np.maximum(low, scales * cells.longest(counts))
         roots = np.sqrt(np.array(self._sizes(payload.size), np.float64))
         low, high = {1: (low, high * roots), 2: (low, high), math.inf: (low / roots, high)}[order]
@@ -353,10 +344,7 @@ class Eden(ScaledBlocks):
         out += torch.from_numpy(self._rotate_out(total, out=total))
 
     def encode(self, flat: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
-        """Round the rotated vector, in units of each block's root mean square, to the nearest levels.
-
-        Memory beyond the payload is bounded: that of a million coordinates.
-        """
+        """Rotate, normalise each block and round to the nearest levels. Works in parts (`PART`) to bound memory."""
         if self.bits == 1:
             _, body = Drive(seed=self.seed).for_round(self.round_).encode(flat, rng)
             return (self.seed, self.round_, 1), body
@@ -365,8 +353,8 @@ class Eden(ScaledBlocks):
         for part, blocks in self._parts(d):
             codes, scale[blocks] = cells.pack(self._rotate_in(flat[part], part.start))
             packed[self._bytes_of(part)] = codes
-        scales, nothing = self._rounded(scale, flat.dtype)
-        for block in nothing:  # error feedback, where on, keeps it all
+        scales, underflowed = self._rounded(scale, flat.dtype)
+        for block in underflowed:  # error feedback, if on, keeps the whole block
             start = self._starts(d)[block]
             set_codes(packed, start, start + self._sizes(d)[block], cells.zero, self.bits)
         return (self.seed, self.round_, self.bits), values_to_bytes(scales) + packed.tobytes()
@@ -385,7 +373,7 @@ class Eden(ScaledBlocks):
         return cells_of(self.bits).counts(self._packed(payload, slice(0, payload.size)), payload.size)
 
     def _packed(self, payload: Payload, part: slice) -> npt.NDArray[np.uint8]:
-        """Return the bytes of the codes of a part, which begins with a byte."""
+        """Return the packed codes of a coordinate range, which must start on a byte boundary."""
         return view_bytes(payload.body, self._scale_size(payload.size, payload.dtype))[self._bytes_of(part)]
 
     def _bytes_of(self, part: slice) -> slice:

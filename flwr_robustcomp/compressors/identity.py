@@ -22,7 +22,7 @@ __all__ = ["Identity"]
 
 @dataclass(frozen=True)
 class Identity(Compressor):
-    """Send every coordinate as it is, in the model's own dtype.
+    """Send every coordinate uncompressed, in the model's dtype.
 
     Notes
     -----
@@ -44,7 +44,7 @@ class Identity(Compressor):
 
     @property
     def unbiased(self) -> bool:
-        """Whether E[Q(x)] = x: yes."""
+        """True, because Q(x) = x."""
         return True
 
     def delta(self, d: int) -> float:
@@ -52,7 +52,7 @@ class Identity(Compressor):
         return 1.0
 
     def omega(self, d: int) -> float:
-        """Return 0: nothing varies."""
+        """Return 0: the output has no variance."""
         return 0.0
 
     def body_size(self, d: int, dtype: torch.dtype) -> int:
@@ -60,25 +60,25 @@ class Identity(Compressor):
         return d * dtype.itemsize
 
     def check(self, payload: Payload) -> None:
-        """Ask for finite entries."""
+        """Raise `WireError` unless all entries are finite."""
         check_finite(self.decode(payload))
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
-        """Return ||x||_q twice: it is known exactly."""
+        """Return ||x||_q as both the lower and the upper bound, because it is known exactly."""
         norm = vector_norm(self.decode(payload), order)
         return norm, norm
 
     def encode(self, flat: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
-        """Pack the values as they are."""
+        """Serialise the values unchanged."""
         return (), values_to_bytes(flat)
 
     def reader(self, payload: Payload) -> Reader:
-        """Return views of the values; half types are widened."""
+        """Return a function that reads a coordinate range as a view of the payload. Half precision is copied to float32."""
         body, dtype, width = cast("bytes", memoryview(payload.body)), payload.dtype, payload.dtype.itemsize
         if width < 4:
             return lambda start, stop: as_numpy(values_from_bytes(body[start * width : stop * width], dtype))
         return lambda start, stop: values_view(body[start * width : stop * width], dtype)
 
     def decode(self, payload: Payload) -> Tensor:
-        """Return the values."""
+        """Deserialise the values into a flat tensor."""
         return values_from_bytes(payload.body, payload.dtype)

@@ -1,4 +1,4 @@
-"""The wrappers under which a compressor keeps frozen weights frozen."""
+"""Wrap a compressor so that the zero updates of frozen weights stay exactly zero."""
 
 from __future__ import annotations
 
@@ -13,21 +13,17 @@ __all__ = ["keeping_zeros"]
 
 
 def keeping_zeros(compressor: Compressor, shapes: Sequence[Sequence[int]] = (), *, reading: bool = False) -> Compressor:
-    """Return a compressor under which arrays and rows of zeros stay zero: the same, `MaskedDrive` or `NonZeros` of it.
+    """Return the compressor, wrapped in `MaskedDrive` or `NonZeros` if needed, so that all-zero arrays and rows stay zero.
+
+    Mods compress with the result, and strategies decode with it. `LowRank` preserves zero rows and columns itself.
 
     Parameters
     ----------
-    compressor : Compressor
-        As it is configured.
     shapes : sequence of sequence of int
-        Of the arrays of a model, where all of them are compressed as one vector.
+        The shapes of the model's arrays, if they are compressed as one vector.
     reading : bool
-        Read zeros that stay zero even where the configured compressor sends none, as ``L1Sign(plus_zero=True)``; and the
-        unbiased scale of `Drive`, which a server asks for where it samples few nodes.
-
-    Notes
-    -----
-    Mods compress with it, and strategies read with it. `LowRank` keeps rows and columns of zeros itself.
+        Build a decoder. It accepts zero-preserving payloads even if the configured compressor never sends them, as with
+        ``L1Sign(plus_zero=True)``, and the unbiased scale of `Drive`, which a server requests if it samples few nodes.
     """
     if is_instance(compressor, "Drive"):
         from flwr_robustcomp.compressors.masked_drive import MaskedDrive  # noqa: PLC0415 - no other compressor needs it

@@ -1,4 +1,4 @@
-"""Matrices as products of two thin factors: k-PCA, its unbiased form, and subspace iteration."""
+"""Low-rank compression of matrices: truncated SVD (k-PCA), unbiased sampling (ATOMO) and subspace iteration."""
 
 from __future__ import annotations
 
@@ -28,28 +28,19 @@ __all__ = ["LowRank", "atomic_probabilities", "atomic_sample", "live_factors", "
 
 
 def truncated_svd(x: Tensor, rank: int) -> tuple[Tensor, Tensor]:
-    """Keep the ``rank`` largest singular values: the best P Q^T there is (Eckart and Young 1936).
+    """Return the factors P and Q of the best rank-r approximation P Q^T of an n x c matrix (Eckart and Young 1936).
 
-    ||X - P Q^T||^2 is the sum of the squares of the other singular values, at most 1 - r / min(n, c) of all, because the r
-    largest of min(n, c) squares are at least their share.
+    ||X - P Q^T||^2 is the sum of the dropped squared singular values, which is at most (1 - r / min(n, c)) ||X||^2.
     """
     u, s, vt = torch.linalg.svd(x, full_matrices=False)
     return u[:, :rank], vt[:rank].T * s[:rank]
 
 
 def live_factors(x: Tensor, rank: int, factor: Callable[[Tensor, int], tuple[Tensor, Tensor]]) -> tuple[Tensor, Tensor]:
-    """Factor the rows and columns of X that are not zero throughout; the others are zero in P Q^T, to the bit.
+    """Factorise only the non-zero rows and columns of a matrix, so that the all-zero ones stay exactly zero in P Q^T.
 
-    Where these are fewer than ``rank``, what is missing of P is any orthonormal completion, and of Q zero.
-
-    Parameters
-    ----------
-    x : Tensor, shape (n, c)
-        X.
-    rank : int
-        r, at most min(n, c).
-    factor : callable
-        One of the ways of this module: a matrix and a rank to P and Q.
+    ``factor`` maps a matrix and a rank to P and Q, like `truncated_svd`. ``rank`` is at most min(x.shape). If fewer than
+    ``rank`` rows or columns are non-zero, P is padded with orthonormal columns and Q with zeros.
     """
     rows, columns = (x != 0).any(dim=1), (x != 0).any(dim=0)
     if not rows.any() or bool(rows.all() and columns.all()):
@@ -61,16 +52,16 @@ def live_factors(x: Tensor, rank: int, factor: Callable[[Tensor, int], tuple[Ten
     p[rows] = left
     q[columns, :smaller] = right
     if smaller < rank:
-        # Householder's Q is orthonormal whatever stands behind p: rank unit vectors complete it, and n would take n^2 entries.
+        # Householder's Q is orthonormal whatever columns follow p, so rank unit vectors suffice; n would take n^2 entries.
         units = torch.eye(x.shape[0], rank, dtype=x.dtype)
         p = torch.cat([p, torch.linalg.qr(torch.cat([p, units], dim=1)).Q[:, smaller:rank]], dim=1)
     return p, q
 
 
 def atomic_sample(x: Tensor, rank: int, rng: np.random.Generator) -> tuple[Tensor, Tensor]:
-    """Keep ``rank`` singular directions at random, each divided by the probability of being kept (Wang et al. 2018).
+    """Return unbiased low-rank factors P and Q by importance sampling of ``rank`` singular directions (Wang et al. 2018).
 
-    E[P Q^T] = X. The error is the sum over directions of s_i (kept_i / p_i - 1) u_i v_i^T, orthogonal terms, so
+    Direction i is kept with probability p_i and divided by it. The errors s_i (kept_i / p_i - 1) u_i v_i^T are orthogonal, so
 
         E||P Q^T - X||^2 = sum_i s_i^2 (1 / p_i - 1) <= (min(n, c) / r - 1) ||X||^2
 
@@ -91,20 +82,10 @@ def atomic_sample(x: Tensor, rank: int, rng: np.random.Generator) -> tuple[Tenso
 
 
 def atomic_probabilities(s: npt.NDArray[np.float64], rank: int) -> npt.NDArray[np.float64]:
-    """Return the probabilities of Algorithm 1 of Wang et al. 2018 for a budget of ``rank`` directions.
+    """Return the probability of sampling each singular direction (Wang et al. 2018, Algorithm 1).
 
-    Parameters
-    ----------
-    s : numpy.ndarray, shape (q,)
-        Singular values, descending.
-    rank : int
-        The budget, in [1, q].
-
-    Returns
-    -------
-    numpy.ndarray, shape (q,)
-        Proportional to s where that is at most one, else one; zero where s is zero. They sum to ``rank``, or to the number of
-        singular values that are not zero where those are fewer.
+    ``s`` holds the singular values in descending order, and ``rank`` is in [1, len(s)]. The probabilities are proportional to
+    ``s``, capped at one. They sum to ``rank``, or to the number of non-zero singular values if that is smaller.
     """
     p = np.zeros_like(s)
     tails = np.cumsum(s[::-1])[::-1]
@@ -119,7 +100,7 @@ def atomic_probabilities(s: npt.NDArray[np.float64], rank: int) -> npt.NDArray[n
 
 
 def subspace_iteration(x: Tensor, rank: int, iterations: int, rng: np.random.Generator) -> tuple[Tensor, Tensor]:
-    """Project on the range of X Omega, with Omega a random orthonormal start on the smaller side (Vogels et al. 2019).
+    """Return low-rank factors P and Q of a matrix by power iteration from a random start (PowerSGD, Vogels et al. 2019).
 
     Notes
     -----
@@ -159,7 +140,7 @@ _STACKED = 2**22  # entries of the factors that `accumulate` stacks at a time: 1
 @delegates_vectors(is_matrix)
 @dataclass(frozen=True)
 class LowRank(ShapeAware):
-    """Send a matrix as P Q^T with r columns in each factor.
+    """Compress each matrix to a rank-r product P Q^T, and send the two factors.
 
     Parameters
     ----------
@@ -175,23 +156,21 @@ class LowRank(ShapeAware):
 
     Notes
     -----
-    Of use with ``granularity="array"`` only, which mods and strategies insist on: a whole model is one flat vector. A model has
-    arrays that are no matrices too. `Packing` sends these as they are, and `ByShape` names another compressor for them. With
-    q = min(n, c),
+    Mods and strategies require ``granularity="array"``, because a flattened model has no matrices. `Packing` sends the other
+    arrays uncompressed, unless `ByShape` names a compressor for them. With q = min(n, c),
 
     - svd: delta = r/q for every X (`truncated_svd`);
     - power: delta = r/q in expectation over the start, which each client draws for itself (`subspace_iteration`). The factors
-      that Vogels et al. average between the two half-steps would let a Byzantine client in before any norm is looked at, so
+      that Vogels et al. average between the two half-steps would let a Byzantine client in before any norm is checked, so
       nothing is averaged but the products of accepted clients, and nothing is kept between rounds;
     - atomo: unbiased, omega = q/r - 1, delta = 2 - q/r where positive, in expectation (`atomic_sample`).
 
-    Rows and columns of zeros are left out before a matrix is factored, and stay zero to the bit. A zero among other entries of
-    its row and column gets a value, as every entry does.
+    All-zero rows and columns are excluded from the factorisation and stay exactly zero. Other zeros are not preserved.
 
     Wire: r, the method and the iterations; then P (n x r) and Q (c x r), row by row, in the model's dtype: (n + c) r entries.
     C_norm. The decoder enforces the configured parameters, finite factors, P with orthonormal columns to the dtype's rounding,
     and entries that do not overflow; every matrix of rank r or less is in the image of all three methods. Norms come from the
-    r x r Gram matrices of both factors, so no freedom is left in P that would move the norm away from what is added.
+    r x r Gram matrices of both factors, so no choice of P can make the computed norm differ from that of the aggregated matrix.
 
     Examples
     --------
@@ -225,22 +204,22 @@ class LowRank(ShapeAware):
 
     @property
     def randomized(self) -> bool:  # type: ignore[override]
-        """Whether the method draws."""
+        """Whether compression needs a random generator, as every method except "svd" does."""
         return self.method != "svd"
 
     @property
     def projects(self) -> bool:  # type: ignore[override]
-        """Whether Q(X) is P P^T X, as of both methods but "atomo"."""
+        """Whether Q(X) is the orthogonal projection P P^T X, as it is for "svd" and "power"."""
         return self.method != "atomo"
 
     @property
     def unbiased(self) -> bool:
-        """Whether the method is "atomo"."""
+        """Whether E[Q(X)] = X, which holds only for "atomo"."""
         return self.method == "atomo"
 
     @classmethod
     def from_scalars(cls, scalars: Scalars) -> LowRank:
-        """Read the parameters."""
+        """Reconstruct the compressor from the rank, method and iteration count in a header."""
         rank, method, iterations = map(int, scalars)
         if method >= len(_METHODS):
             raise WireError(f"method must be below {len(_METHODS)}, got {method}")
@@ -249,22 +228,22 @@ class LowRank(ShapeAware):
     # -- mathematics ------------------------------------------------------------------------------------------------------
 
     def delta(self, d: int) -> float | None:
-        """Return that of a matrix of d rows and one column."""
+        """Return delta for a flat vector, treated as a d x 1 matrix."""
         return self.delta_of((d,))
 
     def delta_of(self, shape: Sequence[int]) -> float | None:
-        """Return r/q, or 2 - q/r for "atomo" where positive."""
+        """Return delta = rank / q, with q the matrix's shorter side. For "atomo" it is 2 - q / rank if positive, else None."""
         share = min(1.0, self.rank / min(_sides(shape)))
         if self.method != "atomo":
             return share
         return 2 - 1 / share if share > 0.5 else None
 
     def omega_of(self, shape: Sequence[int]) -> float | None:
-        """Return q/r - 1 for "atomo"."""
+        """Return the variance factor q / rank - 1 for "atomo", with q the matrix's shorter side; None for the other methods."""
         return max(0.0, min(_sides(shape)) / self.rank - 1) if self.unbiased else None
 
     def check_shape(self, shape: Sequence[int]) -> None:
-        """Ask for r <= min(n, c)."""
+        """Raise ValueError if the rank exceeds the matrix's shorter side."""
         smaller = min(_sides(shape))
         require(
             self.rank <= smaller, "rank", self.rank, f"in [1, {smaller}], the smaller side of an array of shape {tuple(shape)}"
@@ -273,11 +252,11 @@ class LowRank(ShapeAware):
     # -- packing ----------------------------------------------------------------------------------------------------------
 
     def body_size_of(self, shape: Sequence[int], dtype: torch.dtype) -> int:
-        """Return (n + c) r times the size of an entry."""
+        """Return the bytes of both factors: (rows + columns) * rank entries."""
         return sum(_sides(shape)) * self.rank * dtype.itemsize
 
     def check(self, payload: Payload) -> None:
-        """Ask for the configured header, and for finite factors, the first orthonormal."""
+        """Validate the header and the factors. Both must be finite, and P must have orthonormal columns."""
         wanted = (self.rank, _METHODS.index(self.method), self.iterations)
         if payload.scalars != wanted:
             raise WireError(f"(rank, method, iterations) must be {wanted}, as configured, got {payload.scalars}")
@@ -296,7 +275,7 @@ class LowRank(ShapeAware):
             raise WireError(f"an entry overflows {payload.dtype}, or the norm does")
 
     def encode_array(self, array: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
-        """Pack the factors."""
+        """Factorise the array as P Q^T, and serialise both factors."""
         header = (self.rank, _METHODS.index(self.method), self.iterations)
         x = array.reshape(_sides(array.shape)).to(working_dtype(array.dtype))
         peak = float(x.abs().max()) or 1.0
@@ -313,11 +292,11 @@ class LowRank(ShapeAware):
         return subspace_iteration(x, rank, self.iterations, cast(np.random.Generator, rng))
 
     def decode(self, payload: Payload) -> Tensor:
-        """Multiply the factors."""
+        """Return the product P Q^T of the factors, flattened."""
         return _product(*self._factors(payload))
 
     def reader(self, payload: Payload) -> Reader | None:
-        """Multiply the rows of a range."""
+        """Return a function that decodes a coordinate range from only the overlapping rows of P Q^T; None for a non-matrix."""
         if not is_matrix(payload.shape):
             return None
         p, q = self._factors(payload)
@@ -329,7 +308,7 @@ class LowRank(ShapeAware):
         n, c = _sides(payload.shape)
         return rows[:n], rows[n : n + c]
 
-    # -- what the server asks of packed matrices --------------------------------------------------------------------------
+    # -- the server's queries ---------------------------------------------------------------------------------------------
 
     def norm(self, payload: Payload, order: float = 2) -> float:
         """Return ||Q(X)||_q of all entries; for q = 2 as sqrt(tr(P^T P Q^T Q))."""
@@ -340,12 +319,12 @@ class LowRank(ShapeAware):
         return peak * math.sqrt(max(0.0, float(((p.T @ p) * (q.T @ q)).sum())))
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
-        """Return what the factors say of ||X||_q.
+        """Return lower and upper bounds on ||X||_q, derived from the factors.
 
-        svd: the other q - r singular values are at most the smallest that was sent. power: ||X|| >= ||P^T X||, no more.
-        atomo: the values that were sent add up to the nuclear norm of X, whatever was drawn, because those below probability
-        one are sent as (their sum) / (number of draws left for them); and ||X|| lies between it and 1 / sqrt(min(n, c)) of
-        it.
+        - svd: the dropped singular values are at most the smallest transmitted one.
+        - power: only ||X|| >= ||P^T X|| is known.
+        - atomo: the transmitted values sum to the nuclear norm of X for every draw, because those with probability below one
+          are sent as their sum over their number of draws. ||X|| lies between that norm and 1 / sqrt(min(n, c)) of it.
         """
         smaller, root = min(_sides(payload.shape)), math.sqrt(payload.size)
         low, high = self.norm(payload, 2), math.inf
@@ -360,7 +339,7 @@ class LowRank(ShapeAware):
         return {1: (low, high * root), 2: (low, high), math.inf: (low / root, high)}[order]
 
     def accumulate(self, out: Tensor, payloads: Sequence[Payload], weights: Sequence[float]) -> None:
-        """Add products of stacked factors, as many clients at a time as fit into `_STACKED` entries."""
+        """Add the weighted sum to ``out``, with one matrix product per batch of up to `_STACKED` factor entries."""
         if not payloads:
             return
         shape = payloads[0].shape
@@ -373,7 +352,7 @@ class LowRank(ShapeAware):
 
 
 def _product(p: Tensor, q: Tensor) -> Tensor:
-    """Return P Q^T, flat and in their dtype. It goes column by column: a library's product adds in an order of its own."""
+    """Return P Q^T, flattened, in the factors' dtype. Rank-one terms are added in a fixed order, which BLAS would not keep."""
     work = working_dtype(p.dtype)
     columns, rows = p.to(work).T.contiguous()[:, :, None], q.to(work).T.contiguous()  # (r, n, 1) and (r, c)
     x = columns[0] * rows[0]
@@ -383,5 +362,5 @@ def _product(p: Tensor, q: Tensor) -> Tensor:
 
 
 def _sides(shape: Sequence[int]) -> tuple[int, int]:
-    """Return n and c of an array that is read as a matrix."""
+    """Return (rows, columns) of an array viewed as a matrix: its first dimension, and the product of the others."""
     return (shape[0], math.prod(shape[1:])) if shape else (1, 1)

@@ -1,4 +1,4 @@
-"""`Drive` as mods and strategies use it: one basis for all replies, and untouched rows stay as they are."""
+"""`Drive` with a row mask, so that all replies share one rotated basis and rows without an update stay exactly zero."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ __all__ = ["HEADER", "Mask", "MaskedDrive", "MaskedForm", "Runs", "Segments", "s
 
 @functools.lru_cache(maxsize=128)
 def segments_of(shapes: tuple[tuple[int, ...], ...]) -> Segments:
-    """Return the segments of arrays that lie end to end, none of them empty.
+    """Split concatenated, non-empty arrays into segments, cutting at every row boundary and every `MAX_BLOCK` coordinates.
 
     Examples
     --------
@@ -60,23 +60,23 @@ def segments_of(shapes: tuple[tuple[int, ...], ...]) -> Segments:
     return Segments(edges, np.diff(edges), edges[:-1] // MAX_BLOCK, np.searchsorted(edges, chunks))
 
 
-# The packed form of `MaskedDrive`: a payload of `Drive` without what untouched rows would cost.
+# The packed form of `MaskedDrive`: a payload of `Drive` without the bytes of untouched rows.
 #
 #     header: that of Drive | bytes of the mask | whether sparse chunks travel as entries
 #     body:   mask | scales of the chunks that are sent | their signs | entries of the sparse chunks
 #
 # The mask says which segments are touched. A chunk without any is left out. A full chunk of which at most a fifth is touched
 # is *sparse*, as most of an embedding table is. Its 4096 signs would cost far more than its entries. So these entries travel
-# instead, at four bits each, and whoever reads them computes the signs. That arithmetic is exact on every processor: the client
-# knows what the server will find, and error feedback accounts for both roundings.
+# instead, at four bits each, and the receiver computes the signs. That arithmetic is exact on every processor, so the client
+# knows the server's result, and error feedback accounts for both roundings.
 
 HEADER = Drive.header + "I?"
 
 _SPARSE = MAX_BLOCK // 5
-"""The most touched coordinates of a sparse chunk."""
+"""A chunk with at most this many touched coordinates is sparse: its entries are sent instead of its signs."""
 
 _BATCH = 128
-"""Sparse chunks that are written out at a time: 2 MiB in single precision."""
+"""Number of sparse chunks expanded to dense at a time: 2 MiB in float32."""
 
 _SIGN_BYTES = MAX_BLOCK // 8
 
@@ -85,14 +85,14 @@ Bytes = npt.NDArray[np.uint8]
 
 @dataclass(frozen=True)
 class MaskedForm:
-    """Writes and reads the form for one vector of a model, with the `Drive` of one round."""
+    """Serialiser and parser of the `MaskedDrive` payload format, for one vector layout and one round's `Drive`."""
 
     drive: Drive
     segments: Segments
     dtype: torch.dtype
 
     def write(self, x: Floats, touched: Mask, full: Payload) -> tuple[Scalars, bytes]:
-        """Pack x, shape (d,) in working precision, given its touched segments and its payload of `Drive`."""
+        """Encode x, shape (d,) in working precision, given the mask of its non-zero segments and its full `Drive` payload."""
         occupancy = self.segments.occupancy(touched)
         sent, sparse = occupancy > 0, self._sparse(occupancy)
         entries = self._entries(x, touched, sparse) if sparse.size else b""
@@ -103,13 +103,13 @@ class MaskedForm:
         return (*full.scalars, len(mask), bool(entries)), b"".join([mask, *tables, entries])
 
     def touched(self, payload: Payload) -> Mask:
-        """Return the segments that a payload touches; `WireError` unless its mask is in its one form."""
+        """Parse the payload's mask of non-zero segments. Raise `WireError` if its encoding is not canonical."""
         if (length := int(payload.scalars[3])) > len(payload.body):
             raise WireError(f"the mask must be at most {len(payload.body)} bytes, got {length}")
         return read_mask(payload.body[:length], len(self.segments))
 
     def expand(self, payload: Payload, touched: Mask) -> Payload:
-        """Return the payload of `Drive` that a payload stands for, still to be checked; `WireError` if there is none."""
+        """Expand a masked payload into a full `Drive` payload, not yet validated. Raise `WireError` if it is malformed."""
         *scalars, length, has_entries = payload.scalars
         rest, occupancy = payload.body[int(length) :], self.segments.occupancy(touched)
         size = self.drive.body_size(payload.size, self.dtype)
@@ -151,16 +151,16 @@ class MaskedForm:
         return np.flatnonzero((full > 0) & (full <= _SPARSE))
 
     def _zero_vector(self, size: int) -> Bytes:
-        """Return the body of `Drive` for zeros: no scales, positive signs, no padding."""
+        """Return the `Drive` body of a zero vector: zero scales, positive signs and zero padding."""
         body = np.full(size, 0xFF, np.uint8)
         body[: size - packed_size(self._d)] = 0
         body[-1] >>= -self._d % 8
         return body
 
     def _tables(self, body: Bytes, sent: Mask) -> list[tuple[Bytes, Mask]]:
-        """Return views of a body of `Drive` with a row for each chunk, and the rows that are sent.
+        """Split a `Drive` body into four views with one row per chunk, each paired with the mask of its rows that are sent.
 
-        They are the scales of the full chunks, those of the last chunk, and the signs of both.
+        The views are the full chunks' scales, the last chunk's scales, the full chunks' signs and the last chunk's signs.
         """
         full, width = self._d // MAX_BLOCK, self.dtype.itemsize
         first_sign = len(block_sizes(self._d)) * width
@@ -173,7 +173,7 @@ class MaskedForm:
         ]
 
     def _entries(self, x: Floats, touched: Mask, sparse: Integers) -> bytes:
-        """Pack the touched entries of the sparse chunks; nothing where computing their signs could overflow."""
+        """Encode the sparse chunks' touched entries with 4-bit `Eden`. Return no bytes if their rotation could overflow."""
         entries = self.segments.runs(touched & np.isin(self.segments.chunks, sparse)).gather(x)
         fits = array_norm(entries) < min(COMFORTABLE[1], self._largest_scale / 2)
         return self._entry_coder.compress(torch.from_numpy(entries)).body if fits else b""
@@ -187,14 +187,14 @@ class MaskedForm:
         return as_numpy(coder.decode(payload))
 
     def _signs_of(self, entries: Floats, touched: Mask, sparse: Integers) -> Iterator[tuple[Integers, Bytes, Tensor]]:
-        """Yield batches of sparse chunks: their numbers, their signs and their scales."""
-        room = np.zeros(min(_BATCH, sparse.size) * MAX_BLOCK, entries.dtype)
+        """Quantise the sparse chunks' entries with `Drive`, and yield batches of (chunk indices, sign bitmaps, scales)."""
+        buffer = np.zeros(min(_BATCH, sparse.size) * MAX_BLOCK, entries.dtype)
         for start in range(0, sparse.size, _BATCH):
             chunks = sparse[start : start + _BATCH]
             runs = self.segments.runs_in(touched, chunks)
-            runs.scatter(room, entries)
-            bitmaps, exact = self._quantise(room.reshape(-1, MAX_BLOCK)[: chunks.size], chunks)
-            runs.clear(room)
+            runs.scatter(buffer, entries)
+            bitmaps, exact = self._quantise(buffer.reshape(-1, MAX_BLOCK)[: chunks.size], chunks)
+            runs.clear(buffer)
             if not exact.max() <= self._largest_scale:
                 raise WireError(f"a sparse chunk overflows {self.dtype}")
             scales, entries = torch.from_numpy(exact).to(self.dtype), entries[runs.size :]
@@ -208,38 +208,38 @@ class MaskedForm:
             return bitmaps, squares(blocks) / np.where(sums > 0, sums, 1.0) if self.drive.unbiased_scale else sums / MAX_BLOCK
 
 
-# The forms of its payloads, told apart by their number of scalars.
+# The payload formats, identified by their number of header scalars.
 _PLAIN, _NON_ZEROS, _MASKED = 3, 4, 5
 
 
 @dataclass(frozen=True)
 class MaskedDrive(AsValues):
-    """`Drive` over all coordinates, with a mask of the rows that the update touches.
+    """`Drive` with a mask of the update's non-zero ("touched") rows, so that frozen rows decode to exact zeros.
 
     Parameters
     ----------
     values : Drive
-        With a rotation.
+        The inner compressor, which must rotate.
     shapes : sequence of tuple of int
-        The arrays that lie end to end in a vector; by default it is one array.
+        Shapes of the arrays concatenated in the vector; by default it is one array.
     either_scale : bool
-        Whether to read payloads of both scales, for a server that has chosen the scale itself.
+        Accept both the least-error and the unbiased scale, for a server that chooses the scale itself.
 
     Notes
     -----
-    Blocks lie where the model's layout puts them, whatever is zero. So each reply is a vector u of scaled signs in the round's
-    one basis, and norms, inner products, sums and rules by coordinates come from the packed bits of u.
+    Block boundaries depend only on the model's layout, not on the zeros. So each reply is a vector u of scaled signs in the
+    round's shared basis, and norms, inner products, sums and coordinate-wise rules work on its packed bits.
 
     A rotation spreads its rounding error over a whole block, also over rows of zeros. Therefore a reply has a mask M of the
     segments that it touches. Alone it decodes to Q(x) = M u, and an aggregate is masked by the union of its replies' masks: a
     frozen array, and a row that none of them touched, get exact zeros. A zero inside a touched row is an ordinary value.
 
-    *Guarantee.* M x = x, so ||M u - x|| <= ||u - x||: the mask loses nothing (`delta_of`). Filters see the u that are added.
-    The union is an orthogonal projection, so no mask, true or false, lengthens an aggregate.
+    *Guarantee.* M x = x, so ||M u - x|| <= ||u - x||: the mask loses nothing (`delta_of`). Filters see the same u that are
+    summed. The union is an orthogonal projection, so no mask, true or false, lengthens an aggregate.
 
-    *Wire.* An update that touches every segment travels as a payload of `Drive`, to the byte; any other in the masked form.
-    Earlier clients send ``NonZeros(Drive())``, whose basis depends on their zeros. Such a reply is decoded by itself, and
-    counts exactly in sums and inner products. For a sketch or a rule by coordinates it is quantised again in the shared basis.
+    *Wire.* An update that touches every segment is sent as a plain `Drive` payload, and any other in the masked format. Earlier
+    clients send ``NonZeros(Drive())``, whose basis depends on their zeros. Such a reply is decoded by itself, and counts
+    exactly in sums and inner products. For a sketch or a coordinate-wise rule it is quantised again in the shared basis.
 
     Examples
     --------
@@ -261,11 +261,11 @@ class MaskedDrive(AsValues):
     exact_size = False
 
     def delta(self, d: int) -> float | None:
-        """Return that of a vector."""
+        """Return `delta_of` for a flat vector of d coordinates."""
         return self.delta_of((d,))
 
     def delta_of(self, shape: Sequence[int]) -> float | None:
-        """Return that of `Drive`, or 1/4 where the model can have sparse chunks, which are rounded twice.
+        """Return the delta of `Drive`, or 1/4 if the model can have sparse chunks, which are quantised twice.
 
         The first rounding is a projection that loses a share e <= 0.0285 (`Eden`), and `Drive` loses half of the rest at most.
         By the triangle inequality both lose at most (sqrt(e) + sqrt((1 - e) / 2))^2 < 3/4, in expectation.
@@ -278,24 +278,24 @@ class MaskedDrive(AsValues):
 
     @classmethod
     def from_scalars(cls, scalars: Scalars) -> Self:
-        """Read the parameters of `Drive`."""
+        """Reconstruct the compressor from the `Drive` parameters in a header."""
         return cls(replace(Drive.from_scalars(scalars[:_PLAIN]), rotate=True).for_round(int(scalars[1])))
 
     @property
     def other_forms(self) -> tuple[Compressor, ...]:
-        """`Drive` for updates that touch every segment, and `NonZeros` of it for earlier clients."""
+        """The other accepted formats: plain `Drive` for updates without zero rows, and `NonZeros` from older clients."""
         return self.values, self._non_zeros
 
     def sent_as(self, payload: Payload) -> tuple[Compressor, Payload]:
-        """Return the compressor whose form a payload has."""
+        """Return the compressor whose wire format the payload uses, and the unchanged payload."""
         return {_PLAIN: self.values, _NON_ZEROS: self._non_zeros, _MASKED: self}[len(payload.scalars)], payload
 
     def body_size_of(self, shape: Sequence[int], dtype: torch.dtype) -> int:
-        """Return the bytes of `Drive`, and a bit for each segment."""
+        """Return the largest body size in bytes: a full `Drive` body, plus one mask bit per segment."""
         return self.values.body_size_of(shape, dtype) + packed_size(len(self._segments(tuple(shape))))
 
     def check(self, payload: Payload) -> None:
-        """Ask for the one form of the mask, the exact length, and all that `Drive` asks of u."""
+        """Validate the mask's encoding and the body length, then apply `Drive.check` to the expanded payload."""
         if len(payload.scalars) == _NON_ZEROS:
             self._non_zeros.check(payload)
         else:
@@ -310,14 +310,14 @@ class MaskedDrive(AsValues):
         return (full.scalars, full.body) if touched.all() else self._form(full).write(x, touched, full)
 
     def decode(self, payload: Payload) -> Tensor:
-        """Return M u."""
+        """Return the decoded `Drive` vector with its untouched rows set to zero."""
         if len(payload.scalars) == _NON_ZEROS:
             return self._non_zeros.decode(payload)
         u = self.values.decode(self._shared(payload))
         return self._masked(u.to(working_dtype(u.dtype)), [payload]).to(u.dtype)
 
     def reader(self, payload: Payload) -> Reader | None:
-        """Read M u, a few chunks at a time."""
+        """Return a function that decodes a coordinate range, with untouched rows set to zero."""
         if len(payload.scalars) == _NON_ZEROS:
             return self._non_zeros.reader(payload)
         unmasked, untouched = self.values.reader(self._shared(payload)), self._untouched([payload])
@@ -331,24 +331,24 @@ class MaskedDrive(AsValues):
         return aligned(read, MAX_BLOCK, payload.size)
 
     def unmasked(self, payload: Payload) -> Floats:
-        """Return u, the vector that norms and inner products are of."""
+        """Return the decoded vector before the row mask is applied. Norms and inner products refer to this vector."""
         earlier = len(payload.scalars) == _NON_ZEROS
         return as_numpy(self.decode(payload) if earlier else self.values.decode(self._shared(payload)))
 
     def subtract(self, rows: Tensor, payloads: Sequence[Payload]) -> None:
-        """Subtract u part by part, and mask: the rows are zero outside their masks already."""
+        """Turn each row x into its residual in place: subtract the unmasked vector, then zero the untouched segments."""
         self.values.subtract(rows, [self._shared(payload) for payload in payloads])
         for row, payload in zip(rows, payloads, strict=True):
             self._masked(row, [payload])
 
     def norm(self, payload: Payload, order: float = 2) -> float:
-        """Return ||u||_q, which bounds what the reply can add to an aggregate."""
+        """Return the norm of the unmasked vector, which bounds the reply's contribution to an aggregate."""
         if len(payload.scalars) == _NON_ZEROS:
             return self._non_zeros.norm(payload, order)
         return self.values.norm(self._shared(payload), order)
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
-        """Return those of `Drive`; none where sparse chunks were rounded twice."""
+        """Return the bounds of `Drive` on ||x||_q, or (0, inf) if the payload has sparse chunks, which were quantised twice."""
         if len(payload.scalars) == _NON_ZEROS:
             return self._non_zeros.norm_bounds(payload, order)
         if len(payload.scalars) == _MASKED and payload.scalars[-1]:
@@ -358,7 +358,7 @@ class MaskedDrive(AsValues):
     # -- the replies of a round -------------------------------------------------------------------------------------------
 
     def accumulate(self, out: Tensor, payloads: Sequence[Payload], weights: Sequence[float]) -> None:
-        """Add the weighted sum of the u, masked by the union of the masks of those that count."""
+        """Add the weighted sum of the unmasked vectors to ``out``, except in rows that no reply of non-zero weight touches."""
         current, earlier = _by_form(payloads)
         if counted := [i for i in current if weights[i]]:
             untouched = self._untouched([payloads[i] for i in counted])
@@ -372,7 +372,7 @@ class MaskedDrive(AsValues):
         self._non_zeros.accumulate(out, [payloads[i] for i in earlier], [weights[i] for i in earlier])
 
     def _sums(self, shared: Sequence[Payload], weights: Sequence[float], like: Tensor) -> Iterable[tuple[slice, Floats]]:
-        """Return the sum part by part; as one part from a subclass's own ``accumulate``."""
+        """Return the weighted sum as (coordinates, values) parts; one part if a `Drive` subclass overrides ``accumulate``."""
         if type(self.values).accumulate is Drive.accumulate:
             return self.values.sums(shared, weights, like.numpy().dtype)
         total = torch.zeros_like(like)
@@ -382,7 +382,7 @@ class MaskedDrive(AsValues):
     def inner_products(
         self, payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None = None
     ) -> npt.NDArray[np.float64]:
-        """Return <u_i, u_j> from the bits; a reply in the earlier form costs its decoding and its m products."""
+        """Return the unmasked vectors' Gram matrix from their sign bits. Legacy `NonZeros` payloads are decoded instead."""
         current, earlier = _by_form(payloads)
         if chosen is not None or not earlier:
             return self.values.inner_products([self._shared(payload) for payload in payloads], chosen)
@@ -391,7 +391,7 @@ class MaskedDrive(AsValues):
         return mixed_products(self, payloads, current)
 
     def dot(self, payloads: Sequence[Payload], x: Tensor) -> npt.NDArray[np.float64]:
-        """Return <u_i, x> from the bits."""
+        """Return each unmasked vector's inner product with x, computed from the sign bits."""
         current, earlier = _by_form(payloads)
         products = np.zeros(len(payloads))
         products[current] = self.values.dot([self._shared(payloads[i]) for i in current], x)
@@ -399,17 +399,17 @@ class MaskedDrive(AsValues):
         return products
 
     def columns(self, payloads: Sequence[Payload]) -> Columns:
-        """Return the signs and scales in the shared basis; dense vectors while most clients send the earlier form."""
+        """Return `Columns` of signs and scales in the shared basis, unless most payloads use the legacy `NonZeros` format."""
         current, earlier = _by_form(payloads)
         if len(earlier) > len(current):
             return super().columns(payloads) if current else self._non_zeros.columns(payloads)
         shared = self.values.columns([self._shared(payload) for payload in payloads])
         return replace(shared, to_model=lambda y: self._masked(shared.in_model(y), payloads))
 
-    # -- what a payload stands for, worked out once -----------------------------------------------------------------------
+    # -- derived values, cached in the payload ----------------------------------------------------------------------------
 
     def _shared(self, payload: Payload) -> Payload:
-        """Return u, as a payload of `Drive`."""
+        """Return the unmasked vector as a plain `Drive` payload in the round's shared basis. The result is cached."""
         if len(payload.scalars) == _PLAIN:
             return payload
         if "shared" not in payload.notes:
@@ -429,13 +429,13 @@ class MaskedDrive(AsValues):
         return cast("Mask", payload.notes["touched"])
 
     def _untouched(self, payloads: Sequence[Payload]) -> Mask | None:
-        """Return the segments that no payload touches; None where one of them has no mask."""
+        """Return the mask of the segments that no payload touches; None if any payload is plain `Drive`, which touches all."""
         if any(len(payload.scalars) == _PLAIN for payload in payloads):
             return None
         return ~functools.reduce(np.logical_or, map(self._touched, payloads))
 
     def _masked(self, x: Tensor, payloads: Sequence[Payload]) -> Tensor:
-        """Clear these segments of a vector in working precision, in place; return it."""
+        """Zero the segments of x that no payload touches, in place, and return x. It must be in working precision."""
         if (untouched := self._untouched(payloads)) is not None:
             self._segments(payloads[0].shape).runs(untouched).clear(x.numpy())
         return x
@@ -459,6 +459,6 @@ class MaskedDrive(AsValues):
 
 
 def _by_form(payloads: Sequence[Payload]) -> tuple[list[int], list[int]]:
-    """Return the places of the payloads in the shared basis, and of those in the earlier form."""
+    """Return the indices of the payloads in the shared basis, and of those in the legacy `NonZeros` format."""
     earlier = [len(payload.scalars) == _NON_ZEROS for payload in payloads]
     return [i for i, old in enumerate(earlier) if not old], [i for i, old in enumerate(earlier) if old]

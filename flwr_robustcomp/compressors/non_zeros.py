@@ -1,4 +1,4 @@
-"""Zeros stay zero: the non-zero entries go through another compressor, and the places of the others travel with them."""
+"""`NonZeros`, a wrapper that preserves exact zeros: it sends the support and compresses only the non-zero entries."""
 
 from __future__ import annotations
 
@@ -35,49 +35,49 @@ __all__ = ["AsValues", "NonZeros", "OneSupport", "after_signs", "joined", "mixed
 
 
 class AsValues(Composed, ShapeAware):
-    """A compressor whose guarantee is that of ``values``, on fewer entries of arrays of these ``shapes``."""
+    """Base class of the zero-preserving wrappers, which inherit the guarantees of their inner compressor ``values``."""
 
     shapes: tuple[Shape, ...]
 
     @property
     def unbiased(self) -> bool:
-        """Whether ``values`` is."""
+        """Whether the inner compressor is unbiased."""
         return self.values.unbiased
 
     def for_round(self, round_: int) -> Self:
-        """Return this compressor with the ``values`` of a round."""
+        """Return this wrapper with its inner compressor set to the given round."""
         values = self.values.for_round(round_)
         return self if values is self.values else replace(self, values=values)  # type: ignore[type-var]
 
     def for_shapes(self, shapes: Sequence[Sequence[int]]) -> Self:
-        """Return this compressor for arrays of these shapes, laid end to end."""
+        """Return this wrapper for a concatenation of arrays with these shapes."""
         return replace(self, shapes=tuple(map(tuple, shapes)))  # type: ignore[type-var]
 
     def delta(self, d: int) -> float | None:
-        """Return that of ``values``, which fewer entries make no smaller."""
+        """Return the inner compressor's delta for d coordinates. It also holds for fewer entries."""
         return self.values.delta(d)
 
     def omega(self, d: int) -> float | None:
-        """Return that of ``values``, which fewer entries make no larger."""
+        """Return the inner compressor's variance factor for d coordinates. It also holds for fewer entries."""
         return self.values.omega(d)
 
     def check_size(self, d: int) -> None:
-        """Ask what ``values`` does."""
+        """Raise ValueError if d coordinates are too few for the inner compressor."""
         self.values.check_size(d)
 
 
 @dataclass(frozen=True)
 class OneSupport:
-    """Vectors whose entries are not zero at the same places.
+    """A group of vectors with the same support (set of non-zero positions).
 
     Attributes
     ----------
     chosen : sequence of int
-        Which of the vectors they are.
+        The indices of the group's vectors among all payloads.
     mask : numpy.ndarray of bool, shape (d,), or None
-        The places; None for all.
+        The support; None for all coordinates.
     entries : Columns
-        Of the entries at these places.
+        The vectors restricted to the support.
     """
 
     chosen: Sequence[int]
@@ -86,10 +86,10 @@ class OneSupport:
 
 
 def joined(payloads: Sequence[Payload], rows: Callable[[Sequence[Payload]], Tensor], groups: Iterable[OneSupport]) -> Columns:
-    """Return the columns of all vectors, given by their supports; those in no group are zero.
+    """Merge groups of vectors with equal support into one `Columns`. Vectors in no group are zero.
 
-    With one support a rule need not look at the zeros. With several, signs of one scale become signs and zeros; everything else
-    becomes dense.
+    If all vectors share a support, the result covers only that support. Otherwise it covers all coordinates: as ternary bitmaps
+    if each vector is signs times one scale, else as dense rows decoded by ``rows``.
     """
     rest = iter(groups)  # one mask at a time is in memory
     first = list(itertools.islice(rest, 1))
@@ -100,7 +100,7 @@ def joined(payloads: Sequence[Payload], rows: Callable[[Sequence[Payload]], Tens
 
 
 def _behind(entries: Columns, mask: npt.NDArray[np.bool_]) -> Columns:
-    """Return columns that a vector leaves for the places of a mask."""
+    """Return ``entries`` with a ``to_model`` that scatters a result from the support ``mask`` into a full-length vector."""
 
     def to_model(vector: Tensor) -> Tensor:
         dense = torch.zeros(mask.size, dtype=vector.dtype)
@@ -111,7 +111,7 @@ def _behind(entries: Columns, mask: npt.NDArray[np.bool_]) -> Columns:
 
 
 def signs_among_zeros(groups: Iterable[OneSupport], m: int, d: int) -> Signs | None:
-    """Return m vectors of d coordinates as signs of one scale and zeros, None where they are not that."""
+    """Merge the groups into m ternary vectors of d coordinates; None unless each vector is unrotated signs of one scale."""
     zeros = bytes(packed_size(d))
     scales, plus, minus = np.zeros((m, 1)), [zeros] * m, [zeros] * m
     for group in groups:
@@ -125,7 +125,7 @@ def signs_among_zeros(groups: Iterable[OneSupport], m: int, d: int) -> Signs | N
 
 
 def after_signs(rows: Iterable[npt.NDArray[np.floating]], signs: Signs) -> Signs:
-    """Return dense rows of -c, 0 and c, and after them packed signs of one scale, as one set of vectors."""
+    """Pack dense ternary rows (-c, 0, c), and prepend them to ``signs``, which must have one scale per vector."""
     scales, plus, minus = zip(*(([np.abs(row).max()], pack_bits(row > 0), pack_bits(row < 0)) for row in rows), strict=True)
     return Signs(np.concatenate([scales, signs.scales]), signs.sizes, [*plus, *signs.plus], [*minus, *_minus(signs)])
 
@@ -147,38 +147,37 @@ def _spread(bitmap: bytes, places: npt.NDArray[np.intp] | None, d: int) -> bytes
 
 _LENGTH = "<I"
 _COUNTED = 4096
-"""A reader knows how many entries lie before every so many coordinates."""
+"""Spacing in coordinates of the prefix counts of non-zero entries that `NonZeros.reader` uses to seek."""
 
 _Group = tuple[list[int], npt.NDArray[np.bool_] | None, Compressor, list[Payload]]
 
 
 @dataclass(frozen=True)
 class NonZeros(AsValues):
-    """Compress the entries that are not zero with another compressor, and leave the zeros as they are.
+    """Preserve exact zeros: compress only the non-zero entries with an inner compressor, and send their positions.
 
-    Client mods and strategies put it around every compressor that would give zeros a value (`keeping_zeros`): sign(0) = +1
-    moves each weight of a frozen layer by the scale of the others, and a rotation spreads a trained layer over a frozen one.
-    `Drive` gets `MaskedDrive` instead, which is faster. Name ``NonZeros(Drive())`` to keep single zeros too, as pruning needs.
+    Client mods and strategies wrap it around every compressor that would turn zeros into non-zeros (`keeping_zeros`). Otherwise
+    sign(0) = +1 would move a frozen layer, and a rotation would spread trained layers into frozen ones. `Drive` gets the faster
+    `MaskedDrive` instead. Configure ``NonZeros(Drive())`` to preserve individual zeros too, as pruning needs.
 
     Parameters
     ----------
     values : Compressor
         The compressor of the n non-zero entries, which it gets as one vector.
     shapes : sequence of tuple of int
-        The arrays that lie end to end in a vector: rows and columns of zeros then cost little. By default it is one array.
+        Shapes of the concatenated arrays, which make all-zero rows and columns cheap. By default it is one array.
 
     Notes
     -----
     *Guarantee.* ||Q(x) - x|| is that of ``values`` on the n <= d entries. So delta(d) is the smallest delta of ``values`` up to
     d, which for every compressor here is its delta(d).
 
-    *Trust.* Which entries are zero is a client's word, and gives it no power over others. Its zeros count as zeros in the mean,
-    whose weights stay what they were: a dense update with these zeros would do the same. It can put all of its length into few
-    entries, as with top-k, and filters see that length.
+    *Trust.* A client chooses its support, but gains no influence by it: its zeros count in the mean with its usual weight, as
+    in a dense update. It can concentrate its norm in a few entries, as with top-k, and filters see that norm.
 
     *Wire.* The length of the support, then the header of ``values``; the support (`support`), then the body of ``values``. A
-    vector without zeros travels as a payload of ``values`` itself, to the byte. The codec is ``non-zeros+`` and that of
-    ``values``. The decoder enforces the one code of the support, and what ``values`` enforces on n entries.
+    vector without zeros is sent as a plain payload of ``values``. The codec is ``non-zeros+`` and that of ``values``. The
+    decoder enforces a canonical support, and applies the checks of ``values`` to the n entries.
 
     Examples
     --------
@@ -204,31 +203,31 @@ class NonZeros(AsValues):
         simple = isinstance(q, Compressor) and not q.wants_matrices and not isinstance(q, NonZeros)
         require(simple, "values", q, allowed)
 
-    # -- as far as ``values`` is ------------------------------------------------------------------------------------------
+    # -- wire identity ----------------------------------------------------------------------------------------------------
 
     @property
     def codec(self) -> str:
-        """``non-zeros+`` and the codec of ``values``."""
+        """The codec name on the wire: ``non-zeros+`` followed by the inner compressor's codec."""
         return f"{self.name}+{self.values.codec}"
 
     @property
     def header(self) -> str:  # type: ignore[override]
-        """The length of the support, then the header of ``values``."""
+        """The header's `struct` format: the byte length of the support, then the inner compressor's header."""
         return _LENGTH + self.values.header[1:]
 
     @classmethod
     def header_of(cls, inner: Sequence[type[Compressor]]) -> str:
-        """Return the header before a payload of these classes."""
+        """Return the header's `struct` format, given the inner compressor classes."""
         return _LENGTH + inner[0].header_of(inner[1:])[1:] if inner else _LENGTH
 
     @property
     def plain(self) -> Compressor:
-        """``values``: a vector without zeros is sent as its payload."""
+        """The inner compressor. A vector without zeros is sent in its format, unwrapped."""
         return self.values
 
     @classmethod
     def from_payload(cls, scalars: Scalars, body: bytes, inner: Sequence[type[Compressor]]) -> Self:
-        """Read the parameters of ``values`` behind the support; a zero vector says nothing of them."""
+        """Reconstruct the wrapper and its inner compressor. A zero vector has no inner parameters, so it gets a placeholder."""
         if not inner:
             raise WireError(f"{cls.name!r} is always composed with another compressor")
         if not any(scalars[1:]) and len(body) == scalars[0]:
@@ -236,23 +235,23 @@ class NonZeros(AsValues):
         return cls(inner[0].from_payload(scalars[1:], body[int(scalars[0]) :], inner[1:]))
 
     def body_size_of(self, shape: Sequence[int], dtype: torch.dtype) -> int:
-        """Return the most bytes of a support and of ``values``."""
+        """Return the largest body size in bytes: the encoded support plus the inner compressor's body."""
         return largest_support(self._arrays(tuple(shape))) + self.values.largest_body_size(math.prod(shape), dtype)
 
     # -- packing ----------------------------------------------------------------------------------------------------------
 
     def adopted(self, payload: Payload) -> Payload:
-        """Return a payload of ``values`` as one of this compressor: that of a vector without zeros."""
+        """Wrap a payload of the inner compressor as a `NonZeros` payload with full support."""
         return Payload(payload.shape, payload.dtype, (0, *payload.scalars), payload.body)
 
     def sent_as(self, payload: Payload) -> tuple[Compressor, Payload]:
-        """Return ``values`` and its payload where no entry is zero; else this and that."""
+        """Return the inner compressor and the unwrapped payload if no entry is zero; otherwise ``self`` and the payload."""
         if payload.scalars[0]:
             return self, payload
         return self.values, Payload(payload.shape, payload.dtype, payload.scalars[1:], payload.body)
 
     def upgraded(self, payload: Payload, version: int) -> Payload:
-        """Write the support of version 1 anew, and ``values`` in its current form."""
+        """Convert a version 1 payload: re-encode the support, and upgrade the inner payload."""
         length, *scalars = payload.scalars
         if not 0 < length <= len(payload.body):
             raise WireError(f"the support must be 1 to {len(payload.body)} bytes, got {length}")
@@ -265,7 +264,7 @@ class NonZeros(AsValues):
         return replace(payload, scalars=(len(support), *inner.scalars), body=support + inner.body)
 
     def check(self, payload: Payload) -> None:
-        """Ask for the one code of the support, and for what ``values`` asks on so many entries."""
+        """Validate that the support is canonically encoded, then validate the inner payload of the non-zero entries."""
         length = int(payload.scalars[0])
         if length > len(payload.body):
             raise WireError(f"the support must be at most {len(payload.body)} bytes, got {length}")
@@ -281,23 +280,23 @@ class NonZeros(AsValues):
         fitted.check(inner)
 
     def norm(self, payload: Payload, order: float = 2) -> float:
-        """Return that of the entries that are not zero."""
+        """Return ||Q(x)||_q, computed by the inner compressor from the non-zero entries."""
         inner = self._inner(payload)
         return self._fitted(inner.size, payload.size).norm(inner, order) if inner.size else 0.0
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
-        """Return those of the entries that are not zero."""
+        """Return the inner compressor's bounds on ||x||_q; (0, 0) for a zero vector."""
         inner = self._inner(payload)
         return self._fitted(inner.size, payload.size).norm_bounds(inner, order) if inner.size else (0.0, 0.0)
 
     def sign_counts(self, payload: Payload) -> SignCounts:
-        """Count the entries on the support as ``values`` does; the others are zero."""
+        """Return the counts of negative, zero and positive entries. Entries outside the support count as zeros."""
         inner = self._inner(payload)
         inner_counts = self._fitted(inner.size, payload.size).sign_counts(inner) if inner.size else (0, 0, 0)
         return among_zeros(inner_counts, payload.size)
 
     def accumulate(self, out: Tensor, payloads: Sequence[Payload], weights: Sequence[float]) -> None:
-        """Add payloads of one support at once, as ``values`` adds them; supports that differ, one after the other."""
+        """Add the weighted sum to ``out``. The inner compressor sums each group of payloads with equal support in one call."""
         for chosen, mask, q, inner in self._groups(payloads):
             scale = [weights[i] for i in chosen]
             q.accumulate(part := out if mask is None else torch.zeros(inner[0].size, dtype=out.dtype), inner, scale)
@@ -307,7 +306,7 @@ class NonZeros(AsValues):
     def inner_products(
         self, payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None = None
     ) -> npt.NDArray[np.float64]:
-        """Return those of ``values`` on the majority's support; any other costs its decoding and its products."""
+        """Return the Gram matrix. Payloads with the majority's support use the inner compressor; the others are decoded."""
         if not payloads:
             return np.zeros((0, 0))
         support, usual = max(self._by_support(payloads).items(), key=lambda group: len(group[1]))
@@ -332,12 +331,12 @@ class NonZeros(AsValues):
         return gram
 
     def _among_zeros(self, payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None) -> npt.NDArray[np.float64]:
-        """Return inner products over all d coordinates: of signs and zeros where ``values`` makes signs, else of dense rows."""
+        """Return the Gram matrix over all d coordinates: from ternary bitmaps for sign compressors, else from dense rows."""
         signs = signs_among_zeros(self._columns(payloads), len(payloads), payloads[0].size)
         return dense_products(self.decompress_rows, payloads, chosen) if signs is None else sign_products(signs, chosen)
 
     def _rows_on(self, mask: npt.NDArray[np.bool_] | None, support: bytes, payloads: Sequence[Payload]) -> Tensor:
-        """Return the entries of k payloads on one support, given as a mask and in its code, shape (k, n)."""
+        """Decode k payloads restricted to one support, shape (k, n). ``support`` is the encoded form of ``mask``."""
 
         def row(payload: Payload) -> Tensor:
             if payload.body[: int(payload.scalars[0])] == support:
@@ -348,25 +347,25 @@ class NonZeros(AsValues):
         return torch.stack([row(payload) for payload in payloads])
 
     def _entries(self, payload: Payload) -> Entries:
-        """Return the entries that a sparse ``values`` has kept, at their places among all d."""
+        """Return the entries kept by a sparse inner compressor, with their positions in the full vector."""
         for _, mask, q, (inner,) in self._groups([payload]):
             positions, values = cast("Sparsified", q).entries(inner)
             return positions if mask is None else np.flatnonzero(mask)[positions], values
         return np.zeros(0, np.int64), np.zeros(0, np.float32)
 
     def dot(self, payloads: Sequence[Payload], x: Tensor) -> npt.NDArray[np.float64]:
-        """Return those of ``values`` with the entries of x on the support; payloads of one support together."""
+        """Return each payload's inner product with x. The inner compressor computes it with x restricted to the support."""
         products = np.zeros(len(payloads))
         for chosen, mask, q, inner in self._groups(payloads):
             products[chosen] = q.dot(inner, x if mask is None else x[torch.from_numpy(np.flatnonzero(mask))])
         return products
 
     def columns(self, payloads: Sequence[Payload]) -> Columns:
-        """Return those of ``values``; where supports differ, among zeros."""
+        """Return `Columns` for coordinate-wise aggregation: on the shared support if there is one, else on all coordinates."""
         return joined(payloads, self.decompress_rows, self._columns(payloads))
 
     def reader(self, payload: Payload) -> Reader | None:
-        """Put a range of ``values`` on its part of the support, which is held as a bitmap."""
+        """Return a function that decodes a coordinate range by scattering the inner compressor's entries onto the support."""
         inner, d = self._inner(payload), payload.size
         if not inner.size or isinstance(self.values, Sparsified):
             return entries_reader(*self._entries(payload))
@@ -390,17 +389,17 @@ class NonZeros(AsValues):
         return (OneSupport(chosen, mask, q.columns(inner)) for chosen, mask, q, inner in self._groups(payloads))
 
     def compress_rows(self, x: Tensor, rngs: Sequence[np.random.Generator | None]) -> list[Payload]:
-        """Compress the rows without a zero together, and the others one by one."""
+        """Compress k tensors. Those without zeros go to the inner compressor as one batch, and the rest one by one."""
         full = (x.detach().reshape(len(x), -1) != 0).all(dim=1) if x.numel() else torch.zeros(len(x), dtype=torch.bool)
         if not full.any():
             return super().compress_rows(x, rngs)
         rows = x if full.all() else x[full]
-        together = iter(self.values.compress_rows(rows, [rng for rng, payload in zip(rngs, full, strict=True) if payload]))
+        together = iter(self.values.compress_rows(rows, [rng for rng, zero_free in zip(rngs, full, strict=True) if zero_free]))
         each = zip(x, rngs, full, strict=True)
-        return [self.adopted(next(together)) if inner_payload else self.compress(row, rng) for row, rng, inner_payload in each]
+        return [self.adopted(next(together)) if zero_free else self.compress(row, rng) for row, rng, zero_free in each]
 
     def decompress_rows(self, payloads: Sequence[Payload]) -> Tensor:
-        """Return k rows, shape (k, d); those of one support are unpacked together."""
+        """Decode k payloads into rows, shape (k, d). Payloads with equal support are decoded as one batch."""
         if not any(payload.scalars[0] for payload in payloads):  # none of them has a zero
             return self.values.decompress_rows([self.sent_as(payload)[1] for payload in payloads])
         rows = torch.zeros(len(payloads), payloads[0].size, dtype=payloads[0].dtype)
@@ -411,7 +410,7 @@ class NonZeros(AsValues):
         return rows
 
     def subtract(self, rows: Tensor, payloads: Sequence[Payload]) -> None:
-        """Subtract in place; with sparse ``values``, at the kept entries only."""
+        """Subtract each Q(x) from its row in place. With a sparse inner compressor, only the kept entries are touched."""
         if isinstance(self.values, Sparsified):
             for row, (positions, values) in zip(rows, map(self._entries, payloads), strict=True):
                 row[torch.tensor(positions)] -= torch.tensor(values)
@@ -432,16 +431,16 @@ class NonZeros(AsValues):
         return (len(support), *inner.scalars), support + inner.body
 
     def decode(self, payload: Payload) -> Tensor:
-        """Put the entries on their support."""
+        """Decode the non-zero entries, and scatter them onto the support."""
         return self.decompress_rows([payload])[0]
 
     def _mask(self, payload: Payload) -> npt.NDArray[np.bool_] | None:
-        """Return which entries are not zero; None for all."""
+        """Return the support as a boolean mask; None if no entry is zero."""
         length = int(payload.scalars[0])
         return read_support(bytes(payload.body[:length]), self._arrays(payload.shape)) if length else None
 
     def _inner(self, payload: Payload) -> Payload:
-        """Return the payload of ``values`` on these entries."""
+        """Return the inner compressor's payload, which holds the non-zero entries."""
         if "shape" not in payload.notes:
             mask = self._mask(payload)
             payload.notes["shape"] = payload.shape if mask is None else (int(np.count_nonzero(mask)),)
@@ -449,14 +448,14 @@ class NonZeros(AsValues):
         return Payload(cast("Shape", payload.notes["shape"]), payload.dtype, tuple(scalars), payload.body[int(length) :])
 
     def _by_support(self, payloads: Sequence[Payload]) -> dict[bytes, list[int]]:
-        """Return the places of payloads in the order that they came, by the bytes of their support."""
+        """Group the payloads' indices by their encoded support, keeping the input order."""
         groups: dict[bytes, list[int]] = {}
         for i, payload in enumerate(payloads):
             groups.setdefault(bytes(payload.body[: int(payload.scalars[0])]), []).append(i)
         return groups
 
     def _groups(self, payloads: Sequence[Payload]) -> Iterator[_Group]:
-        """Yield, of each support but the empty one, the places of its payloads, the support, and what reads which payloads."""
+        """Yield (payload indices, support mask, inner compressor, inner payloads) for each distinct non-empty support."""
         for chosen in self._by_support(payloads).values():
             first, inner = payloads[chosen[0]], [self._inner(payloads[i]) for i in chosen]
             if inner[0].size:
@@ -466,15 +465,15 @@ class NonZeros(AsValues):
         return self.values if count == d else self.values.for_part(count, d)
 
     def _arrays(self, shape: Shape) -> tuple[Shape, ...]:
-        """Return the arrays that an array of this shape consists of."""
+        """Return the model's array shapes if ``shape`` is that of the flattened model; otherwise ``(shape,)``."""
         whole = len(shape) == 1 and self.shapes and sum(map(math.prod, self.shapes)) == shape[0]
         return self.shapes if whole else (shape,)
 
 
 def mixed_products(compressor: Compressor, payloads: Sequence[Payload], usual: Sequence[int]) -> npt.NDArray[np.float64]:
-    """Return the inner products of payloads of which those at the places ``usual`` can be multiplied while packed.
+    """Return the Gram matrix of payloads in mixed formats. Those at the indices ``usual`` are multiplied without decoding.
 
-    Each of the others costs two decodings and its m products.
+    Every other payload costs two decodings and m inner products.
     """
     odd = sorted(set(range(len(payloads))) - set(usual))
     packed, gram = [payloads[i] for i in usual], np.empty((len(payloads), len(payloads)))

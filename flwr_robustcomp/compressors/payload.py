@@ -13,14 +13,14 @@ from flwr_robustcomp._internal.lazy import torch
 __all__ = ["DTYPES", "DTYPE_NAMES", "Adversary", "Payload", "dtype_name", "torch_dtype", "working_dtype", "working_name"]
 
 Adversary = Literal["restricted", "arbitrary"]
-"""Whether Byzantine nodes choose the input of an honest compressor (section 4), or the payload and the norm (section 5)."""
+"""Threat model: an attacker picks only the compressor's input (paper, section 4), or the payload and norm (section 5)."""
 
 DTYPE_NAMES = ("float16", "bfloat16", "float32", "float64")
-"""The dtypes that travel compressed, by the names that stand on the wire."""
+"""Names of the dtypes that can be compressed, as written on the wire."""
 
 if TYPE_CHECKING:
     DTYPES: dict[str, torch.dtype]
-    """Torch's dtypes by these names; made on first use."""
+    """The torch dtype for each of `DTYPE_NAMES`, built on first use."""
 else:
 
     def __getattr__(name: str) -> object:
@@ -31,13 +31,13 @@ else:
 
 @functools.cache
 def dtype_name(dtype: object) -> str:
-    """Return the name of a dtype of torch or of NumPy, for example ``"bfloat16"``; a name stays as it is."""
+    """Return the name of a torch or NumPy dtype, such as ``"bfloat16"``. A name is returned unchanged."""
     return str(dtype).removeprefix("torch.")
 
 
 @functools.cache
 def torch_dtype(name: str) -> torch.dtype:
-    """Return the dtype of a name that `dtype_name` gave."""
+    """Return the torch dtype with this name; the inverse of `dtype_name`."""
     return cast("torch.dtype", getattr(torch, dtype_name(name)))
 
 
@@ -47,7 +47,7 @@ def working_dtype(dtype: torch.dtype) -> torch.dtype:
 
 
 def working_name(dtype: str) -> str:
-    """Return `working_dtype` by name; a dtype that does not travel compressed stays as it is."""
+    """Return the name of the dtype to compute in: "float32" for half precision, otherwise ``dtype`` unchanged."""
     return "float32" if dtype in ("float16", "bfloat16") else dtype
 
 
@@ -64,13 +64,12 @@ class Payload:
     scalars : tuple of int or float
         The codec's header fields, in the order of its ``header`` format: parameters first, then scales.
     body : bytes
-        The packed coordinates. Read from a message, they are a memoryview of its bytes: it can be sliced, but lacks the methods
-        of bytes.
+        The packed coordinates. In a received payload this is a memoryview, which can be sliced but lacks the methods of bytes.
 
     Attributes
     ----------
     notes : dict
-        What its compressor found out about it and may need again; another payload starts without.
+        The compressor's cache of values derived from this payload. A new or copied payload starts with an empty cache.
 
     Examples
     --------
@@ -88,7 +87,7 @@ class Payload:
     notes: MutableMapping[str, object] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     def __reduce__(self) -> tuple[type[Payload], tuple[object, ...]]:
-        """Let payloads be pickled and copied: a memoryview cannot be, and notes are found again."""
+        """Support pickling and copying: convert a memoryview body to bytes, and drop the cached `notes`."""
         return Payload, (self.shape, self.dtype, self.scalars, bytes(self.body))
 
     @property

@@ -44,7 +44,7 @@ __all__ = ["QSGD"]
 @reads_unbucketed()
 @dataclass(frozen=True)
 class QSGD(Compressor):
-    """Round |x_i| / ||x||_2 to one of s + 1 levels at random, without bias, in each bucket; send norms, levels and signs.
+    """Round |x_i| / ||x||_2 stochastically to one of s + 1 levels, bucket by bucket; send the norms, levels and signs.
 
     Parameters
     ----------
@@ -60,25 +60,25 @@ class QSGD(Compressor):
     Notes
     -----
     In a bucket of n <= B coordinates E[Q(x)] = x and E||Q(x) - x||^2 <= omega ||x||^2 with omega = min(n/(4 s^2), sqrt(n)/s):
-    an entry between two levels has the variance u^2 p (1 - p), u = ||x||/s their distance and p the share that is left, and p
-    (1 - p) is at most 1/4 and at most s |x_i| / ||x||. (Alistarh et al. 2017, Lemma 3.1, has n/s^2, which holds for every
-    draw.) It grows with n, and squared errors of buckets add up, so the whole vector has the omega of n = min(d, B), whatever
-    d. Hence delta = 1 - omega in expectation for the unbiased form, of use only where omega < 1 (the paper's section 3 states
-    it without that condition).
+    an entry between two levels has the variance u^2 p (1 - p), u = ||x||/s their distance and p the probability of rounding up,
+    and p (1 - p) is at most 1/4 and at most s |x_i| / ||x||. (Alistarh et al. 2017, Lemma 3.1, has n/s^2, which holds for every
+    draw.) omega grows with n, and squared errors of buckets add up, so the whole vector has the omega of n = min(d, B),
+    whatever d. Hence delta = 1 - omega in expectation for the unbiased form, of use only where omega < 1 (the paper's section 3
+    states it without that condition).
 
     An unbiased Q that is divided by c has E||Q/c - x||^2 <= ((c - 1)^2 + omega) / c^2 ||x||^2, a contraction for c > (1 +
-    omega) / 2, and best at 1 + omega. Here c = 1 + min(n/s^2, sqrt(n)/s) in each bucket, up to four times as far from 1 as it
-    need be. Sender and receiver agree on it, so it stays.
+    omega) / 2, and best at 1 + omega. Here c = 1 + min(n/s^2, sqrt(n)/s) in each bucket, up to four times as far from 1 as
+    necessary. It is part of the wire format, so it cannot change.
 
     Without buckets omega is about sqrt(d)/s, 12 for a small network and 16 levels: too much noise, or too short a step.
 
-    Wire: s, the forms and log2 B in one word and the norm of the first bucket in double precision; then the norms of the other
+    Wire: s, the flags and log2 B in one word and the norm of the first bucket in double precision; then the norms of the other
     buckets, and the symbols level + s: ceil(log2(2s + 1)) bits each, or entropy-coded where that is shorter. With buckets,
-    norms are numbers of float32 (float64 for float64 models), rounded up, so that no entry exceeds its norm and nothing is
-    biased. The decoder enforces the configured word, levels within [-s, s], finite non-negative norms, zero levels for a zero
-    norm, and in each bucket levels that some x of that norm rounds to: sum_i max(|l_i| - 1, 0)^2 < s^2 <= sum_i min(|l_i| + 1,
-    s)^2, up to the rounding of the norm. Without that last test a client could announce a small norm and send n levels of s, a
-    vector sqrt(n) times as long.
+    norms are float32 (float64 for float64 models), rounded up, so that no entry exceeds its norm and nothing is biased. The
+    decoder enforces the configured word, levels within [-s, s], finite non-negative norms, zero levels for a zero norm, and in
+    each bucket levels that some x of that norm rounds to: sum_i max(|l_i| - 1, 0)^2 < s^2 <= sum_i min(|l_i| + 1, s)^2, up to
+    the rounding of the norm. Without that last test a client could announce a small norm and send n levels of s, a vector
+    sqrt(n) times as long.
 
     Examples
     --------
@@ -113,28 +113,28 @@ class QSGD(Compressor):
 
     @classmethod
     def from_scalars(cls, scalars: Scalars) -> QSGD:
-        """Read s, the forms and the size of a bucket."""
+        """Reconstruct the compressor from the level count, flags and bucket size in a header."""
         word = int(scalars[0])
         coding: Coding = "entropy" if word & 2 else "fixed"
         return cls((word & 0x1FFFF) >> 2, bool(word & 1), coding, bucket_of_exponent(word >> 17))
 
     @property
     def exact_size(self) -> bool:  # type: ignore[override]
-        """Whether bodies have one size: in the fixed form."""
+        """Whether every body has exactly `body_size` bytes, which holds for the "fixed" coding."""
         return self.coding == "fixed"
 
     @property
     def unbiased(self) -> bool:
-        """Whether nothing is divided."""
+        """Whether E[Q(x)] = x, which holds unless ``contraction`` is set."""
         return not self.contraction
 
     def omega(self, d: int) -> float:
-        """Return the variance factor min(n/(4 s^2), sqrt(n)/s) of the unbiased form, n = min(d, B)."""
+        """Return the unbiased variant's variance factor min(n/(4 s^2), sqrt(n)/s), for s levels and n entries per bucket."""
         n = in_bucket(d, self.bucket)
         return min(n / (4 * self.levels**2), math.sqrt(n) / self.levels)
 
     def delta(self, d: int) -> float | None:
-        """Return 1 - ((c - 1)^2 + omega) / c^2, or 1 - omega for the unbiased form where positive; in expectation."""
+        """Return delta in expectation: 1 - ((c - 1)^2 + omega) / c^2 for the contraction's divisor c, else 1 - omega if > 0."""
         omega = self.omega(d)
         if self.contraction:
             c = float(self._divisors(in_bucket(d, self.bucket))[0])
@@ -142,11 +142,11 @@ class QSGD(Compressor):
         return 1 - omega if omega < 1 else None
 
     def body_size(self, d: int, dtype: torch.dtype) -> int:
-        """Return the bytes of all norms but the first and of d levels; the largest number where they are entropy-coded."""
+        """Return the bytes of d levels and of all bucket norms except the first; an upper bound with entropy coding."""
         return self._norms_size(d, dtype) + self._form.largest(d)
 
     def upgraded(self, payload: Payload, version: int) -> Payload:
-        """Read version 2, which had one symbol of its entropy coder for each level."""
+        """Convert a version 2 payload, which entropy-coded each level as a separate symbol, to the current format."""
         if self.coding == "fixed":
             return payload
         size = self._norms_size(payload.size, payload.dtype)
@@ -154,7 +154,7 @@ class QSGD(Compressor):
         return replace(payload, body=payload.body[:size] + self._form.write(levels))
 
     def check(self, payload: Payload) -> None:
-        """Ask for the configured parameters, canonical levels, and levels that buckets of the announced norms can have."""
+        """Validate the parameters and the level encoding, and that each bucket's levels are consistent with its stated norm."""
         word, d, s = payload.scalars[0], payload.size, self.levels
         if word != self._word:
             raise WireError(f"parameter word must be {self._word} (levels={s}, bucket={self.bucket}), got {word}")
@@ -176,21 +176,21 @@ class QSGD(Compressor):
             raise WireError(f"an entry overflows {payload.dtype}")
 
     def norm(self, payload: Payload, order: float = 2) -> float:
-        """Return ||Q(x)||_q from what the levels of each bucket add up to."""
-        if payload.dtype.itemsize == 2:  # entries were rounded, by more than a norm may be off
+        """Return ||Q(x)||_q from per-bucket statistics of the levels. Half-precision payloads are decoded instead."""
+        if payload.dtype.itemsize == 2:  # rounding to half precision changes the norm too much to ignore
             return super().norm(payload, order)
         m, units = self._measured(payload), self._units(self._norms(payload), payload.size)
         return array_norm(units * {1: m.sums, 2: np.sqrt(m.squares), math.inf: m.peaks}[order], order)
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
-        """Return what the announced l2 norms allow: themselves, up to sqrt(n) times them (l1), down to 1/sqrt(n) (l_inf)."""
+        """Bound ||x||_q by the l2 norms of the buckets of n entries: within sqrt(n) above them for l1, and below for l_inf."""
         high = self._norms(payload)
         low, roots = self._least(high, payload.dtype), np.sqrt(bucket_sizes(payload.size, self.bucket))
         low, high = {1: (low, high * roots), 2: (low, high), math.inf: (low / roots, high)}[order]
         return array_norm(low, order), array_norm(high, order)
 
     def accumulate(self, out: Tensor, payloads: Sequence[Payload], weights: Sequence[float]) -> None:
-        """Add levels times their unit, as they are decoded."""
+        """Add the weighted sum to ``out``, scaling each payload's levels while they are decoded."""
         if not payloads:
             return
         if payloads[0].dtype.itemsize == 2:  # rounded to the model's dtype first, as the client's residual has it
@@ -201,7 +201,7 @@ class QSGD(Compressor):
         self._form.add(out.numpy(), [self._levels_of(p) for p in payloads], steps, self.bucket)
 
     def encode(self, flat: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
-        """Round each bucket to levels of its norm, at random."""
+        """Round each entry stochastically to a multiple of its bucket's norm / ``levels``, and pack the norms and levels."""
         x = as_numpy(flat)
         norms = self._rounded_up(bucket_norms(x, self.bucket), flat.dtype)
         levels = np.zeros(x.size, np.int16)
@@ -211,7 +211,7 @@ class QSGD(Compressor):
         return (self._word, float(norms[0])), others + self._form.write(levels)
 
     def decode(self, payload: Payload) -> Tensor:
-        """Return levels times their bucket's unit."""
+        """Return the integer levels times their bucket's quantisation step."""
         work = working_dtype(payload.dtype)
         out = torch.zeros(payload.size, dtype=work)
         units = self._units(self._norms(payload), payload.size)
@@ -219,18 +219,18 @@ class QSGD(Compressor):
         return out.to(payload.dtype)
 
     def reader(self, payload: Payload) -> Reader | None:
-        """Read the levels of a range."""
+        """Return a function that decodes a coordinate range from its levels."""
         d, dtype = payload.size, payload.dtype
         units: Floats = self._units(self._norms(payload), d).astype(np.float64 if dtype == torch.float64 else np.float32)
         return self._form.reader(payload.body, self._norms_size(d, dtype), d, units, self.bucket)
 
     def _units(self, norms: npt.NDArray[np.float64], d: int) -> npt.NDArray[np.float64]:
-        """Return the value of one level of each bucket, shape (n,)."""
+        """Return each bucket's quantisation step, shape (buckets,)."""
         units = norms / self.levels
         return units / self._divisors(d) if self.contraction else units
 
     def _divisors(self, d: int) -> npt.NDArray[np.float64]:
-        """Return c of each bucket, shape (n,), part of the packed form; the last bucket may be shorter."""
+        """Return each bucket's contraction divisor, shape (buckets,). The wire format fixes this formula."""
         sizes = bucket_sizes(d, self.bucket)
         return 1 + np.minimum(sizes / self.levels**2, np.sqrt(sizes) / self.levels)
 
@@ -254,7 +254,7 @@ class QSGD(Compressor):
         return self._form.read(payload.body, self._norms_size(payload.size, payload.dtype), payload.size)
 
     def _measured(self, payload: Payload) -> Magnitudes:
-        """Return the magnitudes in each bucket; raises `WireError` unless the levels are canonical. Looked at once."""
+        """Return cached per-bucket statistics of the level magnitudes. Raise `WireError` unless the levels are canonical."""
         if (known := payload.notes.get("magnitudes")) is None:
             start = self._norms_size(payload.size, payload.dtype)
             known = payload.notes["magnitudes"] = self._form.measured(payload.body, start, payload.size, self.bucket)
@@ -268,7 +268,7 @@ class QSGD(Compressor):
         return values_size(d, self.bucket, working_dtype(dtype))
 
     def _rounded_up(self, norms: npt.NDArray[np.float64], dtype: torch.dtype) -> npt.NDArray[np.float64]:
-        """Return norms as they travel: as they are, or the next numbers of float32, so that no entry exceeds its norm."""
+        """Round bucket norms up to float32, so that no entry exceeds its norm. Unbucketed and float64 norms are unchanged."""
         if self.bucket is None or working_dtype(dtype) == torch.float64:
             return norms
         largest = np.finfo(np.float32).max
@@ -277,7 +277,7 @@ class QSGD(Compressor):
         return up.astype(np.float64)
 
     def _least(self, norms: npt.NDArray[np.float64], dtype: torch.dtype) -> npt.NDArray[np.float64]:
-        """Return the norms below which `_rounded_up` gives other ones."""
+        """Return a lower bound on each bucket's true norm, given the transmitted norms from `_rounded_up`."""
         if self.bucket is None or working_dtype(dtype) == torch.float64:
             return norms
         return np.nextafter(norms.astype(np.float32), np.float32(0)).astype(np.float64)

@@ -1,4 +1,4 @@
-"""Keep k entries chosen at random; the seed of the choice travels in place of the positions."""
+"""Random-k sparsification, which sends the seed of the selection instead of the positions."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ if TYPE_CHECKING:
 __all__ = ["RandomK", "drawn_positions"]
 
 _UNBIASED, _BY_KEYS = 1, 2
-"""Bits of the form. The second one stands for the positions of version 1, which took a key for every coordinate."""
+"""Header flags: values are scaled by d/k; positions use the version 1 sampler, which draws a random key per coordinate."""
 
 
 @dataclass(frozen=True)
 class RandomK(Sparsified):
-    """Keep k entries chosen uniformly at random, by count or as a share of d.
+    """Keep k entries chosen uniformly at random. k is a count or a fraction of d.
 
     Parameters
     ----------
@@ -50,16 +50,16 @@ class RandomK(Sparsified):
     Attributes
     ----------
     round_ : int
-        The server round, set by `for_round` alone; 0 outside of rounds.
+        The server round, set only by `for_round`; 0 outside rounds.
 
     Notes
     -----
     delta = k/d in expectation (Stich et al. 2018, Lemma A.1). With ``unbiased``, E||Q(x) - x||^2 = (d/k - 1) ||x||^2, hence
     delta = 2 - d/k where that is positive. E||Q(x)||^2 is proportional to ||x||^2, which is why it counts as C_norm.
 
-    Wire: k, the form, a 64-bit seed (`drawn_positions`), and the k entries of x by ascending position, unscaled. The decoder
-    enforces the configured k and finite values; any seed and values are in the image. With ``shared`` it enforces
-    the seed of the round too: a sender then chooses values and nothing else, and payloads differ only as the updates do.
+    Wire: k, the flags, a 64-bit seed (`drawn_positions`), and the k entries of x by ascending position, unscaled. The decoder
+    enforces the configured k and finite values; any seed and values are in the image. With ``shared`` it enforces the seed of
+    the round too: a sender then chooses values and nothing else, and payloads differ only as the updates do.
 
     Examples
     --------
@@ -88,17 +88,17 @@ class RandomK(Sparsified):
 
     @property
     def randomized(self) -> bool:  # type: ignore[override]
-        """Whether each node draws for itself."""
+        """Whether compression needs a random generator, as it does unless the positions are ``shared``."""
         return not self.shared
 
     @property
     def pointwise(self) -> bool:
-        """False: `delta` holds in expectation over the choice, shared or not."""
+        """False: `delta` holds only in expectation over the positions, shared or not."""
         return False
 
     @property
     def projects(self) -> bool:  # type: ignore[override]
-        """Whether the kept entries stay as they are."""
+        """Whether Q(x) is an orthogonal projection of x, which holds unless ``unbiased`` rescales the kept entries."""
         return not self.unbiased
 
     def __post_init__(self) -> None:
@@ -108,12 +108,12 @@ class RandomK(Sparsified):
         require(not (self.shared and self.legacy_draws), "legacy_draws", True, "false where the choice is shared")
 
     def for_round(self, round_: int) -> Self:
-        """Return this compressor with the shared choice of a round."""
+        """Return this compressor with the given round's shared positions; ``self`` if they are not ``shared``."""
         return self._with("round_", round_) if self.shared else self
 
     @classmethod
     def from_scalars(cls, scalars: Scalars) -> RandomK:
-        """Read k and the form."""
+        """Reconstruct the compressor from k and the ``unbiased`` flag in a header."""
         return cls(k=int(scalars[0]), unbiased=bool(int(scalars[1]) & _UNBIASED))
 
     def delta(self, d: int) -> float | None:
@@ -132,7 +132,7 @@ class RandomK(Sparsified):
         return self.kept(d) * dtype.itemsize
 
     def check(self, payload: Payload) -> None:
-        """Ask for the configured k and for values that stay finite when scaled."""
+        """Validate k, the flags and any shared seed, and that the values stay finite after scaling."""
         k, form, seed = payload.scalars
         if (k, int(form) & ~_BY_KEYS) != (self.kept(payload.size), self.unbiased):
             wanted = (self.kept(payload.size), int(self.unbiased))
@@ -142,7 +142,7 @@ class RandomK(Sparsified):
         check_finite(self._values(payload))
 
     def upgraded(self, payload: Payload, version: int) -> Payload:
-        """Say in the form that the positions of version 1 go by keys."""
+        """Convert a version 1 payload by setting the header flag that selects the version 1 position sampler."""
         k, form, seed = payload.scalars
         if form not in (0, 1):
             raise WireError(f"the form must be 0 or 1, got {form}")
@@ -153,15 +153,15 @@ class RandomK(Sparsified):
         return vector_norm(self._values(payload), order)
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
-        """Return the norm of the kept entries and infinity: nothing is known of the others."""
+        """Return bounds on ||x||_q: the norm of the kept entries, and infinity because the dropped entries are unknown."""
         return vector_norm(values_from_bytes(payload.body, payload.dtype), order), float("inf")
 
     def sign_counts(self, payload: Payload) -> SignCounts:
-        """Count the kept entries; the others are zero."""
+        """Return the counts of negative, zero and positive entries. Dropped entries count as zeros."""
         return among_zeros(dense_counts(self._values(payload)), payload.size)
 
     def entries(self, payload: Payload) -> Entries:
-        """Return the positions of the seed, and the values."""
+        """Return the kept positions, regenerated from the payload's seed, and their values."""
         k, form, seed = map(int, payload.scalars)
         draw = distinct_positions if form & _BY_KEYS else drawn_positions
         return draw(seed, k, payload.size), as_numpy(self._values(payload))
@@ -186,17 +186,9 @@ class RandomK(Sparsified):
 
 
 def drawn_positions(seed: int, k: int, d: int) -> npt.NDArray[np.int64]:
-    """Choose k of d positions as a function of a 64-bit seed alone, in O(k log k).
+    """Sample k distinct positions in [0, d) uniformly from a 64-bit seed, in O(k log k). The result is ascending.
 
-    Returns
-    -------
-    numpy.ndarray, shape (k,), int64
-        Ascending, distinct, each in [0, d).
-
-    Notes
-    -----
-    They are the first k distinct ones of the places that `randomness.hashed_places` draws: every set is as likely as any other.
-    As many are drawn as are missing, until none is. For k > d / 2 the d - k that are left out are drawn.
+    They are the first k distinct values of `randomness.hashed_places`. For k > d / 2, the d - k dropped positions are sampled.
     """
     if 2 * k > d:
         left = np.ones(d, np.bool_)

@@ -51,15 +51,15 @@ class RotatedQuantizer(Rotated):
       (2 ||x||^2)))), the negative part of the minimum likewise, E s^2 <= (8 ||x||^2 / B) (ln B + 1), hence omega <= 2 (ln B +
       1) / (k - 1)^2.
 
-    The smaller one counts (`omega`); a block of one coordinate is exact. So rotation takes a factor of about B / (4 ln B) off
-    the variance, and omega no longer grows with d at all. delta = 1 - omega where that is positive, or 1 / (1 + omega) for the
+    `omega` is the smaller bound; a block of one coordinate is exact. So rotation takes a factor of about B / (4 ln B) off the
+    variance, and omega no longer grows with d at all. delta = 1 - omega where that is positive, or 1 / (1 + omega) for the
     contraction, as for `QSGD`.
 
-    Wire: seed, round, k and the form in one word; then each block's extremes in working precision (float64 for float64,
-    float32 otherwise), then d codes of ceil(log2 k) bits. C_norm. The decoder enforces the configured seed, form and k, the
+    Wire: seed, round, k and the variant in one word; then each block's extremes in working precision (float64 for float64,
+    float32 otherwise), then d codes of ceil(log2 k) bits. C_norm. The decoder enforces the configured seed, variant and k, the
     current round, zero padding, finite ordered extremes, codes below k that are zero in a constant block and reach both 0 and
-    k - 1 in any other, as they do where a coordinate is the extreme, and entries that do not overflow. Every such payload is
-    Q of what its codes stand for, which rounding leaves alone.
+    k - 1 in any other (its extremes are attained), and entries that do not overflow. Every such payload is Q of the vector of
+    its levels, which rounding does not change.
 
     Examples
     --------
@@ -84,17 +84,17 @@ class RotatedQuantizer(Rotated):
 
     @classmethod
     def from_scalars(cls, scalars: Scalars) -> RotatedQuantizer:
-        """Read the seed, the round, k and the form."""
+        """Reconstruct the compressor from the seed, round, level count and ``contraction`` flag in a header."""
         seed, round_, word = map(int, scalars)
         return cls(levels=word >> 1, contraction=bool(word & 1), seed=seed).for_round(round_)
 
     @property
     def unbiased(self) -> bool:
-        """Whether the form without division is chosen; it is unbiased for every rotation."""
+        """Whether E[Q(x)] = x, which holds for every rotation unless ``contraction`` is set."""
         return not self.contraction
 
     def omega(self, d: int) -> float:
-        """Return the variance factor of the unbiased form, in expectation over the rotation: that of the largest block."""
+        """Return the unbiased variant's variance factor, in expectation over the rotation. The largest block determines it."""
         return self._omega(largest_block(d))
 
     def delta(self, d: int) -> float | None:
@@ -105,11 +105,11 @@ class RotatedQuantizer(Rotated):
         return 1 - omega if omega < 1 else None
 
     def body_size(self, d: int, dtype: torch.dtype) -> int:
-        """Return the bytes of two extremes a block and of d codes of ceil(log2 k) bits."""
+        """Return the body size in bytes: a minimum and a maximum per block, and d codes of ceil(log2 ``levels``) bits."""
         return self._extremes_size(d, dtype) + packed_size(d, self._width)
 
     def check(self, payload: Payload) -> None:
-        """Ask for the configured header, zero padding, ordered extremes, and codes that reach them."""
+        """Validate the header, the padding and each block's minimum and maximum, both of which its codes must attain."""
         self._check_header(payload, self._word, "2 levels + contraction")
         check_padding(payload.body, payload.size * self._width)
         extremes = self._extremes(payload)
@@ -132,7 +132,7 @@ class RotatedQuantizer(Rotated):
         return array_norm(self._rotated(payload))
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
-        """Return the bounds that follow from every y_j lying between the levels next to its own, and between the extremes."""
+        """Return bounds on ||x||_q. Each rotated entry lay within one step of its level, and within its block's range."""
         d = payload.size
         sizes = self._sizes(d)
         low, high = (np.repeat(side.astype(np.float64), sizes) for side in self._extremes(payload).T)
@@ -160,7 +160,7 @@ class RotatedQuantizer(Rotated):
         largest = torch.finfo(work).max
         y = np.clip(self._rotate_in(flat), -largest, largest)
         starts, sizes = self._starts(y.size), self._sizes(y.size)
-        # Extremes go out in working precision; what was rotated in a wider one is rounded first, so that they are attained.
+        # Extremes are sent in working precision. Round a wider y to it first, so that they are attained exactly.
         y = y.astype(np.float64 if work == torch.float64 else np.float32).astype(y.dtype) + 0.0  # + 0.0: no negative zero
         low, high = np.minimum.reduceat(y, starts), np.maximum.reduceat(y, starts)
         with np.errstate(over="ignore"):
@@ -173,7 +173,7 @@ class RotatedQuantizer(Rotated):
         return (self.seed, self.round_, self._word), body
 
     def reader(self, payload: Payload) -> Reader:
-        """Rotate back the blocks of a range."""
+        """Return a function that decodes a coordinate range from only the blocks that overlap it."""
         rotated = self._rotated_reader(payload)
 
         def read(start: int, stop: int) -> npt.NDArray[np.floating]:
@@ -203,7 +203,7 @@ class RotatedQuantizer(Rotated):
         return read
 
     def _ladder(self, payload: Payload) -> tuple[npt.NDArray[np.floating], npt.NDArray[np.float64]]:
-        """Return the lowest level of each block and the distance of two, each of shape (blocks,)."""
+        """Return each block's lowest level and its step between levels, each of shape (blocks,)."""
         low, high = self._extremes(payload).T
         return low, (high.astype(np.float64) - low) / (self.levels - 1)
 
@@ -211,7 +211,7 @@ class RotatedQuantizer(Rotated):
         return 2 * len(self._sizes(d)) * working_dtype(dtype).itemsize
 
     def _extremes(self, payload: Payload) -> npt.NDArray[np.floating]:
-        """Return least and largest y of each block, shape (blocks, 2)."""
+        """Return the minimum and maximum of each rotated block, shape (blocks, 2)."""
         packed = payload.body[: self._extremes_size(payload.size, payload.dtype)]
         extremes: npt.NDArray[np.floating] = values_from_bytes(packed, working_dtype(payload.dtype)).numpy()
         return extremes.reshape(-1, 2)

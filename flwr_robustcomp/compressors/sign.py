@@ -1,4 +1,4 @@
-"""One bit for each coordinate: plain signs (C_normless) and signs scaled by the mean magnitude (C_norm)."""
+"""One-bit compressors: plain signs (the paper's C_normless) and signs scaled by the mean magnitude (C_norm)."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def pack_signs(flat: Tensor) -> bytes:
 
 @dataclass(frozen=True)
 class _ScaledSigns(Compressor):
-    """Base of Q(x) = s sign(x), with one scale s for the vector. The server's queries come straight from the bits."""
+    """Base class of Q(x) = s sign(x), with one scale s per vector. Sums and inner products use the packed bits directly."""
 
     plus_zero: bool = False
 
@@ -46,24 +46,24 @@ class _ScaledSigns(Compressor):
 
     @abstractmethod
     def _scalars(self, mean: float, dtype: torch.dtype) -> Scalars:
-        """Return the header of a vector with this mean magnitude: its scale, or nothing for a scale of 1."""
+        """Return the header scalars for a vector with this mean magnitude: the scale, or an empty tuple if it is always 1."""
 
     @property
     def wants_non_zeros(self) -> bool:
-        """Whether zeros are to stay zero."""
+        """Whether to wrap this compressor in `NonZeros`, so that zeros stay zero. True unless ``plus_zero`` is set."""
         return not self.plus_zero
 
     def body_size(self, d: int, dtype: torch.dtype) -> int:
-        """Return ceil(d / 8)."""
+        """Return ceil(d / 8) bytes, one bit per coordinate."""
         return packed_size(d)
 
     def norm(self, payload: Payload, order: float = 2) -> float:
-        """Return s * d**(1/q)."""
+        """Return ||Q(x)||_q, which is the scale times d**(1/q)."""
         scale = self._scale(payload)
         return scale if order == math.inf else scale * payload.size ** (1.0 / order)
 
     def sign_counts(self, payload: Payload) -> SignCounts:
-        """Count the bits; where the scale is zero, all entries are."""
+        """Return the counts of negative, zero and positive entries. With a zero scale, all entries are zero."""
         return bitmap_counts(payload.body, payload.size) if self._scale(payload) else (0, payload.size, 0)
 
     def accumulate(self, out: Tensor, payloads: Sequence[Payload], weights: Sequence[float]) -> None:
@@ -73,15 +73,15 @@ class _ScaledSigns(Compressor):
     def inner_products(
         self, payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None = None
     ) -> npt.NDArray[np.float64]:
-        """Return s_i s_j (d - 2 Hamming distances)."""
+        """Return the Gram matrix from the sign bits: s_i s_j (d - 2 Hamming distance) for scales s."""
         return sign_products(self._signs(payloads), chosen) if payloads else np.zeros((0, 0))
 
     def columns(self, payloads: Sequence[Payload]) -> Columns:
-        """Return the signs and scales."""
+        """Return the payloads as `Columns` of packed signs and scales, for coordinate-wise aggregation."""
         return replace(super().columns(payloads), signs=self._signs(payloads))
 
     def reader(self, payload: Payload) -> Reader:
-        """Read the bytes of a range."""
+        """Return a function that decodes a coordinate range from its sign bits."""
         pair = (self._scales([payload]) * [-1, 1]).astype(working_name(dtype_name(payload.dtype)))
 
         def read(start: int, stop: int) -> Floats:
@@ -91,13 +91,13 @@ class _ScaledSigns(Compressor):
         return aligned(read, 8, payload.size)
 
     def dot(self, payloads: Sequence[Payload], x: Tensor) -> npt.NDArray[np.float64]:
-        """Return s_i <sign_i, x>."""
+        """Return each payload's inner product with x, computed from the sign bits."""
         return self._scales(payloads) * sign_dots([p.body for p in payloads], widened(x), [x.numel()])[:, 0]
 
     def compress_rows(self, x: Tensor, rngs: Sequence[np.random.Generator | None]) -> list[Payload]:
         """Compress k tensors with one pass over the matrix."""
         if not x.numel() or dtype_name(x.dtype) not in DTYPE_NAMES:
-            return super().compress_rows(x, rngs)  # which names the fault
+            return super().compress_rows(x, rngs)  # which raises the specific error
         dense = as_numpy(x.detach().reshape(len(x), -1).cpu())
         means = magnitudes(dense) / dense.shape[1]
         headers = [self._scalars(float(mean), x.dtype) for mean in means]
@@ -124,7 +124,7 @@ class _ScaledSigns(Compressor):
 
 
 def _sign_rows(payloads: Sequence[Payload], scales: npt.NDArray[np.float64]) -> Tensor:
-    """Return k vectors of packed signs, shape (k, d), as -c and +c in their dtype, given a scale c that is exact in it."""
+    """Decode k sign payloads into rows of +-scale, shape (k, d). The scales must be exactly representable in their dtype."""
     rows = torch.empty(len(payloads), payloads[0].size, dtype=payloads[0].dtype)
     same_size = torch_dtype(f"int{8 * rows.element_size()}")  # which numpy knows for every dtype
     pairs = torch.from_numpy(scales[:, None] * [-1, 1]).to(rows.dtype).view(same_size).numpy()
@@ -135,7 +135,7 @@ def _sign_rows(payloads: Sequence[Payload], scales: npt.NDArray[np.float64]) -> 
 
 @dataclass(frozen=True)
 class Sign(_ScaledSigns):
-    """Q(x) = sign(x), with sign(0) = +1.
+    """Send only the sign of each coordinate: Q(x) = sign(x), with sign(0) = +1.
 
     Parameters
     ----------
@@ -165,7 +165,7 @@ class Sign(_ScaledSigns):
         return None
 
     def check(self, payload: Payload) -> None:
-        """Ask for zero padding."""
+        """Raise `WireError` unless the padding bits are zero."""
         check_padding(payload.body, payload.size)
 
     def encode(self, flat: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
@@ -178,7 +178,7 @@ class Sign(_ScaledSigns):
 
 @dataclass(frozen=True)
 class L1Sign(_ScaledSigns):
-    """Q(x) = (||x||_1 / d) sign(x), sign(0) = +1: the paper's own choice, its l1-QSGD (sections 3 and 7).
+    """Send the signs and the mean magnitude: Q(x) = (||x||_1 / d) sign(x), the paper's l1-QSGD (sections 3 and 7).
 
     Parameters
     ----------
@@ -187,7 +187,7 @@ class L1Sign(_ScaledSigns):
 
     Notes
     -----
-    Q(x) is the projection of x onto the line through sign(x): ||Q(x) - x||^2 = ||x||^2 - ||x||_1^2 / d, so
+    With sign(0) = +1, Q(x) is the projection of x onto the line through sign(x): ||Q(x) - x||^2 = ||x||^2 - ||x||_1^2 / d, so
     delta(x) = ||x||_1^2 / (d ||x||_2^2) (Karimireddy et al. 2019, Lemma 8), at least 1/d for every x and equal to it for a
     single spike; about 2/pi = 0.64 for Gaussian x.
 
@@ -212,7 +212,7 @@ class L1Sign(_ScaledSigns):
         return 1.0 / d
 
     def check(self, payload: Payload) -> None:
-        """Ask for zero padding, an admissible scale, and positive signs where the scale is zero."""
+        """Validate the padding and the scale. A zero scale must come with only positive signs."""
         check_padding(payload.body, payload.size)
         (scale,) = payload.scalars
         check_scale(scale, payload.dtype)
@@ -222,10 +222,9 @@ class L1Sign(_ScaledSigns):
             raise WireError("a zero scale comes with positive signs only")
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
-        """Return the norms of the flattest and the most spiked x with ||x||_1 = s d.
+        """Return bounds on ||x||_q, given that ||x||_1 = s d for the scale s.
 
-        ||x||_1 = s d is known; ||x||_2 lies in [s sqrt(d), s d] and ||x||_inf in [s, s d], the left ends for x = Q(x), the
-        right ends for a single spike.
+        ||x||_2 lies in [s sqrt(d), s d] and ||x||_inf in [s, s d]. x = Q(x) attains the lower bounds, a single spike the upper.
         """
         (scale,) = payload.scalars
         return self.norm(payload, order), scale * payload.size

@@ -33,7 +33,7 @@ _HEAD = struct.Struct("<II")  # positive signs, and the bytes that the signs tak
 
 @dataclass(frozen=True)
 class SparseTernary(Sparsified):
-    """Keep the k entries of largest magnitude as mu sign(x_i), mu their mean magnitude (Sattler et al. 2019).
+    """Keep the k largest entries, and send only their positions, signs and mean magnitude mu (Sattler et al. 2019).
 
     Parameters
     ----------
@@ -51,9 +51,9 @@ class SparseTernary(Sparsified):
     as the kept excess y_i >= 0 has sum_i y_i^2 <= Y^2 and no other entry exceeds m, while S^2 = k^2 m^2 + 2 k m Y + Y^2: term
     by term, S^2 / (k ||x||^2) >= min(k/d, 1, 1/k). C_norm: mu embeds the l1 norm of what is kept.
 
-    Wire: k, the form and mu (rounded to the dtype); the signs; the positions. Signs near their entropy are the positions of the
-    positive ones among the k, with their number and their length before them; otherwise they are a bitmap. The decoder enforces
-    the configured k and form, canonical codes, and a mu that is finite, non-negative and exact in the dtype. Any such payload
+    Wire: k, the coding and mu (rounded to the dtype); the signs; the positions. Entropy-coded signs are the indices of the
+    positive entries among the k, preceded by their count and byte length. Fixed signs are a bitmap. The decoder enforces the
+    configured k and coding, canonical codes, and a mu that is finite, non-negative and exact in the dtype. Any such payload
     with mu > 0 is Q of itself; mu = 0 comes with the first k positions and positive signs.
 
     Examples
@@ -82,16 +82,16 @@ class SparseTernary(Sparsified):
 
     @classmethod
     def from_scalars(cls, scalars: Scalars) -> SparseTernary:
-        """Read k and the form."""
+        """Reconstruct the compressor from k and the coding in a header."""
         return cls(k=int(scalars[0]), coding="entropy" if scalars[1] else "fixed")
 
     @property
     def exact_size(self) -> bool:  # type: ignore[override]
-        """Whether bodies have one size: in the fixed form."""
+        """Whether every body has exactly `body_size` bytes, which holds for the "fixed" coding."""
         return self.coding == "fixed"
 
     def for_part(self, count: int, d: int) -> SparseTernary:
-        """Keep as many of the part as of the whole, or all of it."""
+        """Return the compressor for a subset of ``count`` of d coordinates. It keeps the same k, capped at ``count``."""
         return SparseTernary(k=min(self.kept(d), count), coding=self.coding)
 
     def delta(self, d: int) -> float:
@@ -100,14 +100,14 @@ class SparseTernary(Sparsified):
         return min(k / d, 1 / k)
 
     def body_size(self, d: int, dtype: torch.dtype) -> int:
-        """Return the bytes of a bit for each kept entry and of its position."""
+        """Return the bytes of the kept entries' signs and positions; an upper bound with entropy coding."""
         k = self.kept(d)
         return (
             largest_size(k, k, self.coding) + largest_size(k, d, self.coding) + (_HEAD.size if self.coding == "entropy" else 0)
         )
 
     def check(self, payload: Payload) -> None:
-        """Ask for the configured k and form, an admissible magnitude, and canonical signs and positions."""
+        """Validate k, the coding and the mean magnitude, and that the signs and positions are canonically encoded."""
         k, coding, scale = payload.scalars
         if (k, coding) != (self.kept(payload.size), self.coding == "entropy"):
             wanted = (self.kept(payload.size), int(self.coding == "entropy"))
@@ -120,12 +120,12 @@ class SparseTernary(Sparsified):
             raise WireError("a zero magnitude comes with the first positions and positive signs only")
 
     def norm(self, payload: Payload, order: float = 2) -> float:
-        """Return mu k^(1/q)."""
+        """Return ||Q(x)||_q, which is the mean magnitude times k^(1/q)."""
         root = 1.0 if order == math.inf else self.kept(payload.size) ** (1.0 / order)
         return float(payload.scalars[2]) * root
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
-        """Return the bounds that follow from ||x_S||_1 = mu k and no dropped entry being larger than mu."""
+        """Return bounds on ||x||_q. The k kept entries have mean magnitude mu, and no dropped entry exceeds mu."""
         scale, k, d = float(payload.scalars[2]), self.kept(payload.size), payload.size
         total = scale * k
         if order == 1:
@@ -135,7 +135,7 @@ class SparseTernary(Sparsified):
         return scale, total
 
     def sign_counts(self, payload: Payload) -> SignCounts:
-        """Count the kept signs; where the magnitude is zero, all entries are."""
+        """Return the counts of negative, zero and positive entries. With a zero mean magnitude, all entries are zero."""
         kept = self.kept(payload.size) if payload.scalars[2] else 0
         positive = int(self._read(payload)[1].sum()) if kept else 0
         return kept - positive, payload.size - kept, positive
@@ -143,18 +143,18 @@ class SparseTernary(Sparsified):
     def inner_products(
         self, payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None = None
     ) -> npt.NDArray[np.float64]:
-        """Return mu_i mu_j times the products of kept signs, which are whole numbers: no order of additions changes them."""
+        """Return the Gram matrix. The signs' inner products are integers, so it does not depend on the summation order."""
         scales = np.array([float(p.scalars[2]) for p in payloads])
         signs = sparse_products(self._signed, payloads, [self.kept(p.size) for p in payloads], chosen)
         return np.outer(scales, scales) * signs
 
     def entries(self, payload: Payload) -> Entries:
-        """Return the positions, and mu with the signs."""
+        """Return the kept positions and their values, each a sign times the mean magnitude."""
         positions, signs = self._signed(payload)
         return positions, signs * float(payload.scalars[2])  # exact: mu is a number of the dtype
 
     def _signed(self, payload: Payload) -> Entries:
-        """Return the positions and signs, as numbers in working precision."""
+        """Return the kept positions and their signs, as +-1 in working precision."""
         positions, positive = self._read(payload)
         dtype = np.float64 if payload.dtype == torch.float64 else np.float32
         signs: npt.NDArray[np.floating] = np.where(positive, dtype(1), dtype(-1))
@@ -203,7 +203,7 @@ class SparseTernary(Sparsified):
         return read_positions(body[stop:], k, d, self.coding), positive
 
     def upgraded(self, payload: Payload, version: int) -> Payload:
-        """Write signs and positions of version 1 anew; those of known size are the same."""
+        """Convert a version 1 payload by re-encoding its signs and positions. The "fixed" coding is unchanged."""
         if self.coding == "fixed":
             return payload
         k = self.kept(payload.size)

@@ -1,4 +1,4 @@
-"""Indices into a net of the unit sphere, block by block: fewer than one bit a coordinate (the paper's section 3.1)."""
+"""Block-wise vector quantisation on a net of the unit sphere, below one bit per coordinate (the paper's section 3.1)."""
 
 from __future__ import annotations
 
@@ -32,13 +32,10 @@ _Floats = npt.NDArray[np.floating]
 
 @functools.lru_cache(maxsize=16)
 def net_directions(seed: int, bits: int, size: int) -> npt.NDArray[np.float64]:
-    """Return the unit vectors v of R^size of which the net is {+v, -v}.
+    """Return the codebook's unit vectors v in R^size; the net consists of all +v and -v.
 
-    Returns
-    -------
-    numpy.ndarray, shape (2**(bits - 1), size), or (1, 1) for size 1, float64
-        First the e_i, then integers of `randomness.integer_gaussians(seed)`, row by row, divided by their norm. Integers,
-        their sum of squares, a root and a division: the same numbers in every language with IEEE arithmetic.
+    The shape is (2**(bits - 1), size), or (1, 1) for size 1. The standard basis comes first, then normalised rows of
+    `randomness.integer_gaussians(seed)`. Any language with IEEE arithmetic reproduces these numbers exactly.
     """
     count = 1 if size == 1 else 2 ** (bits - 1)
     drawn = integer_gaussians(seed, (count - size) * size).reshape(-1, size).astype(np.float64)
@@ -47,7 +44,7 @@ def net_directions(seed: int, bits: int, size: int) -> npt.NDArray[np.float64]:
 
 @dataclass(frozen=True)
 class SphericalNet(Compressor):
-    """Send, for each block of x, the index of the nearest of 2^bits points of the unit sphere, and one scale for all.
+    """Quantise each block to the nearest of 2^bits codebook points on the unit sphere, with one scale for all blocks.
 
     Parameters
     ----------
@@ -60,20 +57,20 @@ class SphericalNet(Compressor):
 
     Notes
     -----
-    *The paper's construction.* Section 3.1 takes an eps-net of the whole sphere of R^d with eps = sqrt(1 -
-    delta), at most (1 + 2/eps)^d points, and concludes O(d log(1 - delta)) bits, o(d) for suitable delta. The logarithm is
-    negative: what is meant is d log2(1 + 2 / sqrt(1 - delta)), which is never below d log2(3), since eps <= 1; small delta
-    does not make it sublinear. It can be: a cap of angle arccos(sqrt(delta)) covers a share of about (1 - delta)^(d/2) of the
-    sphere, so about (d/2) log2(1 / (1 - delta)) bits are enough and necessary, about d delta / (2 ln 2) for small delta, and
-    sqrt(d) for delta = 1/sqrt(d) as the paper says. (The nearest multiple of a point is at 1 - cos^2, not at the distance to
-    the point itself; that is the difference.) But nobody can search 2^sqrt(d) points. Nets of blocks can be searched: 2^(bits
-    - 1) inner products of b terms for each.
+    *The paper's construction.* Section 3.1 takes an eps-net of the whole sphere of R^d with eps = sqrt(1 - delta), at most (1 +
+    2/eps)^d points, and concludes O(d log(1 - delta)) bits, o(d) for suitable delta. The logarithm is negative: what is meant
+    is d log2(1 + 2 / sqrt(1 - delta)), which is never below d log2(3), since eps <= 1; small delta does not make it sublinear.
+    It can be: a cap of angle arccos(sqrt(delta)) covers a share of about (1 - delta)^(d/2) of the sphere, so about (d/2) log2(1
+    / (1 - delta)) bits are enough and necessary, about d delta / (2 ln 2) for small delta, and sqrt(d) for delta = 1/sqrt(d) as
+    the paper says. (The nearest multiple of a point is at 1 - cos^2, not at the distance to the point itself; that is the
+    difference.) But a search over 2^sqrt(d) points is infeasible. A net per block needs only 2^(bits - 1) inner products of b
+    terms.
 
-    *What is guaranteed.* With v_b the net's point of largest inner product with the block x_b, n blocks, S = sum_b <x_b, v_b>
-    and a scale c for all, ||x - Q(x)||^2 = ||x||^2 - 2 c S + n c^2, least for c = S/n, so delta(x) = S^2 / (n ||x||^2): far
-    above the guarantee for vectors that are spread out (a test asks for 0.35 on Gaussian x). The net holds +-e_i, so <x_b,
-    v_b> >= ||x_b||_inf >= ||x_b|| / sqrt(b), and S >= ||x|| / sqrt(b) with equality for one flat block at worst: delta >= 1 /
-    (n b) for every x, which is `L1Sign`'s 1/d; `SphericalNet(1, 1)` is `L1Sign`.
+    *Guarantee.* With v_b the net's point of largest inner product with the block x_b, n blocks, S = sum_b <x_b, v_b> and a
+    scale c for all, ||x - Q(x)||^2 = ||x||^2 - 2 c S + n c^2, least for c = S/n, so delta(x) = S^2 / (n ||x||^2): far above the
+    guarantee for vectors that are spread out (by default over 0.35 for Gaussian x). The net holds +-e_i, so <x_b, v_b> >=
+    ||x_b||_inf >= ||x_b|| / sqrt(b), and S >= ||x|| / sqrt(b) with equality for one flat block at worst: delta >= 1 / (n b) for
+    every x, which is `L1Sign`'s 1/d; `SphericalNet(1, 1)` is `L1Sign`.
 
     *Why c and not ||x||.* The vector ||x|| / sqrt(n) (v_1, ..., v_n) has the norm of x and twice the error where delta(x) is
     small: 2 - 2 sqrt(delta) of ||x||^2 in place of 1 - delta, no contraction below delta = 1/4. ||Q(x)|| = c sqrt(n) still
@@ -82,9 +79,8 @@ class SphericalNet(Compressor):
     *Sublinear.* bits / block falls as blocks grow, down to log2(2 b) / b at b = 2^(bits - 1), where the net is {+-e_i} alone:
     with b = sqrt(d), o(d).
 
-    The last block of r < b coordinates has a net of R^r of its own, with the same rule; no coordinate is padded, but its index
-    costs as many bits as another's. A rotation before the net was tried and left out: it helps sparse vectors, changes nothing
-    for Gaussian ones, and harms heavy-tailed ones, whose blocks are close to the axes that the net holds.
+    The last block of r < b coordinates uses a net of R^r without padding, at the same number of bits. There is no rotation: it
+    helps sparse vectors, changes nothing for Gaussian ones, and harms heavy-tailed ones, whose blocks lie near the net's axes.
 
     Wire: block, bits and seed, the scale c, then n codes 2 i + (inner product < 0) of ``bits`` bits. The decoder enforces the
     configured parameters, zero padding, a scale that is finite, non-negative and exact in the dtype, an index of zero in a last
@@ -117,20 +113,20 @@ class SphericalNet(Compressor):
 
     @classmethod
     def from_scalars(cls, scalars: Scalars) -> SphericalNet:
-        """Read block, bits and seed."""
+        """Reconstruct the compressor from the block size, bit width and seed in a header."""
         block, bits, seed = map(int, scalars[:3])
         return cls(block=block, bits=bits, seed=seed)
 
     def delta(self, d: int) -> float:
-        """Return 1 / (n min(b, d)) for n blocks, for every x."""
+        """Return delta = 1 / (number of blocks * block length), which holds for every x."""
         return 1.0 / (self._blocks(d) * min(self.block, d))
 
     def body_size(self, d: int, dtype: torch.dtype) -> int:
-        """Return ceil(n bits / 8) for n blocks."""
+        """Return the body size in bytes: one code of ``bits`` bits per block."""
         return packed_size(self._blocks(d), self.bits)
 
     def check(self, payload: Payload) -> None:
-        """Ask for the configured net, an admissible scale, and canonical codes."""
+        """Validate the codebook parameters and the scale, and that the codes are canonical."""
         wanted = (self.block, self.bits, self.seed)
         if payload.scalars[:3] != wanted:
             raise WireError(f"(block, bits, seed) must be {wanted}, as configured, got {payload.scalars[:3]}")
@@ -147,17 +143,17 @@ class SphericalNet(Compressor):
             raise WireError("a zero scale comes with zero codes only")
 
     def norm(self, payload: Payload, order: float = 2) -> float:
-        """Return ||Q(x)||_q from the scale and the norms of the net's points; c sqrt(n) for q = 2."""
+        """Return ||Q(x)||_q from the scale and the norms of the selected codebook points, without decoding."""
         scale = float(payload.scalars[3])
         if order == 2:
             return scale * math.sqrt(self._blocks(payload.size))
         return scale * float(np.linalg.norm(self._point_norms(payload, order), ord=order))
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
-        """Return what S = c n = sum_b <x_b, v_b> says of ||x||_q.
+        """Return bounds on ||x||_q from S = sum_b <x_b, v_b>, which equals the scale times the number of blocks.
 
-        From above, <x_b, v_b> >= ||x_b||_inf: ||x||_inf <= S, ||x||_2 <= S sqrt(b), ||x||_1 <= S b. From below by Hoelder's
-        inequality, S <= ||x||_q ||(v_1, ..., v_n)||_p with 1/p + 1/q = 1.
+        Block x_b has the codebook point v_b. From above, <x_b, v_b> >= ||x_b||_inf: ||x||_inf <= S, ||x||_2 <= S sqrt(b),
+        ||x||_1 <= S b. From below by Hoelder's inequality, S <= ||x||_q ||(v_1, ..., v_n)||_p with 1/p + 1/q = 1.
         """
         total = float(payload.scalars[3]) * self._blocks(payload.size)
         largest = min(self.block, payload.size)
@@ -168,7 +164,7 @@ class SphericalNet(Compressor):
         return total / spread, total * largest ** (0.0 if order == math.inf else 1.0 / order)
 
     def accumulate(self, out: Tensor, payloads: Sequence[Payload], weights: Sequence[float]) -> None:
-        """Add up the weights that fall on each point of the net in each block, then expand the table, once for all payloads."""
+        """Add the weighted sum to ``out``: total the weights per block and codebook point, then decode only once."""
         codes = [self._codes(p) for p in payloads]
         scales = [w * float(p.scalars[3]) for w, p in zip(weights, payloads, strict=True)]
         target = out.numpy()
@@ -177,12 +173,12 @@ class SphericalNet(Compressor):
             table = np.zeros(blocks * count)
             rows = np.arange(blocks) * count
             for code, scale in zip(codes, scales, strict=True):
-                mine = code[first : first + blocks]
-                table[rows + (mine >> 1)] += np.where(mine & 1, -scale, scale)  # one entry a row: no index comes twice
+                part_codes = code[first : first + blocks]
+                table[rows + (part_codes >> 1)] += np.where(part_codes & 1, -scale, scale)  # no index repeats
             part += table.reshape(blocks, count).astype(part.dtype) @ directions.astype(part.dtype)
 
     def encode(self, flat: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
-        """Pack the nearest member of the net for each block, and their common scale."""
+        """Encode the index of each block's nearest codebook point, and one scale for all blocks."""
         x = as_numpy(flat)
         peak = float(np.abs(x).max())
         codes, total, unit = np.zeros(self._blocks(x.size), np.uint32), 0.0, 1.0
@@ -200,7 +196,7 @@ class SphericalNet(Compressor):
         return (self.block, self.bits, self.seed, scale), pack_uints(codes if scale > 0 else np.zeros_like(codes), self.bits)
 
     def reader(self, payload: Payload) -> Reader:
-        """Decode the blocks of a range, whose codes begin with a byte every eight blocks."""
+        """Return a function that decodes a coordinate range in groups of eight blocks, whose codes are byte-aligned."""
 
         def read(start: int, stop: int) -> _Floats:
             codes = payload.body[packed_size(start // self.block, self.bits) : packed_size(self._blocks(stop), self.bits)]
@@ -209,17 +205,17 @@ class SphericalNet(Compressor):
         return aligned(read, 8 * self.block, payload.size)
 
     def decode(self, payload: Payload) -> Tensor:
-        """Return each block's member of the net times the scale."""
+        """Return each block's codebook point times the scale."""
         work, codes = working_dtype(payload.dtype), self._codes(payload)
         out: _Floats = np.empty(payload.size, np.float64 if work == torch.float64 else np.float32)
         for part, directions, first in self._parts(out):
-            mine = codes[first : first + len(part)]
-            signed = np.where(mine & 1, -payload.scalars[3], payload.scalars[3])
-            part[:] = directions[mine >> 1] * signed[:, None]
+            part_codes = codes[first : first + len(part)]
+            signed = np.where(part_codes & 1, -payload.scalars[3], payload.scalars[3])
+            part[:] = directions[part_codes >> 1] * signed[:, None]
         return torch.from_numpy(out).to(payload.dtype)
 
     def _parts(self, x: _Floats) -> Iterator[tuple[_Floats, npt.NDArray[np.float64], int]]:
-        """Yield views of x as blocks, shape (blocks, size), with the net of their size and the number of the first."""
+        """Yield batches of blocks as (view of x with shape (blocks, size), codebook, index of the first block)."""
         full = x.size // self.block
         step = max(1, _TABLE >> (self.bits - 1))
         for first in range(0, full, step):
@@ -230,7 +226,7 @@ class SphericalNet(Compressor):
             yield x[-rest:].reshape(1, rest), net_directions(self.seed, self.bits, rest), full
 
     def _point_norms(self, payload: Payload, order: float) -> npt.NDArray[np.float64]:
-        """Return the norm of each block's point, shape (n,)."""
+        """Return the norm of each block's codebook point, shape (blocks,)."""
         codes, norms = self._codes(payload), np.empty(self._blocks(payload.size))
         for part, directions, first in self._parts(np.broadcast_to(np.float64(0), (payload.size,))):
             norms[first : first + len(part)] = np.linalg.norm(directions, ord=order, axis=1)[

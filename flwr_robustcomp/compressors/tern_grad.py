@@ -64,15 +64,14 @@ class TernGrad(Compressor):
 
     Notes
     -----
-    All of this holds in each bucket, of n <= B coordinates, and then with n = min(d, B) for the vector: the factors grow with
-    n, and squared errors of buckets add up. Each bucket is divided by its own 1 + omega.
+    The bounds below hold in each bucket of n <= B coordinates. They hold for the whole vector with n = min(d, B), because they
+    grow with n and the buckets' squared errors add up. The contraction divides each bucket by its 1 + omega.
 
     Without clipping E[Q(x)] = x and E||Q(x)||^2 = s ||x||_1. With a = s and b = sum_{i > 1} |x_i| for the largest entry first,
     s ||x||_1 / ||x||^2 <= (a^2 + a b) / (a^2 + b^2 / (n - 1)), largest at b = a (sqrt(n) - 1), where it is (1 + sqrt(n))/2 =
     1 + omega. So E||Q(x) - x||^2 <= omega ||x||^2, and dividing by 1 + omega gives a contraction with delta = 2 / (1 + sqrt(n))
     in expectation, as for `QSGD`. One trit leaves omega above 1 for every n > 9: the unbiased form, the default, guarantees no
-    contraction, and error feedback on it has no theorem.
-    `contraction=True` is the form with the guarantee.
+    contraction, and error feedback on it has no theorem. Use ``contraction=True`` for the guarantee.
 
     *Clipping.* Wen et al. clip at c standard deviations. For a mean near zero, as gradients have, that is the root mean square;
     for a constant vector, or an array of one entry, the deviation is zero and would clip everything away. Let u be the
@@ -80,10 +79,10 @@ class TernGrad(Compressor):
     ||x||^2 <= ||x||^2 - <u, x> / (1 + omega), as ||u||^2 <= <u, x>. And <u, x> = sum_i min(|x_i|, c r) |x_i| is at least min(1,
     c / sqrt(n)) ||x||^2, since no |x_i| exceeds sqrt(n) r. Hence delta = min(1, c / sqrt(n)) 2 / (1 + sqrt(n)) in expectation.
 
-    Wire: the form with log2 B, c, and the scale of the first bucket (divided, rounded to the dtype); then the scales of the
+    Wire: the flags with log2 B, c, and the scale of the first bucket (divided, rounded to the dtype); then the scales of the
     other buckets, in the dtype, and the ternary symbols. C_norm: the scales embed ||x||_inf. The decoder enforces the
-    configured form and c, canonical symbols, scales that are finite, non-negative and exact in the dtype, and that a scale is
-    zero just where all symbols of its bucket are. Any such payload is Q of what it decodes to, times 1 + omega.
+    configured flags and c, canonical symbols, scales that are finite, non-negative and exact in the dtype, and that a scale is
+    zero exactly where all symbols of its bucket are. Any such payload is Q of what it decodes to, times 1 + omega.
 
     Examples
     --------
@@ -115,27 +114,27 @@ class TernGrad(Compressor):
 
     @classmethod
     def from_scalars(cls, scalars: Scalars) -> TernGrad:
-        """Read the form, c and the size of a bucket."""
+        """Reconstruct the compressor from the flags, clipping factor and bucket size in a header."""
         word, clip = int(scalars[0]), float(scalars[1])
         coding: Coding = "entropy" if word & 2 else "fixed"
         return cls(bool(word & 1), clip if clip else None, coding, bucket_of_exponent(word >> 2))
 
     @property
     def exact_size(self) -> bool:  # type: ignore[override]
-        """Whether bodies have one size: in the fixed form."""
+        """Whether every body has exactly `body_size` bytes, which holds for the "fixed" coding."""
         return self.coding == "fixed"
 
     @property
     def unbiased(self) -> bool:
-        """Whether neither the division nor clipping is on."""
+        """Whether E[Q(x)] = x, which holds unless ``contraction`` or ``clip`` is set."""
         return not self.contraction and self.clip is None
 
     def omega(self, d: int) -> float:
-        """Return the variance factor (sqrt(n) - 1)/2 of the unbiased form, n = min(d, B)."""
+        """Return the unbiased variant's variance factor (sqrt(n) - 1)/2, for n entries per bucket."""
         return (math.sqrt(in_bucket(d, self.bucket)) - 1) / 2
 
     def delta(self, d: int) -> float | None:
-        """Return min(1, c/sqrt(n)) 2/(1 + sqrt(n)); for the unbiased form 1 - omega where positive; in expectation."""
+        """Return the expected delta: min(1, clip/sqrt(n)) / (1 + omega) for buckets of n; if unbiased, 1 - omega or None."""
         omega = self.omega(d)
         if self.contraction:
             root = math.sqrt(in_bucket(d, self.bucket))
@@ -143,11 +142,11 @@ class TernGrad(Compressor):
         return 1 - omega if omega < 1 and self.clip is None else None
 
     def body_size(self, d: int, dtype: torch.dtype) -> int:
-        """Return the bytes of all scales but the first and of two bitmaps of d bits."""
+        """Return the bytes of two d-bit bitmaps and of all bucket scales except the first; an upper bound if entropy-coded."""
         return self._scales_size(d, dtype) + self._form.largest(d)
 
     def upgraded(self, payload: Payload, version: int) -> Payload:
-        """Read version 1, which had one symbol of its entropy coder for each entry."""
+        """Convert a version 1 payload, which entropy-coded each entry as a separate symbol, to the current format."""
         if self.coding == "fixed":
             return payload
         size = self._scales_size(payload.size, payload.dtype)
@@ -155,7 +154,7 @@ class TernGrad(Compressor):
         return replace(payload, body=payload.body[:size] + self._form.write(levels))
 
     def check(self, payload: Payload) -> None:
-        """Ask for the configured form, admissible scales, canonical symbols, and zeros just where a scale is zero."""
+        """Validate the parameters, scales and symbols. A bucket's scale must be zero exactly if all its symbols are zero."""
         word, clip, _ = payload.scalars
         if (word, clip) != self._words or math.copysign(1.0, clip) < 0:
             raise WireError(f"form and clip must be {self._words}, as configured, got {(word, clip)}")
@@ -173,13 +172,13 @@ class TernGrad(Compressor):
             raise WireError("the scale must be zero where all symbols are, and only there")
 
     def norm(self, payload: Payload, order: float = 2) -> float:
-        """Return the norm of scale * k^(1/q) over the buckets, with k symbols that are not zero in each."""
+        """Return ||Q(x)||_q from each bucket's scale and its count of non-zero symbols."""
         counts = self._counts(payload)
         roots = np.minimum(counts, 1) if order == math.inf else counts ** (1.0 / order)
         return array_norm(self._scales(payload) * roots, order)
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
-        """Return what ||.||_inf = s of each bucket, or with clipping c r = s, allows."""
+        """Return bounds on ||x||_q from the scales, which give each bucket's largest magnitude or its clipping threshold."""
         sizes = bucket_sizes(payload.size, self.bucket)
         s, roots = self._scales(payload), np.sqrt(sizes)
         if self.contraction:
@@ -191,14 +190,14 @@ class TernGrad(Compressor):
         return array_norm(s, order), array_norm(high, order)
 
     def sign_counts(self, payload: Payload) -> SignCounts:
-        """Count the symbols: a scale is zero only where all of its bucket are."""
+        """Return the counts of negative, zero and positive entries. The ternary symbols suffice, without the scales."""
         if self.coding == "entropy":
             return dense_counts(torch.from_numpy(unpacked(self._symbols(payload))))
         positive, negative = (bitmap_counts(plane, payload.size)[2] for plane in self._planes(payload))
         return negative, payload.size - positive - negative, positive
 
     def accumulate(self, out: Tensor, payloads: Sequence[Payload], weights: Sequence[float]) -> None:
-        """Add symbols straight from their packed form."""
+        """Add the weighted sum to ``out`` directly from the packed ternary symbols."""
         if not payloads:
             return
         steps = np.stack([self._scales(p) for p in payloads]) * np.array(weights, np.float64)[:, None]  # (m, n)
@@ -210,11 +209,11 @@ class TernGrad(Compressor):
     def inner_products(
         self, payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None = None
     ) -> npt.NDArray[np.float64]:
-        """Return products of symbols, from two bits a coordinate, times the scales; see `sign_pairs`."""
+        """Return the Gram matrix, computed from the ternary bitmaps and the scales by `sign_products`."""
         return sign_products(self._signs(payloads), chosen) if payloads else np.zeros((0, 0))
 
     def columns(self, payloads: Sequence[Payload]) -> Columns:
-        """Return two bitmaps and the scales."""
+        """Return the payloads as `Columns` of +1 and -1 bitmaps with bucket scales, for coordinate-wise aggregation."""
         return replace(super().columns(payloads), signs=self._signs(payloads))
 
     def _signs(self, payloads: Sequence[Payload]) -> Signs:
@@ -242,7 +241,7 @@ class TernGrad(Compressor):
         return (*self._words, float(scales[0])), others + self._form.write(levels)
 
     def reader(self, payload: Payload) -> Reader | None:
-        """Read the symbols of a range."""
+        """Return a function that decodes a coordinate range from its ternary symbols."""
         d, dtype = payload.size, payload.dtype
         scales: Floats = self._scales(payload).astype(np.float64 if dtype == torch.float64 else np.float32)
         return self._form.reader(payload.body, self._scales_size(d, dtype), d, scales, self.bucket)
@@ -254,11 +253,11 @@ class TernGrad(Compressor):
         return out.to(payload.dtype)
 
     def _omegas(self, d: int) -> Scales:
-        """Return omega of each bucket, shape (n,); the last one may be shorter."""
+        """Return each bucket's variance factor omega, shape (buckets,). The last bucket may be shorter."""
         return np.asarray((np.sqrt(bucket_sizes(d, self.bucket)) - 1) / 2, np.float64)
 
     def _counts(self, payload: Payload) -> npt.NDArray[np.int64]:
-        """Return how many symbols of each bucket are not zero, shape (n,); errors as `LevelForm.measured`. Looked at once."""
+        """Return each bucket's count of non-zero symbols. Entropy-coded symbols are validated and counted once, then cached."""
         if self.coding == "fixed":
             return non_zeros_of(self._planes(payload), payload.size, self.bucket)
         if (known := payload.notes.get("non-zeros")) is None:
@@ -271,7 +270,7 @@ class TernGrad(Compressor):
 
     @staticmethod
     def _rounded(scales: Scales, dtype: torch.dtype) -> Scales:
-        """Return the nearest numbers of a dtype."""
+        """Round the scales to the nearest values representable in ``dtype``."""
         return torch.from_numpy(scales).to(dtype).double().numpy()
 
     def _scales(self, payload: Payload) -> Scales:
@@ -282,7 +281,7 @@ class TernGrad(Compressor):
         return self._form.read(payload.body, self._scales_size(payload.size, payload.dtype), payload.size)
 
     def _planes(self, payload: Payload) -> Planes:
-        """Return the bitmaps of ones and of minus ones."""
+        """Return two bitmaps, marking the +1 symbols and the -1 symbols."""
         fixed = Bitmaps()
         if self.coding == "entropy":
             return fixed.planes(fixed.pack(unpacked(self._symbols(payload))), payload.size)

@@ -1,4 +1,4 @@
-"""Keep the k entries of largest magnitude."""
+"""Top-k sparsification: keep the k entries of largest magnitude."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _CODINGS: dict[bool, Coding] = {False: "fixed", True: "entropy"}
 
 @dataclass(frozen=True)
 class TopK(Composed, Sparsified):
-    """Keep the k entries of largest magnitude, by count or as a share of d.
+    """Keep the k entries of largest magnitude. k is a count or a fraction of d.
 
     Parameters
     ----------
@@ -52,7 +52,7 @@ class TopK(Composed, Sparsified):
     -----
     delta = k/d for every x (Stich et al. 2018, Lemma A.1), times the delta of ``values`` on k entries: with x_S the kept part,
     Q(x) lies in the same k places and ||Q(x) - x||^2 = ||x - x_S||^2 + ||Q(x_S) - x_S||^2 <= ||x||^2 - delta_values ||x_S||^2.
-    C_norm as far as ``values`` is: the kept entries carry the norm implicitly (section 3).
+    C_norm if ``values`` is: the kept entries carry the norm implicitly (section 3).
 
     Wire: k and the coding; the length of the positions, only if composed; the positions; the header and body of ``values`` on
     the k entries by ascending position. The codec is ``top-k``, or ``top-k+`` and that of ``values``. The
@@ -85,22 +85,22 @@ class TopK(Composed, Sparsified):
 
     @property
     def codec(self) -> str:
-        """``top-k``, or ``top-k+`` and the codec of ``values``."""
+        """The codec name on the wire: ``top-k``, followed by ``+`` and the codec of ``values`` unless that is `Identity`."""
         return f"{self.name}+{self.values.codec}" if self._composed else self.name
 
     @property
     def exact_size(self) -> bool:  # type: ignore[override]
-        """Whether bodies have one size: in the fixed form, if those of ``values`` have."""
+        """Whether every body has exactly `body_size` bytes. That needs the "fixed" coding and a fixed-size ``values``."""
         return self.coding == "fixed" and self.values.exact_size
 
     @property
     def keeps_zeros(self) -> bool:  # type: ignore[override]
-        """Whether ``values`` does: with fewer than k entries that are not zero, some that are zero are kept."""
+        """Whether zeros stay zero. This depends on ``values``, which receives zeros if fewer than k entries are non-zero."""
         return self.values.keeps_zeros
 
     @classmethod
     def from_payload(cls, scalars: Scalars, body: bytes, inner: Sequence[type[Compressor]]) -> TopK:
-        """Read k and the coding, and the parameters of ``values`` behind the positions."""
+        """Reconstruct the compressor: k and the coding from the header, and the inner compressor ``values`` from the body."""
         k, coding = int(scalars[0]), _CODINGS[bool(scalars[1])]
         if not inner:
             return cls(k=k, coding=coding)
@@ -114,12 +114,12 @@ class TopK(Composed, Sparsified):
         return not isinstance(self.values, Identity)
 
     def for_round(self, round_: int) -> TopK:
-        """Return this compressor with the ``values`` of a round."""
+        """Return this compressor with its inner compressor ``values`` set to the given round."""
         values = self.values.for_round(round_)
         return self if values is self.values else TopK(self.k, self.ratio, values, self.coding)
 
     def for_part(self, count: int, d: int) -> TopK:
-        """Keep as many of the part as of the whole, or all of it."""
+        """Return the compressor for a subset of ``count`` of d coordinates. It keeps the same k, capped at ``count``."""
         return TopK(k=min(self.kept(d), count), values=self.values, coding=self.coding)
 
     def delta(self, d: int) -> float | None:
@@ -129,7 +129,7 @@ class TopK(Composed, Sparsified):
         return None if inner is None else k / d * inner
 
     def check_size(self, d: int) -> None:
-        """Ask for d >= k, and for enough kept entries for ``values``."""
+        """Raise ValueError if k exceeds d, or if k entries are too few for the inner compressor ``values``."""
         super().check_size(d)
         self.values.check_size(self.kept(d))
 
@@ -140,12 +140,12 @@ class TopK(Composed, Sparsified):
         return length + largest_size(k, d, self.coding) + self.values.encoded_size(k, dtype)
 
     def largest_body_size(self, d: int, dtype: torch.dtype) -> int:
-        """Return the most bytes for d coordinates or fewer."""
+        """Return the largest body size in bytes over all vectors of up to d coordinates."""
         k = self.kept(d)
         return self.body_size(d, dtype) - self.values.body_size(k, dtype) + self.values.largest_body_size(k, dtype)
 
     def check(self, payload: Payload) -> None:
-        """Ask for the configured k and coding, canonical positions and admissible values."""
+        """Validate k and the coding, that the positions are canonically encoded, and the inner payload of the kept values."""
         wanted = (self.kept(payload.size), int(self.coding == "entropy"))
         if payload.scalars != wanted:
             raise WireError(f"k and coding must be {wanted}, as configured, got {payload.scalars}")
@@ -158,7 +158,7 @@ class TopK(Composed, Sparsified):
         return self.values.norm(self._inner(payload), order)
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
-        """Return the bounds that follow from no dropped entry being larger than the smallest kept one."""
+        """Return bounds on ||x||_q, using the fact that no dropped entry exceeds the smallest kept magnitude."""
         low, high = self.values.norm_bounds(self._inner(payload), order)
         if order == math.inf:
             return low, high
@@ -171,7 +171,7 @@ class TopK(Composed, Sparsified):
         return low, high + rest if order == 1 else math.hypot(high, rest)
 
     def sign_counts(self, payload: Payload) -> SignCounts:
-        """Count the kept entries as ``values`` does; the others are zero."""
+        """Return the counts of negative, zero and positive entries. Dropped entries count as zeros."""
         return among_zeros(self.values.sign_counts(self._inner(payload)), payload.size)
 
     def encode(self, flat: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
@@ -187,13 +187,13 @@ class TopK(Composed, Sparsified):
         return (_LENGTH.pack(len(positions)) if self._composed else b"") + positions + nest(values, self.values)
 
     def upgraded(self, payload: Payload, version: int) -> Payload:
-        """Write the positions of version 2 anew, and ``values`` in its current form."""
+        """Convert a version 2 payload: re-encode the positions, and upgrade the inner payload."""
         positions, inner = self._parts(payload)
         index = read_older_positions(positions, inner.size, payload.size, self.coding)
         return replace(payload, body=self._body(index, payload.size, upgraded_with(inner, self.values)))
 
     def entries(self, payload: Payload) -> Entries:
-        """Return the positions, and what ``values`` makes of the entries."""
+        """Return the kept positions and their values, decoded by the inner compressor ``values``."""
         positions, inner = self._parts(payload)
         values = as_numpy(self.values.decompress(inner))
         return read_positions(positions, values.size, payload.size, self.coding), values

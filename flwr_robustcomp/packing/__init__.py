@@ -1,4 +1,4 @@
-"""`Packing`, on which client and server agree: the compressed arrays, their vectors and their compressors."""
+"""`Packing`, the configuration shared by clients and server: which arrays are compressed, and by which compressors."""
 
 from __future__ import annotations
 
@@ -33,32 +33,31 @@ __all__ = [
 ]
 
 RARELY_SAMPLED = "robustcomp.rarely-sampled"
-"""Key of a training round's config by which the server asks for `Packing.unbiased`."""
+"""Train config key by which a server that samples each node rarely tells clients to use `Packing.unbiased`."""
 
 Granularity = Literal["model", "array"]
-"""Compress all floating arrays as one vector, or each array on its own."""
+"""Whether to compress all floating arrays as one vector ("model") or each array separately ("array")."""
 
 
 @dataclass(frozen=True)
 class Packing:
-    """How the arrays of a model travel; the one value that the client mods and the strategy of a run share.
+    """The compression configuration of a model's arrays. A run's client mods and strategy must use the same one.
 
     Parameters
     ----------
     compressor : Compressor or Choice
-        Q of all arrays, or a rule that gives each array its own (`ByShape`, `BySize`, `ByName`). A compressor of matrices alone
-        stands for ``ByShape`` of it: what is no matrix travels as it is.
+        The compressor of all arrays, or a rule that chooses one per array (`ByShape`, `BySize`, `ByName`). A matrix-only
+        compressor is wrapped in `ByShape`, which leaves other arrays uncompressed.
     granularity : {"model", "array"}
-        Compress all floating arrays as one vector, laid end to end in the model's order, or each array on its own. A choice
-        needs "array".
+        Compress all floating arrays as one vector, in the model's order, or each array separately. A choice needs "array".
     uncompressed : sequence of str
-        Shell patterns of floating arrays that travel as they are; by default those of batch statistics. Integer and boolean
-        arrays always do. Unless it is empty, so do the statistics of Keras, Flax and nameless lists (`buffers`).
+        Shell patterns of floating arrays to send uncompressed; by default batch statistics. Integer and boolean arrays are
+        never compressed. Unless it is empty, nor are the statistics of Keras, Flax and nameless lists (`buffers`).
 
     Raises
     ------
     ConfigurationError
-        At construction for a value that is not allowed; when a model is there, for a compressor that does not fit its arrays.
+        At construction, for an invalid value; once the model is known, for a compressor that does not fit its arrays.
 
     Examples
     --------
@@ -89,7 +88,7 @@ class Packing:
         granularity: Granularity | None = None,
         uncompressed: Sequence[str] | None = None,
     ) -> Self:
-        """Return a packing of these three, None for the default; or the one that is given in the place of the first."""
+        """Build a packing, with defaults for None. An existing `Packing` is returned unchanged and allows no options."""
         given = {"granularity": granularity, "uncompressed": uncompressed}
         given = {name: value for name, value in given.items() if value is not None}
         if not isinstance(compressor, cls):
@@ -100,7 +99,7 @@ class Packing:
 
     @property
     def choice(self) -> Compressor | Choice:
-        """What chooses: ``compressor``, or `ByShape` of one that is of use on matrices alone."""
+        """The effective compressor or per-array rule: ``compressor``, wrapped in `ByShape` if it handles only matrices."""
         q = self.compressor
         if is_instance(q, "LowRank") and (low_rank := cast("compressors.LowRank", q)).vectors is not None:
             return ByShape(replace(low_rank, vectors=None), low_rank.vectors)
@@ -108,61 +107,51 @@ class Packing:
 
     @property
     def compressors(self) -> tuple[Compressor, ...]:
-        """All compressors that an array can go through."""
+        """All compressors that this packing can apply to an array."""
         choice = self.choice
         return choice.compressors if isinstance(choice, Choice) else (choice,)
 
     @functools.cached_property
     def changing(self) -> tuple[Compressor, ...]:
-        """Those of `compressors` that are another in every round: only the round that made a payload can read it."""
+        """The compressors whose shared randomness changes every round. Decoding their payloads needs the original round."""
         return tuple(q for q in self.compressors if any(q.for_round(t) is not q for t in (1, 2)))
 
     @functools.cached_property
     def unbiased(self) -> Packing | None:
-        """The same with the unbiased scale of `Drive`, which needs no residual; None for any other compressor."""
+        """A copy with `Drive`'s unbiased scale, which needs no error feedback; None unless the compressor is biased `Drive`."""
         q = self.compressor
         biased = is_instance(q, "Drive") and type(q) is compressors.Drive and q.rotate and not q.unbiased_scale
         return replace(self, compressor=cast("compressors.Drive", q).with_scale(unbiased=True)) if biased else None
 
     @property
     def may_be_unbiased(self) -> bool:
-        """Whether this packing, or its `fallback`, has an `unbiased` form."""
+        """Whether this packing or its `fallback` can switch to the unbiased scale of `Drive`."""
         return isinstance(self.compressor, Arraywise) or self.unbiased is not None
 
     @functools.cached_property
     def fallback(self) -> Packing:
-        """What a client sends unless the server offers `Arraywise`: `Drive` in its place, or this very packing."""
+        """The packing that clients use unless the server offers `Arraywise`: `Drive` replaces it, and others are unchanged."""
         return replace(self, compressor=compressors.Drive()) if isinstance(self.compressor, Arraywise) else self
 
     @functools.cached_property
     def randomized(self) -> bool:
-        """Whether one of them needs a generator."""
+        """Whether any of the compressors needs a random generator."""
         return any(compressor.randomized for compressor in self.compressors)
 
     @property
     def embeds_norm(self) -> bool:
-        """Whether all of them are of the paper's C_norm, so that ||Q(x)|| tells how long x is."""
+        """Whether every compressor's output carries the magnitude of its input (the paper's class C_norm)."""
         return all(compressor.embeds_norm for compressor in self.compressors)
 
     def layout(self, model: Mapping[str, Tensor]) -> Layout:
-        """Return where the arrays of a model lie; remembered for callers in a row with models of one form."""
+        """Return the model's `Layout`. Consecutive calls with the same names, shapes and dtypes share a cached result."""
         return shared_layout(model, self.uncompressed)
 
     def spans(self, layout: Layout, round_: int = 0, *, reading: bool = False) -> tuple[Span, ...]:
-        """Return the vectors that a round compresses, each with its compressor; they tile [0, d).
+        """Return the slices of the flat update that are compressed separately in a round, each with its compressor.
 
-        Parameters
-        ----------
-        layout : Layout
-            Of the model.
-        round_ : int
-            The server round, which some compressors draw by.
-        reading : bool
-            Whether to read what others compressed (`keeping_zeros`).
-
-        Notes
-        -----
-        Arrays and rows of zeros stay zero under the compressors that are returned.
+        The spans tile [0, d), and their compressors preserve all-zero arrays and rows. ``round_`` seeds shared randomness. Set
+        ``reading`` to get compressors for decoding received payloads (see `keeping_zeros`).
         """
         round_ = round_ if self.changing else 0  # else all rounds have the same vectors, which are then prepared once
         return _SPANS[reading].get([layout, self], round_, lambda: self._spans(layout, round_, reading))
@@ -185,7 +174,7 @@ class Packing:
         )
 
     def check(self, layout: Layout) -> None:
-        """Raise `ConfigurationError` if a compressor does not fit the arrays that go through it, or fits none."""
+        """Raise `ConfigurationError` if a compressor does not fit its arrays, or a matrix compressor finds no matrix."""
         spans = self.spans(layout)
         call_check_shapes(self.compressor, [span.shape for span in spans])
         for span in spans:
@@ -205,27 +194,24 @@ class Packing:
 
 
 _SPANS: dict[bool, OneSlot[tuple[Span, ...]]] = {False: OneSlot(), True: OneSlot()}
-"""Apart for those who read: a simulation's server and nodes ask by turns."""
+"""Caches of `Packing.spans`, keyed by ``reading``. There are two because a simulation's server and nodes alternate."""
 
 
 def build_compressor(field: str, component: Component) -> Compressor | Choice:
-    """Build what a configuration names: one of `COMPRESSORS` or `CHOICES`, or a class of your own by its import path."""
+    """Build the configured compressor or choice from a name in `COMPRESSORS` or `CHOICES`, or from a class's import path."""
     return cast(
         "Compressor | Choice", build(field, ChainMap[str, Any](COMPRESSORS, CHOICES), component, base=(Compressor, Choice))
     )
 
 
 OWN_COMPRESSOR: dict[str, str] = {"majority-vote": "sign"}
-"""The one compressor that fits a strategy, where there is but one; both by name."""
+"""Maps the name of each strategy that works with only one compressor to that compressor's name."""
 
 
 def with_own_compressor(fields: Any) -> Any:
-    """Add the compressor to a configuration that names none, if only one fits its strategy; for clients and server alike.
+    """Fill in the compressor if the configuration names none and its strategy works with only one.
 
-    Parameters
-    ----------
-    fields : object
-        Those of `Settings` or of a scenario, not yet validated: whatever is no mapping with a strategy comes back as it is.
+    ``fields`` are the unvalidated fields of `Settings` or of a scenario. Any other input is returned unchanged.
 
     Examples
     --------
@@ -240,6 +226,6 @@ def with_own_compressor(fields: Any) -> Any:
 
 
 def reported_norm(strategy: Component) -> float | None:
-    """Return the order of the norm that clients must report: Algorithm 1's, None for the others."""
+    """Return the order of the norm that clients must report to this strategy (Algorithm 1); None if it needs no report."""
     params = strategy.params
     return params.get("norm_order", 2) if params.get("norm") == "reported" else None

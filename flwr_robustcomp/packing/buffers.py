@@ -35,7 +35,7 @@ _LARGE_PRIME = 2_147_483_647  # as a stride it does not line up with the rows of
 
 
 def statistics_of(model: Mapping[str, Tensor | Values]) -> set[str]:
-    """Return the names of a model's running means and variances, other than those with PyTorch's names.
+    """Detect a model's running means and variances, and return their names. PyTorch's are matched elsewhere, by name.
 
     Examples
     --------
@@ -72,7 +72,7 @@ def _named_statistics(model: Mapping[str, Tensor | Values]) -> set[str]:
 
 
 def _vector_runs(model: Mapping[str, Tensor | Values]) -> Iterator[tuple[list[str], bool]]:
-    """Yield the runs of equally long vectors in a model of numbered arrays, and whether a matrix precedes each."""
+    """Yield each run of consecutive equal-length vectors in a model with numbered arrays, and whether a matrix precedes it."""
     if len({re.sub(r"\d+(\.running_(mean|var))?", "", name) for name in model}) != 1:
         return
     names, tensors = list(model), list(model.values())
@@ -89,7 +89,7 @@ def _vector_runs(model: Mapping[str, Tensor | Values]) -> Iterator[tuple[list[st
 
 
 def _variances(positive: Sequence[bool], follows_weights: bool) -> list[int]:
-    """Return the places in a run that may hold a variance, given which vectors are positive. Its mean comes just before it."""
+    """Return the indices of likely running variances in a run of vectors, given which are positive. Each follows its mean."""
     match positive:
         case [_, True, False] if follows_weights:  # a bias, then LayerNorm's scale and shift
             return []
@@ -102,18 +102,18 @@ def is_mask(tensor: Tensor) -> bool:
     """Whether an array holds exactly two distinct values, as attention and pruning masks do."""
     flat = tensor.detach().reshape(-1)
     if len(flat) <= 2 or len(torch.unique(flat[torch.arange(_MASK_SAMPLE) * _LARGE_PRIME % len(flat)])) > 2:
-        return False  # weights are told by a sample
+        return False  # a sample is enough to rule out weights
     low, high = flat.aminmax()
     return bool(low != high) and bool(((flat == low) | (flat == high)).all())
 
 
 def keeps_non_finite(after: Tensor, before: Tensor) -> bool:
-    """Whether every NaN or infinity of an array was there before, such as the -inf of an attention mask."""
+    """Whether every NaN or infinity in ``after`` was already in ``before``, such as the -inf of an attention mask."""
     return bool((after.isfinite() | (after == before) | (after.isnan() & before.isnan())).all())
 
 
 def same_values(first: npt.NDArray[Any], second: npt.NDArray[Any]) -> bool:
-    """Whether two arrays of one shape are equal, NaN included. Trained arrays differ early, and are not read to the end."""
+    """Whether two arrays of the same shape are equal, counting NaN as equal to NaN. Stops at the first differing block."""
     if first.size and abs(first.item(first.size // 2) - second.item(first.size // 2)) > 0:
         return False
     first, second = first.reshape(-1), second.reshape(-1)

@@ -1,7 +1,7 @@
-"""The layout of a model's arrays in the compressed vectors.
+"""The layout of a model's arrays in the flat update vector.
 
-Floating arrays are laid end to end in the model's own order and make up the paper's x in R^d. Arrays that must not be
-compressed (integers such as BatchNorm's counters, and those that the user names) stay aside, each as it is.
+Floating arrays are concatenated in the model's order to form the paper's x in R^d. Integer arrays, such as BatchNorm's
+counters, and arrays that the user excludes are sent separately and uncompressed.
 """
 
 from __future__ import annotations
@@ -24,24 +24,24 @@ if TYPE_CHECKING:
 __all__ = ["DEFAULT_UNCOMPRESSED", "Layout", "Shaped", "Slot", "checked_patterns", "is_floating", "shared_layout"]
 
 DEFAULT_UNCOMPRESSED = ("*running_mean", "*running_var")
-"""Batch statistics: a sign step could make a variance negative, so by default they travel as they are."""
+"""Name patterns of the arrays sent uncompressed by default: batch statistics, whose variances must not turn negative."""
 
 
 class Shaped(Protocol):
-    """A tensor, a NumPy array, or whatever else has their two attributes."""
+    """Any object with a ``shape`` and a ``dtype``, such as a tensor or a NumPy array."""
 
     @property
     def shape(self) -> tuple[int, ...]:
-        """Its sides."""
+        """The size of each dimension."""
 
     @property
     def dtype(self) -> object:
-        """Whatever `dtype_name` reads."""
+        """A torch dtype, a NumPy dtype or a dtype's name."""
 
 
 @dataclass(frozen=True, slots=True)
 class Slot:
-    """One array of the model: its name, shape, dtype and, if compressed, its place in the flat vector."""
+    """One model array's name, shape (``sides``), dtype and range in the flat vector. The range is empty if uncompressed."""
 
     name: str
     sides: tuple[int, ...]
@@ -51,25 +51,25 @@ class Slot:
 
     @property
     def shape(self) -> torch.Size:
-        """`sides` for torch."""
+        """The array's shape as a `torch.Size`."""
         return torch.Size(self.sides)
 
     @property
     def dtype(self) -> torch.dtype:
-        """`dtype_name` for torch."""
+        """The array's torch dtype."""
         return torch_dtype(self.dtype_name)
 
 
 @dataclass(frozen=True)
 class Layout:
-    """The places of a model's arrays.
+    """The mapping between a model's named arrays and the flat vector that is compressed.
 
     Attributes
     ----------
     compressed : tuple of Slot
-        Floating arrays, in the model's order; their places tile [0, d).
+        Floating arrays, in the model's order; their ranges tile [0, d).
     uncompressed : tuple of Slot
-        Arrays that travel as they are; their places are empty.
+        Arrays that are sent uncompressed; their ranges are empty.
     order : tuple of str
         All names in the model's order.
     """
@@ -80,14 +80,7 @@ class Layout:
 
     @classmethod
     def of(cls, arrays: Mapping[str, Shaped], uncompressed: Sequence[str] = DEFAULT_UNCOMPRESSED) -> Layout:
-        """Lay out a model.
-
-        Parameters
-        ----------
-        arrays : mapping of str to Tensor or numpy.ndarray
-            The model, w_t.
-        uncompressed : sequence of str
-            Shell patterns (`fnmatch`) of floating arrays that travel as they are.
+        """Build a model's layout. Floating arrays whose names match a shell pattern in ``uncompressed`` are not compressed.
 
         Raises
         ------
@@ -100,7 +93,7 @@ class Layout:
                 "strategy.start(grid, initial_arrays=ArrayRecord(weights)), or initial_parameters in the old API"
             )
         packed: list[Slot] = []
-        aside: list[Slot] = []
+        excluded: list[Slot] = []
         stop = 0
         for name, array in arrays.items():
             sides, dtype = tuple(array.shape), dtype_name(array.dtype)
@@ -111,14 +104,14 @@ class Layout:
                 packed.append(Slot(name, sides, dtype, stop, stop + size))
                 stop += size
             else:
-                aside.append(Slot(name, sides, dtype, stop, stop))
+                excluded.append(Slot(name, sides, dtype, stop, stop))
         if not packed:
             raise ConfigurationError(f"the model has no floating array to compress among {sorted(arrays)}")
-        return cls(tuple(packed), tuple(aside), tuple(arrays))
+        return cls(tuple(packed), tuple(excluded), tuple(arrays))
 
     @functools.cached_property
     def names(self) -> frozenset[str]:
-        """All names."""
+        """The names of all arrays, compressed or not."""
         return frozenset(self.order)
 
     @functools.cached_property
@@ -128,18 +121,18 @@ class Layout:
 
     @functools.cached_property
     def dtype_name(self) -> str:
-        """Dtype of the whole vector: the narrowest that holds every array's entries."""
+        """Name of the flat vector's dtype: the narrowest that represents every compressed array exactly."""
         names = {slot.dtype_name for slot in self.compressed}
         return names.pop() if len(names) == 1 else "float64" if "float64" in names else "float32"
 
     @functools.cached_property
     def dtype(self) -> torch.dtype:
-        """`dtype_name` for torch."""
+        """The flat vector's torch dtype."""
         return torch_dtype(self.dtype_name)
 
     @functools.cached_property
     def working_dtype(self) -> torch.dtype:
-        """Dtype to compute with the vector in (`compressors.working_dtype`)."""
+        """The dtype for arithmetic on the flat vector: float64 for a float64 model, otherwise float32."""
         return working_dtype(self.dtype)
 
     @functools.cached_property
@@ -150,9 +143,9 @@ class Layout:
     def flatten(
         self, arrays: Mapping[str, Tensor], out: Tensor | None = None, *, slots: Sequence[Slot] | None = None
     ) -> Tensor:
-        """Return the compressed arrays as one vector, shape (d,), in working precision: a new one, or ``out``.
+        """Concatenate the compressed arrays into a vector, shape (d,), in working precision. Write to ``out`` if given.
 
-        Of neighbouring ``slots`` alone, it is the part of the vector where they lie.
+        With consecutive ``slots``, return only their part of the vector.
         """
         slots = self.compressed if slots is None else slots
         first, stop = slots[0].start, slots[-1].stop
@@ -162,13 +155,13 @@ class Layout:
         return flat
 
     def split(self, flat: Tensor, slots: Sequence[Slot] | None = None) -> dict[str, Tensor]:
-        """Return the compressed arrays, each of its shape and dtype, from a vector, shape (d,), or from a part of it."""
+        """Split a flat vector, or the part that covers ``slots``, into named arrays with their original shapes and dtypes."""
         slots = self.compressed if slots is None else slots
         first = slots[0].start
         return {s.name: flat[s.start - first : s.stop - first].reshape(s.shape).to(s.dtype) for s in slots}
 
     def join(self, flat: Tensor, aside: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Return the whole model in its own order from the vector and the uncompressed buffers."""
+        """Rebuild the whole model, in its original order, from the flat vector and the uncompressed arrays ``aside``."""
         parts = {**self.split(flat), **aside}
         return {name: parts[name] for name in self.order}
 
@@ -177,7 +170,7 @@ _LAYOUT: OneSlot[Layout] = OneSlot()
 
 
 def shared_layout(arrays: Mapping[str, Shaped], uncompressed: tuple[str, ...]) -> Layout:
-    """Return `Layout.of`, made once for all callers in a row with arrays of the same names, shapes and dtypes."""
+    """Return `Layout.of`, cached across consecutive calls with the same names, shapes, dtypes and patterns."""
     form = [(name, array.shape, dtype_name(array.dtype)) for name, array in arrays.items()]
     return _LAYOUT.get([], (form, uncompressed), lambda: Layout.of(arrays, uncompressed))
 
@@ -188,7 +181,7 @@ def is_floating(array: Shaped) -> bool:
 
 
 def checked_patterns(patterns: Sequence[str]) -> tuple[str, ...]:
-    """Return the names or shell patterns of arrays; `ConfigurationError` for anything but a sequence of str."""
+    """Return the ``uncompressed`` name patterns as a tuple. Raise `ConfigurationError` unless they are a sequence of str."""
     listed = isinstance(patterns, Sequence) and not isinstance(patterns, str)
     require(
         listed and all(isinstance(pattern, str) for pattern in patterns),

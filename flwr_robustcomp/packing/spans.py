@@ -1,4 +1,4 @@
-"""The vectors that a round compresses, and what compresses and decompresses them."""
+"""Spans, the slices of the flat update that are compressed separately, and functions to compress and decompress them."""
 
 from __future__ import annotations
 
@@ -30,31 +30,20 @@ __all__ = [
 ]
 
 DELTA_METRIC = "robustcomp.delta"
-"""The metric in which a client tells the delta that it measured; strategies publish the median under the same name."""
+"""Metric key under which a client reports its measured compression delta. Strategies publish the median under it too."""
 
 _AT_ONCE = 1 << 22
-"""Coordinates from which on vectors are no longer taken together: 16 MB in single precision."""
+"""Largest number of coordinates for which consecutive spans are grouped into one `Part`: 16 MB in float32."""
 
 _FINE = 4
-"""Bytes of an entry whose rounding does not show in a delta."""
+"""Smallest dtype size in bytes whose rounding error is negligible in a measured delta."""
 
 
 @dataclass(frozen=True, slots=True)
 class Span:
-    """One vector that is compressed.
+    """A slice [start, stop) of the flat update that is compressed as one payload, with this round's compressor.
 
-    Attributes
-    ----------
-    name : str or None
-        Of the array; None for the whole model.
-    shape : tuple of int
-        As it is compressed.
-    dtype : torch.dtype
-        As it is compressed.
-    start, stop : int
-        Its place in the flat vector, shape (d,).
-    compressor : Compressor
-        Q of this vector in this round.
+    ``name`` is the array's name, or None for the whole model. The slice is given ``shape`` and ``dtype`` before compression.
     """
 
     name: str | None
@@ -67,18 +56,18 @@ class Span:
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """Neighbouring spans that are in memory together.
+    """A group of consecutive spans that is held in memory and processed together.
 
     Attributes
     ----------
     first : int
-        The place of its first span among all.
+        The index of its first span among all spans.
     start, stop : int
-        Its place in the flat vector, shape (d,).
+        Its range in the flat vector.
     spans : tuple of Span
-        Their places count from the start of the part.
+        Its spans, with ranges relative to ``start``.
     slots : tuple of Slot
-        The arrays that lie in it.
+        The arrays that it covers.
     """
 
     first: int
@@ -89,9 +78,9 @@ class Part:
 
 
 def parts_of(spans: Sequence[Span], slots: Sequence[Slot], *, whole: bool = False) -> list[Part]:
-    """Divide spans, so that a model is never in memory as one vector, unless it is small or compressed as one.
+    """Group consecutive spans into parts of about four million coordinates, to bound memory. A span is never split.
 
-    ``spans`` and ``slots`` both tile [0, d). With ``whole`` all are one part, for work that needs the whole vector.
+    ``spans`` and ``slots`` both tile [0, d). With ``whole``, return a single part, for work that needs the whole vector.
     """
     parts: list[Part] = []
     first = 0
@@ -109,7 +98,7 @@ def parts_of(spans: Sequence[Span], slots: Sequence[Slot], *, whole: bool = Fals
 
 
 def compress_spans(x: Tensor, spans: Sequence[Span], rng: np.random.Generator | None) -> list[Payload]:
-    """Compress the parts of a vector, shape (d,), that the spans name."""
+    """Compress each span of a flat vector, shape (d,), into one payload."""
     return [s.compressor.compress(x[s.start : s.stop].to(s.dtype).reshape(s.shape), rng) for s in spans]
 
 
@@ -128,7 +117,7 @@ def compress_rows(rows: Tensor, spans: Sequence[Span], rngs: Sequence[np.random.
 
 
 def decompress_rows(payloads: Sequence[Sequence[Payload]], spans: Sequence[Span], dtype: torch.dtype) -> Tensor:
-    """Return Q(x) of k vectors, shape (k, d)."""
+    """Decode k updates, each given as one payload per span, into a matrix of shape (k, d)."""
     parts = [s.compressor.decompress_rows([p[i] for p in payloads]).to(dtype) for i, s in enumerate(spans)]
     return parts[0] if len(parts) == 1 else torch.cat(parts, dim=1)
 
@@ -139,13 +128,13 @@ def measured_deltas(
     spans: Sequence[Span],
     residuals: Tensor | None = None,
 ) -> list[float]:
-    """Return 1 - ||Q(p) - p||^2 / ||p||^2 for each of k rows p; ``residuals`` are p - Q(p), if they are known.
+    """Return the observed delta 1 - ||Q(p) - p||^2 / ||p||^2 of each row p. Pass ``residuals``, p - Q(p), if known.
 
-    Each delta depends on its own row alone, bit for bit. It is 1 where p and Q(p) are both zero, and not finite where only p is
-    or a square overflows.
+    Each delta is bit-for-bit independent of the other rows. It is 1 if p and Q(p) are both zero, and not finite if only p is
+    zero or a square overflows.
 
-    A compressor that projects is not unpacked: there the delta is ||Q(p)||^2 / ||p||^2, equal up to the rounding of the
-    payload's dtype. Where that is coarse (half types), the error itself is measured.
+    For compressors that project, it is computed as ||Q(p)||^2 / ||p||^2 without decoding. That is equal up to the rounding of
+    the payload's dtype, so in half precision the error is measured directly.
     """
     scale = squares(rows.numpy())
     deltas: list[float]

@@ -1,4 +1,4 @@
-"""The arrays that `Arraywise` is told to send exactly, in both directions."""
+"""Select the arrays that `Arraywise` sends unquantised, on both uplink and downlink."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ from flwr_robustcomp.compressors.ops.norms import array_norm
 __all__ = ["is_fragile", "is_non_negative", "is_replaced", "is_small_model", "replaced_arrays", "size_beyond", "spared_arrays"]
 
 _SMALL_MODEL = 16_384
-"""Entries up to which a whole model travels exactly. In single precision they take 52 ms at 10 Mbit/s."""
+"""A model of at most this many entries is sent unquantised. In float32 it takes 52 ms at 10 Mbit/s."""
 
 _SAMPLE = np.arange(2048) * 2_654_435_761
-"""Places in an array, modulo its size. A prime stride does not line up with the rows."""
+"""Positions at which an array is sampled, modulo its size. The prime stride avoids aligning with its rows."""
 
 
 def is_small_model(shapes: Iterable[Sequence[int]]) -> bool:
-    """Whether compressing arrays of these shapes would save no time."""
+    """Whether a model with these array shapes is so small that compression would save no time."""
     return sum(map(math.prod, shapes)) <= _SMALL_MODEL
 
 
 def is_non_negative(values: npt.NDArray[Any]) -> bool:
-    """Whether no entry is negative or NaN. Weights are told by their first entries."""
+    """Whether no entry is negative or NaN. The first 64 entries are tested first, which quickly rules out weights."""
     return bool(values.flat[:64].min(initial=0) >= 0 and values.min(initial=0) >= 0)
 
 
@@ -39,11 +39,11 @@ def _sampled(before: npt.NDArray[Any], after: npt.NDArray[Any], places: npt.NDAr
 
 
 def is_fragile(before: npt.NDArray[Any], after: npt.NDArray[Any]) -> bool:
-    """Whether rounding an array's change could ruin it. Rounding errors are as large for tiny entries as for the others.
+    """Whether quantising an array's update could ruin the array, because the noise is as large on tiny entries as on others.
 
-    That holds if it has one sign, as variances, counts and log-probabilities do. It also holds if a quarter of its entries
-    move and are under a 16th of the change's root mean square, as with coefficients and covariances of raw features. Normally
-    distributed weights have a twentieth of such entries even if they begin at zero, and layers with dead filters a few more.
+    An array is fragile if all entries have one sign, like variances, counts and log-probabilities. It is also fragile if over a
+    quarter of its entries change and are below 1/16 of the update's root mean square, like coefficients and covariances of raw
+    features. Gaussian weights have 5 % of such entries even if they start at zero, and dead filters add a few more.
     """
     old, new = _sampled(before, after, _SAMPLE)
     if is_non_negative(after) or (new.max() <= 0 and after.max() <= 0):
@@ -54,9 +54,10 @@ def is_fragile(before: npt.NDArray[Any], after: npt.NDArray[Any]) -> bool:
 
 
 def is_replaced(before: npt.NDArray[Any], after: npt.NDArray[Any]) -> bool:
-    """Whether a reply is nearer to zero than to the model's array, and so no trained version of it.
+    """Whether a reply replaced the array instead of training it: ``after`` is closer to zero than to ``before``.
 
-    SCAFFOLD answers a sum with a change. The update is then larger than that change, and the sum keeps every error for good.
+    For example, a SCAFFOLD client receives a running sum and replies with an increment. The update is then larger than the
+    increment, and its quantisation error would stay in the sum permanently.
     """
     old, new = _sampled(before, after, _SAMPLE[: after.size])
     with np.errstate(over="ignore", invalid="ignore"):
@@ -64,32 +65,33 @@ def is_replaced(before: npt.NDArray[Any], after: npt.NDArray[Any]) -> bool:
 
 
 def replaced_arrays(moved: Iterable[tuple[str, npt.NDArray[Any], npt.NDArray[Any]]]) -> set[str]:
-    """Return the large arrays that a reply replaces, given their names and their values before and after.
+    """Return the names of the large arrays that a reply replaces rather than trains, given (name, before, after) triples.
 
-    Sums begin at zero, but so do some layers. Only sums have the shapes of all the other arrays.
+    An array that was all zero may be a running sum or a zero-initialised layer. Such arrays count as replaced only if their set
+    of shapes equals that of the other arrays, as it does for running sums.
     """
-    found = {
+    verdicts = {
         name: (before.shape, is_replaced(before, after) if before.flat[0] or before.any() else None)
         for name, before, after in moved
         if before.size > SMALL_ARRAY
     }
-    zeros, others = ({shape for shape, replaced in found.values() if (replaced is None) == zero} for zero in (True, False))
-    return {name for name, (_, replaced) in found.items() if (zeros == others if replaced is None else replaced)}
+    zeros, others = ({shape for shape, replaced in verdicts.values() if (replaced is None) == zero} for zero in (True, False))
+    return {name for name, (_, replaced) in verdicts.items() if (zeros == others if replaced is None else replaced)}
 
 
 def size_beyond(sizes: Collection[int], share: float) -> float:
-    """Return the largest of these sizes below which the others add up to at most a share of all; infinity if there are none."""
+    """Return the largest size such that all smaller sizes sum to at most ``share`` of the total; infinity for no sizes."""
     ordered = sorted(sizes)
     return ordered[bisect_right(list(accumulate(ordered)), share * sum(sizes))] if sizes else math.inf
 
 
 def spared_arrays(shapes: Mapping[str, tuple[int, ...]], moved: Collection[str], fragile: Callable[[str], bool]) -> set[str]:
-    """Return the arrays that are small, or that have the shape of a moved, fragile one.
+    """Return the names of the arrays to send unquantised: small arrays, and those shaped like a changed, fragile array.
 
-    Small are all arrays of a small model, and the smallest of any other, up to a 256th of what moved. Those tend to be the
-    first and the last layer, which rounding harms most.
+    A small model is sent whole. In any other, the smallest arrays qualify, up to 1/256 of the entries of the changed
+    (``moved``) arrays. These tend to be the first and last layers, which quantisation harms most.
 
-    What is divided by a variance must not be rounded either: Adam's first moment, or a mean. Those have the variance's shape.
+    Matching by shape also protects arrays that are divided by a variance, such as Adam's first moment or a mean.
     """
     if is_small_model(shapes.values()):
         return set(shapes)

@@ -1,4 +1,4 @@
-"""`Arraywise`, the default compressor. This module adapts it to tensors; the others work on NumPy arrays."""
+"""`Arraywise`, the default compressor. This module is its tensor interface; the submodules work on NumPy arrays."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ if TYPE_CHECKING:
 __all__ = ["Arraywise"]
 
 _FIELDS = 6
-"""Of the header. Every form of `Drive` has fewer."""
+"""Number of scalars in an `Arraywise` header. Every `Drive` format has fewer, which distinguishes the payloads."""
 
 
 @dataclass(frozen=True)
 class Arraywise(ShapeAware):
-    """Rotate and quantise each array of a model by itself; send small arrays exactly, and untouched rows not at all.
+    """Rotate and quantise each array of a model separately. Small arrays are sent exactly, and all-zero rows are omitted.
 
     Parameters
     ----------
@@ -49,21 +49,21 @@ class Arraywise(ShapeAware):
 
     Notes
     -----
-    Each block of an array is rotated as in `Drive`, rounded to 2^bits levels, and sent with its norm. The scale delivers the
-    whole update at once, so that the curve does not lag. All replies of a round share the basis: norms by array, sums and inner
-    products come from the packed form.
+    Each block of an array is rotated as in `Drive`, rounded to 2^bits levels, and sent with its norm. The scale does not shrink
+    the update, so convergence does not lag. All replies of a round share the rotation, so per-array norms, sums and inner
+    products need no decoding.
 
-    Rounding errors spread over a block, so a reply also names the rows that it touches. A sum is masked by the union of these
-    masks. Norms and inner products are those before the mask, which can only shorten a vector.
+    Quantisation error spreads over a block, so a reply also carries a mask of the rows that it updates ("touches"). A sum is
+    masked by the union of these masks. Norms and inner products are computed before masking, which can only shorten a vector. A
+    row counts as untouched if its norm is under a hundredth of the row norms in the surrounding 4,096 entries.
 
-    A server with this compressor also reads `Drive`, which clients send unless they are offered this form.
+    A server with this compressor also accepts `Drive`, which clients send unless the server offers this format.
 
-    Mods and the downlink send further arrays exactly (`packing.spared`). Where this compressor is the ``values`` of another,
-    only arrays of up to 1,024 entries travel exactly. A row counts as untouched if its update is under a hundredth as long as
-    those of the rows in the surrounding 4,096 entries.
+    Mods and the downlink send further arrays exactly (`packing.spared`). As the ``values`` of another compressor, it sends only
+    arrays of up to 1,024 entries exactly.
 
-    With error feedback it takes the scale of least error. Keep two bits or more then: nodes that solve their problem within a
-    round correct each error a second time, and at one bit it can grow.
+    With error feedback it uses the least-error scale. Keep at least two bits then: a node whose local training converges within
+    a round corrects each error a second time, and at one bit the error can grow.
 
     Examples
     --------
@@ -94,33 +94,33 @@ class Arraywise(ShapeAware):
         require(isinstance(self.seed, int) and 0 <= self.seed < 2**64, "seed", self.seed, "an integer in [0, 2**64)")
 
     def for_round(self, round_: int) -> Self:
-        """Return this compressor with the rotation of a round."""
+        """Return this compressor with the given round's rotation."""
         require(0 <= round_ < 2**32, "round", round_, "in [0, 2**32)")
         return self._with("round_", round_)
 
     def for_shapes(self, shapes: Sequence[Sequence[int]]) -> Self:
-        """Return this compressor for arrays of these shapes, laid end to end."""
+        """Return this compressor for a concatenation of arrays with these shapes."""
         return self._with("shapes", tuple(map(tuple, shapes)))
 
     def sparing(self, arrays: Iterable[int]) -> Self:
-        """Return this compressor sending the arrays with these numbers exactly. A reader need not know them."""
+        """Return this compressor set to send the arrays at these indices unquantised. The decoder needs no such setting."""
         return self._with("exact", frozenset(arrays))
 
     def for_feedback(self) -> Self:
-        """Return this compressor with the scale of least error, for a sender that makes up for its errors later.
+        """Return this compressor with the least-error scale, for use with error feedback.
 
-        Local training corrects the last round's error too. With the full scale, the two corrections can make it grow.
+        Local training also corrects the last round's error. With the default scale, the double correction can make it grow.
         """
         return self._with("least_error", True)
 
     @classmethod
     def from_payload(cls, scalars: Scalars, body: bytes, inner: Sequence[type[Compressor]]) -> Self:
-        """Read the parameters, and which arrays travel exactly."""
+        """Reconstruct the compressor that wrote a payload, including the set of arrays that it sent unquantised."""
         return super().from_payload(scalars, body, inner).sparing(exact_numbers(int(scalars[4]), body).tolist())
 
     @classmethod
     def from_scalars(cls, scalars: Scalars) -> Self:
-        """Read the seed, the round and the bits."""
+        """Reconstruct the compressor from the seed, round and bit width in a header."""
         return cls(bits=int(scalars[2]), seed=int(scalars[0])).for_round(int(scalars[1]))
 
     @property
@@ -130,21 +130,21 @@ class Arraywise(ShapeAware):
 
     @property
     def wants_non_zeros(self) -> bool:
-        """False: it keeps rows of zeros itself."""
+        """False: this compressor preserves all-zero rows without a `NonZeros` wrapper."""
         return False
 
     def delta(self, d: int) -> float:
-        """Return what rounding and quiet rows leave; it holds for each array by itself."""
+        """Return the guaranteed delta, allowing for quantisation and for dropped near-zero rows. It holds for each array."""
         return 1 - worst_error(self.bits) - 2 * QUIET
 
     def body_size_of(self, shape: Sequence[int], dtype: torch.dtype) -> int:
-        """Return the most bytes, which are those of exact arrays and a mask."""
+        """Return the largest body size in bytes: every array unquantised, plus the row mask."""
         shapes = self._shapes(shape)
         rows = sum(sides[0] if len(sides) > 1 else 1 for sides in shapes)
         return math.prod(shape) * dtype.itemsize + 4 * len(shapes) + packed_size(rows)
 
     def quantised_size(self, shape: Sequence[int], dtype: torch.dtype) -> int:
-        """Return the bytes of a body that touches all rows and spares no array."""
+        """Return the body size in bytes if no row is omitted and every large array is quantised."""
         blocks = blocks_of(self._shapes(shape))
         return blocks.tails.size * dtype.itemsize + 4 * blocks.sizes.size + packed_size(blocks.bodies.size, self.bits)
 
@@ -155,19 +155,19 @@ class Arraywise(ShapeAware):
         return self.encode_values(as_numpy(array), dtype_name(array.dtype))
 
     def encode_values(self, x: Floats, dtype: str) -> tuple[Scalars, bytes]:
-        """Pack the entries of a tensor with the dtype of this name, given in working precision."""
+        """Encode a NumPy array in working precision as header scalars and a body. ``dtype`` names the model's dtype."""
         form = self._form(x.shape, dtype)
         *lengths, body = form.write(form.encode(x.reshape(-1), self.exact, least_error=self.least_error))
         return (*self._parameters(x.shape), *lengths), body
 
     def decode_values(self, scalars: Scalars, body: bytes, shape: tuple[int, ...], dtype: str) -> Floats:
-        """Check and unpack what `encode_values` returned; the entries are not yet rounded to a half type."""
+        """Validate and decode the output of `encode_values`. The result is in working precision, not half precision."""
         form = self._form(shape, dtype)
         self._check_header(scalars, shape)
         return queries.decode(form, _finite(form.read(int(scalars[4]), int(scalars[5]), body))).reshape(shape)
 
     def check(self, payload: Payload) -> None:
-        """Ask for the configured header, the one form of every field, and finite numbers."""
+        """Validate the header, that every field is canonically encoded, and that the entries and the norm are finite."""
         if _is_drive(payload):
             self._drive.check(payload)
             return
@@ -179,17 +179,17 @@ class Arraywise(ShapeAware):
             raise WireError(f"(seed, round, bits, arrays) must be {wanted}, as configured, got {got}")
 
     def decode(self, payload: Payload) -> Tensor:
-        """Unpack, with the same bits on every machine."""
+        """Return Q(x) as a flat vector, bit-identical on every machine."""
         if _is_drive(payload):
             return self._drive.decode(payload)
         return torch.from_numpy(queries.decode(self.form(payload), self.coded(payload))).to(payload.dtype)
 
     def reader(self, payload: Payload) -> Reader | None:
-        """Return a reader of a reply of `Drive`. Its own form is read by `Windows`, all replies at once."""
+        """Return a range reader for a `Drive` payload; None for an `Arraywise` payload, which `Windows` reads in batches."""
         return self._drive.reader(payload) if _is_drive(payload) else None
 
     def exact_entries(self, payload: Payload, array: int) -> Floats | None:
-        """Return the entries of the array with this number, unless it was quantised."""
+        """Return the exact entries of the array at this index; None if it was quantised."""
         return None if _is_drive(payload) else queries.exact_entries(self.coded(payload), array)
 
     def norm(self, payload: Payload, order: float = 2) -> float:
@@ -206,7 +206,7 @@ class Arraywise(ShapeAware):
     # -- the replies of a round -------------------------------------------------------------------------------------------
 
     def accumulate(self, out: Tensor, payloads: Sequence[Payload], weights: Sequence[float] | Doubles) -> None:
-        """Add the weighted sum. Weights of shape (m, arrays) scale each array of each payload by itself."""
+        """Add the weighted sum to ``out``. ``weights`` has shape (m,), or (m, arrays) to weight each array separately."""
         factors, (current, drive) = np.asarray(weights, np.float64), _by_form(payloads)
         with np.errstate(over="ignore", invalid="ignore"):  # a strategy refuses a step that is not finite
             for group in (current, *([i] for i in drive if factors.ndim == 2)):
@@ -217,7 +217,7 @@ class Arraywise(ShapeAware):
             self._drive.accumulate(out, [payloads[i] for i in drive], factors[drive].tolist())
 
     def inner_products(self, payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None = None) -> Doubles:
-        """Return all inner products from the planes; a reply of `Drive` among them costs one decoding and its m products."""
+        """Return the Gram matrix, computed from the packed bit planes. `Drive` payloads in a mixed batch are decoded once."""
         (current, drive), products = _by_form(payloads), np.zeros((len(payloads), len(payloads)))
         if drive:
             products[np.ix_(drive, drive)] = self._drive.inner_products([payloads[i] for i in drive], chosen)
@@ -229,7 +229,7 @@ class Arraywise(ShapeAware):
         return products
 
     def dot(self, payloads: Sequence[Payload], x: Tensor) -> Doubles:
-        """Return the inner products with a dense vector, from the planes."""
+        """Return each payload's inner product with x, computed from the packed bit planes."""
         (current, drive), products = _by_form(payloads), np.zeros(len(payloads))
         if drive:
             products[drive] = self._drive.dot([payloads[i] for i in drive], x)
@@ -242,11 +242,11 @@ class Arraywise(ShapeAware):
 
     @property
     def other_forms(self) -> tuple[Compressor, ...]:
-        """Those of `Drive`, which clients send unless they are offered this one."""
+        """The `Drive` formats that are also accepted. Clients send them unless the server offers `Arraywise`."""
         return (*self._drive.other_forms, self._drive)
 
     def sent_as(self, payload: Payload) -> tuple[Compressor, Payload]:
-        """Return the compressor whose form a payload has."""
+        """Return the compressor whose wire format the payload uses, and the unchanged payload."""
         return self._drive.sent_as(payload) if _is_drive(payload) else (self, payload)
 
     @property
@@ -254,19 +254,19 @@ class Arraywise(ShapeAware):
         return _drive_reader(self.round_, self.shapes)
 
     def is_own(self, payload: Payload) -> bool:
-        """Whether a payload has this form, and none of `Drive`."""
+        """Whether the payload is in the `Arraywise` format rather than a fallback `Drive` format."""
         return not _is_drive(payload)
 
     def coded(self, payload: Payload) -> Coded:
-        """Return a payload, parsed."""
-        if _is_drive(payload):  # as exact arrays, which are too large to keep
+        """Parse a payload into a cached `Coded`. A `Drive` payload is instead decoded into exact arrays, and not cached."""
+        if _is_drive(payload):  # the dense arrays are too large to cache
             return self.form(payload).encode(as_numpy(self.decode(payload)), range(len(self._shapes(payload.shape))))
         if "coded" not in payload.notes:
             payload.notes["coded"] = self.form(payload).read(int(payload.scalars[4]), int(payload.scalars[5]), payload.body)
         return cast("Coded", payload.notes["coded"])
 
     def form(self, like: Payload | Tensor) -> Form:
-        """Return the coder of such vectors in this round."""
+        """Return this round's encoder and parser (`Form`) for vectors with the shape and dtype of ``like``."""
         return self._form(like.shape, dtype_name(like.dtype))
 
     def _form(self, shape: Sequence[int], dtype: str) -> Form:
@@ -299,6 +299,6 @@ def _is_drive(payload: Payload) -> bool:
 
 
 def _by_form(payloads: Sequence[Payload]) -> tuple[list[int], list[int]]:
-    """Return the places of the payloads in this form, and of those in a form of `Drive`."""
+    """Return the indices of the `Arraywise` payloads, and of the fallback `Drive` payloads."""
     places = range(len(payloads))
     return [i for i in places if not _is_drive(payloads[i])], [i for i in places if _is_drive(payloads[i])]

@@ -1,4 +1,4 @@
-"""The blocks of a model's arrays. They follow from the shapes alone, so all nodes and the server agree on them."""
+"""Partition of a model's arrays into rotation blocks. It depends only on the shapes, so nodes and server agree on it."""
 
 from __future__ import annotations
 
@@ -14,25 +14,20 @@ from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK, block_sizes
 __all__ = ["SMALL_ARRAY", "WORD", "Blocks", "Piece", "blocks_of"]
 
 SMALL_ARRAY = 1024
-"""Entries up to which an array has no blocks, and travels exactly."""
+"""Arrays of at most this many entries are sent exactly, without rotation or quantisation."""
 
 WORD = 64
-"""The smallest block. The entries after an array's last whole word travel exactly: so few do not become normal when rotated."""
+"""Smallest block size. An array's remainder modulo this is sent exactly: so few entries are not Gaussian after rotation."""
 
 _PIECE = 64 * MAX_BLOCK
-"""Coordinates that are worked on at a time: 1 MiB in single precision."""
+"""Number of coordinates processed at a time: 1 MiB in float32."""
 
 
 @dataclass(frozen=True)
 class Piece:
-    """Neighbouring blocks of one array.
+    """A run of consecutive blocks of one array, which is processed as a unit.
 
-    Attributes
-    ----------
-    array : int
-        The array's number.
-    coordinates, blocks : slice
-        Their place in the flat vector, and among all blocks.
+    ``array`` is the array's index. ``coordinates`` slices the flat vector, and ``blocks`` slices the list of all blocks.
     """
 
     array: int
@@ -46,30 +41,30 @@ class Piece:
 
     @property
     def sizes(self) -> tuple[int, ...]:
-        """Of its blocks."""
+        """The sizes of the piece's blocks."""
         return block_sizes(self.size)
 
     @property
     def first_sign(self) -> int:
-        """Where its signs begin among those of the round's rotation."""
+        """The piece's offset into the sequence of random signs that defines the round's Hadamard rotation."""
         return int(self.blocks.start) * MAX_BLOCK
 
 
 class Blocks:
-    """The blocks of arrays that lie end to end, none of them empty. No block mixes two arrays.
+    """Partition of concatenated, non-empty arrays into rotation blocks. No block spans two arrays.
 
     Attributes
     ----------
     edges : numpy.ndarray, shape (arrays + 1,)
         The first coordinate of each array, then d.
     bodies, tails : Runs
-        For each array, the coordinates that lie in blocks, and the rest. A small array is all tail.
+        For each array, the coordinates covered by blocks, and the remainder, which is sent exactly. A small array is all tail.
     rows : Segments
         The rows along each array's first dimension. A vector or a small array is one row.
     pieces : list of Piece
-        They cover the bodies.
+        The runs of blocks that are processed at a time. Together they cover the bodies.
     sizes, arrays : numpy.ndarray, shape (blocks,)
-        The size of each block, and the number of its array.
+        The size of each block, and the index of its array.
     """
 
     def __init__(self, shapes: tuple[tuple[int, ...], ...]) -> None:
@@ -96,14 +91,14 @@ class Blocks:
         self._end_rows = np.searchsorted(self.rows.edges, ends)
 
     def touched_by(self, rows: Mask | None) -> tuple[Mask, Mask]:
-        """Return which arrays and which blocks meet one of these rows; None stands for all rows."""
+        """Return masks of the arrays and of the blocks that overlap any selected row. None selects all rows."""
         if rows is None:
             return np.ones(self.edges.size - 1, np.bool_), np.ones(self.sizes.size, np.bool_)
         before = np.append(0, np.cumsum(rows))
         return np.logical_or.reduceat(rows, self.rows.firsts), before[self._end_rows] > before[self._first_rows]
 
     def untouched_in(self, piece: Piece, rows: Mask) -> Runs:
-        """Return the coordinates of a piece outside these rows, counted from its start."""
+        """Return the piece's coordinates that lie outside the selected rows, relative to the start of the piece."""
         first, end = self._first_rows[piece.blocks.start], self._end_rows[piece.blocks.stop - 1]
         changes = np.flatnonzero(np.diff(rows[first:end], prepend=True, append=True))
         bounds = np.clip(self.rows.edges[first + changes] - piece.coordinates.start, 0, piece.size)

@@ -1,8 +1,8 @@
-"""The bytes of `Arraywise`, written from and read into NumPy arrays.
+"""The wire format of `Arraywise`, encoded from and parsed into NumPy arrays.
 
-    numbers of the exact arrays | mask of the touched rows | tails | bodies of the exact arrays | block norms | planes
+    indices of the exact arrays | mask of the touched rows | tails | bodies of the exact arrays | block norms | bit planes
 
-Arrays and blocks without a touched row are left out. docs/wire-format.md has the details.
+Arrays and blocks without a touched (non-zero) row are omitted. docs/wire-format.md has the details.
 """
 
 from __future__ import annotations
@@ -29,33 +29,33 @@ from flwr_robustcomp.randomness import signs_seed
 __all__ = ["QUIET", "Coded", "Form", "exact_numbers"]
 
 QUIET = 1e-4
-"""A row with less than this share of its neighbours' mean square counts as untouched."""
+"""A row whose mean square is below this fraction of the neighbouring rows' mean square is sent as zero."""
 
 _PEAKS = (1e-20, 1e30)
-"""An array whose largest entry lies outside travels exactly, so that no rotation overflows or loses digits."""
+"""An array whose largest magnitude is outside this range is sent exactly: its rotation could overflow or lose precision."""
 
 _GROWTH = 2 * math.sqrt(MAX_BLOCK)
-"""Bounds the norm of a quantised block, in largest entries."""
+"""Upper bound on the ratio of a quantised block's l2 norm to the largest magnitude in the input."""
 
 
 @dataclass(frozen=True, eq=False)
 class Coded:
-    """One vector, parsed. Its large fields are views of the payload's bytes.
+    """A parsed `Arraywise` payload. Its large fields are views of the payload's bytes.
 
     Attributes
     ----------
     blocks : Blocks
-        Of the model.
+        The model's partition into blocks.
     rows : numpy.ndarray of bool, or None
-        The touched rows; None for all.
+        The mask of the touched (non-zero) rows; None for all.
     tails : numpy.ndarray
-        The entries of all `Blocks.tails`, end to end.
+        The exact entries outside the blocks (`Blocks.tails`), concatenated.
     exact : dict of int to numpy.ndarray
-        The bodies of the arrays that travel exactly, by ascending number.
+        The `Blocks.bodies` of the unquantised arrays, by ascending array index.
     sent : numpy.ndarray of bool, shape (blocks,)
-        The blocks that are quantised.
+        The mask of the quantised blocks.
     norms, planes : numpy.ndarray
-        Of these blocks alone.
+        The l2 norms and bit planes of the quantised blocks.
     """
 
     blocks: Blocks
@@ -67,13 +67,13 @@ class Coded:
     planes: Planes
 
     def values(self, piece: Piece) -> Floats | None:
-        """Return the entries of a piece that travels exactly."""
+        """Return a piece's entries if its array was sent unquantised; otherwise None."""
         if (body := self.exact.get(piece.array)) is None:
             return None
         return body[piece.coordinates.start - self.blocks.edges[piece.array] :][: piece.size]
 
     def quantised(self, piece: Piece) -> tuple[Planes, Doubles] | None:
-        """Return the planes and scales of a piece, unless none of its blocks is quantised."""
+        """Return a piece's bit planes and block scales; None if it has no quantised block."""
         start, stop = self._words[piece.blocks.start], self._words[piece.blocks.stop]
         if start == stop:
             return None
@@ -85,12 +85,12 @@ class Coded:
 
     @functools.cached_property
     def norm(self) -> float:
-        """The l2 norm, before the mask applies."""
+        """The vector's l2 norm, before the row mask is applied."""
         return math.hypot(array_norm(self.tails), array_norm(self.norms), *self.exact_norms)
 
     @functools.cached_property
     def exact_norms(self) -> list[float]:
-        """The l2 norms of the exact bodies."""
+        """The l2 norm of each entry of `exact`, the arrays sent unquantised."""
         return [*map(array_norm, self.exact.values())]
 
     @functools.cached_property
@@ -106,7 +106,7 @@ class Coded:
 
 @dataclass(frozen=True)
 class Form:
-    """Codes the vectors of one model in one round. ``dtype`` names the model's; half types are worked on as float32."""
+    """Encoder and parser of `Arraywise` payloads for one model and round. Half-precision dtypes are processed as float32."""
 
     blocks: Blocks
     dtype: str
@@ -115,13 +115,16 @@ class Form:
     round_: int
 
     def rotate(self, x: Floats, piece: Piece) -> Floats:
-        """Return the entries of a piece in the round's shared basis."""
+        """Apply the round's shared Hadamard rotation to the entries of a piece."""
         return rotate(x, self.seed, self.round_, first=piece.first_sign)
 
     def unpacker(
         self, piece: Piece, vectors: Sequence[tuple[Planes, Doubles] | None], factors: Doubles, dtype: np.dtype[np.floating]
     ) -> Callable[[Floats, int], None]:
-        """Return a function that decodes the quantised vectors of a piece into rows, from a multiple of `MAX_BLOCK` on."""
+        """Return a function ``unpack(out, start)`` that decodes part of a piece of m quantised vectors into ``out`` (m, n).
+
+        Each vector is scaled by its factor. ``start`` is an offset into the piece and a multiple of `MAX_BLOCK`.
+        """
         planes, scales = {}, np.zeros((len(vectors), len(piece.sizes)), dtype)
         for i, vector in enumerate(vectors):
             if vector is not None:
@@ -149,7 +152,7 @@ class Form:
         return unpack
 
     def encode(self, x: Floats, exact: Collection[int] = (), *, least_error: bool = False) -> Coded:
-        """Quantise a vector, shape (d,), except the arrays with these numbers; ValueError if it is not finite."""
+        """Quantise a vector, shape (d,), except the arrays at the indices ``exact``. Raise ValueError if it is not finite."""
         blocks, rows = self.blocks, self.blocks.rows.touched(x)
         tails, bodies = blocks.tails.gather(x), {}
         _peak(tails)
@@ -169,7 +172,7 @@ class Form:
         return Coded(blocks, None if rows.all() else rows, tails, bodies, sent, norms[sent], np.concatenate(planes, axis=1))
 
     def write(self, coded: Coded) -> tuple[int, int, bytes]:
-        """Return the number of exact arrays, the bytes of the mask, and the body."""
+        """Serialise a `Coded`. Return the number of exact arrays, the mask's length in bytes, and the body."""
         mask = b"" if coded.rows is None else write_mask(coded.rows)
         tails = coded.tails[np.repeat(self.blocks.touched_by(coded.rows)[0], self.blocks.tails.lengths)]
         fields = [*map(self._narrowed, (tails, *coded.exact.values())), coded.norms.astype("<f4"), coded.planes.ravel()]
@@ -177,7 +180,7 @@ class Form:
         return len(coded.exact), len(mask), b"".join([numbers, mask, *cast("list[bytes]", fields)])
 
     def read(self, exact_count: int, mask_size: int, body: bytes) -> Coded:
-        """Parse what `write` returned; `WireError` for anything that it cannot return."""
+        """Parse the output of `write`. Raise `WireError` for any input that `write` cannot produce."""
         blocks, numbers = self.blocks, exact_numbers(exact_count, body)
         cursor = _Cursor(body, 4 * exact_count)
         rows = read_mask(cursor.take(mask_size, "u1").tobytes(), len(blocks.rows)) if mask_size else None
@@ -204,7 +207,7 @@ class Form:
 
     @property
     def _largest_norm(self) -> float:
-        """Of a block. No entry is larger than its block's norm, so none overflows."""
+        """The largest block norm allowed. No entry exceeds its block's norm, so no decoded entry overflows."""
         return float(np.finfo(np.float16).max) if self.dtype == "float16" else _GROWTH * _PEAKS[1]
 
     def _narrowed(self, entries: Floats) -> npt.NDArray[Any]:
@@ -222,14 +225,14 @@ class Form:
 
 
 def exact_numbers(count: int, body: bytes) -> npt.NDArray[np.uint32]:
-    """Return the numbers of the arrays that a body says travel exactly."""
+    """Return the indices of the ``count`` unquantised arrays, which are listed at the start of a payload body."""
     return _Cursor(body).take(count, "<u4")
 
 
 def _quiet_rows(rows: Floats) -> Mask:
-    """Return the rows that their neighbours' rounding errors would drown, so that zero is the better value.
+    """Return a mask of the rows so small that their neighbours' quantisation noise would swamp them. They are sent as zero.
 
-    The dead filters of a pretrained network move by weight decay alone. BatchNorm would amplify any noise in them.
+    The dead filters of a pretrained network change only by weight decay, and BatchNorm would amplify any noise in them.
     """
     energies, group = wide_squares(rows), MAX_BLOCK // rows.shape[1] + 2
     means = total(np.pad(energies, (0, -len(rows) % group), "reflect").reshape(-1, group).T) / group

@@ -22,25 +22,25 @@ from flwr_robustcomp.compressors.ops.norms import magnitudes, squares
 __all__ = ["STEPS", "Doubles", "Planes", "bitmaps_of", "level_norms", "quantise", "worst_error"]
 
 Planes = npt.NDArray[np.uint64]
-"""Shape (b, coordinates / 64)."""
+"""The bit planes of a vector quantised to b bits, one packed bitmap per bit: shape (b, coordinates / 64)."""
 
 Doubles = npt.NDArray[np.float64]
 
 STEPS = {1: 1.5958, 2: 0.9957, 3: 0.5860, 4: 0.3352}
-"""By the number of bits, the distance between levels with the least error for a standard normal variable (Max 1960)."""
+"""Uniform quantiser step that minimises the squared error of a standard normal variable, by bit width (Max 1960)."""
 
 _MAX_GAIN = 1.75
-"""The largest ratio of the scale to the scale of least error. One bit needs pi/2, and from 2 on nothing would contract."""
+"""Cap on a block's scale relative to the least-error scale. One bit needs pi/2; at 2, Q is no longer a contraction."""
 
 _NEGLIGIBLE = 1e-35
-"""A root mean square whose reciprocal single precision can just hold. Blocks below it send nothing."""
+"""Blocks with a root mean square below this are sent as zero, because its reciprocal would be near float32 overflow."""
 
 
 def quantise(y: Floats, bits: int, *, least_error: bool) -> tuple[Planes, Doubles]:
-    """Round a rotated vector, which is overwritten; return the planes of q, and the norm of c q in each block.
+    """Quantise a rotated vector y to levels q, overwriting y. Return the bit planes of q and each block's norm ||c q||.
 
-    The scale c = ||y||^2 / <y, q> makes <c q, y> = ||y||^2, so the whole update arrives at once (Vargaftik et al. 2022).
-    The scale of least error is <y, q> / ||q||^2.
+    The default scale c = ||y||^2 / <y, q> gives <c q, y> = ||y||^2, so the update is not shrunk (Vargaftik et al. 2022). With
+    ``least_error``, c = <y, q> / ||q||^2.
     """
     sizes, planes = block_sizes(y.size), np.empty((bits, y.size // WORD), np.uint64)
     energies, products = np.empty((2, len(sizes)))
@@ -60,7 +60,7 @@ def quantise(y: Floats, bits: int, *, least_error: bool) -> tuple[Planes, Double
 
 
 def _round(planes: Planes, rows: Floats, factors: Floats) -> None:
-    """Write the planes of the levels q of blocks, each times its factor, and multiply the blocks by q / 2."""
+    """Quantise ``rows`` times ``factors`` to levels q, write their bit planes, and multiply ``rows`` by q / 2 in place."""
     if (kernel := kernels.kernel(f"round_to_planes_f{8 * rows.itemsize}")) is not None:
         kernel(*map(kernels.address, (planes[0], rows, factors)), *rows.shape, len(planes), planes.strides[0] // 8)
         return
@@ -73,7 +73,7 @@ def _round(planes: Planes, rows: Floats, factors: Floats) -> None:
 
 
 def level_norms(planes: Planes, sizes: Integers) -> Doubles:
-    """Return ||q|| of each block, from the Hamming distances between its planes."""
+    """Return the l2 norm of each block's integer levels, computed from the Hamming distances between its bit planes."""
     starts, total = (np.cumsum(sizes) - sizes) // WORD, sizes * (2 ** len(planes) - 1) ** 2
     for j, k in itertools.combinations(range(len(planes)), 2):
         distances = np.add.reduceat(np.bitwise_count(planes[j] ^ planes[k]), starts, dtype=np.uint16)
@@ -82,18 +82,18 @@ def level_norms(planes: Planes, sizes: Integers) -> Doubles:
 
 
 def bitmaps_of(vectors: Sequence[tuple[Planes, Doubles]]) -> tuple[list[bytes], Doubles]:
-    """Return m vectors, given by planes and scales, as m b bitmaps and their weights, shape (m b, blocks)."""
+    """Flatten m vectors of b bit planes into m b sign bitmaps and their per-block weights, shape (m b, blocks)."""
     bitmaps = [cast("bytes", memoryview(plane)) for planes, _ in vectors for plane in planes.view(np.uint8)]
     powers = 2.0 ** np.arange(len(bitmaps) // len(vectors))
     return bitmaps, (np.array([scales for _, scales in vectors])[:, None] * powers[:, None]).reshape(len(bitmaps), -1)
 
 
 def worst_error(bits: int) -> float:
-    """Return a bound of E||c q - y||^2 / ||y||^2 for every vector, in expectation over the rotation.
+    """Return an upper bound on any vector's relative squared quantisation error, in expectation over the rotation.
 
-    The scale of least error loses a share e. With at most G times that scale, at most G e is lost. For one bit E e <= 1/2, as
-    for `Drive`. Otherwise let z be a rotated entry of variance 1, D the step and L the top level. Then
-    (z - q)^2 <= D^2 / 4 + z^4 / (16 L^2), and a Rademacher sum has E z^4 <= 3.
+    Let e be the error at the least-error scale. At up to G = `_MAX_GAIN` times that scale, the error is at most G e.
+    For one bit E e <= 1/2, as for `Drive`. Otherwise let z be a rotated entry of variance 1, D the step and L the top level.
+    Then (z - q)^2 <= D^2 / 4 + z^4 / (16 L^2), and a Rademacher sum has E z^4 <= 3.
     """
     step = STEPS[bits]
     top = step * (2**bits - 1) / 2

@@ -1,4 +1,4 @@
-"""Sums, norms and inner products of `Coded` vectors. They go piece by piece, so that no vector becomes dense."""
+"""Sums, norms and inner products of parsed `Arraywise` payloads, computed piece by piece without dense vectors."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ from flwr_robustcomp.compressors.ops.signs import accumulate_block_signs, sign_d
 __all__ = ["accumulate", "array_norms", "decode", "dots", "exact_entries", "gram"]
 
 _COLUMNS = 1 << 13
-"""Exact entries of each vector that are widened to double precision at a time."""
+"""Number of unquantised entries per vector that `_dense_gram` converts to float64 at a time."""
 
 T = TypeVar("T")
 
 
 def decode(form: Form, vector: Coded) -> Floats:
-    """Return the dense vector. Levels are small integers and are scaled last, so every processor finds the same bits."""
+    """Return the dense vector. The levels are small integers and are scaled last, so it is bit-identical on every processor."""
     out = np.empty(form.blocks.edges[-1], vector.tails.dtype)
     form.blocks.tails.scatter(out, vector.tails)
     for piece in form.blocks.pieces:
@@ -43,7 +43,7 @@ def decode(form: Form, vector: Coded) -> Floats:
 
 
 def exact_entries(vector: Coded, array: int) -> Floats | None:
-    """Return the entries of one array, unless it is quantised."""
+    """Return the exact entries of the array at this index; None if it is quantised."""
     blocks = vector.blocks
     if vector.sent[blocks.arrays == array].any():
         return None
@@ -52,7 +52,7 @@ def exact_entries(vector: Coded, array: int) -> Floats | None:
 
 
 def array_norms(vector: Coded) -> Doubles:
-    """Return the l2 norm of each array, without reading a plane."""
+    """Return the l2 norm of each array from the stored block norms and exact entries, without decoding."""
     blocks, count = vector.blocks, vector.blocks.edges.size - 1
     owners = np.concatenate([np.repeat(np.arange(count), blocks.tails.lengths), blocks.arrays[vector.sent], [*vector.exact]])
     parts = np.concatenate([vector.tails, vector.norms, vector.exact_norms], dtype=np.float64)
@@ -60,7 +60,7 @@ def array_norms(vector: Coded) -> Doubles:
 
 
 def accumulate(form: Form, out: Floats, vectors: Sequence[Coded], weights: Doubles) -> None:
-    """Add a sum with weights of shape (m,) or (m, arrays) to ``out``. Rows that no vector touches stay as they are."""
+    """Add the weighted sum to ``out``, with weights of shape (m,) or (m, arrays). Rows that no vector updates are unchanged."""
     blocks, masks = form.blocks, [vector.rows for vector in vectors if vector.rows is not None]
     touched = None if len(masks) < len(vectors) else functools.reduce(np.logical_or, masks)
     weights = np.broadcast_to(weights.reshape(len(vectors), -1), (len(vectors), blocks.edges.size - 1))
@@ -94,7 +94,7 @@ def dots(form: Form, vectors: Sequence[Coded], x: Floats) -> Doubles:
 
 
 def gram(form: Form, vectors: Sequence[Coded], chosen: npt.NDArray[np.intp] | None = None) -> Doubles:
-    """Return all inner products, shape (m, m). A sketch of ``chosen`` runs estimates those between quantised blocks."""
+    """Return the Gram matrix, shape (m, m). With ``chosen``, the quantised part is estimated from those 64-coordinate runs."""
     products = _dense_gram([vector.tails for vector in vectors])
     for piece in form.blocks.pieces:
         quantised, exact = _present(Coded.quantised, vectors, piece), _present(Coded.values, vectors, piece)

@@ -1,4 +1,4 @@
-"""Many packed vectors on the model's own coordinates, a few blocks at a time, so that none of them becomes dense."""
+"""Decode many updates side by side, a few blocks at a time, so that coordinate clipping never holds a dense update."""
 
 from __future__ import annotations
 
@@ -19,33 +19,33 @@ from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK
 __all__ = ["DecodedWindows", "Window", "Windows"]
 
 _ENTRIES = 1 << 18
-"""Of a window: 1 MiB in single precision, which stays in a core's cache."""
+"""Target number of entries in a window, over all updates: 1 MiB in float32, which fits a core's cache."""
 
 _DECODED = 1 << 20
-"""Entries of a window whose rows are decoded one by one: each costs a call."""
+"""Target number of entries in a window of `DecodedWindows`. It is large because each update costs one call per window."""
 
 _NARROWEST = 4 * MAX_BLOCK
-"""Such windows end at multiples of this, as segments of entropy-coded levels do."""
+"""The windows of `DecodedWindows` end at multiples of this, to align with the segments of entropy-coded levels."""
 
 _TINY = 1e-30
-"""Counts as a value, and adds nothing to a sum."""
+"""Replacement for a zero entry: clipping counts it as non-zero, but it adds nothing measurable to a sum."""
 
 _SAMPLED = 16
-"""A sample takes one block in so many, from every second piece."""
+"""Stride in blocks at which an array is sampled to test a clipping margin. Only every second piece is sampled."""
 
 
 class Window(NamedTuple):
-    """Neighbouring coordinates of one array, in m vectors.
+    """The decoded values of m updates on a range of consecutive coordinates of one array.
 
     Attributes
     ----------
     coordinates : slice
-        Their place in the flat vector.
+        The range in the flat vector.
     values : numpy.ndarray, shape (m, n)
-        Contiguous, and valid until the next window. As in a packed sum, a row that any vector touches has the rounding errors
-        of all.
+        Contiguous, and overwritten by the next window. As in a packed sum, a model row that any update touches carries the
+        quantisation noise of all updates.
     rare : numpy.ndarray of bool, shape (n,)
-        The coordinates in rows that at most half of the vectors touch.
+        Marks the coordinates in model rows that at most half of the updates touch.
     """
 
     coordinates: slice
@@ -54,10 +54,10 @@ class Window(NamedTuple):
 
 
 class Windows:
-    """The arrays of m `Coded` vectors, times factors of shape (m, arrays). Several threads may read at once.
+    """Decodes m `Arraywise` updates window by window, each scaled by ``factors`` of shape (m, arrays). Thread-safe.
 
-    ``readers`` give the blocks of the vectors that came in another form; their `Coded` holds rows and tails alone.
-    ``quantised``, shape (m, arrays), is the root mean square of what came in planes.
+    ``readers`` decode the updates that arrived in another format; their `Coded` supplies only the row mask and the tails. The
+    attribute ``quantised``, shape (m, arrays), holds the root mean square of each array's quantised part.
     """
 
     def __init__(
@@ -80,24 +80,24 @@ class Windows:
         self.quantised = factors * np.sqrt(squares / np.diff(blocks.edges))
 
     def of(self, array: int) -> Iterator[Window]:
-        """Yield an array in order. What no vector touches may be skipped."""
+        """Yield the windows of the array at this index, in order. Windows that no update touches may be skipped."""
         m, tail, start = len(self._vectors), self._tails[array], int(self._form.blocks.tails.starts[array])
-        room = np.empty((m, max(1, _ENTRIES // (m * MAX_BLOCK)) * MAX_BLOCK), self._dtype)
+        buffer = np.empty((m, max(1, _ENTRIES // (m * MAX_BLOCK)) * MAX_BLOCK), self._dtype)
         for piece in self._pieces.get(array, ()):
-            yield from self._of_piece(piece, room, step=room.shape[1])
+            yield from self._of_piece(piece, buffer, step=buffer.shape[1])
         if size := tail.shape[1]:
             values = tail * self._factors[:, array, None].astype(self._dtype)
             yield Window(slice(start, start + size), values, np.zeros(size, np.bool_))
 
     def sample(self, array: int) -> Iterator[Window]:
-        """Yield evenly spaced blocks of a large array, and nothing of a small one."""
+        """Yield windows for evenly spaced blocks of a large array. A small array yields nothing."""
         if len(pieces := self._pieces.get(array, [])) > 1:
-            room = np.empty((len(self._vectors), MAX_BLOCK), self._dtype)
+            buffer = np.empty((len(self._vectors), MAX_BLOCK), self._dtype)
             for piece in pieces[::2]:
-                yield from self._of_piece(piece, room, step=_SAMPLED * MAX_BLOCK)
+                yield from self._of_piece(piece, buffer, step=_SAMPLED * MAX_BLOCK)
 
     def _of_piece(self, piece: Piece, room: Floats, step: int) -> Iterator[Window]:
-        """Yield windows of a piece in ``room``, one every ``step`` coordinates."""
+        """Yield one window of the piece every ``step`` coordinates, each decoded into the buffer ``room``."""
         (m, width), first, factors = room.shape, piece.coordinates.start, self._factors[:, piece.array]
         quantised = [vector.quantised(piece) for vector in self._vectors]
         exact = {i: entries for i, vector in enumerate(self._vectors) if (entries := vector.values(piece)) is not None}
@@ -123,9 +123,10 @@ class Windows:
 
 
 class DecodedWindows:
-    """The same as `Windows`, for m vectors of any compressor.
+    """Decodes m updates of any compressor window by window, with the interface of `Windows`.
 
-    Their zeros show what is rare, and has no range. With ``rounded``, small entries were rounded to zero, and only rows do.
+    There are no row masks, so clipping skips the coordinates where at least half of the updates are zero. ``rounded`` means
+    that the compressor rounds small entries to zero; then only all-zero rows count as untouched (`_fill_zeros`).
     """
 
     def __init__(
@@ -135,14 +136,14 @@ class DecodedWindows:
         self.quantised = np.zeros_like(factors)
 
     def of(self, array: int) -> Iterator[Window]:
-        """Yield an array in order."""
+        """Yield the windows of the array at this index, in order."""
         start, stop = self._blocks.edges[array : array + 2].tolist()
         width = max(1, _DECODED // (len(self._readers) * _NARROWEST)) * _NARROWEST
         edges = [start, *range(start - start % width + width, stop, width), stop]
         return self._windows(array, list(pairwise(edges)), min(width, stop - start))
 
     def sample(self, array: int) -> Iterator[Window]:
-        """Yield the blocks that `Windows.sample` does."""
+        """Yield windows for evenly spaced blocks of a large array, the same blocks as `Windows.sample`."""
         pieces = [piece.coordinates for piece in self._blocks.pieces if piece.array == array]
         step = _SAMPLED * MAX_BLOCK
         ranges = [(a, min(a + MAX_BLOCK, piece.stop)) for piece in pieces[::2] for a in range(piece.start, piece.stop, step)]
@@ -150,9 +151,9 @@ class DecodedWindows:
 
     def _windows(self, array: int, ranges: Sequence[tuple[int, int]], width: int) -> Iterator[Window]:
         m = len(self._readers)
-        room, rare = np.empty(m * width, self._factors.dtype), np.zeros(width, np.bool_)
+        buffer, rare = np.empty(m * width, self._factors.dtype), np.zeros(width, np.bool_)
         for start, stop in ranges:
-            values = room[: m * (stop - start)].reshape(m, -1)
+            values = buffer[: m * (stop - start)].reshape(m, -1)
             for row, read, factor in zip(values, self._readers, self._factors[:, array], strict=True):
                 np.multiply(read(start, stop), factor, out=row)
             if self._rounded:
@@ -162,10 +163,10 @@ class DecodedWindows:
 
 
 def _fill_zeros(values: Floats, firsts: Integers) -> None:
-    """Give the coordinates of common rows a range, by making their zeros `_TINY`; ``firsts`` are where the rows begin.
+    """Replace zeros by `_TINY` in the model rows that most updates touch, so that clipping applies to these coordinates.
 
-    Otherwise an attacker is free wherever most honest entries were small enough to be rounded away. Coordinates that nobody
-    moves stay zero. So does a window that is mostly zeros, as with few levels, where a range would clip most of the signal.
+    Otherwise an attacker goes unclipped wherever most honest entries were rounded to zero. ``firsts`` are the rows' offsets.
+    Coordinates that are zero in all updates stay zero. A mostly zero window is left alone, or it would lose most of its signal.
     """
     m, moved, lengths = len(values), values != 0, np.diff(firsts, append=values.shape[1])
     counts = np.add.reduceat(moved, firsts, axis=1, dtype=np.int64)  # (m, rows)
@@ -175,7 +176,7 @@ def _fill_zeros(values: Floats, firsts: Integers) -> None:
 
 
 def _inside(form: Form, piece: Piece, rows: Mask) -> Mask:
-    """Return which coordinates of a piece lie in these rows."""
+    """Return a mask of the piece's coordinates that lie in the selected rows."""
     inside = np.ones(piece.size, np.bool_)
     if not rows.all():
         form.blocks.untouched_in(piece, rows).clear(inside)
