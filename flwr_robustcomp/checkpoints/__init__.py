@@ -1,4 +1,4 @@
-"""Stopping a server after any round and going on from there, to the same curve bit for bit."""
+"""Checkpoints: stop a server after any round, and resume with bit-identical results."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A strategy whose run can stop after any round: everything that the next round depends on is kept in a folder."""
+"""`Checkpointed`, the strategy wrapper that saves and resumes a run."""
 
 from __future__ import annotations
 
@@ -32,23 +32,22 @@ __all__ = ["Checkpointed", "KeepsNodeStates"]
 
 
 class Checkpointed(Strategy):
-    """Run a strategy with a checkpoint after its rounds; start again from the last one if there is one.
+    """Wrap a strategy to save checkpoints after its rounds, and to resume from the last one if it exists.
 
     Parameters
     ----------
     strategy : Strategy
-        One of this package, FedAvg or a descendant, or any with ``state()`` and ``restore()``.
+        A strategy of this package, FedAvg or a subclass, or any with ``state()`` and ``restore()``.
     folder : str or Path
-        Of the checkpoint; made if it is missing.
+        The checkpoint's folder; created if missing.
     run : str
-        What tells this run from others, such as a hash of its configuration; `start` refuses a folder of another run.
+        Identifies the run, for example by a hash of its configuration. `start` refuses another run's folder.
     every : int
-        Rounds between checkpoints. The last round always leaves one.
+        Rounds between checkpoints. The last round is always saved.
     app_state : RecordDict, optional
-        The ServerApp's own state, such as its `Context.state`; saved too, and when the run goes on, filled as it was.
+        The ServerApp's state, such as `Context.state`; saved too, and restored in place.
     settings : mapping, optional
-        The app's own settings, such as its run config. They are saved beside the strategy's, and a resumed run warns of
-        those that differ.
+        The app's settings, such as its run config; saved with the strategy's. A resumed run warns of differences.
 
     Raises
     ------
@@ -57,16 +56,12 @@ class Checkpointed(Strategy):
 
     Notes
     -----
-    Saved are the model, the round, the state of the strategy and of the generator that samples nodes,
-    the histories that `start` returns, and on this package's own grids the states of all nodes. In a
-    deployment nodes keep their states themselves; docs/operations.md#checkpoints says for how long.
+    A checkpoint holds the model, the round, the strategy's state, the node sampler and the metric histories. On this package's
+    grids it also holds the nodes' states; deployed nodes keep theirs (docs/operations.md#checkpoints). It is written after the
+    server's evaluation, so an earlier crash repeats the round.
 
-    The global generators are never saved, and a resumed run reseeds them: privacy noise must not repeat.
-
-    A checkpoint is taken when a round has ended with the server's evaluation. A server that dies before that repeats the round.
-
-    Nodes are sampled from a separate generator, which is saved. Python's global generator is reseeded at every start, and
-    NumPy's and torch's too on resuming.
+    Global generators are never saved, because privacy noise must not repeat. Python's is reseeded at every start, and NumPy's
+    and torch's on resuming.
 
     Examples
     --------
@@ -110,40 +105,33 @@ class Checkpointed(Strategy):
         evaluate_fn: Callable[[int, ArrayRecord], MetricRecord | None] | None = None,
         should_stop: Callable[[int, Result], bool] | None = None,
     ) -> Result:
-        """Run as Flower's `start` does, from the checkpoint on if the folder holds one of this run.
+        """Run like Flower's `start`, and resume from the folder's checkpoint if there is one.
 
-        ``should_stop`` is of Flower 1.43. It sees the round and the result of the whole run; the round in which it stops leaves
-        a checkpoint.
-
-        Returns
-        -------
-        Result
-            Of the whole run, the rounds before the checkpoint included. ``arrays`` is the last model, also where no round
-            changed it.
+        ``should_stop`` needs Flower 1.43, and the round in which it stops is saved. It and the returned `Result` cover the
+        whole run, including rounds before the checkpoint. ``arrays`` is the last model, even if no round changed it.
 
         Raises
         ------
         ConfigurationError
-            If the folder holds a damaged checkpoint, or one of another run, strategy or model, or of more rounds; nothing is
-            changed then. If another run is at work there, or the folder can no longer be written. If ``should_stop`` is given
-            to a Flower that has none.
+            If the checkpoint is damaged, belongs to another run, strategy or model, or is past ``num_rounds``; nothing is
+            changed then. Also if the folder is locked or not writable, or Flower lacks ``should_stop``.
         """
         engine = next((layer for layer in grids_in(grid) if isinstance(layer, KeepsNodeStates)), grid)
         more = start_options(None if should_stop is None else self._stops(engine, should_stop))
         with locked(self.path.parent):
-            found = find_resumption(
+            resumption = find_resumption(
                 self.path, run=self.run, strategy=self.strategy, initial=initial_arrays, num_rounds=num_rounds
             )
-            if found is not None:
-                round_ = found.snapshot.round_
+            if resumption is not None:
+                round_ = resumption.snapshot.round_
                 LOG.info("Going on after round %d of %s; Flower counts the rounds that are left from 1", round_, self.path)
-                found.put_in_place(self.strategy, engine, self.app_state)
+                resumption.put_in_place(self.strategy, engine, self.app_state)
                 self._settings |= settings_of(self.strategy)  # a run keeps the forms and filters that it began with
-                warn_of_changes(found.snapshot.settings, self._settings)
+                warn_of_changes(resumption.snapshot.settings, self._settings)
             self._begin(initial_arrays)
-            self._sampler = detach_sampler() if found is None else restored_sampler(found.snapshot.random)
-            if found is not None:
-                self._go_on(found)
+            self._sampler = detach_sampler() if resumption is None else restored_sampler(resumption.snapshot.random)
+            if resumption is not None:
+                self._go_on(resumption)
             streaming = grid
             for layer in layers_of(self.strategy):
                 if isinstance(server := server_of(layer), PackedStrategy):
@@ -158,21 +146,16 @@ class Checkpointed(Strategy):
                     num_rounds,
                     self.path.parent.absolute(),
                 )
-            hook = self._hook(engine, num_rounds, evaluate_fn, evaluated=found is not None)
+            hook = self._hook(engine, num_rounds, evaluate_fn, evaluated=resumption is not None)
             super().start(
                 streaming, self._result.arrays, left, timeout, train_config, evaluate_config, evaluate_fn=hook, **more
             )
         return self._result
 
     def note(self, value: Any) -> None:
-        """Keep a JSON value with the round that runs; to be called from ``evaluate_fn``.
+        """Save a JSON value with the current round, from ``evaluate_fn``; `ConfigurationError` if it is not serialisable.
 
-        A list in ``app_state`` that grows by each round is written anew by each; a note is written once.
-
-        Raises
-        ------
-        ConfigurationError
-            If JSON cannot hold it.
+        A note is written once, whereas a growing list in ``app_state`` is rewritten by every checkpoint.
         """
         try:
             self._notes.append(json.loads(json.dumps(value)))
@@ -181,16 +164,16 @@ class Checkpointed(Strategy):
 
     @property
     def notes(self) -> list[Any]:
-        """Return what was noted in the whole run, the rounds before the checkpoint included."""
+        """All values passed to `note`, including those from before the checkpoint."""
         return list(self._notes)
 
     def summary(self) -> None:
-        """Log where the checkpoint is, and the strategy's own configuration."""
+        """Log the checkpoint's path and the wrapped strategy's configuration."""
         LOG.info("\t├──> Checkpoint: %s, every %d rounds", self.path.absolute(), self.every)
         self.strategy.summary()
 
     def configure_train(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> Iterable[Message]:
-        """Ask as the strategy does in this round of the whole run."""
+        """Delegate to the strategy, with the round number offset by the rounds before the checkpoint."""
         if self._sampler is None and server_round == 1:
             LOG.warning("No checkpoints are written, because Checkpointed.start does not run: make it the outermost wrapper")
         with self._sampling():
@@ -204,7 +187,7 @@ class Checkpointed(Strategy):
         return arrays, metrics
 
     def configure_evaluate(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> Iterable[Message]:
-        """Ask as the strategy does in this round of the whole run."""
+        """Delegate to the strategy, with the round number offset by the rounds before the checkpoint."""
         with self._sampling():
             return list(self.strategy.configure_evaluate(self._done + server_round, arrays, config, grid))
 
@@ -219,17 +202,17 @@ class Checkpointed(Strategy):
         return nullcontext() if self._sampler is None else sampling_from(self._sampler)
 
     def _begin(self, initial_arrays: ArrayRecord) -> None:
-        """Forget what an earlier `start` of this object left."""
+        """Reset the state of any earlier `start` call."""
         self._done = 0
         self._sampler = None
         self._result = Result(arrays=initial_arrays)
         self._notes: list[Any] = []
-        self._entered = 0  # so many notes are in entries
+        self._entered = 0  # number of notes already in history entries
         self._unsaved: list[Entry] = []
         self._mark = Mark()
 
     def _go_on(self, found: Resumption) -> None:
-        """Remember the rounds before the checkpoint."""
+        """Load the round count, model, metrics and notes from a checkpoint."""
         self._done = found.snapshot.round_
         self._result.arrays = found.model
         for entry in found.rounds:
@@ -238,7 +221,7 @@ class Checkpointed(Strategy):
             self._notes.extend(entry.notes)
         self._entered = len(self._notes)
         self._mark = found.snapshot.history
-        self._unsaved.extend(found.snapshot.rounds)  # none, but those of format 1, which had no history beside it
+        self._unsaved.extend(found.snapshot.rounds)  # empty except in format 1, which had no history file
 
     def _restore_metric_names(self, names: MetricNames) -> None:
         """Let the observers' series keep the names that they had before the checkpoint."""
@@ -253,7 +236,7 @@ class Checkpointed(Strategy):
         evaluate_fn: Callable[[int, ArrayRecord], MetricRecord | None] | None,
         evaluated: bool,
     ) -> Callable[[int, ArrayRecord], MetricRecord | None]:
-        """Return what Flower calls last in a round: the evaluation, and then the checkpoint."""
+        """Return the ``evaluate_fn`` for Flower, which evaluates and then writes a checkpoint if one is due."""
 
         def end_round(counted: int, arrays: ArrayRecord) -> MetricRecord | None:
             server_round = self._done + counted
@@ -271,7 +254,7 @@ class Checkpointed(Strategy):
         return end_round
 
     def _stops(self, grid: Grid, should_stop: Callable[[int, Result], bool]) -> Callable[[int, Result], bool]:
-        """Return what Flower asks after a round; it keeps the round in which the run stops."""
+        """Wrap ``should_stop`` so that it sees the whole run, and a checkpoint is written before stopping."""
 
         def stop(counted: int, _: Result) -> bool:
             server_round = self._done + counted
@@ -284,7 +267,7 @@ class Checkpointed(Strategy):
         return stop
 
     def _enter(self, server_round: int) -> None:
-        """Enter what a round added."""
+        """Queue a round's metrics and notes for the history file."""
         metrics = {name: of[server_round] for name in HISTORIES if server_round in (of := getattr(self._result, name))}
         self._unsaved.append(Entry(server_round, metrics, tuple(self._notes[self._entered :])))
         self._entered = len(self._notes)

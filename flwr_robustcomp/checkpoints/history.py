@@ -21,22 +21,17 @@ from flwr_robustcomp.errors import ConfigurationError
 __all__ = ["HISTORIES", "HISTORY_FILE", "Entry", "Mark", "append_history", "read_history"]
 
 HISTORY_FILE = "checkpoint.jsonl"
-"""Name of the file in a checkpoint's folder."""
+"""Name of the history file in a checkpoint's folder."""
 
 HISTORIES = ("train_metrics_clientapp", "evaluate_metrics_clientapp", "evaluate_metrics_serverapp")
-"""The histories of Flower's `Result`."""
+"""Names of the per-round metric attributes of Flower's `Result`."""
 
 
 @dataclass(frozen=True)
 class Mark:
-    """How much of a history belongs to a checkpoint.
+    """The end of the part of the history file that a checkpoint covers. Later lines are from rounds that a killed run left.
 
-    Attributes
-    ----------
-    lines, size : int
-        Counted from the start; size in bytes. Lines beyond are of rounds that a killed run did not complete.
-    crc32 : int
-        Of all entries up to here, so that the history of another run is told apart.
+    ``size`` is in bytes. ``crc32`` covers all entries up to the mark, and detects another run's history.
     """
 
     lines: int = 0
@@ -46,17 +41,7 @@ class Mark:
 
 @dataclass(frozen=True)
 class Entry:
-    """What one round added.
-
-    Attributes
-    ----------
-    round_ : int
-        Which round.
-    metrics : dict of str to MetricRecord
-        What it added to the histories of `Result`, by their names.
-    notes : tuple of JSON values
-        What the server noted in it.
-    """
+    """One round in the history file: its ``metrics`` by their name in `HISTORIES`, and its `Checkpointed.note` values."""
 
     round_: int
     metrics: dict[str, MetricRecord]
@@ -64,19 +49,16 @@ class Entry:
 
 
 def append_history(path: Path, mark: Mark, entries: Sequence[Entry]) -> Mark:
-    """Write entries behind the mark, in the place of whatever a killed run left there, and sync them.
+    """Write entries after ``mark``, overwriting any leftovers of a killed run; sync them and return the new mark.
 
-    Returns
-    -------
-    Mark
-        Behind the last of them. The checkpoint that names it is to be written after; until then the old one is whole.
+    The old checkpoint stays valid until a snapshot with the new mark is written.
 
     Raises
     ------
     ConfigurationError
         If the file has become shorter than the mark.
     OSError
-        If it cannot be written; it then ends at the mark again, as far as the disk lets it.
+        If it cannot be written; the file is then truncated to the mark, if possible.
     """
     if not entries:
         return mark
@@ -103,13 +85,7 @@ def append_history(path: Path, mark: Mark, entries: Sequence[Entry]) -> Mark:
 
 
 def read_history(path: Path, mark: Mark) -> list[Entry]:
-    """Return the entries up to a mark; what lies beyond is not looked at, and nothing is changed.
-
-    Raises
-    ------
-    ConfigurationError
-        If the file is missing, too short, or another than the mark was made in.
-    """
+    """Read the entries up to ``mark``; `ConfigurationError` if the file is missing, damaged, or from another run."""
     if mark == Mark():
         return []
     try:

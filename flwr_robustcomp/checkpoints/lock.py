@@ -1,4 +1,4 @@
-"""One run at a time in a folder: a lock that the operating system holds, and gives back when the process dies."""
+"""An operating system lock on the checkpoint folder, released when the process dies."""
 
 from __future__ import annotations
 
@@ -18,21 +18,14 @@ from flwr_robustcomp.flower import LOG
 __all__ = ["LOCK_FILE", "locked"]
 
 LOCK_FILE = "checkpoint.lock"
-"""Name of the file in a checkpoint's folder, while a run is at work there; holds the number of its process."""
+"""Name of the lock file in a checkpoint's folder. It holds the id of the locking process."""
 
 
 @contextmanager
 def locked(folder: Path) -> Iterator[None]:
-    """Keep a folder to this run until the block is left; made if it is missing.
+    """Lock a folder for the duration of the block, creating it if needed. A lock file left by a killed run is harmless.
 
-    Raises
-    ------
-    ConfigurationError
-        If another run is at work there, in this process or another; or if the folder cannot be written.
-
-    Notes
-    -----
-    The lock belongs to the open file, not to the file's being there: one that a killed run left behind holds nobody up.
+    Raises `ConfigurationError` if another run, in any process, holds the lock, or the folder is not writable.
     """
     try:
         folder.mkdir(parents=True, exist_ok=True)
@@ -43,7 +36,7 @@ def locked(folder: Path) -> Iterator[None]:
         try:
             yield
         finally:
-            # Before the lock goes, or it could be the next run's file. Windows does not let go of open files.
+            # Delete before unlocking, or it could be the next run's file. Windows cannot delete open files.
             with contextlib.suppress(OSError):
                 (folder / LOCK_FILE).unlink()
 

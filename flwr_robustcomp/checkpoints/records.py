@@ -1,4 +1,4 @@
-"""Flower's records as JSON and a list of byte strings, and back; exact, and without a pickle."""
+"""Lossless serialisation of Flower's records as JSON plus byte strings, without pickle."""
 
 from __future__ import annotations
 
@@ -20,20 +20,10 @@ _KINDS: dict[str, type[ArrayRecord] | type[MetricRecord] | type[ConfigRecord]] =
 
 
 def describe(records: RecordDict, add: Callable[[bytes], int]) -> list[Any]:
-    """Return records as a JSON value.
+    """Serialise records as a JSON list, with ``[name, kind, [[key, value], ...]]`` for each, in order.
 
-    Parameters
-    ----------
-    records : RecordDict
-        What to describe; not changed.
-    add : callable
-        Takes the bytes of an Array out of the JSON; returns the number to find them by.
-
-    Returns
-    -------
-    list
-        ``[name, kind, [[key, value], ...]]`` for each record, in order. Floats are exact: Python writes the shortest decimal
-        that reads back as the same number, and NaN and infinity by name.
+    ``add`` stores an Array's bytes outside the JSON and returns their index. Floats round-trip exactly, including NaN and
+    infinity.
     """
     return [
         [name, kind, [[key, _value(value, add)] for key, value in record.items()]]
@@ -44,23 +34,13 @@ def describe(records: RecordDict, add: Callable[[bytes], int]) -> list[Any]:
 
 
 def rebuild(described: Any, find: Callable[[int], bytes]) -> RecordDict:
-    """Return the records that `describe` described.
+    """Validate and parse the output of `describe`; ValueError if it is malformed.
 
-    Parameters
-    ----------
-    described : JSON value
-        Checked here: a file may hold anything.
-    find : callable
-        Returns the bytes of an Array by their number; raises ValueError or LookupError where there are none.
-
-    Raises
-    ------
-    ValueError
-        If `describe` returns no such value.
+    ``find`` returns an Array's bytes by index, and raises ValueError or LookupError for an unknown index.
     """
     records = RecordDict()
-    for one in typed(described, list, "records"):
-        name, kind, items = _row(one, "a record", "its name, kind and items")
+    for row in typed(described, list, "records"):
+        name, kind, items = _row(row, "a record", "its name, kind and items")
         typed(name, str, "a record's name")
         if not isinstance(kind, str) or kind not in _KINDS or name in records:
             raise ValueError(f"record {name!r} must be there once, and be one of {', '.join(_KINDS)}")
@@ -82,11 +62,11 @@ def _value(value: Any, add: Callable[[bytes], int]) -> Any:
         return {"dtype": value.dtype, "shape": list(value.shape), "stype": value.stype, "bytes": add(value.data)}
     if isinstance(value, bytes):
         return {"base64": base64.b64encode(value).decode("ascii")}
-    return [_value(one, add) for one in value] if isinstance(value, list) else value
+    return [_value(entry, add) for entry in value] if isinstance(value, list) else value
 
 
 def _row(value: Any, what: str, of: str) -> list[Any]:
-    """Return a list of as many entries as ``of`` names."""
+    """Return ``value`` if it is a list with one entry for each item in the phrase ``of`` ("key and value"); else ValueError."""
     count = of.count(",") + of.count(" and ") + 1
     if not isinstance(value, list) or len(value) != count:
         raise ValueError(f"{what} must be a list of {of}")
@@ -95,9 +75,9 @@ def _row(value: Any, what: str, of: str) -> list[Any]:
 
 def _original(value: Any, find: Callable[[int], bytes]) -> Any:
     if isinstance(value, list):
-        return [_scalar(one) for one in value]
+        return [_scalar(entry) for entry in value]
     if isinstance(value, dict) and "base64" not in value:
-        shape = tuple(whole(one, "a length in a shape") for one in typed(field(value, "shape", "an array"), list, "a shape"))
+        shape = tuple(whole(side, "a length in a shape") for side in typed(field(value, "shape", "an array"), list, "a shape"))
         dtype, stype = (typed(field(value, name, "an array"), str, name) for name in ("dtype", "stype"))
         return Array(dtype, shape, stype, find(whole(field(value, "bytes", "an array"), "the number of an array's bytes")))
     return _scalar(value)

@@ -1,4 +1,4 @@
-"""A checkpoint that a run can go on from: all of it checked and built before anything of the run is changed."""
+"""Resuming from a checkpoint, which is fully validated before any state is changed."""
 
 from __future__ import annotations
 
@@ -29,24 +29,23 @@ __all__ = ["KeepsNodeStates", "Resumption", "find_resumption", "name_of", "resto
 
 @runtime_checkable
 class KeepsNodeStates(Protocol):
-    """A grid whose nodes live and die with the server, so that their states belong in its checkpoint."""
+    """A Grid whose nodes stop with the server, as in a simulation, so that the checkpoint must hold their states."""
 
     def node_states(self) -> dict[int, RecordDict]:
         """Return `Context.state` of every node by its id."""
         ...
 
     def restore_node_states(self, states: Mapping[int, RecordDict]) -> None:
-        """Put states in the place of the nodes' own."""
+        """Replace the nodes' states with the saved ones, by node id."""
         ...
 
 
 _ALWAYS = (LEDGER_RECORD, "robustcomp.step", "robustcomp.byzfl", CLIP_RECORD, SPENT_RECORD)
-"""Records that every checkpoint has of a strategy that carries them. Younger ones may be missing, and Flower's attributes are
-None until the first aggregation."""
+"""Names of the state records that a checkpoint must hold if the strategy uses them. Other records may be missing."""
 
 
 def name_of(strategy: Strategy) -> str:
-    """Return the types of a strategy and of the one inside it."""
+    """Return the class name of a strategy, with any wrapped strategy in parentheses: ``Decompressed(FedAvg)``."""
     if isinstance(strategy, Protected):
         return name_of(strategy.defence)
     name = type(strategy).__name__
@@ -54,21 +53,17 @@ def name_of(strategy: Strategy) -> str:
 
 
 def restore_strategy(strategy: Strategy, state: RecordDict) -> None:
-    """Let a strategy go on from the state of one like it.
+    """Restore a strategy's saved state; `ConfigurationError` if a required record is missing or has the wrong type.
 
-    Raises
-    ------
-    ConfigurationError
-        If a record that the strategy carries is missing, or is another. Whatever is raised, the strategy is then as it was; one
-        of your own, if its `restore` can go back to what its `state` returned.
+    On any exception the strategy is rolled back, by calling its `restore` with its previous `state`.
     """
     asked = stateful(strategy)
     before = asked.state()
-    for name, ours in before.items():
+    for name, current in before.items():
         record = state.get(name)
-        if type(record) is not type(ours) and (record is not None or name in _ALWAYS):
+        if type(record) is not type(current) and (record is not None or name in _ALWAYS):
             got = "none" if record is None else type(record).__name__
-            raise ConfigurationError(f"strategy must find its {name!r}, a {type(ours).__name__}, got {got}")
+            raise ConfigurationError(f"strategy must find its {name!r}, a {type(current).__name__}, got {got}")
     try:
         asked.restore(state)
     except BaseException:
@@ -78,19 +73,7 @@ def restore_strategy(strategy: Strategy, state: RecordDict) -> None:
 
 @dataclass(frozen=True)
 class Resumption:
-    """What a run goes on from.
-
-    Attributes
-    ----------
-    path : Path
-        Of the snapshot.
-    snapshot : Snapshot
-        As it was read.
-    model : ArrayRecord
-        After its round.
-    rounds : sequence of Entry
-        What the rounds until then added to the history.
-    """
+    """A validated checkpoint, ready to resume from: the snapshot and its path, its model, and the history of its rounds."""
 
     path: Path
     snapshot: Snapshot
@@ -98,18 +81,15 @@ class Resumption:
     rounds: Sequence[Entry]
 
     def put_in_place(self, strategy: Strategy, grid: Grid, app_state: RecordDict) -> None:
-        """Put back all that the checkpoint keeps, or nothing.
+        """Restore the strategy, the nodes and ``app_state``, and reseed the global generators.
 
-        Raises
-        ------
-        ConfigurationError
-            If the strategy refuses its state; strategy, nodes, generators and ``app_state`` are then as they were.
+        If the strategy refuses its state, raise `ConfigurationError` and change nothing.
         """
         snapshot, before = self.snapshot, stateful(strategy).state()
-        # First what can fail. Records that were built can be copied.
+        # The steps that can fail come first.
         try:
             restore_strategy(strategy, snapshot.records["strategy"])
-        except Exception as error:  # a strategy of somebody's own may raise anything
+        except Exception as error:  # a custom strategy may raise anything
             raise damaged(self.path, error) from error
         if isinstance(grid, KeepsNodeStates):
             try:
@@ -128,12 +108,9 @@ class Resumption:
 
 
 def find_resumption(path: Path, *, run: str, strategy: Strategy, initial: ArrayRecord, num_rounds: int) -> Resumption | None:
-    """Return what a run goes on from; None where the folder holds no checkpoint. Nothing is changed.
+    """Load and validate the checkpoint at ``path`` without changing any state; None if there is none.
 
-    Raises
-    ------
-    ConfigurationError
-        If the checkpoint is damaged, of another run, strategy or model, or of more rounds.
+    Raises `ConfigurationError` if it is damaged, belongs to another run, strategy or model, or is past ``num_rounds``.
     """
     snapshot = read_snapshot(path)
     if snapshot is None:
@@ -143,14 +120,14 @@ def find_resumption(path: Path, *, run: str, strategy: Strategy, initial: ArrayR
         restored_sampler(snapshot.random)
     except ValueError as error:
         raise damaged(path, error) from error
-    for what, ours, theirs in (
+    for subject, current, saved in (
         ("run", run, snapshot.run),
         ("strategy", name_of(strategy), snapshot.strategy),
         ("model", _shapes(initial), _shapes(model)),
     ):
-        if ours != theirs:
+        if current != saved:
             raise ConfigurationError(
-                f"checkpoint must be of this {what} ({_short(ours)}), got {str(path)!r} of {_short(theirs)}"
+                f"checkpoint must be of this {subject} ({_short(current)}), got {str(path)!r} of {_short(saved)}"
             )
     _check_model(path, model, initial)
     require(num_rounds >= snapshot.round_, "num_rounds", num_rounds, f"at least the checkpoint's {snapshot.round_}")
@@ -159,7 +136,7 @@ def find_resumption(path: Path, *, run: str, strategy: Strategy, initial: ArrayR
         raise damaged(path, ValueError(f"it is of round {snapshot.round_}, its history of {rounds[-1].round_}"))
     try:
         check_state(strategy, snapshot.records["strategy"], model)
-    except Exception as error:  # a strategy of somebody's own may raise anything
+    except Exception as error:  # a custom strategy may raise anything
         raise damaged(path, error) from error
     return Resumption(path, snapshot, model, rounds)
 
@@ -175,7 +152,7 @@ def _model(snapshot: Snapshot) -> ArrayRecord:
 
 
 def _check_model(path: Path, model: ArrayRecord, initial: ArrayRecord) -> None:
-    """Refuse arrays that cannot be read where those of the run can; other kinds of arrays are the strategy's to read."""
+    """Raise `ConfigurationError` if a saved array is unreadable although the same array of ``initial`` is dense and valid."""
     for name, array in model.items():
         try:
             wire.read_dense(initial[name])

@@ -71,7 +71,7 @@ def differences(stored: Mapping[str, Any], current: Mapping[str, Any], prefix: s
 
 
 def warn_of_changes(stored: Mapping[str, Any] | Release, current: Mapping[str, Any]) -> None:
-    """Log how a resumed run differs from its checkpoint, which has either settings or only the release that wrote it."""
+    """Warn of settings that differ from the checkpoint's. For old checkpoints, ``stored`` is the release that wrote them."""
     if not isinstance(stored, str):
         if changes := differences(stored, current):
             LOG.warning("The run resumes with other settings than its checkpoint's: %s", ", ".join(changes))

@@ -25,18 +25,10 @@ _ENCRYPTED = 0x1
 
 
 class Members:
-    """The members of an archive, to be taken out once each.
+    """Reads each member of an untrusted zip archive at most once, so that reading never yields more bytes than the file has.
 
-    Parameters
-    ----------
-    file : binary file
-        Open at its start.
-
-    Raises
-    ------
-    ValueError, zipfile.BadZipFile
-        If it is no zip archive, or one that this package does not write: with members that are deflated, encrypted, there
-        twice, or together larger than the file. What is read is then never larger than what lies on the disk.
+    Raises ValueError or ``zipfile.BadZipFile`` if ``file`` is not a zip archive, or if its members are compressed, encrypted,
+    duplicated, or together larger than the file.
     """
 
     def __init__(self, file: BinaryIO) -> None:
@@ -56,30 +48,24 @@ class Members:
             raise ValueError("its members must fit into it")
 
     def take(self, name: str) -> bytes:
-        """Return a member; ValueError if it is missing or was taken before, for a file may refer to one a million times."""
+        """Return a member's bytes; ValueError if it is missing or was already read."""
         if name not in self._left:
             raise ValueError(f"member {name!r} must be there, and be referred to once")
         self._left.remove(name)
         return self._archive.read(name)
 
     def finish(self) -> None:
-        """Raise ValueError if members are left that nothing refers to."""
+        """Raise ValueError if any member was never read."""
         if self._left:
             raise ValueError(f"nothing refers to member {min(self._left)!r}")
 
 
 _SCENARIO_RECORDS = "robustcomp.records"
-"""Where `run_scenario` kept the records of its rounds, in the ServerApp's state."""
+"""Key in the ServerApp's state under which `run_scenario` stored its round records in checkpoint format 1."""
 
 
 def take_rounds(records: dict[str, RecordDict]) -> tuple[Entry, ...]:
-    """Take the rounds out of the records of a snapshot of format 1, as entries of a history.
-
-    Raises
-    ------
-    ValueError
-        If the records hold something else in their place.
-    """
+    """Remove the per-round metrics and notes from a format 1 snapshot's records and return them; ValueError if malformed."""
     metrics: dict[int, dict[str, MetricRecord]] = {}
     for name in HISTORIES:
         for key, record in records.pop(name, RecordDict()).items():
@@ -98,7 +84,7 @@ def take_rounds(records: dict[str, RecordDict]) -> tuple[Entry, ...]:
 
 
 CHECKPOINT_FILE = "checkpoint.npz"
-"""Name of the file in a checkpoint's folder."""
+"""Name of the snapshot file in a checkpoint's folder."""
 
 _FORMAT = 4
 # 1 and 2 also hold the state of NumPy's generator, which is ignored. Up to 3, `_compat.resuming` finds the former aggregation.
@@ -108,16 +94,16 @@ _MANIFEST = "manifest.json"
 
 @dataclass(frozen=True)
 class Snapshot:
-    """A run after one of its rounds.
+    """The saved state of a run after one round.
 
     Attributes
     ----------
     round_ : int
         The last round that ended; 0 before the first.
     run : str
-        Which run it is; a run goes on only from its own.
+        The run's identifier, which must match on resuming.
     strategy : str
-        The types of the strategy and of those inside it.
+        The class names of the strategy and of those that it wraps.
     random : dict
         The state of the generator that samples nodes, as `sampler_state` gives it.
     records : dict of str to RecordDict
@@ -125,9 +111,9 @@ class Snapshot:
     nodes : dict of int to RecordDict
         `Context.state` of every node by its id, where the grid keeps them.
     history : Mark
-        How much of the history beside it is part of it.
+        The end of this snapshot's part of the history file.
     rounds : tuple of Entry
-        Rounds that stand in the file itself and in no history; only format 1 has any, and they are not written.
+        The history that format 1 stored in the snapshot itself; read, but never written.
     settings : dict or str
         The run's resolved settings; for formats 1 and 2, which have none, the release that wrote them.
     """
@@ -144,24 +130,15 @@ class Snapshot:
 
 
 def write_snapshot(path: Path, snapshot: Snapshot) -> None:
-    """Write a snapshot so that a reader finds the old one or the new one, whenever the writer is killed.
+    """Write a snapshot atomically, creating missing folders. A killed writer leaves either the old file or the new one.
 
-    Parameters
-    ----------
-    path : Path
-        The file; missing folders are made.
-    snapshot : Snapshot
-        What to write.
+    The file is an uncompressed zip archive with a CRC-32 per member: ``manifest.json``, and the bytes of Array i as ``i.npy``.
+    So ``numpy.load(path)["0"]`` reads a dense Array.
 
     Raises
     ------
     ConfigurationError
-        If the folder cannot be written, or the disk is full. The old one is then whole, and nothing lies beside it.
-
-    Notes
-    -----
-    A zip archive, stored and not deflated: ``manifest.json``, and the bytes of Array i as ``i.npy``, which for dense Arrays
-    is npy's own format, so that ``numpy.load(path)["0"]`` reads them. Every member has a CRC-32.
+        If the folder is not writable or the disk is full. The old snapshot is then intact, and no temporary file remains.
     """
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -180,13 +157,7 @@ def write_snapshot(path: Path, snapshot: Snapshot) -> None:
 
 
 def read_snapshot(path: Path) -> Snapshot | None:
-    """Read a snapshot; None where there is no file.
-
-    Raises
-    ------
-    ConfigurationError
-        If the file is not a checkpoint, is damaged, or is of another version.
-    """
+    """Read a snapshot, or return None if the file is missing; `ConfigurationError` if it is damaged or of an unknown format."""
     try:
         with open_regular(path) as file:
             return _read(Members(file))

@@ -1,8 +1,7 @@
-"""The model on its way down: which forms it can take, and the replica that server and nodes share.
+"""Compression of the model that the server sends to the nodes.
 
-`Downlink` says what a server may send. `Replica` is the arithmetic that both sides do alike. `records` is what travels, and
-the one file here that knows Flower's records. Who holds what is `strategies.downlink`'s; what a node keeps is
-`clients.incoming`'s.
+`Downlink` is the configuration, `Replica` the copy of the model that both sides keep, and `records` the message format, which
+alone uses Flower's records. The server's logic is in `strategies.downlink`, and the node's in `clients.incoming`.
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ __all__ = [
 
 
 class Form(StrEnum):
-    """How the model travels in one message.
+    """The encoding of the global model in one message.
 
     Examples
     --------
@@ -35,28 +35,21 @@ class Form(StrEnum):
     """
 
     REPLICA = "replica"
-    """What turns the replica that the node holds into the server's: the packed changes that it missed."""
+    """The compressed changes that bring the node's replica of the model up to date."""
 
     QUANTISED = "quantised"
-    """The model itself, rounded; the node needs no state to read it."""
+    """The whole model, quantised; the node needs no state to decode it."""
 
     DENSE = "dense"
-    """The model itself, every bit of it."""
+    """The whole model, uncompressed."""
 
 
 def cheapest(sizes: Mapping[Form, int | None]) -> Form:
-    """Return the form of the fewest bytes, of those that a node can read.
+    """Return the smallest of the available forms.
 
-    Parameters
-    ----------
-    sizes : mapping of Form to int or None
-        Bytes of Array data; None for a form that the node cannot read, or that the server cannot make. The dense form can
-        always be made, and counts as available where it is left out.
-
-    Returns
-    -------
-    Form
-        Of equal sizes the replica comes first, for what is sent later builds on it; then the dense form, which is exact.
+    ``sizes`` gives each form's bytes of Array data, or None if the node cannot decode it or the server cannot produce it. The
+    dense form is the fallback. Ties go to the replica, on which later messages build, and then to the dense form, which is
+    exact.
 
     Examples
     --------
@@ -74,59 +67,57 @@ def cheapest(sizes: Mapping[Form, int | None]) -> Form:
 
 
 _MANY = 2**20
-"""Coordinates of an array whose size tells two compressors apart."""
+"""Length of the hypothetical array on which the encoded sizes of two compressors are compared."""
 
 
 def _quantiser(bits: int) -> Compressor:
-    """Return the compressor of so many bits a coordinate; both draw their rotation from the version that is sent."""
+    """Return `Drive` for one bit per coordinate, else `Eden`. Both derive their rotation from the version being sent."""
     return compressors.Drive() if bits == 1 else compressors.Eden(bits=bits)
 
 
 @dataclass(frozen=True)
 class Downlink:
-    """How the model travels from the server to the nodes; each gets the form of the fewest bytes that it can read.
+    """Configures the compression of the model that the server sends; each node gets the smallest form that it can decode.
 
     Parameters
     ----------
     replica : Compressor or sequence of Compressor, optional
-        What the changes of the shared replica go through. Of several, from the coarsest to the finest, a round takes the first
-        that keeps the replica near enough to the model (``lag``). None for no replica.
+        Compresses the changes of the replica, the copy of the model that server and nodes share. Given several, from coarsest
+        to finest, a round uses the first that meets ``lag``. None for no replica.
     model : Compressor, optional
-        What the whole model goes through for a node that holds no replica, its first round included. None for the dense
-        model.
+        Compresses the whole model for a node without a replica, as in its first round. None sends the dense model.
     lag : float
-        How far the replica may be behind the model after a round, ||w - v||, in lengths of the longest of the model's last
-        ten steps; positive. Steps grow shorter as a run converges, and coarse changes are then near enough.
+        Positive bound on the replica's error ||w - v|| after a round, relative to the largest norm of the last ten steps. As a
+        run converges and its steps shrink, coarse changes suffice.
     keep : int, optional
-        K, how many changes the server keeps for nodes that missed rounds. By default as many as are together smaller than the
-        model in the cheapest other form: more of them would never be sent.
+        Number of past changes to keep for nodes that missed rounds. By default, as many as fit in the size of the cheapest
+        whole model: a longer chain would never be sent.
     resends : int
-        How many times in a round a node gets the model again because it could not read what it got.
+        Maximum number of resends per round to a node that could not decode the model.
     uncompressed : sequence of str
-        Shell patterns of floating arrays that travel as they are. Unless it is empty, so do running statistics and masks
-        (`buffers`), and the arrays that the strategy's own ``uncompressed`` names.
+        Shell patterns of floating-point arrays to send uncompressed. Unless it is empty, running statistics and masks
+        (`buffers`) and the strategy's ``uncompressed`` arrays are added.
     exact : bool
-        Under `Arraywise`, whether a node without a replica gets the dense model in place of the rounded one.
+        With `Arraywise`, whether a node without a replica gets the dense model instead of the rounded one.
 
     Raises
     ------
     ConfigurationError
-        For neither replica nor model, a compressor that draws at random or does not unpack to the same bits everywhere, and a
-        number out of range.
+        If ``replica`` and ``model`` are both None, a compressor is randomised or lacks exact decoding, or a number is out of
+        range.
 
     Notes
     -----
-    *Shared replica* (primal error feedback: EF21-P, Gruntkowska, Tyurin and Richtarik 2023). Server and nodes hold the same v;
-    the server sends C(w - v), and both add it. Nodes train from v, and their updates, taken against v, move w. What C drops
-    stays in w - v and is sent later, so that any contraction will do. That the two are the same bit for bit rests on
-    compressors whose ``decode`` is exact (`Compressor.exact_decode`); a digest travels with each version and tells if they are
-    not.
+    The replica is primal error feedback (EF21-P, Gruntkowska, Tyurin and Richtarik 2023). The server sends C(w - v), and both
+    sides add it to v. Nodes train from v, and their updates are applied to w. The compression error stays in w - v and is sent
+    later, so any contraction works. `Compressor.exact_decode` keeps all copies of v bit-identical, and a digest of each version
+    detects a mismatch.
 
-    *The default of `Settings`* is ``Downlink(Arraywise(), model=None)``. With that compressor a whole model is rounded to
-    about ten bits a weight, and is sent in place of a change that would leave more than ``lag``.
+    `Settings` defaults to ``Downlink(Arraywise(), model=None)``, which rounds a whole model to about ten bits per weight. It
+    sends the whole model instead of a change that would exceed ``lag``.
 
-    *Rotations* are those of the version that is sent, which its bytes name. A compressor that draws from a generator of its
-    own is refused: it is no contraction for every draw, and a run that goes on from a checkpoint would draw anew.
+    Rotations derive from the version number in the payload. Compressors with private randomness are refused: they do not
+    contract for every draw, and a resumed run would draw differently.
 
     Examples
     --------
@@ -151,10 +142,13 @@ class Downlink:
         rungs = (rungs,) if isinstance(rungs, Compressor) else tuple(rungs)
         object.__setattr__(self, "replica", rungs or None)
         require(bool(rungs) or self.model is not None, "downlink", "neither replica nor model", "one of the two at least")
-        for name, one in [*(("replica", rung) for rung in rungs), *([] if self.model is None else [("model", self.model)])]:
-            _check(f"downlink.{name}", one)
-        alike = len({isinstance(rung, Arraywise) for rung in rungs}) < 2
-        require(alike, "downlink.replica", [rung.name for rung in rungs], "all arraywise, or none of them")
+        for name, compressor in [
+            *(("replica", rung) for rung in rungs),
+            *([] if self.model is None else [("model", self.model)]),
+        ]:
+            _check(f"downlink.{name}", compressor)
+        same_kind = len({isinstance(rung, Arraywise) for rung in rungs}) < 2
+        require(same_kind, "downlink.replica", [rung.name for rung in rungs], "all arraywise, or none of them")
         if self.model is not None:
             require(not self.negotiates, "downlink.model", self.model.name, "None with arraywise, which rounds the model")
             allowed = "a compressor whose size follows from the shape alone (drive, eden): nothing else bounds the model"
@@ -170,18 +164,18 @@ class Downlink:
         require(_is_count(self.resends, 0), "downlink.resends", self.resends, "an integer from 0")
 
     def sparing(self, patterns: Sequence[str]) -> Downlink:
-        """Return this downlink with further patterns of uncompressed arrays, unless it is told to compress all."""
+        """Return a downlink with ``patterns`` added to ``uncompressed``, unless that is empty (compress everything)."""
         added = [pattern for pattern in patterns if pattern not in self.uncompressed]
         return replace(self, uncompressed=(*self.uncompressed, *added)) if added and self.uncompressed else self
 
     @property
     def negotiates(self) -> bool:
-        """Whether this is the default downlink, whose changes go through `Arraywise`."""
+        """Whether this is the default downlink, which compresses the replica's changes with `Arraywise`."""
         return any(isinstance(rung, Arraywise) for rung in self.rungs)
 
     @property
     def rungs(self) -> tuple[Compressor, ...]:
-        """What a change of the replica may go through, the coarsest first; empty for no replica."""
+        """The candidate compressors for the replica's changes, coarsest first; empty without a replica."""
         return tuple(self.replica or ())  # type: ignore[arg-type]  # __post_init__ made it a tuple
 
 
@@ -209,7 +203,7 @@ def negotiated_replica(exact: bool = False) -> Downlink:
 
 
 def shared_replica(bits: int = 0, model_bits: int = 4, lag: float = 0.6, keep: int = 0, resends: int = 1) -> Downlink:
-    """Return a downlink with a shared replica.
+    """Return a downlink that sends compressed changes to a copy of the model that each node keeps.
 
     Parameters
     ----------
@@ -218,11 +212,11 @@ def shared_replica(bits: int = 0, model_bits: int = 4, lag: float = 0.6, keep: i
     model_bits : int
         Bits per coordinate of a whole model, in [1, 8]; 0 for the dense model.
     lag : float
-        How far the replica may be behind the model, in lengths of the longest of the model's last ten steps.
+        Bound on the replica's distance from the model, relative to the largest norm of the last ten steps.
     keep : int
         How many changes the server keeps for nodes that missed rounds; 0 for as many as are of use.
     resends : int
-        How many times in a round a node gets the model again because it could not read what it got.
+        Maximum number of resends per round to a node that could not decode the model.
     """
     _check_bits("downlink.bits", bits)
     _check_bits("downlink.model_bits", model_bits)
@@ -232,7 +226,7 @@ def shared_replica(bits: int = 0, model_bits: int = 4, lag: float = 0.6, keep: i
 
 
 def quantised_model(bits: int = 4) -> Downlink:
-    """Return a downlink without memory on either side: the whole model each time.
+    """Return a stateless downlink, which sends the whole model, quantised, in every round.
 
     Parameters
     ----------
@@ -244,7 +238,7 @@ def quantised_model(bits: int = 4) -> Downlink:
 
 
 def dense_model() -> None:
-    """Return no downlink: the model travels as Flower sends it."""
+    """Return None, which turns downlink compression off."""
     return
 
 
@@ -258,4 +252,4 @@ DOWNLINKS: dict[str, Callable[..., Downlink | None]] = {
     "quantised": quantised_model,
     "dense": dense_model,
 }
-"""What ``downlink`` may be in a table: a run config's or a scenario's."""
+"""Downlink factories, by the value of ``downlink`` in a run config or scenario."""

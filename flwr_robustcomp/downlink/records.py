@@ -1,9 +1,7 @@
-"""The downlink's records in messages, and their validation on each side.
+"""The downlink's message records: serialisation and validation.
 
-*Down:* the model's ArrayRecord holds packed Arrays in the place of dense ones, and the record `HEADER` says what they are.
-*Up:* the reply to such a message has a record `HELD`, the version that the node now holds, or is a `RESEND` and nothing else.
-
-Nothing here believes what it reads: a node may have a lying server or proxy, and a server has lying nodes.
+The server replaces the model's Arrays with packed ones, and describes them in a `HEADER` record. The node's reply either has a
+`HELD` record with its new replica version, or consists of a `RESEND` record. Both sides treat all input as untrusted.
 """
 
 from __future__ import annotations
@@ -56,34 +54,34 @@ __all__ = [
 ]
 
 HEADER = "robustcomp.downlink"
-"""Name of the ConfigRecord in a server's message."""
+"""Name of the ConfigRecord that holds the `Header` in a server's message."""
 
 HELD = "robustcomp.replica"
-"""Name of the ConfigRecord in a node's reply that says what the node holds, and of what it keeps."""
+"""Name of the ConfigRecord with the version of a node's replica, in its reply and in its stored state."""
 
 RESEND = "robustcomp.resend"
-"""Name of the ConfigRecord in a node's reply that asks for the message again, in a form that it can read."""
+"""Name of the ConfigRecord with which a node asks for the model again, in a form that it can decode."""
 
 UNPACKED = " (raised after the model was unpacked)"
-"""What a node adds to the text of its app's error. An error reply has no records, and one without it may mean no mod."""
+"""Suffix that the mod adds to an app's error text. Without it, an error may mean that the node lacks the mod."""
 
 Version = Annotated[int, Field(ge=0, lt=2**32)]
-"""Rotations are numbered by 32 bits."""
+"""A replica's version number. It also numbers the rotation, which limits it to 32 bits."""
 
 Digest = Annotated[str, Field(max_length=16)]
-"""Empty for version 0, which has no content."""
+"""The hash of a replica; empty for version 0, which has no content."""
 
 
 Names = Annotated[tuple[str, ...], Field(strict=False)]
-"""Flower has lists in the place of tuples."""
+"""A tuple of strings that also accepts a list, since Flower's records hold no tuples."""
 
 
 _MOST_SIDES = 32
-"""As many as an array has in every numpy."""
+"""Maximum number of array dimensions; every NumPy version supports this many."""
 
 
 class Held(TypedRecord):
-    """Which version of the replica somebody holds; version 0 is none.
+    """Identifies a replica by version and digest; version 0 means no replica.
 
     Examples
     --------
@@ -100,54 +98,54 @@ class Held(TypedRecord):
 
 
 NOTHING = Held()
-"""What a node holds that keeps no replica."""
+"""The `Held` value of a node without a replica."""
 
 
 class Resend(Held):
-    """What a node holds that cannot read what it got, and why it cannot."""
+    """A node's request for a resend: its current replica version, and why it could not decode the model."""
 
     why: Annotated[str, Field(max_length=200)] = ""
 
 
 class Kept(Held):
-    """What a node keeps beside the arrays of a replica: which version they are, and the model's dtypes."""
+    """The metadata that a node stores with its replica: version, digest and the model's dtypes."""
 
     format: Literal[1] = 1
     dtypes: Names = ()
 
     @property
     def held(self) -> Held:
-        """The version alone."""
+        """The version and digest, without the dtypes."""
         return Held(version=self.version, digest=self.digest)
 
 
 class Header(TypedRecord):
-    """What a server's message says of the model in it."""
+    """Describes the model in a server's message: its form, and the replica versions before and after decoding."""
 
     format: Literal[1, 2] = 1
     form: Annotated[Form, Field(strict=False)]
-    key: str  # of its ArrayRecord
-    base: Version = 0  # what the node must hold to read it; 0 for none
+    key: str  # of the model's ArrayRecord
+    base: Version = 0  # the replica version needed for decoding; 0 for none
     base_digest: Digest = ""
-    version: Version = 0  # what the node then holds; 0 where it keeps nothing
+    version: Version = 0  # the version after decoding; 0 if the node keeps no replica
     digest: Digest = ""
-    dtypes: Names = ()  # of a dense replica: the model's dtype of each array, where one is kept in another
-    checksum: int | None = None  # in format 2: what the node checks in the place of the digest
+    dtypes: Names = ()  # for a dense replica: see `narrow_dtypes`
+    checksum: int | None = None  # in format 2, the node verifies this instead of the digest
 
     @classmethod
     def between(cls, key: str, base: Held, target: Held) -> Self:
-        """Return that of a message that leads from one version to another."""
+        """Return the header of a message whose changes lead from replica version ``base`` to ``target``."""
         versions = {"base": base.version, "base_digest": base.digest, "version": target.version, "digest": target.digest}
         return cls(form=Form.REPLICA, key=key, **versions)  # type: ignore[arg-type]
 
     @property
     def source(self) -> Held:
-        """What the node must hold."""
+        """The replica version that the node needs to decode the message."""
         return Held(version=self.base, digest=self.base_digest)
 
     @property
     def target(self) -> Held:
-        """What the node then holds."""
+        """The replica version that the node holds after decoding."""
         return Held(version=self.version, digest=self.digest)
 
 
@@ -155,7 +153,7 @@ class Header(TypedRecord):
 
 
 def change_record(change: Change, version: int | None = None) -> ArrayRecord:
-    """Return a change as Arrays; where it makes a version of the replica, their names begin with that."""
+    """Serialise a change as Arrays. If ``version`` is given, their names get the prefix ``<version>:``."""
     prefix = "" if version is None else f"{version}:"
     return record_of((prefix + name, _array_of(part)) for name, part in change.items())
 
@@ -169,7 +167,7 @@ def _array_of(part: Part) -> Array:
 
 
 def snapshot_record(replica: Replica) -> ArrayRecord:
-    """Return a whole replica as dense Arrays."""
+    """Serialise a whole replica as dense Arrays in working precision."""
     return record_of((name, npy.write(npy.Stored(v, working_name(replica.dtypes[name])))) for name, v in replica.values.items())
 
 
@@ -180,7 +178,7 @@ def model_record(replica: Replica) -> ArrayRecord:
 
 
 def narrow_dtypes(replica: Replica) -> tuple[str, ...]:
-    """Return the model's dtype of each array, where one is kept in another; else nothing."""
+    """Return the model's dtype for each array, or an empty tuple if the replica stores no array in a wider dtype."""
     if all(working_name(dtype) == dtype for dtype in replica.dtypes.values()):
         return ()
     return tuple(dtype if dtype in DTYPE_NAMES else "" for dtype in replica.dtypes.values())
@@ -193,7 +191,7 @@ def array_bytes(content: RecordDict | ArrayRecord) -> int:
 
 
 def objects_of(content: RecordDict) -> int:
-    """Return Flower's requests for the arrays of a message: one for each array or bundle, and one for each chunk of 5 MiB."""
+    """Count the requests that Flower needs to transfer the arrays: one per array or bundle, plus one per 5 MiB chunk."""
     sizes = []
     for record in content.array_records.values():
         sizes += [array_bytes(record)] if isinstance(record, SentAs) else [len(array.data) for array in record.values()]
@@ -201,7 +199,7 @@ def objects_of(content: RecordDict) -> int:
 
 
 def shares_data(one: ArrayRecord, other: ArrayRecord) -> bool:
-    """Whether two records hold the very same bytes under the same names; equal bytes elsewhere in memory do not count."""
+    """Whether two records share the same byte objects under the same names; equal copies do not count."""
     if one is other:
         return True
     return [*one] == [*other] and all(a.data is b.data for a, b in zip(one.values(), other.values(), strict=True))
@@ -225,9 +223,9 @@ def has_downlink(content: RecordDict) -> bool:
 
 
 def read_changes(arrays: Mapping[str, Array], header: Header) -> list[dict[str, Array]]:
-    """Return the Arrays of the changes from the base to the target, in order; `WireError` for any other Array."""
+    """Group Arrays by replica version, from the header's base to its target; `WireError` for a stray or missing version."""
     first, last = header.base + 1, header.version
-    if not 0 <= last + 1 - first <= len(arrays):  # no change is empty, and so the Arrays that came bound their number
+    if not 0 <= last + 1 - first <= len(arrays):  # no change is empty, so the number of Arrays bounds the number of changes
         raise WireError(f"version must be {first - 1} to {first - 1 + len(arrays)}, got {last}")
     changes: list[dict[str, Array]] = [{} for _ in range(first, last + 1)]
     for label, array in arrays.items():
@@ -241,16 +239,16 @@ def read_changes(arrays: Mapping[str, Array], header: Header) -> list[dict[str, 
 
 
 def read_change(arrays: Mapping[str, Array], replica: Replica) -> Replica:
-    """Return a replica after a foreign change; `WireError` for anything that no honest server sends.
+    """Validate an untrusted change and return the replica with it applied; `WireError` if it is malformed.
 
-    Where the replica has no arrays yet, each Array says its shape and dtype. Then only codecs whose size follows from the shape
-    are read, so that the bytes that came bound what is allocated.
+    For an empty replica, shapes and dtypes come from the Arrays. Only codecs whose size follows from the shape are then
+    accepted, so that the received bytes bound the allocation.
     """
     return replica.after({name: part_of(array, name, replica) for name, array in arrays.items()})
 
 
 def part_of(array: Array, name: str, replica: Replica) -> Part:
-    """Read one array's part of `read_change`."""
+    """Validate and parse the change to one array of the replica, as `read_change` does for all."""
     old = replica.values.get(name)
     if old is None and replica.version:
         raise WireError(f"the replica has no array {name[:64]!r}")
@@ -283,7 +281,7 @@ def _is_shape(shape: Sequence[object]) -> bool:
 
 
 def read_snapshot(arrays: Mapping[str, Array], version: int, narrow: Sequence[str]) -> Replica:
-    """Read a dense replica whose dtypes are as `narrow_dtypes` returns them; `WireError` for any other Arrays."""
+    """Parse a replica from `snapshot_record`, with ``narrow`` from `narrow_dtypes`; `WireError` if it is malformed."""
     kept = {name: npy.read(array) for name, array in arrays.items()}
     if narrow and len(narrow) != len(kept):
         raise WireError(f"dtypes must be {len(kept)} names, got {len(narrow)}")
@@ -296,7 +294,7 @@ def read_snapshot(arrays: Mapping[str, Array], version: int, narrow: Sequence[st
 
 
 def read_model(arrays: ArrayRecord, version: int) -> Replica:
-    """Read the replica that is a dense model, exactly; `ConfigurationError` if an Array cannot be read."""
+    """Return an exact replica of a dense model; `ConfigurationError` if an Array cannot be read."""
     model = npy.shared_model(arrays)
     dtypes = {name: stored.dtype for name, stored in model.stored.items()}
     return Replica(version, {name: model[name].astype(working_name(dtypes[name]), copy=False) for name in model}, dtypes)

@@ -1,8 +1,7 @@
-"""The replica v that server and nodes share, and its arithmetic: the same bits on every machine.
+"""The replica v: the copy of the model that server and nodes update identically, bit for bit.
 
-Each array is kept and changed by itself, in working precision: float32 for the half types, float64 for float64. A change is
-added elementwise, in the order of the versions, and what it adds is unpacked by a compressor whose ``decode`` is exact. So v
-does not depend on the processor, on BLAS or on threads. The `Replica.digest` says so of every version.
+Arrays are stored in working precision (float32 for half types). Changes are decoded exactly and added elementwise in version
+order, so v does not depend on the processor, BLAS or threads. `Replica.digest` verifies each version.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ __all__ = ["Added", "Change", "Part", "Replaced", "Replica", "change_of", "chang
 
 
 def _kept(tensor: Tensor) -> Values:
-    """Return an array of the model in the dtype in which the replica keeps it."""
+    """Convert a model tensor to a NumPy array in working precision."""
     return tensor.detach().cpu().to(torch_dtype(working_name(dtype_name(tensor.dtype)))).numpy()
 
 
@@ -41,7 +40,7 @@ def _is_compressible(tensor: Tensor) -> bool:
 
 
 def plus(old: Values | None, x: Values, dtype: str) -> Values:
-    """Return the sum with a decoded difference, whose memory it takes. It is rounded, so that v can travel as a model."""
+    """Return ``old + x``, rounded to ``dtype`` so that the replica can be sent as a model. May overwrite ``x``."""
     x = rounded(x, dtype).astype(x.dtype, copy=False)
     if old is not None:
         with np.errstate(over="ignore", invalid="ignore"):
@@ -51,19 +50,19 @@ def plus(old: Values | None, x: Values, dtype: str) -> Values:
 
 @dataclass(frozen=True)
 class Added:
-    """A packed difference, to be added to an array; what was not there counts as zeros."""
+    """A compressed difference to add to one array of the replica; a missing array counts as zeros."""
 
     compressor: Compressor
     payload: Payload
 
     @property
     def shape(self) -> tuple[int, ...]:
-        """Of the array."""
+        """The shape of the array."""
         return self.payload.shape
 
     @property
     def dtype(self) -> str:
-        """Of the model's array."""
+        """The array's dtype in the model."""
         return dtype_name(self.payload.dtype)
 
     def onto(self, old: Values | None) -> Values:
@@ -77,50 +76,50 @@ class Added:
 
 @dataclass(frozen=True)
 class Replaced:
-    """The array itself, to stand in the place of the old one: exact, for what is small or must not be rounded."""
+    """New values that overwrite one array of the replica; used for arrays that are small or must stay exact."""
 
     values: Values
     dtype: str
-    kind: int | None = None  # of `wire.rounded`, unless it travels dense
+    kind: int | None = None  # a `wire.rounded.Kind`; None to send the values dense
 
     @classmethod
     def by(cls, tensor: Tensor) -> Replaced:
-        """Return a copy of an array of the model."""
+        """Return the replacement that holds a copy of a model tensor."""
         return cls(_kept(tensor).copy(), dtype_name(tensor.dtype))
 
     @property
     def shape(self) -> tuple[int, ...]:
-        """Of the array."""
+        """The shape of the array."""
         return self.values.shape
 
     def onto(self, old: Values | None) -> Values:
-        """Return the array in the dtype in which it is kept."""
+        """Return the new values in working precision; ``old`` is ignored."""
         return self.values.astype(working_name(self.dtype), copy=False)
 
 
 Part = Added | Replaced
-"""What a change does to one array."""
+"""The change to one array of the replica."""
 
 Change = Mapping[str, Part]
-"""What turns one version into the next, by the names of arrays; arrays that are not named stay as they are."""
+"""The difference between two consecutive replica versions, by array name; unnamed arrays are unchanged."""
 
 
 @dataclass(frozen=True)
 class Replica:
-    """One version of v."""
+    """One immutable version of v, the copy of the model that server and nodes share."""
 
     version: int  # how many changes made it; 0 is the replica without arrays, which a node holds at first
     values: Mapping[str, Values]  # in the model's order, and in working precision; not to be written to
-    dtypes: Mapping[str, str]  # the model's own
+    dtypes: Mapping[str, str]  # of the model's arrays
 
     @classmethod
     def empty(cls) -> Replica:
-        """Return version 0."""
+        """Return version 0, which has no arrays."""
         return cls(0, {}, {})
 
     @classmethod
     def of(cls, version: int, model: Mapping[str, Tensor]) -> Replica:
-        """Return the replica that is a model, exactly."""
+        """Return an exact replica of a model."""
         values = {name: _kept(tensor) for name, tensor in model.items()}
         return cls(version, values, {name: dtype_name(tensor.dtype) for name, tensor in model.items()})
 
@@ -131,11 +130,11 @@ class Replica:
 
     @property
     def size(self) -> int:
-        """Bytes of its arrays, as they are kept."""
+        """The bytes of its arrays in working precision."""
         return sum(values.nbytes for values in self.values.values())
 
     def after(self, change: Change) -> Replica:
-        """Return the next version; `WireError` for an unknown array, or another shape or dtype. Version 0 takes any."""
+        """Apply a change and return the next version; unless empty, raise `WireError` for a wrong name, shape or dtype."""
         for name, part in change.items():
             known = self.values.get(name)
             if known is None and self.version:
@@ -147,7 +146,7 @@ class Replica:
         return Replica(self.version + 1, values, {**self.dtypes, **{name: part.dtype for name, part in change.items()}})
 
     def model(self) -> dict[str, Tensor]:
-        """Return v in the model's dtypes."""
+        """Return the replica as tensors in the model's dtypes."""
         return {name: tensor.to(torch_dtype(self.dtypes[name])) for name, tensor in self.arrays.items()}
 
     @functools.cached_property
@@ -160,7 +159,7 @@ class Replica:
 
     @functools.cached_property
     def checksum(self) -> int:
-        """CRC-32 of the same bytes. It finds faults, not forgeries, in a fraction of the time."""
+        """CRC-32 of version and content. It is much faster than `digest`, and detects corruption but not forgery."""
         return functools.reduce(lambda crc, piece: zlib.crc32(piece, crc), self._hashed(), 0)
 
     def _hashed(self) -> Iterator[bytes | memoryview]:
@@ -171,9 +170,9 @@ class Replica:
 
 
 def change_of(model: Mapping[str, Tensor], replica: Replica, compressors: Mapping[str, Compressor]) -> dict[str, Part]:
-    """Return the change that brings a replica towards a model, given the compressors of the arrays that may be lossy.
+    """Return the change that moves a replica towards a model.
 
-    An array that is the same in both has no part. One without a compressor replaces the old one.
+    Unchanged arrays are omitted. Arrays named in ``compressors`` get a compressed difference, and the others are replaced.
     """
     parts: dict[str, Part] = {}
     for name, tensor in model.items():
@@ -186,13 +185,13 @@ def change_of(model: Mapping[str, Tensor], replica: Replica, compressors: Mappin
 def change_to(
     model: Mapping[str, Tensor], replica: Replica, compressor: Compressor | None, uncompressed: Sequence[str]
 ) -> dict[str, Part]:
-    """Return `change_of` with one compressor, if any, for the arrays of `packed_sizes`."""
+    """Return the change that moves a replica towards a model, with one compressor for all arrays in `packed_sizes`."""
     lossy = {} if compressor is None else dict.fromkeys(packed_sizes(model, compressor, uncompressed), compressor)
     return change_of(model, replica, lossy)
 
 
 def packed_sizes(model: Mapping[str, Tensor], compressor: Compressor, uncompressed: Sequence[str]) -> dict[str, int]:
-    """Return the bytes of the arrays that a compressor may round and makes smaller. They are finite, unlike attention masks."""
+    """Return the encoded size of each array worth compressing: finite, not required to be exact, and smaller when encoded."""
     exact = _exact_arrays(model, uncompressed)
     floating = {name: x for name, x in model.items() if name not in exact and x.numel() and is_finite(x.detach().reshape(-1))}
     sizes = {name: compressor.encoded_size(x.numel(), x.dtype) for name, x in floating.items()}
@@ -202,7 +201,7 @@ def packed_sizes(model: Mapping[str, Tensor], compressor: Compressor, uncompress
 def lossy_arrays(
     model: Mapping[str, Tensor], replica: Replica, uncompressed: Sequence[str], resting: Collection[str]
 ) -> list[str]:
-    """Return the arrays that need not be exact under `Arraywise`: neither `spared_arrays` nor ``resting`` ones."""
+    """Return the names of arrays that `Arraywise` may compress; `spared_arrays` and unchanged (``resting``) ones stay exact."""
     shapes = {name: tuple(tensor.shape) for name, tensor in model.items() if _is_compressible(tensor)}
 
     def fragile(name: str) -> bool:  # a layer that begins at zero says nothing of the others of its shape
@@ -214,7 +213,10 @@ def lossy_arrays(
 
 
 def _exact_arrays(model: Mapping[str, Tensor], uncompressed: Sequence[str]) -> set[str]:
-    """Return the arrays that are not floating or match ``uncompressed``; unless that is empty, statistics and masks too."""
+    """Return the names of the arrays that are sent exactly.
+
+    These are non-floating arrays and matches of ``uncompressed``; unless that is empty, also running statistics and masks.
+    """
     exact = {name for name, x in model.items() if not _is_compressible(x) or any(fnmatchcase(name, p) for p in uncompressed)}
     if uncompressed:
         exact |= statistics_of(model) | {name for name, x in model.items() if name not in exact and is_mask(x)}
@@ -222,14 +224,14 @@ def _exact_arrays(model: Mapping[str, Tensor], uncompressed: Sequence[str]) -> s
 
 
 def _packed(tensor: Tensor, old: Tensor | None, compressor: Compressor) -> Added | None:
-    """Return the packed difference; None where it cannot be sent."""
+    """Compress ``tensor - old``; return None if the difference or the updated array would not be finite."""
     dtype = tensor.dtype
     wide = tensor.detach().to(working_dtype(dtype))
     x = (wide if old is None else wide - old).to(dtype)
     if not is_finite(x.reshape(-1)):
         return None
     added = Added(compressor, compressor.compress(x))
-    if isinstance(compressor, Arraywise) and old is not None:  # its norm is at hand, which spares a decoding
+    if isinstance(compressor, Arraywise) and old is not None:  # the payload's norm rules out overflow without decoding
         if compressor.norm(added.payload) + vector_norm(old, torch.inf) < torch.finfo(dtype).max / 2:
             return added
     return added if np.isfinite(rounded(added.onto(None if old is None else old.numpy()), added.dtype)).all() else None

@@ -1,4 +1,4 @@
-"""A ConfigRecord whose fields have types: written by one side, and read by the other, who believes nothing."""
+"""Typed, validated schemas for Flower's ConfigRecord."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ __all__ = ["TypedRecord"]
 
 
 class TypedRecord(BaseModel):
-    """Base of what travels or is kept as one ConfigRecord; immutable.
+    """Base class of immutable, validated values that are sent or stored as one ConfigRecord.
 
     Examples
     --------
@@ -28,12 +28,12 @@ class TypedRecord(BaseModel):
     model_config = ConfigDict(frozen=True, strict=True, extra="forbid")
 
     def record(self) -> ConfigRecord:
-        """Return it as a record."""
+        """Serialise the fields as a ConfigRecord."""
         return ConfigRecord(self.model_dump(mode="json", exclude_none=True))
 
     @classmethod
     def read(cls, record: object) -> Self:
-        """Read a record; `WireError`, in one line, for anything else than `record` returns."""
+        """Validate and parse an untrusted ConfigRecord; raise a one-line `WireError` if it does not match the schema."""
         if not isinstance(record, ConfigRecord):
             raise WireError(f"a ConfigRecord is expected, got {type(record).__name__}")
         try:

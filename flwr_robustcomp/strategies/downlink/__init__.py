@@ -1,4 +1,4 @@
-"""The server's part of the downlink: the replica with the changes that it keeps, and who gets what in a round."""
+"""The server's side of the downlink: the replica, its recent changes, and the choice of each node's form."""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ __all__ = ["Contents", "Shot"]
 
 @dataclass
 class Shot:
-    """A round's model in the quantised form, which is encoded when a node first needs it."""
+    """A round's quantised model, encoded lazily when a node first needs it."""
 
     size: int | None = None  # bytes of Array data; None where the downlink does not use this form
     encode: Callable[[], ArrayRecord] = ArrayRecord
@@ -36,12 +36,12 @@ class Shot:
 
     @functools.cached_property
     def unpacked(self) -> ArrayRecord:
-        """The dense model that a node gets from `record`."""
+        """The dense model that a node decodes from `record`."""
         return records.model_record(records.read_change(self.record, Replica.empty()))
 
 
 def _quantised(arrays: ArrayRecord, compressor: Compressor, uncompressed: tuple[str, ...]) -> Shot:
-    """Return a model through a compressor. Another model gets another rotation, and one model the same, also after a resume."""
+    """Return the lazily quantised model. The rotation derives from the model's digest, so a resumed run repeats it."""
     model = wire.shared_tensors(arrays)
     packed = packed_sizes(model, compressor, uncompressed)
 
@@ -53,11 +53,11 @@ def _quantised(arrays: ArrayRecord, compressor: Compressor, uncompressed: tuple[
 
 
 _MOST_FOR_A_REPLICA = 1.5
-"""Dense models that a dense replica may cost: half types are kept in single precision, which is twice as much."""
+"""Maximum size of a dense replica relative to the dense model; half types double in size, as they are stored in float32."""
 
 
 class Contents:
-    """The model of a round in the forms that a downlink allows; ``key`` names its ArrayRecord in the messages."""
+    """Builds message contents with the round's model in each node's downlink form, under the ArrayRecord name ``key``."""
 
     ring_class: ClassVar[type[Ring]] = Ring
     _dense_size = 0
@@ -70,15 +70,15 @@ class Contents:
         self.forget()
 
     def __getstate__(self) -> dict[str, Any]:
-        """Leave out the forms of the round's model; `take` makes those of the next."""
+        """Omit the round's cached encodings; `take` rebuilds them."""
         return vars(self) | {"_shot": Shot(), "_snapshot": None}
 
     def forget(self) -> None:
-        """Begin a replica that no node holds, if the downlink has one."""
+        """Reset the replica to empty, if the downlink uses one."""
         self.ring = self.ring_class(self._downlink) if self._downlink is not None and self._downlink.rungs else None
 
     def take(self, arrays: ArrayRecord, nodes: Nodes, asked: Collection[int], step: float | None) -> dict[int, Form]:
-        """Let the replica follow a round's model, with a lag that is measured in ``step``; return each asked node's form."""
+        """Advance the replica to a new model and choose each asked node's form. ``step`` is the norm that scales the lag."""
         model = self._begin(arrays, nodes)
         if self._downlink is not None and self._downlink.model is not None:
             self._shot = _quantised(arrays, self._downlink.model, self._downlink.uncompressed)
@@ -97,22 +97,22 @@ class Contents:
         return model
 
     def held(self, version: int) -> Held:
-        """Return a version as nodes name it, as far as it is known and of use."""
+        """Return a replica version with its digest, or `NOTHING` if the server no longer keeps it."""
         return NOTHING if self.ring is None else self.ring.at(version)
 
     def _sizes(self, version: int) -> dict[Form, int | None]:
-        """Return the bytes of each form for a node that holds a version, as `cheapest` wants them."""
+        """Return the size in bytes of each form for a node with this replica version; None for an unavailable form."""
         chain = None if self.ring is None else self.ring.chain(self.held(version))
         changes = None if chain is None else array_bytes(chain)
         return {Form.REPLICA: changes, Form.QUANTISED: self._shot.size, Form.DENSE: self._dense_size}
 
     def _rented_or_bought(self, node: Node) -> Form:
-        """Return the cheapest form, or the dense replica once the node has paid for that.
+        """Choose a node's form: the cheapest, or a dense replica once that pays off (the ski rental problem).
 
-        A node that missed too many changes gets the quantised model, keeps nothing of it, and would get it for ever. A dense
-        replica costs more once, and changes from then on. Whether the node will be asked often enough is not known, so it rents
-        until the rents are the price, and then buys: at most twice what the best choice in hindsight costs, and one whole model
-        more (ski rental). A node that is asked so rarely that the changes in between are as large as the model never buys.
+        A node that missed too many changes would get the quantised model for ever, as it cannot keep it. A dense replica costs
+        more once, but allows cheap changes afterwards. It is sent when the node's accumulated extra bytes reach its price. That
+        costs at most twice the optimum in hindsight, plus one model. A node that is sampled too rarely to gain from changes
+        never gets it.
         """
         form = cheapest(sizes := self._sizes(node.version))
         if self.ring is None:
@@ -130,7 +130,7 @@ class Contents:
         return cheapest(self._sizes(node.version) | {Form.QUANTISED: None})
 
     def of(self, content: RecordDict, form: Form, node: Node) -> RecordDict:
-        """Return a strategy's content with the model in a form that was chosen for a node."""
+        """Return a strategy's message content with its model encoded in ``form`` for one node."""
         if form is Form.QUANTISED:
             return self._with_model(content, Header(form=form, key=self.key), self._shot.record, node)
         if self.ring is None or not self.ring.held.version:
@@ -143,7 +143,7 @@ class Contents:
         return RecordDict({**content, self.key: arrays, HEADER: header.record()})
 
     def _dense(self, content: RecordDict, ring: Ring, node: Node) -> RecordDict:
-        """Return the replica for the node to keep; ``content`` itself where that costs too much."""
+        """Return ``content`` with the dense replica for the node to keep; unchanged if the replica is too large."""
         self._snapshot = self._snapshot or records.snapshot_record(ring.replica)
         if array_bytes(self._snapshot) > _MOST_FOR_A_REPLICA * self._dense_size:
             return content
@@ -151,11 +151,11 @@ class Contents:
         return self._with_model(content, header, self._snapshot, node)
 
     def lose_snapshot(self) -> None:
-        """Let go of the dense copy that a round may have made."""
+        """Free the round's cached dense replica."""
         self._snapshot = None
 
     def model_of(self, message: Message) -> ArrayRecord | None:
-        """Return the dense model that a node gets from a message of this round, if any; for a simulation's adversary."""
+        """Return the dense model that a node decodes from a message of this round, if any; used by simulated attackers."""
         if HEADER not in (content := message.content):
             return content.array_records.get(self.key)
         if self.ring is None or Header.read(content[HEADER]).form is Form.QUANTISED:

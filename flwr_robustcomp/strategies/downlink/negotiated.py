@@ -1,7 +1,7 @@
-"""The default downlink: a rounded model that nodes keep, then changes through `Arraywise`.
+"""The default downlink: nodes keep a rounded model (about ten bits per weight), then get changes compressed by `Arraywise`.
 
-Changes remove the rounding error, and after them the replica no longer fits into ten bits. So that a newcomer can hold the
-same bits as the others, all of them round it again: a change that costs a byte for each array.
+The changes remove the rounding error, so the replica outgrows ten bits. When a node joins, all nodes round theirs again, so
+that everyone holds the same bits. That instruction costs one byte per array.
 """
 
 from __future__ import annotations
@@ -31,27 +31,27 @@ from flwr_robustcomp.wire.rounded import Kind, nearest
 __all__ = ["NegotiatedContents", "NegotiatedRing"]
 
 _EXACT_SHARE = 1 / 32
-"""Of a whole model: its smallest arrays. In ResNet-18 they are the first layers, whose rounding disturbs the gradient most."""
+"""Fraction of a rounded model that stays exact, smallest arrays first. In ResNet-18 these are the sensitive first layers."""
 
 _ROUNDS_AFTER = 8
-"""Changes after which the replica may be rounded again for a minority. They remove most of the rounding error."""
+"""Number of changes before a minority of nodes may trigger another rounding; by then most rounding error is gone."""
 
 _CHECKSUMS = "robustcomp.downlink.checksums"
-"""Name of the record in a checkpoint."""
+"""Name of the checkpoint record that holds `_Checksums`."""
 
 
 class _Checksums(TypedRecord):
-    """Of each array of the last model, and what else the ring knows beside its changes."""
+    """The extra state of a `NegotiatedRing`: the CRC-32 of each array of the last model, and rounding bookkeeping."""
 
     arrays: Annotated[tuple[int, ...], Field(strict=False)] = ()
     lossy: Names = ()
     gap: float = 0.0  # ||w - v||
     rounded_at: Version = 0  # the last version that was rounded
-    coded_at: Version = 0  # the last one whose change has an Array of `wire.rounded`
+    coded_at: Version = 0  # the last version whose change has an Array of `wire.rounded`
 
 
 class NegotiatedRing(Ring):
-    """A replica that is the model itself wherever that costs little: in small and frozen arrays, and after a jump."""
+    """The default downlink's `Ring`. Its replica is exact in small and frozen arrays, and after an unusually large step."""
 
     _checksums = _Checksums()
 
@@ -60,7 +60,7 @@ class NegotiatedRing(Ring):
 
     @property
     def age(self) -> int:
-        """How many changes the replica has had since it was rounded."""
+        """The number of changes since the replica was last rounded."""
         return self.replica.version - self._checksums.rounded_at
 
     @property
@@ -69,11 +69,11 @@ class NegotiatedRing(Ring):
         return self._checksums.rounded_at > 0
 
     def is_plain_since(self, version: int) -> bool:
-        """Whether releases without `wire.rounded` can read the changes after a version."""
+        """Whether the changes after ``version`` avoid `wire.rounded`, so that older releases can decode them."""
         return version >= self._checksums.coded_at
 
     def follow(self, model: Mapping[str, Tensor], step: float | None, whole: int, in_use: Collection[int]) -> None:
-        """`advance` if the model has moved, and keep only the changes after the versions that are ``in_use``."""
+        """Advance the replica if the model changed, and drop the changes that no version ``in_use`` by a node needs."""
         checksums = tuple(zlib.crc32(values_in_bytes(tensor.reshape(-1))) for tensor in model.values())
         if checksums == self._checksums.arrays:
             return
@@ -111,42 +111,42 @@ class NegotiatedRing(Ring):
         return change, replica
 
     def roundable(self) -> list[str]:
-        """Return the arrays that a whole model has rounded."""
+        """Return the names of the arrays to round when the whole model is sent."""
         values, dtypes, lossy = self.replica.values, self.replica.dtypes, () if self.downlink.exact else self._checksums.lossy
         large = size_beyond([values[name].size for name in lossy], _EXACT_SHARE)
         return [name for name in lossy if values[name].size >= large and _is_roundable(values[name], dtypes[name])]
 
     def whole(self, names: Collection[str]) -> ArrayRecord:
-        """Return the replica with these arrays rounded."""
+        """Serialise the whole replica, with the named arrays rounded."""
         values, dtypes = self.replica.values, self.replica.dtypes
         return change_record({n: Replaced(values[n], dtypes[n], Kind.VALUES if n in names else None) for n in values})
 
     def round(self, names: Collection[str], model: Mapping[str, Tensor]) -> None:
-        """Make `whole` the next version."""
+        """Round the named arrays of the replica, as a new version."""
         change = {name: Replaced(nearest(self.replica.values[name]), self.replica.dtypes[name], Kind.ROUND) for name in names}
         self._append(change, replica := self.replica.after(change))
         self._note(rounded_at=replica.version, coded_at=replica.version, gap=distance(model, replica.arrays))
 
     def state(self) -> RecordDict:
-        """Return what a checkpoint keeps."""
+        """Return the ring's records for a checkpoint."""
         return RecordDict({**super().state(), _CHECKSUMS: self._checksums.record()})
 
     def restore(self, state: RecordDict) -> None:
-        """Go on from what `state` returned; from nothing if the checkpoint is of another downlink."""
+        """Restore the result of `state`; start empty if the checkpoint used another downlink."""
         checksums = _Checksums.in_checkpoint(state, _CHECKSUMS)
         super().restore(RecordDict() if checksums is None else state)
         self._checksums = checksums or _Checksums()
 
 
 def _moved_rows(tensor: Tensor, old: Values) -> Tensor:
-    """Return an array of the model, with the replica's rows wherever those are still the rounded ones of the model.
+    """Return ``tensor``, but with the replica's (``old``) rows wherever they equal the rounded rows of ``tensor``.
 
-    Such a row, as of an embedding that nobody trains, is as good as in a whole model, and costs nothing until it moves.
+    Untrained rows, as in an embedding, thus cost no traffic until they change.
     """
     if old.ndim < 2:
         return tensor
     new, old = as_numpy(tensor).reshape(len(old), -1), old.reshape(len(old), -1)
-    if not (nearest(new[:, :16]) == old[:, :16]).all(axis=1).any():  # most arrays are told by their first columns
+    if not (nearest(new[:, :16]) == old[:, :16]).all(axis=1).any():  # the first columns rule out most arrays
         return tensor
     resting = (nearest(new) == old).all(axis=1, keepdims=True)
     return as_tensor(np.where(resting, old, new)).to(tensor.dtype).reshape(tensor.shape)
@@ -161,13 +161,13 @@ def _is_roundable(values: Values, dtype: str) -> bool:
 
 
 class NegotiatedContents(Contents):
-    """Contents whose quantised form is the rounded replica, and whose dense form any app can read."""
+    """The default downlink's `Contents`: the quantised form is the rounded replica, and the dense form needs no mod."""
 
     ring_class = NegotiatedRing
     ring: NegotiatedRing
 
     def take(self, arrays: ArrayRecord, nodes: Nodes, asked: Collection[int], step: float | None) -> dict[int, Form]:
-        """As for any contents; the replica is then rounded if nodes lack it, so that they can keep what they get."""
+        """Advance the replica and choose each asked node's form. If nodes lack the replica, round it for them to keep."""
         model, ring, known = self._begin(arrays, nodes), self.ring, nodes.by_id
         ring.follow(model, step, self._dense_size, {node.version for node in known.values()})
         if names := ring.roundable():  # the size is an estimate, because most rounds send no whole model
@@ -183,7 +183,7 @@ class NegotiatedContents(Contents):
         return forms
 
     def _may_round(self, lacking: Collection[Node], asked: int) -> bool:
-        """Whether all nodes round the replica for those that lack it. A minority must not keep it rounded for good."""
+        """Whether to round the replica for the nodes ``lacking`` it. A minority may not force that in every round."""
         if 2 * len(lacking) > asked:
             return True
         first_time = not all(node.rounded_for for node in lacking)
@@ -192,7 +192,7 @@ class NegotiatedContents(Contents):
         return first_time or self.ring.age >= _ROUNDS_AFTER
 
     def _cheapest(self, node: Node, *, whole: bool = False) -> Form:
-        """Return the cheapest form that a node can read; with ``whole``, one that builds on no replica."""
+        """Return the smallest form that a node can decode; ``whole`` excludes changes to its replica."""
         sizes = self._sizes(node.version)
         if whole or (node.older and not self.ring.is_plain_since(node.version)):
             sizes[Form.REPLICA] = None
@@ -203,7 +203,7 @@ class NegotiatedContents(Contents):
         return self._cheapest(node)
 
     def _with_model(self, content: RecordDict, header: Header, arrays: ArrayRecord, node: Node) -> RecordDict:
-        """Let a node keep a rounded model that is the replica. One that reads such models checks by the fast checksum."""
+        """Insert the model. The header gets the version if a rounded model equals the replica, and a CRC for newer nodes."""
         if header.form is Form.QUANTISED and not self.ring.age:
             header = header.model_copy(update=self.ring.held.model_dump())
         if header.version and self.ring.was_rounded and not node.older:
@@ -211,7 +211,7 @@ class NegotiatedContents(Contents):
         return super()._with_model(content, header, arrays, node)
 
     def _dense(self, content: RecordDict, ring: Ring, node: Node) -> RecordDict:
-        """Return the replica as a plain model, with the offer to keep it."""
+        """Return ``content`` with the replica as an ordinary dense model, and an offer to the node to cache it."""
         if self._snapshot is None:
             self._snapshot = content.array_records[self.key].copy()
             model = wire.shared_tensors(self._snapshot)

@@ -18,16 +18,16 @@ __all__ = ["Handler", "Node", "Nodes"]
 
 @dataclass
 class Handler:
-    """What a node's replies to one kind of message have shown. A message is ``packed`` if it is compressed or bundled."""
+    """Tracks whether a node's handler for one message type can read packed (compressed or bundled) messages."""
 
     unpacks: bool = False  # it has answered a packed message
     bundles: bool = False  # its last reply said that it reads bundles
     blind: bool = False  # it failed on its first packed message, and gets plain ones
     retried: bool = False  # it was blind, and got a second try
-    error: str | None = None  # what it failed with on the plain model too, so that unpacking is not the cause
+    error: str | None = None  # an error that the plain model caused too, and thus not due to packing
 
     def erred(self, reason: str, *, packed: bool, again: bool) -> bool:
-        """Record an error that is not marked as the app's; return whether the handler now counts as blind."""
+        """Record an error not marked as the app's; return whether the handler seems unable to unpack (``blind``)."""
         self.bundles = False  # it may have been downgraded
         if packed and not self.unpacks and reason != self.error:
             self.blind = True
@@ -36,7 +36,7 @@ class Handler:
         return packed and self.blind
 
     def answered(self, *, packed: bool, bundles: bool) -> None:
-        """Record a reply. A blind handler that turns out to have the mod may have crashed, so it is tried once more."""
+        """Record a successful reply. If a ``blind`` handler turns out to have the mod, give it packed messages once more."""
         self.bundles = bundles
         if packed:
             self.unpacks = True
@@ -45,31 +45,31 @@ class Handler:
 
 
 _UNUSED = 3
-"""Prices that are taken off the debt of a node that bought a replica, until it holds that."""
+"""Penalty, in replica sizes, that delays the next dense replica for a node that fails to keep the last one."""
 
 
 @dataclass
 class Node:
-    """What the server knows of one node."""
+    """The server's downlink state for one node."""
 
     version: int = 0  # of the replica that it holds
-    logged: int = 0  # the version with which the log last named it
-    older: bool = False  # its release lacks a form that it got
-    rounded_for: bool = False  # the others have rounded the replica for its sake
-    losses: int = 0  # how many times in a row it had lost the replica that changes built on
-    pause: int = 0  # how many of its next messages build on no replica
+    logged: int = 0  # its version when it was last logged as behind
+    older: bool = False  # it runs an older release, which could not decode a form
+    rounded_for: bool = False  # it has already triggered a rounding of the replica
+    losses: int = 0  # consecutive times that it had lost its replica
+    pause: int = 0  # number of coming messages that carry the whole model
     asked: int = 0  # the server's version when it last got a message
-    debt: int = 0  # the bytes that whole models have cost it more than changes would have
+    debt: int = 0  # extra bytes spent on whole models instead of changes
     handlers: defaultdict[str, Handler] = field(default_factory=lambda: defaultdict(Handler))  # by the kind of message
 
     def built_on_replica(self, *, could: bool) -> None:
-        """Record whether it could read changes. A node that keeps losing its replica is tried ever more rarely."""
+        """Record whether the node could apply the changes. Back off exponentially if it keeps losing its replica."""
         self.pause, self.losses = (0, 0) if could else (4**self.losses - 1, self.losses + 1)
 
     def buys(self, rent: int, price: int) -> bool:
-        """Add a rent to the debt; return whether that has reached the price of a replica, which is then paid.
+        """Add ``rent`` to the node's extra bytes; return whether they reach ``price``, so that a dense replica pays off.
 
-        A node that buys one and then does not hold it, a Byzantine client, waits four times as long for the next.
+        A Byzantine client that gets a replica and does not keep it waits four times as long for the next.
         """
         debt = self.debt + max(rent, 0)
         self.debt = -_UNUSED * price if debt >= price else debt
@@ -80,7 +80,7 @@ _NODES, _DEBTS = "robustcomp.downlink.nodes", "robustcomp.downlink.debts"
 """Names of the records in a checkpoint."""
 
 _Pair = Annotated[str, Field(pattern=r"^\S+ -?[0-9]{1,20}$")]
-"""A kind of message and a node."""
+"""A string of a message type and a node id, such as ``"train 7"``."""
 
 
 class _NodesRecord(TypedRecord):
@@ -100,7 +100,7 @@ class _DebtsRecord(TypedRecord):
 
 
 class Nodes:
-    """Every `Node` by its id; ``model`` is the digest of the model that the replica last followed."""
+    """The downlink state of all nodes, by id. ``model`` is the digest of the last model that the replica followed."""
 
     def __init__(self) -> None:
         self.model = ""
@@ -108,20 +108,20 @@ class Nodes:
         self._last: ArrayRecord | None = None
 
     def __getstate__(self) -> dict[str, Any]:
-        """Leave out the last model; its digest stands for it."""
+        """Omit the last model; its digest is enough."""
         return vars(self) | {"_last": None}
 
     def moves(self, arrays: ArrayRecord) -> bool:
-        """Whether this is another model than the last one; it is the last one from now on."""
+        """Whether the model differs from that of the previous call."""
         if arrays is self._last:
             return False
         before, self._last, self.model = self.model, arrays, arrays_digest(arrays)
         return before != self.model
 
     def state(self) -> dict[str, ConfigRecord]:
-        """Return what a checkpoint keeps."""
+        """Return the nodes' records for a checkpoint."""
         ids, nodes = [*self.by_id], self.by_id.values()
-        handlers = {f"{kind} {id_}": one for id_, node in self.by_id.items() for kind, one in node.handlers.items()}
+        handlers = {f"{kind} {id_}": handler for id_, node in self.by_id.items() for kind, handler in node.handlers.items()}
         known = _NodesRecord(
             model=self.model,
             nodes=ids,
@@ -136,7 +136,7 @@ class Nodes:
 
     @classmethod
     def restored(cls, state: RecordDict) -> Self:
-        """Return what `state` left in a checkpoint; `ConfigurationError` for a record that it cannot have left."""
+        """Rebuild the nodes from the result of `state`; `ConfigurationError` for a malformed record."""
         nodes = cls()
         if (known := _NodesRecord.in_checkpoint(state, _NODES)) is not None:
             nodes.model = known.model

@@ -1,4 +1,4 @@
-"""The messages of a round on their way out, and the replies on their way in: packed, counted, and sent again where need be.
+"""Compression of outgoing messages, with traffic accounting and resends.
 
 This is not a Grid wrapper, because custom loops bring their own Grid. All nodes of a run execute the same app, so the first
 message to a node is already packed and bundled. A node that cannot read it gets the dense model in the same round.
@@ -35,10 +35,10 @@ __all__ = ["Outgoing", "Sent", "Traffic"]
 
 @dataclass
 class Sent:
-    """What a node was sent in a round."""
+    """The message sent to one node in the current round, and its resend state."""
 
-    message: Message  # the last one that it got
-    plain: RecordDict  # the content that the strategy had for it
+    message: Message  # the latest, after any resend
+    plain: RecordDict  # the strategy's content, before packing
     base: Held | None = None  # the version that the changes in the message build on, if it has any
     again: int = 0  # how many times the model was sent again
     bundled: bool = False  # whether the last message travels in bundles
@@ -50,7 +50,7 @@ class Sent:
 
     @property
     def kind(self) -> str:
-        """What the message asks for: ``train``, ``evaluate``, ..."""
+        """The message type without its action, such as ``train`` or ``evaluate``."""
         return self.message.metadata.message_type.partition(".")[0]
 
     @property
@@ -60,33 +60,33 @@ class Sent:
 
     @property
     def packed(self) -> bool:
-        """Whether only the mod can read the last message."""
+        """Whether the last message is compressed or bundled, so that the node needs the mod to read it."""
         return self.compressed or self.bundled
 
 
 @dataclass
 class Traffic:
-    """The account of the messages of one kind in one round."""
+    """Downlink traffic statistics of one training or evaluation round."""
 
-    sent: int = 0  # bytes of Array data, with the messages that were sent again
-    dense: int = 0  # what the first messages would have had with the dense model
+    sent: int = 0  # bytes of Array data, including resends
+    dense: int = 0  # bytes that the dense model would have taken, without resends
     forms: Counter[Form] = field(default_factory=Counter)  # how many nodes were sent which form first
     again: dict[int, str] = field(default_factory=dict)  # the nodes that were sent the model again, and why
 
     def count(self, sent: Sequence[Message], dense: Sequence[Message]) -> None:
-        """Count messages that are sent, and those that would have been with the dense model."""
+        """Add the bytes of the ``sent`` messages, and of their uncompressed equivalents ``dense``."""
         contents = {id(message.content): message.content for message in (*sent, *dense)}
         sizes = {identity: array_bytes(content) for identity, content in contents.items()}
         self.sent += sum(sizes[id(message.content)] for message in sent)
         self.dense += sum(sizes[id(message.content)] for message in dense)
 
     def account(self, report: RoundReport, **fields: Any) -> RoundReport:
-        """Return the report of a training round with what it sent, and other fields."""
+        """Return a copy of ``report`` with these traffic statistics and ``fields`` filled in."""
         forms = {str(form): count for form, count in sorted(self.forms.items())}
         return replace(report, bytes_sent=self.sent, bytes_dense=self.dense, forms=forms, resent=dict(self.again), **fields)
 
     def evaluation_metrics(self) -> MetricRecord:
-        """Return what a round of evaluation sent, as metrics."""
+        """Return the bytes sent in an evaluation round as a metric."""
         return MetricRecord({"robustcomp.evaluation-bytes-sent": self.sent})
 
 
@@ -100,28 +100,26 @@ _LOSES_STATE = (
 )
 
 _REPORTED_LOSSES = 2
-"""In a row; a restart costs one."""
+"""Number of consecutive replica losses at which the log warns about a node; a restart causes just one."""
 
 
 class Outgoing:
-    """Packs the messages that a strategy sends, and reads what their replies say of it.
+    """Compresses the model in a strategy's messages, and tracks from the replies which replica each node holds.
 
-    A strategy hands every message that it sends through `pack`, and every reply that it gets through `collect`. Nothing else
-    in it knows that there is a downlink. Without a `Downlink` messages pass as they are, and are counted. ``key``
-    names the model's ArrayRecord in the messages, and ``history`` knows the lengths of the model's last steps.
+    The strategy passes all messages through `pack` and all replies through `collect`. Without a `Downlink`, messages are only
+    counted. ``key`` names the model's ArrayRecord, and ``history`` supplies the norms of recent steps.
+
+    A node that cannot decode the model gets up to ``resends`` resends within the timeout, and does not count as faulty. A node
+    that misreports its version just gets changes that it cannot use.
 
     Attributes
     ----------
     timeout : float or None
-        Seconds that a round may take, as Flower's ``start`` was told: what is sent again has what is left of it.
+        The round's timeout in seconds, from Flower's ``start``. Resends get the remaining time.
     paused : bool
-        Whether `pack` leaves messages as they are, because a subclass of the strategy may still change them.
+        Whether `pack` leaves messages unchanged, because a subclass of the strategy may still edit them.
     private : bool
-        Whether the nodes clip for differential privacy. A wrapper may then add noise to the model, and the length of the step
-        before the noise must not show in the choice of a form.
-
-    A node that cannot read what it got is sent the model again, ``resends`` times at most and within the timeout. It never
-    counts as faulty for that. One that lies about its version gets changes that it cannot use.
+        Whether nodes clip for differential privacy. The choice of form must then not leak the step's norm before noise.
     """
 
     private = False
@@ -142,7 +140,7 @@ class Outgoing:
         self._deadline: float | None = None
 
     def __getstate__(self) -> dict[str, Any]:
-        """Leave out the Grid, so that a copy sends nothing again, and the messages of a round that is over."""
+        """Omit the Grid, so that a copy cannot resend, and the messages of a finished round."""
         return vars(self) | {"_grid": None, "_sent": {} if self._grid is None else self._sent}
 
     @property
@@ -151,7 +149,7 @@ class Outgoing:
         return self.downlink is not None and self.downlink.negotiates
 
     def begin(self, timeout: float | None) -> None:
-        """Begin a run: forget what an earlier one left, unless it goes on from a checkpoint."""
+        """Start a run: clear the replica and node states, unless they were restored from a checkpoint."""
         self.timeout = timeout
         if not self._restored:
             self.contents.forget()
@@ -159,9 +157,9 @@ class Outgoing:
         self._restored = False
 
     def pack(self, arrays: ArrayRecord, messages: Iterable[Message], grid: object) -> list[Message]:
-        """Pack the model ``arrays`` in messages that are about to be sent; those that get the same share one content.
+        """Compress the model ``arrays`` in outgoing messages. Messages with the same encoding share one content.
 
-        A message with another model passes as it is. Where ``grid`` is no Grid, as under the old API, nodes keep no replica.
+        Messages with another model are unchanged. If ``grid`` is not a Grid, as under the old API, nodes keep no replica.
         """
         plain = list(messages)
         if self.paused:
@@ -169,7 +167,7 @@ class Outgoing:
         self.traffic, self._grid = Traffic(), cast("Grid", grid) if hasattr(grid, "send_and_receive") else None
         self._deadline = None if self.timeout is None else time.monotonic() + self.timeout
         every = [Sent(message, message.content) for message in plain]
-        self._sent = {sent.node: sent for sent in reversed(every)}  # of more messages to a node, only the first is packed
+        self._sent = {sent.node: sent for sent in reversed(every)}  # of several messages to a node, only the first is packed
         if plain and self._packs(arrays):
             forms = self._pack_model(arrays)
             self.traffic.forms.update([*forms, *[Form.DENSE] * (len(every) - len(forms))])
@@ -178,7 +176,7 @@ class Outgoing:
         return packed
 
     def bundle(self, messages: Sequence[Message]) -> list[Message]:
-        """Return messages as they travel: those of `pack` with the offer of bundles, and bundled where that should be read."""
+        """Bundle the arrays of `pack`'s messages for nodes that can read bundles, and offer to accept bundled replies."""
         offered = {}
         for index, message in enumerate(messages):
             sent = self._sent.get(message.metadata.dst_node_id)
@@ -186,7 +184,7 @@ class Outgoing:
                 continue
             node, handler = self._nodes.by_id[sent.node], self._handler(sent)
             reads = handler.bundles or (sent.compressed and not node.older)
-            # An app without the mod would see the offer, so it joins one that is there.
+            # An app without the mod would see the offer, so it is only added to an existing one.
             known = reads or wire.ROUND_RECORD in message.content or node.handlers["train"].bundles
             sent.bundled = reads and not handler.blind and bundling.saves_requests(message.content)
             if sent.again if handler.blind else known and bundling.saves_requests(sent.plain):
@@ -195,9 +193,9 @@ class Outgoing:
         return [addressed(contents[i], message.metadata) if i in contents else message for i, message in enumerate(messages)]
 
     def collect(self, replies: Iterable[Message]) -> Iterable[Message]:
-        """Return a round's replies as if every node had got the dense model; send again where a node asks for it.
+        """Return the replies without their downlink records, and resend the model to nodes that could not decode it.
 
-        What is foreign is believed in nothing: a reply that cannot be looked at passes, for screening to reject.
+        Malformed replies pass through, for screening to reject.
         """
         if self.downlink is None and not isinstance(replies, Stream | list):
             return replies
@@ -206,22 +204,22 @@ class Outgoing:
         return stream
 
     def model_of(self, node: int) -> ArrayRecord | None:
-        """Return the model that a node trains from, unless the downlink left its message alone."""
+        """Return the decoded model that a node trains from; None if the downlink did not process this round's messages."""
         return self.contents.model_of(self._sent[node].message) if node in self._sent and self.traffic.forms else None
 
     def learn(self, replies: Sequence[Message]) -> Sequence[Message]:
-        """Return replies to the last round that came late; remember the versions that they name, where these are news."""
+        """Record the newer replica versions that late replies report, and return the replies without those records."""
         for reply in replies:
             try:
                 reply.content.pop(bundling.READS, None)
-                node, said = self._nodes.by_id[reply.metadata.src_node_id], Held.read(reply.content.pop(HELD))
-            except Exception:  # noqa: BLE001 (foreign: it names none, or one that cannot be read)
+                node, reported = self._nodes.by_id[reply.metadata.src_node_id], Held.read(reply.content.pop(HELD))
+            except Exception:  # noqa: BLE001 (untrusted: the version is missing or malformed)
                 continue
-            node.version = max(node.version, self._known(said))
+            node.version = max(node.version, self._known(reported))
         return replies
 
     def _answered(self, stream: Stream) -> Iterator[list[Message]]:
-        """Yield the replies of those that could read the model, and send it again to the others, burst by burst."""
+        """Yield each batch of replies from nodes that decoded the model, and resend it to the other nodes."""
         asked = {sent.message.metadata.message_id: node for node, sent in self._sent.items()}
         first: dict[str, Metadata] = {}
         try:
@@ -241,7 +239,7 @@ class Outgoing:
             self._grid = None
             self.contents.lose_snapshot()
 
-    # -- what a node gets -------------------------------------------------------------------------------------------------
+    # -- packing ----------------------------------------------------------------------------------------------------------
 
     def _packs(self, arrays: ArrayRecord) -> bool:
         if self.downlink is None or self._grid is None:
@@ -252,7 +250,7 @@ class Outgoing:
         return not small and (isinstance(self._grid, Grid) or not self.downlink.exact)
 
     def _pack_model(self, arrays: ArrayRecord) -> list[Form]:
-        """Put the model into its form in each message that carries it, unless its handler is blind; return these forms."""
+        """Encode the model in each message that carries it, except for handlers that cannot unpack; return the forms used."""
         asked = [id_ for id_, sent in self._sent.items() if self._carries(sent, arrays) and not self._handler(sent).blind]
         step = None if self.private and self.negotiates else self.history.longest_step
         forms = self.contents.take(arrays, self._nodes, asked, step)
@@ -260,10 +258,10 @@ class Outgoing:
         for id_, form in forms.items():
             sent, node = self._sent[id_], self._nodes.by_id[id_]
             sent.base = self.contents.held(node.version) if form is Form.REPLICA else None
-            if (which := (id(sent.plain), form, sent.base, node.older)) not in shared:
-                shared[which] = self.contents.of(sent.plain, form, node)
+            if (encoding := (id(sent.plain), form, sent.base, node.older)) not in shared:
+                shared[encoding] = self.contents.of(sent.plain, form, node)
             if form is Form.QUANTISED or isinstance(self._grid, Grid):
-                sent.message = addressed(shared[which], sent.message.metadata)
+                sent.message = addressed(shared[encoding], sent.message.metadata)
         self._log_missed(forms)
         return [*forms.values()]
 
@@ -275,7 +273,7 @@ class Outgoing:
         return self._nodes.by_id[sent.node].handlers[sent.kind]
 
     def _log_missed(self, forms: Mapping[int, Form]) -> None:
-        """Name the nodes that missed more than the last change, the most first; one that stays at its version only once."""
+        """Log the nodes that missed more than one change, furthest behind first, and once per node and version."""
         version, missed = 0 if self.contents.ring is None else self.contents.ring.replica.version, []
         for id_ in sorted(forms, key=lambda id_: (self._nodes.by_id[id_].version, id_)):
             if 0 < (node := self._nodes.by_id[id_]).version < version - 1 and node.logged != node.version:
@@ -284,17 +282,17 @@ class Outgoing:
         if missed:
             LOG.info("\t> changes of the model to catch up with: %s", listed(missed))
 
-    # -- what a node says -------------------------------------------------------------------------------------------------
+    # -- reading replies --------------------------------------------------------------------------------------------------
 
     def _request(self, reply: Message, asked: Mapping[str, int], first: Mapping[str, Metadata]) -> Sent | None:
-        """Return what a reply is to, and let it be one to the first message; None where nothing of it was packed here."""
+        """Return the `Sent` that a reply answers, or None. A reply to a resend is readdressed to the ``first`` message."""
         try:
             return self._sent.get(sender(answering(reply, first), asked))
-        except Exception:  # noqa: BLE001 (foreign: screening says what is wrong with it)
+        except Exception:  # noqa: BLE001 (untrusted: screening reports the fault)
             return None
 
     def _unread(self, reply: Message, sent: Sent) -> str | None:
-        """Return why a node could not read what it got, in words; None where it could. Take what it says out of the reply."""
+        """Return why a node could not decode the model, or None if it could. Strips the downlink's records from the reply."""
         try:
             return self._read_error(reply, sent) if reply.has_error() else self._read_content(reply.content, sent)
         except Exception:  # noqa: BLE001 (as above)
@@ -326,18 +324,20 @@ class Outgoing:
                 return _OLDER % why
             return why
         if HELD in content:
-            node.version = self._known(said := Held.read(content.pop(HELD)))
-            if self.contents.ring is not None and not self.contents.ring.made(said):
-                LOG.warning("\t> node %d says that it holds %s, which was never sent: it gets the whole model", sent.node, said)
+            node.version = self._known(reported := Held.read(content.pop(HELD)))
+            if self.contents.ring is not None and not self.contents.ring.made(reported):
+                LOG.warning(
+                    "\t> node %d says that it holds %s, which was never sent: it gets the whole model", sent.node, reported
+                )
         return None
 
     def _known(self, said: Held) -> int:
         return 0 if self.contents.ring is None else self.contents.ring.known(said)
 
-    # -- what is sent again -----------------------------------------------------------------------------------------------
+    # -- resending --------------------------------------------------------------------------------------------------------
 
     def _now(self, asking: Iterable[tuple[Sent, str]]) -> list[Sent]:
-        """Return the messages that are sent again now, and say so; the others wait until their nodes are next asked."""
+        """Return the messages that may be resent now, and log each request. The other nodes wait for their next round."""
         in_time = self._deadline is None or time.monotonic() < self._deadline
         most = (1 if self.downlink is None else self.downlink.resends) if in_time else 0
         now: list[Sent] = []
@@ -350,14 +350,14 @@ class Outgoing:
         return now
 
     def _send_again(self, stream: Stream, again: Sequence[Sent]) -> dict[str, Metadata]:
-        """Send to nodes what they can read; return the first message's metadata, to which a reply must be, by the new ids."""
+        """Resend the model in a readable form; return the original messages' metadata by the new message ids."""
         firsts = [sent.message.metadata for sent in again]
         for sent in again:
             sent.message, sent.again, sent.bundled = sent_again(sent.message, self._second(sent)), sent.again + 1, False
         self.traffic.count(messages := [sent.message for sent in again], ())
         try:
             stream.push(messages)
-        except Exception as error:  # noqa: BLE001 (a Grid's own: the nodes that answered the first time are not lost for it)
+        except Exception as error:  # noqa: BLE001 (a failed resend must not lose the replies already received)
             LOG.warning("\t> the model was not sent again to the end: %s", printable(str(error), 200))
         for sent, first in zip(again, firsts, strict=True):
             sent.message = addressed(sent.message.content, first)
@@ -368,7 +368,7 @@ class Outgoing:
         return [] if self._grid is None else self._grid.send_and_receive(messages, timeout=left)
 
     def _second(self, sent: Sent) -> RecordDict:
-        """Return the content that a node gets that could not read the first one."""
+        """Return the content to resend to a node that could not decode its message."""
         node, failed, sent.base = self._nodes.by_id[sent.node], sent.base, None
         if self._handler(sent).blind or not sent.compressed:
             return sent.plain
@@ -381,14 +381,14 @@ class Outgoing:
     # -- checkpoints ------------------------------------------------------------------------------------------------------
 
     def state(self) -> RecordDict:
-        """Return the records that a checkpoint keeps; none without a downlink."""
+        """Return the downlink's records for a checkpoint; empty without a downlink."""
         if self.downlink is None:
             return RecordDict()
         ring = RecordDict() if self.contents.ring is None else self.contents.ring.state()
         return RecordDict({**ring, **self._nodes.state()})
 
     def restore(self, state: RecordDict) -> None:
-        """Go on from what `state` returned; `ConfigurationError` for what it cannot have left behind."""
+        """Restore the result of `state`; `ConfigurationError` for malformed records."""
         if self.downlink is None:
             return
         nodes = Nodes.restored(state)

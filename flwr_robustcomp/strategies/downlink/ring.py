@@ -1,4 +1,4 @@
-"""The server's replica, and the last changes of it, for nodes that missed some."""
+"""The server's replica, with a ring buffer of recent changes for nodes that missed rounds."""
 
 from __future__ import annotations
 
@@ -40,10 +40,10 @@ _REPLICA, _CHANGES, _VERSION = "robustcomp.downlink.replica", "robustcomp.downli
 
 
 class Ring:
-    """The current version of the replica, which is 0 until the first `advance`, and the last changes that led to it.
+    """The server's replica of the model, with a ring buffer of its recent compressed changes.
 
-    It holds the replica in working precision, and the changes packed. These are together no larger than the cheapest other form
-    of the model, or ``downlink.keep`` in number.
+    The replica is version 0 until the first `advance`. The buffer holds ``downlink.keep`` changes or, by default, as many as
+    fit in the size of the cheapest whole model.
     """
 
     def __init__(self, downlink: Downlink) -> None:
@@ -59,38 +59,38 @@ class Ring:
 
     @property
     def model(self) -> ArrayRecord:
-        """The current version in the model's dtypes: what the nodes train from."""
+        """The current replica in the model's dtypes, from which the nodes train."""
         return self._model.get([self.replica], None, lambda: model_record(self.replica))
 
     @property
     def held(self) -> Held:
-        """The current version, as a node names it."""
+        """The version and digest of the current replica."""
         return self.at(self.replica.version)
 
     def known(self, said: Held) -> int:
-        """Return the version that a node says it holds; 0 where no chain leads from it, or it is not of this replica."""
+        """Return the version that a node reports, or 0 if it is no longer buffered or its digest is wrong."""
         return said.version if self._digests.get(said.version) == said.digest else 0
 
     def made(self, said: Held) -> bool:
-        """Whether what a node says it holds may be a version of this replica: of those that are forgotten, any may be."""
+        """Whether the server may have produced a reported version. Any digest passes for a version no longer buffered."""
         return said.version <= self.replica.version and self._digests.get(said.version, said.digest) == said.digest
 
     def at(self, version: int) -> Held:
-        """Return a version as nodes name it; `NOTHING` where no chain leads from it any more."""
+        """Return a version with its digest, or `NOTHING` if the changes after it are no longer buffered."""
         return Held(version=version, digest=self._digests[version]) if version in self._digests else NOTHING
 
     def chain(self, base: Held) -> ArrayRecord | None:
-        """Return the changes from a version to the current one; None where one is no longer kept, or there is none yet."""
+        """Return the changes from ``base`` to the current version; None if one was evicted, or the replica is empty."""
         versions = range(base.version + 1, self.replica.version + 1)
         if not self.replica.version or any(version not in self._changes for version in versions):
             return None
         return _joined(self._changes[version] for version in versions)
 
     def advance(self, model: Mapping[str, Tensor], step: float | None, whole: int) -> None:
-        """Bring the replica towards a model that `fits` by one change; by none where the two are equal.
+        """Move the replica towards a model that `fits` by one change, unless the two are equal.
 
-        The lag is measured in ``step``, the length of the model's longest recent step, if that is known. ``whole`` is the bytes
-        of the whole model in its cheapest form: a longer chain of changes is of no use.
+        ``step`` is the largest recent step norm, if known, and scales the allowed lag. ``whole`` is the size in bytes of the
+        cheapest whole model, which bounds the buffer.
         """
         change, replica = self._change(model, step)
         if change:
@@ -103,7 +103,7 @@ class Ring:
         self._digests[replica.version] = replica.digest
 
     def fits(self, model: Mapping[str, Tensor]) -> bool:
-        """Whether a model has the arrays of the replica; version 0 fits any."""
+        """Whether a model has the replica's array names, shapes and dtypes. An empty replica fits any model."""
         known = self.replica
         same = [*model] == [*known.values] and all(
             (tensor.shape, dtype_name(tensor.dtype)) == (known.values[name].shape, known.dtypes[name])
@@ -112,7 +112,7 @@ class Ring:
         return same or not known.version
 
     def _change(self, model: Mapping[str, Tensor], step: float | None) -> tuple[Change, Replica]:
-        """Return the change that is sent, and the replica after it: the coarsest that does not lag too far behind."""
+        """Return the coarsest change that meets the lag bound (else the finest), and the resulting replica."""
         version, buffers = self.replica.version + 1, self.downlink.uncompressed
         rungs = self.downlink.rungs if self.replica.version else (self.downlink.model,)
         for rung in rungs:
@@ -124,7 +124,7 @@ class Ring:
         return change, replica
 
     def _forget(self, bound: int) -> None:
-        """Forget the oldest changes beyond ``downlink.keep``, or without that beyond so many bytes; the last one stays."""
+        """Evict the oldest changes beyond ``downlink.keep`` or, if that is None, beyond ``bound`` bytes. The newest stays."""
         keep, total = self.downlink.keep, sum(map(array_bytes, self._changes.values()))
         while len(self._changes) > (1 if keep is None else keep) and (keep is not None or total > bound):
             oldest = min(self._changes)
@@ -132,17 +132,14 @@ class Ring:
             del self._digests[oldest - 1]
 
     def state(self) -> RecordDict:
-        """Return what a checkpoint keeps."""
+        """Return the replica, its changes and their digests as records for a checkpoint."""
         every = _joined(self._changes.values())
         known, digests = tuple(self._digests), tuple(self._digests.values())
         kept = _Known(version=self.replica.version, dtypes=narrow_dtypes(self.replica), known=known, digests=digests)
         return RecordDict({_REPLICA: snapshot_record(self.replica), _CHANGES: every, _VERSION: kept.record()})
 
     def restore(self, state: RecordDict) -> None:
-        """Go on from what `state` returned; `ConfigurationError` for records that no ring leaves behind.
-
-        Where a checkpoint has none of them, the ring begins empty and nodes get the model anew.
-        """
+        """Restore the result of `state`, or start empty if its records are absent; `ConfigurationError` if malformed."""
         if not any(name in state for name in (_REPLICA, _CHANGES, _VERSION)):
             state = Ring(self.downlink).state()
         try:
@@ -156,7 +153,7 @@ class Ring:
 
 
 class _Known(TypedRecord):
-    """What a checkpoint keeps of a ring beside its arrays: the digests of the versions from which a chain leads on."""
+    """A ring's metadata in a checkpoint: the current version, the dtypes, and the digests of the buffered versions."""
 
     version: Version
     dtypes: Names
@@ -175,7 +172,7 @@ def _joined(changes: Iterable[ArrayRecord]) -> ArrayRecord:
 
 
 def _by_version(changes: ArrayRecord, kept: _Known) -> dict[int, ArrayRecord]:
-    """Return the Arrays of each change that is kept."""
+    """Group a checkpoint's Arrays of changes by replica version; `WireError` for an unknown version."""
     by_version: dict[int, ArrayRecord] = {}
     for label, array in changes.items():
         number = label.partition(":")[0]
@@ -186,7 +183,7 @@ def _by_version(changes: ArrayRecord, kept: _Known) -> dict[int, ArrayRecord]:
 
 
 def distance(model: Mapping[str, Tensor], arrays: Mapping[str, Tensor]) -> float:
-    """Return ||w - v|| over the floating arrays, in double precision."""
+    """Return the Euclidean distance between a model and a replica's floating-point arrays, in double precision."""
     total = 0.0
     for name, tensor in model.items():
         if tensor.is_floating_point() and tensor.numel():

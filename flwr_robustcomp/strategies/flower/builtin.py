@@ -1,4 +1,4 @@
-"""Flower's own strategies and wrappers, as they run inside a `Host`."""
+"""Introspection and validation of Flower's built-in strategies and wrappers."""
 
 from __future__ import annotations
 
@@ -69,11 +69,13 @@ FLOWER_STRATEGIES: dict[str, type[FedAvg]] = {
     "multi-krum": MultiKrum,
     "q-fed-avg": QFedAvg,
 }
-"""Flower's strategies that run configs can name. All that average, weight clients by the examples that they claim, as they do
-without compression; Krum, MultiKrum's choice, the median and the trimmed mean do not weight."""
+"""Flower's strategies by their name in a run config.
+
+Their means weight by reported examples. Krum, MultiKrum's selection, the median and the trimmed mean are unweighted.
+"""
 
 NEED_CLIENTS: dict[str, str] = {"fed-prox": "proximal_mu", "q-fed-avg": "client_learning_rate"}
-"""Those that do nothing, or cannot work, without a part in the training function, and the parameter that must be given."""
+"""Strategies that need support in the client's training function, each with its required parameter."""
 
 SAMPLING = {
     "fraction_train": "fraction_fit",
@@ -82,7 +84,7 @@ SAMPLING = {
     "min_evaluate_nodes": "min_evaluate_clients",
     "min_available_nodes": "min_available_clients",
 }
-"""FedAvg's options of sampling, with their names in the old API."""
+"""FedAvg's sampling options, mapped to their names in the old API."""
 
 KEYS = ("weighted_by_key", "arrayrecord_key", "configrecord_key")
 
@@ -90,7 +92,7 @@ TREE_NAMES = ("fed-xgb-bagging", "fed-xgb-cyclic")
 TREES_REFUSED = "it passes on trees as bytes, which have no update that could be compressed"
 
 _REFUSED = {"FedXgb": TREES_REFUSED, "FedAvgAndroid": "it sends arrays without their shapes, to clients that run no mods"}
-"""By the beginnings of their names."""
+"""Unsupported Flower strategies: the reason for refusal, by class name prefix."""
 
 _CARRIED: dict[type[Strategy], tuple[str, ...]] = {
     FedAdagrad: ("m_t", "v_t"),
@@ -98,7 +100,7 @@ _CARRIED: dict[type[Strategy], tuple[str, ...]] = {
     FedAvgM: ("current_arrays", "momentum_vector"),
     FedYogi: ("m_t", "v_t"),
 }
-"""Attributes of Flower's optimisers that outlive a round."""
+"""The attributes in which Flower's server optimisers keep state between rounds."""
 
 _RANGES: tuple[tuple[type[FedAvg], str, float, float, bool], ...] = (
     (FedProx, "proximal_mu", 0, math.inf, False),
@@ -110,16 +112,16 @@ _RANGES: tuple[tuple[type[FedAvg], str, float, float, bool], ...] = (
     *((kind, name, 0, math.inf, True) for kind in (FedAdagrad, FedAdam, FedYogi) for name in ("eta", "tau")),
     *((kind, name, 0, 1, False) for kind in (FedAdam, FedYogi) for name in ("beta_1", "beta_2")),
 )
-"""Of a strategy's parameter: the smallest value, what it stays below, and whether the smallest is itself left out."""
+"""Valid parameter ranges: (strategy class, parameter, lower bound, exclusive upper bound, lower bound is exclusive)."""
 
 
 def carried_by(strategy: Strategy) -> tuple[str, ...]:
-    """Return the attributes that outlive a round, of the nearest of Flower's optimisers that a strategy derives from."""
+    """Return the names of a strategy's optimiser state attributes; empty unless it derives from a Flower optimiser."""
     return next((_CARRIED[base] for base in type(strategy).__mro__ if base in _CARRIED), ())
 
 
 def is_finite_state(strategy: Strategy, model: Mapping[str, Tensor] | None = None) -> bool:
-    """Whether all that one of Flower's strategies carries to the next round is finite, wherever the ``model`` is."""
+    """Whether a Flower optimiser's state is finite. It may be non-finite exactly where ``model`` is."""
     model = model or {}
     for name in carried_by(strategy):
         value = getattr(strategy, name)
@@ -133,20 +135,20 @@ def is_finite_state(strategy: Strategy, model: Mapping[str, Tensor] | None = Non
 
 
 def check_named(field: str, name: str, params: Mapping[str, Any]) -> None:
-    """Raise `ConfigurationError` for FedProx and q-FedAvg without their own parameter."""
+    """Raise `ConfigurationError` if ``params`` lacks the required parameter of FedProx or q-FedAvg."""
     needed = NEED_CLIENTS.get(name)
     if needed is not None and needed not in params:
         raise ConfigurationError(f"{field}.{needed} must be given for {name!r}, got none")
 
 
 def check_nodes(strategy: object, nodes: int) -> None:
-    """Raise `ConfigurationError` if a round of so many nodes cannot move the model."""
+    """Raise `ConfigurationError` if a round has too few nodes for the strategy: 4 f + 3 for Bulyan, else one."""
     least = 4 * strategy.num_malicious_nodes + 3 if isinstance(strategy, Bulyan) else 1
     require(nodes >= least, "nodes", nodes, f"at least {least}")
 
 
 def check_parameters(strategy: FedAvg) -> None:
-    """Refuse what Flower's constructors accept and its rounds cannot use, or use to do something else."""
+    """Raise `ConfigurationError` for out-of-range parameters that Flower's constructors accept."""
     for kind, name, low, high, open_low in _RANGES:
         if isinstance(strategy, kind):
             value = getattr(strategy, name)
@@ -164,7 +166,7 @@ _START = tuple(inspect.signature(Strategy.start).parameters)[1:]
 
 
 def layers_of(strategy: Layer) -> list[Layer]:
-    """Return a strategy and those that it wraps, the outermost first; a wrapper is what has another under ``strategy``."""
+    """Return a strategy and all that it wraps through ``strategy`` attributes, outermost first."""
     layers = [strategy]
     while isinstance(inner := vars(layers[-1]).get("strategy"), Strategy | OldApiStrategy) and len(layers) < _DEEPEST:
         layers.append(cast("Layer", inner))
@@ -172,7 +174,7 @@ def layers_of(strategy: Layer) -> list[Layer]:
 
 
 def check_hostable(strategy: Any, wrapper: str) -> None:
-    """Refuse what cannot work on dense replies. ``wrapper`` names the function or class that the user has called."""
+    """Raise `ConfigurationError` if a strategy cannot run on decompressed replies. ``wrapper`` is the caller's name."""
     for layer in layers_of(strategy):
         name = type(layer).__name__
         if is_instance(layer, "Checkpointed"):
@@ -185,7 +187,7 @@ def check_hostable(strategy: Any, wrapper: str) -> None:
 
 
 def start_arguments(start: Callable[..., Any], args: Sequence[Any], options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the arguments of a call to a bound ``start`` by name, in order. Those in a ``*args`` get Flower's names."""
+    """Map the arguments of a call to a bound ``start`` to their names, in order. Values in ``*args`` get Flower's names."""
     parameters = inspect.signature(start).parameters.values()
     names = [parameter.name for parameter in parameters if parameter.kind < parameter.VAR_POSITIONAL]
     names += [name for name in _START[len(names) :] if name not in (*names, *options)]
@@ -194,7 +196,7 @@ def start_arguments(start: Callable[..., Any], args: Sequence[Any], options: Map
 
 
 def sampling_of(strategy: Any) -> dict[str, Any]:
-    """Return the sampling options and keys that a strategy has, by their names in the new API."""
+    """Return a strategy's sampling options and record keys, under their names in the new API."""
     names = SAMPLING if isinstance(strategy, OldApiStrategy) else {name: name for name in (*SAMPLING, *KEYS)}
     return {name: getattr(strategy, theirs) for name, theirs in names.items() if hasattr(strategy, theirs)}
 
@@ -215,7 +217,7 @@ def is_user_code(definition: object) -> bool:
 
 
 def is_overridden(strategy: object, *methods: str) -> bool:
-    """Whether a user's subclass, or the object itself, defines one of these methods."""
+    """Whether user code overrides any of these methods, in a subclass or on the instance."""
     classes = [cls for cls in type(strategy).__mro__ if is_user_code(cls)]
     patched = [name for name in methods if name in vars(strategy)]
     theirs = any(not str(getattr(vars(strategy)[name], "__module__", "")).startswith("flwr_robustcomp.") for name in patched)

@@ -1,4 +1,4 @@
-"""Accepted updates as the dense replies that Flower's strategies read."""
+"""Conversion of accepted updates to the dense replies that Flower's strategies expect."""
 
 from __future__ import annotations
 
@@ -38,20 +38,20 @@ __all__ = [
 
 
 def readable(arrays: ArrayRecord) -> ArrayRecord:
-    """Return a model that Flower's strategies can read: NumPy has no bfloat16."""
+    """Return a model with bfloat16 arrays converted to float32, since Flower's strategies compute in NumPy."""
     if not any(array.dtype == "bfloat16" for array in arrays.values()):
         return arrays
     return wire.to_arrays(for_numpy(wire.shared_tensors(arrays)))
 
 
 def model_key(updates: Sequence[Update], default: str) -> str:
-    """Return the key under which most nodes sent the model. Flower needs one key for all."""
+    """Return the ArrayRecord key that most nodes used for the model, else ``default``. Flower needs one key for all."""
     keys = Counter(update.key for update in updates)
     return next((name for name, count in keys.items() if 2 * count > len(updates)), default)
 
 
 def contents_as_sent(updates: Sequence[Update], expected: RoundRequest, *, bare: bool = False) -> list[RecordDict]:
-    """Return the records that the training functions returned. A model is decoded when read; ``bare`` has only metrics."""
+    """Rebuild each reply as the training function returned it, with a lazily decoded model. ``bare`` gives only metrics."""
     models: dict[int, dict[str, Tensor]] = {}
 
     def read(update: Update, name: str) -> Tensor:
@@ -77,13 +77,16 @@ def contents_as_sent(updates: Sequence[Update], expected: RoundRequest, *, bare:
 def local_model(
     request: RoundRequest, step: Tensor, buffers: Mapping[str, Tensor], tied: Mapping[str, str], *, differences: bool = False
 ) -> dict[str, Tensor]:
-    """Return the model that a node was sent less a step, shape (d,); with ``differences`` that step, in the model's form."""
+    """Return a node's trained model: the model that it was sent minus ``step``, shape (d,).
+
+    With ``differences``, return ``step`` itself, split into the model's arrays.
+    """
     model = request.layout.join(step if differences else request.layout.flatten(request.model).sub_(step), buffers)
     return model | {name: model[source] for name, source in tied.items()}
 
 
 def changed_arrays(model: Mapping[str, Tensor], before: Mapping[str, Tensor], known: set[str]) -> set[str]:
-    """Return the arrays in which a node's model differs from the one that it was sent, apart from those ``known`` to."""
+    """Return the names of the arrays that differ between ``model`` and ``before``, skipping those in ``known``."""
     return {name for name in model.keys() - known if not _equal(model[name], before[name])}
 
 
@@ -121,9 +124,9 @@ class _PackedArray(Array):
 
 
 def mark_packed(replies: Iterable[Message], reader: str) -> None:
-    """Have the packed arrays of unscreened replies say what to do, if the class ``reader`` tries to read them."""
+    """Make the packed arrays in these replies raise a helpful `ConfigurationError` if the strategy ``reader`` reads them."""
     for reply in replies:
-        with contextlib.suppress(Exception):  # foreign
+        with contextlib.suppress(Exception):  # the reply is untrusted
             for record in reply.content.array_records.values():
                 for array in filter(wire.is_packed, record.values()):
                     array.__class__ = _PackedArray
@@ -136,16 +139,16 @@ def _equal(first: Tensor, second: Tensor) -> bool:
 
 
 def with_content(message: Message, content: RecordDict) -> Message:
-    """Return a reply of the same node with other content; the reply itself stays as it came."""
+    """Return a shallow copy of a message with its content replaced."""
     other = copy.copy(message)
     other.content = content
     return other
 
 
 def reply_content(content: RecordDict, key: str, dense: ArrayRecord, *, alone: bool) -> RecordDict:
-    """Return a copy of a reply's content with the dense model under ``key``, and without the delta that the mod added.
+    """Return a copy of a reply's content with the dense model under ``key``, and without the mod's delta metric.
 
-    With ``alone`` further ArrayRecords are left out, for those who read every one as a model.
+    ``alone`` drops all other ArrayRecords, for strategies that treat each one as a model.
     """
     copied = private_copy(content)
     if isinstance(copied.get(key), MetricRecord):  # the node sent its model under another key than most

@@ -1,4 +1,4 @@
-"""Calling the app's code with replies that need not be alike."""
+"""Guards for passing inconsistent client replies to the app's aggregation code."""
 
 from __future__ import annotations
 
@@ -18,17 +18,16 @@ from flwr_robustcomp.strategies.replies.metrics import all_finite, filled_conten
 __all__ = ["FLOWERS_MEAN", "aggregate_metrics", "odd_ones", "without_further_arrays"]
 
 FLOWERS_MEAN = FedAvg().train_metrics_aggr_fn
-"""What Flower sums up metrics by where no function is given: a mean weighted by claimed examples."""
+"""Flower's default metrics aggregation function: a mean weighted by reported example counts."""
 
 
 def aggregate_metrics(
     function: Callable[[list[RecordDict], str], MetricRecord], contents: Sequence[RecordDict], weight_key: str, name: str
 ) -> MetricRecord:
-    """Call the user's metric function, the option ``name``, on the accepted replies as the clients sent them.
+    """Call the user's metrics function on the accepted replies, so that no client's metrics can end the run.
 
-    No client's metrics may end the run. If the function raises, it is called again without the replies whose records differ
-    from the majority's; if that does not help, the medians stand in. If a minority's NaN or infinity reaches its result, it is
-    called again without that minority. The log says which happened.
+    If the function raises, it is retried without the replies whose structure differs from the majority's, and then replaced by
+    medians. If a minority makes its result non-finite, it is retried without that minority. The log calls it ``name``.
     """
     if not contents:
         return MetricRecord()
@@ -59,10 +58,10 @@ def aggregate_metrics(
     if result is None and not any("metrics" in content for content in contents):  # a function may rely on this name
         renamed = [RecordDict({"metrics": record}) for content in contents for record in content.metric_records.values()]
         retries["with each MetricRecord named 'metrics'"] = renamed
-    for how, replies in retries.items():
+    for remedy, replies in retries.items():
         with suppress(Exception):
             result = call(replies)
-            LOG.warning("%s %s: called again %s", name, problem, how)
+            LOG.warning("%s %s: called again %s", name, problem, remedy)
             break
     if result is not None:
         return result
@@ -79,10 +78,9 @@ def without_further_arrays(reply: Message, key: str) -> Message:
 
 
 def odd_ones(contents: Sequence[RecordDict]) -> dict[int, str]:
-    """Return the places of the contents whose form is not that of the majority, and one thing in which each differs.
+    """Find the contents whose structure differs from the majority's; return one difference for each, by index.
 
-    The form of a content is the names and kinds of its records, and the names, types and lengths of their entries. What more
-    than half of the contents have is usual. Whoever lacks some of it, or has more, is odd.
+    The structure is the names and types of the records, and the names, types and lengths of their entries.
 
     Examples
     --------

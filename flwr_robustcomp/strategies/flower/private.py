@@ -1,4 +1,4 @@
-"""Flower's wrappers for differential privacy: where they may stand, and what they need of model and replies."""
+"""Compatibility checks for Flower's differential privacy wrappers."""
 
 from __future__ import annotations
 
@@ -39,16 +39,16 @@ __all__ = [
 
 _CLIPS = (DifferentialPrivacyServerSideFixedClipping, DifferentialPrivacyServerSideAdaptiveClipping)
 PRIVATE = (*_CLIPS, DifferentialPrivacyClientSideFixedClipping, DifferentialPrivacyClientSideAdaptiveClipping)
-"""Flower's wrappers for differential privacy. Each adds noise to the model, the first two clip replies before."""
+"""Flower's differential privacy wrappers. All add noise to the model; the first two also clip replies on the server."""
 
 _READ_REPLIES = (*_CLIPS, DifferentialPrivacyClientSideAdaptiveClipping)
 
 NORM_BIT = "norm_bit"
-"""The metric in which Flower's `adaptiveclipping_mod` tells whether it clipped."""
+"""Name of the metric in which Flower's `adaptiveclipping_mod` reports whether it clipped."""
 
 
 def check_wrapped(strategy: Strategy) -> None:
-    """Refuse to be wrapped by what reads replies before they are screened; to be called in ``configure_train``."""
+    """Raise `ConfigurationError` if called from ``configure_train`` of a privacy wrapper that would read the packed replies."""
     for _, owner in callers("flwr", {"configure_train"}):
         if isinstance(owner, _READ_REPLIES):
             wrapper, name = type(owner).__name__, type(strategy).__name__
@@ -61,19 +61,19 @@ def check_wrapped(strategy: Strategy) -> None:
 
 
 def is_private(strategy: Any) -> bool:
-    """Whether one of the layers is a wrapper for differential privacy, of either API."""
+    """Whether a strategy of either API is, or wraps, a differential privacy wrapper."""
     return any(isinstance(layer, (*PRIVATE, *OLD_PRIVATE)) for layer in layers_of(strategy))
 
 
 def is_clipped(strategy: Any) -> bool:
-    """Whether one of the layers clips replies on the server, in either API."""
+    """Whether a strategy of either API is, or wraps, a privacy wrapper with server-side clipping."""
     return any("ServerSide" in name for layer in layers_of(strategy) for name in flower_ancestors(layer))
 
 
 def check_model(strategy: Strategy, model: Mapping[str, Tensor]) -> None:
-    """Refuse a model that Flower's clipping on the server cannot read, or would not clip.
+    """Raise `ConfigurationError` if a strategy clips on the server and the model has arrays that Flower cannot clip.
 
-    It multiplies arrays by a fraction in their own type, and silently leaves scalars as long as they are.
+    Flower scales each array in its original dtype, and silently skips scalars.
     """
     if not is_clipped(strategy):
         return
@@ -86,10 +86,7 @@ def check_model(strategy: Strategy, model: Mapping[str, Tensor]) -> None:
 
 
 def never_zero(w: Tensor, step: Tensor) -> Tensor:
-    """Return w - step, shape (d,), with one entry moved by its last bit where the step is zero.
-
-    Flower's clipping divides by the length of an update, so a reply without a change would end the run.
-    """
+    """Return ``w - step``, shape (d,), with one entry nudged if it equals ``w``: Flower's clipping divides by the step norm."""
     moved = w - step
     if len(w) and torch.equal(moved, w):
         i = int(w.abs().argmax())
@@ -99,11 +96,10 @@ def never_zero(w: Tensor, step: Tensor) -> Tensor:
 
 
 def leave_out(screened: Screened, strategy: Strategy, weight_key: str | None) -> None:
-    """Reject, in place, the accepted replies on whose metrics a strategy of Flower's would raise, or compute NaN.
+    """Reject, in place, accepted replies whose metrics would make a Flower strategy raise or compute NaN.
 
-    These are the metrics that go into arithmetic besides the weight: q-FedAvg's loss, and the bit of adaptive clipping on the
-    client. With an accountant Flower asks for equal weights: where those under ``weight_key`` count, whoever has another
-    weight than most is left out.
+    This checks q-FedAvg's loss and the bit of client-side adaptive clipping. A privacy accountant needs equal weights, so with
+    one and a ``weight_key``, replies whose weight differs from the majority's are rejected too.
     """
     layers, accepted = layers_of(strategy), list(screened.accepted)
     weight = _usual_weight(accepted) if weight_key and any(getattr(layer, "accountant", None) for layer in layers) else None

@@ -19,27 +19,27 @@ from flwr_robustcomp.strategies.flower.private import PRIVATE
 __all__ = ["CLIP_RECORD", "SPENT_RECORD", "Stateful", "arrays_in", "check_state", "stateful", "tensors_in"]
 
 CLIP_RECORD = "robustcomp.clipping-norm"
-"""Name of the ConfigRecord in a checkpoint that keeps where adaptive clipping is."""
+"""Name of the checkpoint's ConfigRecord with the current norm of adaptive clipping."""
 
 SPENT_RECORD = "robustcomp.privacy-spent"
-"""Name of the ConfigRecord in a checkpoint that keeps an accountant."""
+"""Name of the checkpoint's ConfigRecord with the privacy accountant's state."""
 
 
 @runtime_checkable
 class Stateful(Protocol):
-    """A strategy that says what it carries."""
+    """A strategy whose state can be saved in a checkpoint and restored."""
 
     def state(self) -> RecordDict:
-        """Return what the next round needs of the earlier ones."""
+        """Return the state that carries over to the next round."""
         ...
 
     def restore(self, state: RecordDict) -> None:
-        """Go on from what `state` returned."""
+        """Restore the result of `state`."""
         ...
 
 
 def stateful(strategy: Strategy) -> Stateful:
-    """Return the strategy if it is `Stateful`, else an adapter that knows what Flower's own carry."""
+    """Return the strategy if it is `Stateful`, else an adapter for a Flower strategy; `ConfigurationError` if there is none."""
     if isinstance(strategy, Stateful):
         return strategy
     if not isinstance(strategy, (FedAvg, *PRIVATE)) or isinstance(strategy, FedXgbBagging | FedXgbCyclic):
@@ -49,7 +49,7 @@ def stateful(strategy: Strategy) -> Stateful:
 
 
 def check_state(strategy: Strategy, state: RecordDict, model: ArrayRecord) -> None:
-    """Raise `ConfigurationError` if no run of this model has that state. A strategy of the app's need not tell."""
+    """Raise `ConfigurationError` if a saved state does not fit the model. Custom strategies need not offer this check."""
     asked = strategy if hasattr(strategy, "check_state") else stateful(strategy)
     if (check := getattr(asked, "check_state", None)) is not None:
         check(state, model)
@@ -63,7 +63,7 @@ def arrays_in(state: RecordDict, name: str) -> ArrayRecord:
 
 
 def tensors_in(state: RecordDict, name: str) -> dict[str, Tensor]:
-    """Read `arrays_in`; a checkpoint without the record has no tensors."""
+    """Return a checkpoint's ArrayRecord as tensors; empty if it is missing, `ConfigurationError` if it is malformed."""
     try:
         return wire.from_arrays(arrays_in(state, name)) if name in state else {}
     except WireError as error:
@@ -71,7 +71,7 @@ def tensors_in(state: RecordDict, name: str) -> dict[str, Tensor]:
 
 
 class _Flowers:
-    """The state of one of Flower's strategies: an optimiser's arrays, or a privacy wrapper's norm, accountant and strategy."""
+    """`Stateful` adapter for Flower's strategies: optimiser arrays, or a privacy wrapper's norm, accountant and inner state."""
 
     def __init__(self, strategy: Any) -> None:
         self._strategy, self._inner = strategy, strategy.strategy if isinstance(strategy, PRIVATE) else None
@@ -119,21 +119,21 @@ class _Flowers:
 
 
 def _value(name: str, record: ArrayRecord) -> Any:
-    """Return a record as the attribute of this name holds it."""
+    """Convert a saved record to the type of the optimiser attribute ``name``."""
     if name == "current_arrays":
         return record
     return record.to_numpy_ndarrays() if name == "momentum_vector" else {key: array.numpy() for key, array in record.items()}
 
 
 def _check_carried(name: str, carried: dict[str, Tensor], model: dict[str, Tensor]) -> None:
-    """Refuse an optimiser's arrays if they cannot belong to this model."""
-    # The vectors of a list have numbers for names; both kinds of FedAvgM's are matched with the model's in their order.
+    """Raise `ConfigurationError` unless an optimiser's arrays have the model's names and shapes, and valid values."""
+    # FedAvgM's arrays are matched with the model's by position; its momentum is a list, saved under indices.
     names = [str(i) for i in range(len(model))] if name == "momentum_vector" else list(model)
     got, wanted = (sorted(carried), sorted(names)) if name in ("m_t", "v_t") else (list(carried), names)
     require(got == wanted, f"arrays of {name!r}", got[:8], f"named {wanted[:8]}")
     for key, array in zip(names, model.values(), strict=True):
-        what, shape = f"array {key!r} of {name!r}", tuple(carried[key].shape)
+        label, shape = f"array {key!r} of {name!r}", tuple(carried[key].shape)
         require(shape == array.shape, f"shape of {name!r}, array {key!r}", shape, str(tuple(array.shape)))
         values = carried[key][array.isfinite()]  # the moments of a constant -inf are NaN
-        require(not values.is_complex() and bool(values.isfinite().all()), what, "NaN, inf or no real numbers", "finite")
-        require(name != "v_t" or bool((values >= 0).all()), what, "a negative entry", "at least 0")
+        require(not values.is_complex() and bool(values.isfinite().all()), label, "NaN, inf or no real numbers", "finite")
+        require(name != "v_t" or bool((values >= 0).all()), label, "a negative entry", "at least 0")

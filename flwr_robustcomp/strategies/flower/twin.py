@@ -1,7 +1,6 @@
-"""Runs a strategy's own methods with some attributes replaced, and leaves the strategy itself as it is.
+"""Proxies ("twins") that run a strategy's methods with some attributes overridden, without patching the strategy.
 
-A twin is another object with the same ``__dict__``, of a subclass that has the replacements. Whatever its methods read or write
-is the original's. So the original never changes its class or holds anything of ours, and can be pickled at any time.
+A twin is an instance of a subclass that shares the original's ``__dict__``. The original keeps its class and stays picklable.
 """
 
 from __future__ import annotations
@@ -18,22 +17,22 @@ Inherited = Mapping[tuple[type, str], Callable[..., Any]]
 
 
 def flower_class(cls: type) -> type:
-    """Return the nearest of Flower's classes that a class derives from, or is."""
+    """Return the first Flower class in a class's method resolution order."""
     return next(base for base in cls.__mro__ if base.__module__.startswith("flwr."))
 
 
 def twin(original: T, attributes: Mapping[str, Any], inherited: Inherited | None = None) -> T:
-    """Return a twin of one of Flower's strategies, or of a descendant.
+    """Return a proxy that shares a Flower strategy's state, but overrides some attributes and inherited methods.
 
     Parameters
     ----------
     original : Strategy
-        Of either API.
+        A strategy of either API.
     attributes : mapping
-        What the twin reads under these names.
+        Attribute values to override, by name.
     inherited : mapping of (type, str) to callable, optional
-        By one of Flower's classes, the nearest first, and the name of a method. Where a call of that method reaches that class,
-        the callable runs in its place. It gets Flower's bound method, and then the arguments.
+        Hooks by Flower class (nearest first) and method name. A hook runs instead of that class's method, and gets the bound
+        method followed by the arguments.
 
     Examples
     --------

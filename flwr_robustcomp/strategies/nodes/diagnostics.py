@@ -1,4 +1,4 @@
-"""Diagnostics over rounds: nodes that the defence holds back, odd steps, and failures common to all nodes."""
+"""Diagnostics across rounds: persistently filtered nodes, abnormal steps, and failures common to all nodes."""
 
 from __future__ import annotations
 
@@ -19,29 +19,29 @@ from flwr_robustcomp.strategies.report import UNAVAILABLE, Reason, Rejection, Ro
 __all__ = ["Drops", "NodeWatch", "StepWatch", "common_fault", "standing_out", "uncovered_warning", "unlisted_warning"]
 
 Drops = tuple[frozenset[int], frozenset[int]]
-"""Who was kept in a round, and who was dropped."""
+"""The ids of the nodes kept, and of those dropped, in one round."""
 
 _ROUNDS, _WITH_DROPS, _LEVEL = 10, 8, 0.05
 
 _STREAK = 3
-"""Rounds in a row in which a node takes part and is held back."""
+"""Number of consecutive participations in which a node must be dropped or clipped hard before a warning."""
 
 _MISPLACED = 0.2
-"""The share of the data that must lack its weight before sizes get a warning."""
+"""Gap between nodes' share of the data and their share of the weight at which a warning about sizes is logged."""
 
 _NEGLIGIBLE = 0.02
-"""Tiny nodes with less of the data get no warning: their updates are noisy, and often stand out."""
+"""Share of the data below which filtered nodes cause no warning: tiny nodes have noisy updates, and are often outliers."""
 
 _MOST_ENTRIES = 20
-"""A longer roster is not repeated in the log."""
+"""Maximum number of roster entries, besides the affected nodes, that a warning prints as a suggested setting."""
 
 
 class NodeWatch(BaseModel):
-    """Warns once in a run if the defence keeps data out of the model. Reported sizes only word the warning.
+    """Warns once per run if the defence keeps some nodes' data out of the model. Reported sizes affect only the warning.
 
-    A node is held back in a round if less than half as much of its update counts as of the median node's, or if it trains an
-    array that stays unchanged. Where that lasts, or where much data lacks its weight, the warning ends with the setting that
-    helps. Where drops fall on no node in particular, no setting names one, and the warning is `RoundReport.minority_warning`.
+    A node is held back in a round if less than half as much of its update survives as of the median node's, or if an array that
+    it trains stays unchanged. If that persists, or much data is underweighted, the warning suggests a setting. If the drops are
+    spread evenly over the nodes, the warning is `RoundReport.minority_warning` instead.
     """
 
     rounds: int = 0
@@ -53,7 +53,7 @@ class NodeWatch(BaseModel):
 
     @classmethod
     def restored(cls, state: object) -> NodeWatch:
-        """Return the watch whose JSON a checkpoint kept; a new one for None, which older checkpoints hold."""
+        """Rebuild the watch from a checkpoint's JSON; None, as in older checkpoints, gives a new one."""
         try:
             return cls() if state is None else cls.model_validate_json(str(state), strict=True)
         except ValidationError as error:
@@ -61,7 +61,7 @@ class NodeWatch(BaseModel):
             raise ConfigurationError(f"the last drops must be as a checkpoint keeps them, got others: {why}") from error
 
     def judge(self, report: RoundReport, roster: Roster | None, *, believed: bool = False) -> RoundReport:
-        """Remember a round; return its report with the warnings that are due. Sizes are ``believed`` under "examples"."""
+        """Record a round and return its report with any warnings. ``believed`` means that reported sizes are the weights."""
         held = rotating = None
         if roster is not None and not report.skipped and "roster" not in self.told:
             held = self._held_back(report, roster, believed)
@@ -84,7 +84,7 @@ class NodeWatch(BaseModel):
         unsized = [node for node in survived if not believed and roster[node].examples is None]
         capped = {node: lack for node in unsized if (lack := data[node] - weights.get(node, 0)) > data[node] / 10}
         lasting = [node for node, streak in sorted(held.items()) if streak >= _STREAK]
-        # A node that is only clipped, and lacks most of its weight, is probably long because it is large.
+        # A node that is only clipped, and lacks most of its weight, probably has a long update because it has much data.
         large = [node for node in lasting if 2 * capped.get(node, 0) > data[node] and survived[node] and node not in alone]
         suspects = [node for node in lasting if node not in large]
         lost, misplaced = sum(data[node] for node in suspects), sum(capped.values())
@@ -116,7 +116,7 @@ class NodeWatch(BaseModel):
         )
 
     def _rotating(self, report: RoundReport) -> str | None:
-        """Colluders persist, and honest noise does not: warn if most rounds have drops, and yet no node is `standing_out`."""
+        """Warn if most rounds drop nodes but no node stands out. Attackers persist, so such drops suggest honest outliers."""
         self.drops = [*self.drops, (frozenset(report.kept), frozenset(report.trimmed))][-_ROUNDS:]
         count = sum(bool(out) for _, out in self.drops)
         if len(self.drops) < _ROUNDS or count < _WITH_DROPS or _tested(self.drops) != (set(), True):
@@ -129,7 +129,7 @@ class NodeWatch(BaseModel):
 
 
 def unlisted_warning(roster: Roster, connected: Collection[int], *, believed: bool) -> str | None:
-    """Return a warning about entries that match no node, and nodes that lack a size beside others that have one."""
+    """Return a warning about roster entries that match no node, and nodes missing from the declared sizes; else None."""
     unmatched = [printable(str(key)) for key in roster.sites.keys() - map(roster.key, connected)]
     unsized = [node for node in connected if roster[node].examples is None] if roster.smallest and not believed else []
     parts = [f"these roster entries match no connected node, or several: {listed(sorted(unmatched))}"] if unmatched else []
@@ -165,7 +165,7 @@ def _with_shares(nodes: Collection[int], shares: Mapping[int, float], roster: Ro
 
 
 def standing_out(rounds: Collection[Drops]) -> set[int]:
-    """Return the nodes that were dropped more often than chance would have it.
+    """Return the nodes that were dropped significantly more often than by chance.
 
     Let r be the share of replies that were dropped and n the number of nodes. A node that took part in k rounds and was dropped
     in j of them stands out if n P(Binomial(k, r) >= j) < 0.05 (Bonferroni's bound).
@@ -180,7 +180,7 @@ def standing_out(rounds: Collection[Drops]) -> set[int]:
 
 
 def _tested(rounds: Collection[Drops]) -> tuple[set[int], bool]:
-    """Return the nodes that stand out, and whether at least half of the drops fell on nodes that could have."""
+    """Return the nodes dropped significantly often, and whether half or more of the drops hit nodes seen enough to test."""
     took = Counter(node for kept, out in rounds for node in kept | out)
     dropped = Counter(node for _, out in rounds for node in out)
     if not dropped:
@@ -200,10 +200,9 @@ _TIMES = 1000.0
 
 
 class StepWatch:
-    """The lengths of the last ten steps that moved the model, and what they say about the next one.
+    """Detects abnormal model steps: zero, or at least 1,000 times the median norm of the last ten non-zero steps.
 
-    An adaptive step that a huge reply froze is zero from then on, and a model that an attack threw is far away after one step.
-    Neither shows in the counts of kept and trimmed replies. One step of ten moves their median little.
+    A huge reply can freeze an adaptive optimiser or throw the model far away. Neither shows in the counts of trimmed replies.
 
     Examples
     --------
@@ -216,7 +215,7 @@ class StepWatch:
         self.norms = deque(norms, maxlen=_REMEMBERED)
 
     def judge(self, norm: float) -> str | None:
-        """Return what is wrong with a step of this length, None if nothing is; remember it."""
+        """Record a step's norm; return a warning if it is abnormal, else None."""
         if norm == 0:
             return "the step is zero: the model stays as it is"
         usual = statistics.median(self.norms) if self.norms else math.inf
@@ -225,24 +224,22 @@ class StepWatch:
 
 
 _MANY = 10
-"""So many nodes are believed although most nodes were not asked: chance alone does not draw that many from a minority."""
+"""Sample size at which a unanimous failure counts even if most nodes were not sampled: a minority rarely fills it."""
 
 _VARYING = re.compile(r"[-+]?[\w.,-]*\d[\w.,-]*")
-"""Addresses, identifiers and numbers, which is every word with a digit in it: what differs between nodes that fail alike."""
+"""Matches words with a digit (addresses, ids, numbers), which are ignored when the errors of nodes are compared."""
 
 _IF_ZEROS = "non-zeros+"
-"""In the name of a codec where a node's update has zeros, which others need not have."""
+"""Part of a codec's name that appears only for updates with zeros; ignored when the errors of nodes are compared."""
 
 
 def common_fault(rejected: Sequence[Rejection], asked: Collection[int], connected: int) -> str | None:
-    """Return one line on what all nodes of a round failed for, and what to do; None unless all of them failed alike.
+    """Return a one-line diagnosis with advice if all sampled nodes failed in the same way, else None.
 
-    Nodes fail alike if they have the same reason and the same words, numbers aside. That a node or a message is not available
-    is no such reason.
+    The rejections must have the same reason and text, apart from numbers. Unavailable nodes or messages do not count.
 
-    Whoever can make every node of a round fail can stop the run. Two nodes at least must have been asked, and among them most
-    of the ``connected`` ones, or ten: a minority of the nodes does not make up a whole round, but by chance in a small sample.
-    One accepted reply turns this check off for the rest of the run.
+    This can stop a run, so a Byzantine minority must not trigger it. The sample must have at least two nodes, and either ten or
+    a majority of the ``connected`` ones. The caller stops checking after the first accepted reply.
     """
     if len(asked) < 2 or (2 * len(asked) <= connected and len(asked) < _MANY):
         return None

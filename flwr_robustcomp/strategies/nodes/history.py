@@ -1,4 +1,4 @@
-"""The history that a strategy keeps of its run, and what follows from it under its policy."""
+"""A strategy's history of round reports, and the enforcement of its `Policy`."""
 
 from __future__ import annotations
 
@@ -35,10 +35,10 @@ LEDGER_RECORD = "robustcomp.ledger"
 
 
 class RunHistory:
-    """Keeps and publishes the reports of a run, and holds them against a policy.
+    """Stores and publishes the round reports of a run, and enforces the policy's quorum, patience and quarantine.
 
-    ``on_round`` is called with each report; an `Observer` is told of evaluations, too. The policy's quorum must be among the
-    replies that ``arrivals`` waits for.
+    ``on_round`` gets each report; an `Observer` also gets evaluations. The quorum may not exceed the number of replies that
+    ``arrivals`` waits for.
     """
 
     def __init__(
@@ -55,18 +55,18 @@ class RunHistory:
         self.metric_names = MetricNames()
         self.roster: Roster | None = None  # by node id; None for a strategy that takes none
         self.releases = Releases()
-        self.believed = False  # whether it takes reported sizes as they are
+        self.believed = False  # whether the strategy weights by reported sizes
         self.node_watch = NodeWatch()
         self._without_quorum = 0
         self._watch = StepWatch()
         self._proven = False  # whether a reply was ever accepted: the configuration then works for somebody
         self._connected = 0
         self._fault: str | None = None
-        self._ended_at: float | None = None  # the last station of a round
+        self._ended_at: float | None = None  # when the last aggregation or evaluation ended
 
     @property
     def longest_step(self) -> float | None:
-        """The length of the longest of the model's last ten steps; None where it has made none."""
+        """The largest norm among the model's last ten steps; None before the first."""
         return max(self._watch.norms, default=None)
 
     def ask(
@@ -77,10 +77,10 @@ class RunHistory:
         sample: Callable[[Grid], Iterable[Message]],
         need: Need,
     ) -> list[Message]:
-        """Return the messages that ``sample`` makes for the nodes it draws from a Grid, with the options of ``sampling``.
+        """Sample the round's nodes by calling ``sample`` on the Grid, with quarantined nodes hidden; return its messages.
 
-        It raises what `_check_patience` does, and in the first round a `ConfigurationError` if the sampled nodes can never
-        meet the strategy's ``need`` or the policy's quorum.
+        Raises as `_check_patience` does. In the first round, raises `ConfigurationError` if the options of ``sampling`` can
+        never meet the strategy's ``need`` or the policy's quorum.
         """
         self._check_patience()
         self._connected, self.resting = len(list(grid.get_node_ids())), 0
@@ -91,7 +91,7 @@ class RunHistory:
         return ask_enough(draw, (need, Need(f"policy.quorum = {self.policy.quorum}", self._check_quorum)), view, sampling)
 
     def _available(self, server_round: int, sampling: FedAvg, need: Need, nodes: Iterable[int]) -> list[int]:
-        """Return the nodes outside quarantine, or all if a sample of those would be too small for the whole trim."""
+        """Return the nodes outside quarantine, or all nodes if a sample of the former would be too small for the full trim."""
         connected = list(nodes)
         self._connected, self.resting = len(connected), 0  # nodes register while sampling waits
         admitted = self.ledger.available(server_round, connected, max(sampling.min_available_nodes, sampling.min_train_nodes))
@@ -117,9 +117,9 @@ class RunHistory:
         require(self.policy.needed(nodes) <= first, "policy.quorum", quorum, f"at most {waited}")
 
     def _check_patience(self) -> None:
-        """Raise what `check` does, and `QuorumError` if the policy's patience is at its end.
+        """Run `check`, then raise `QuorumError` if ``policy.patience`` consecutive rounds had no quorum.
 
-        That happens here, and not in `aggregate_train`, so that the last round's evaluation, record and checkpoint are made.
+        Raising here, not in `aggregate_train`, lets the last round finish its evaluation, record and checkpoint.
         """
         self.check()
         if self.policy.patience is not None and self._without_quorum >= self.policy.patience:
@@ -130,16 +130,15 @@ class RunHistory:
             )
 
     def check(self) -> None:
-        """Raise `ConfigurationError` if all nodes of a round failed alike before any reply was ever accepted.
+        """Raise `ConfigurationError` if all nodes of a round failed in the same way before any reply was accepted.
 
-        It is called in `configure_evaluate`, which Flower calls in every round, the only one included. `aggregate_train` raises
-        nothing, whatever the replies are.
+        `configure_evaluate` calls this in every round, because `aggregate_train` must never raise.
         """
         if self._fault is not None:
             raise ConfigurationError(self._fault)
 
     def publish(self, report: RoundReport, screened: Screened) -> MetricRecord:
-        """Complete a report with what screening found; log it, keep it, hand it on, return it as metrics."""
+        """Add the screening results to a report; log it, store it, pass it to ``on_round``, and return it as metrics."""
         report = replace(
             report,
             rejected=tuple(screened.rejected),
@@ -172,7 +171,7 @@ class RunHistory:
         self._proven = self._proven or bool(accepted)
         if not self._proven and (fault := common_fault(report.rejected, screened.asked, self._connected)) is not None:
             LOG.error("\t> round %d: %s", report.round_, fault)
-            self._fault = None if self.policy.patience is None else fault  # without patience's end a run goes on for ever
+            self._fault = None if self.policy.patience is None else fault  # without patience, a run never gives up
         self.reports.append(report)
         if self.on_round is not None:
             with harmless(self.on_round) if isinstance(self.on_round, Observer) else nullcontext():
@@ -183,17 +182,17 @@ class RunHistory:
         return metrics
 
     def evaluated(self, server_round: int, metrics: Mapping[str, Any] | None, source: Source = "server") -> None:
-        """Hand the metrics of an evaluation on to an `Observer`; our own, which count replies, are left out."""
+        """Pass an evaluation's metrics to the `Observer`, if any, without the plugin's ``robustcomp.*`` metrics."""
         if metrics is None or not isinstance(self.on_round, Observer):
             return
-        theirs = {name: value for name, value in metrics.items() if not name.startswith("robustcomp.")}
+        app_metrics = {name: value for name, value in metrics.items() if not name.startswith("robustcomp.")}
         seconds = None if self._ended_at is None or server_round == 0 else time.monotonic() - self._ended_at
         with harmless(self.on_round):
-            self.on_round.evaluated(server_round, self.metric_names.label(theirs, source), seconds)
+            self.on_round.evaluated(server_round, self.metric_names.label(app_metrics, source), seconds)
         self._ended_at = time.monotonic()
 
     def state(self) -> ConfigRecord:
-        """Return what a checkpoint keeps: ledger, last steps' lengths, last drops. A run that goes on has its patience back."""
+        """Return the ledger, recent step norms and recent drops for a checkpoint. Patience restarts on resuming."""
         state = self.ledger.state()
         state["steps"] = list(self._watch.norms)
         state["held-back"] = self.node_watch.model_dump_json()
@@ -201,7 +200,7 @@ class RunHistory:
         return state
 
     def restore(self, state: object) -> None:
-        """Go on from what `state` returned; `ConfigurationError` for anything else, None included."""
+        """Restore the result of `state`; `ConfigurationError` for any other value, including None."""
         if not isinstance(state, ConfigRecord):
             raise ConfigurationError(f"{LEDGER_RECORD} must be a ConfigRecord, got {type(state).__name__}")
         steps = state.get("steps", [])  # checkpoints of 0.1.0 have none

@@ -1,4 +1,4 @@
-"""The ledger of rejections, and the quarantine that follows from it."""
+"""The ledger of rejected replies, and the quarantine of repeat offenders."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _MOST_DOUBLINGS = 4
 
 @dataclass
 class Standing:
-    """One node's entry."""
+    """One node's rejection counts and quarantine state."""
 
     rejections: Counter[Reason] = field(default_factory=Counter)
     in_a_row: int = 0  # malformed replies since the last accepted reply or quarantine
@@ -31,14 +31,14 @@ class Standing:
 
 
 class Ledger:
-    """The rejections of a run, by node; at most one entry for each node that was ever asked, and one for all strangers.
+    """Counts a run's rejections by node, and quarantines repeat offenders. All unsampled senders share one entry.
 
     Attributes
     ----------
     standings : dict of int to Standing
         By node id; nodes that were never rejected have none.
     names : dict of int to str
-        The roster's, for the log.
+        Node names from the roster, for the log.
 
     Examples
     --------
@@ -56,7 +56,7 @@ class Ledger:
         self.names: dict[int, str] = {}
 
     def enter(self, server_round: int, asked: Collection[int], accepted: Iterable[int], rejected: Sequence[Rejection]) -> None:
-        """Enter a round: accepted nodes are in good standing again, and senders of garbage may be put in quarantine."""
+        """Record a round: reset the streaks of accepted nodes, and quarantine nodes that keep sending malformed replies."""
         for node in accepted:
             if (standing := self.standings.get(node)) is not None:
                 standing.in_a_row = standing.quarantines = standing.out_until = 0
@@ -75,19 +75,19 @@ class Ledger:
                 LOG.warning("\t> node %s is left out of the next %d rounds: %d rejections in a row", name, rounds, after)
 
     def available(self, server_round: int, nodes: Iterable[int], needed: int) -> list[int]:
-        """Return the nodes outside quarantine, in their order; all nodes if those are fewer than sampling ``needed``."""
+        """Return the nodes outside quarantine, in order; all nodes if fewer than ``needed`` would remain."""
         connected, out = list(nodes), {node for node, standing in self.standings.items() if standing.out_until >= server_round}
         admitted = [node for node in connected if node not in out]
         # A checkpoint may be of a policy with quarantine.
         return connected if len(admitted) < needed or self.policy.quarantine_after is None else admitted
 
     def garbage_senders(self, nodes: Iterable[int]) -> int:
-        """Return how many of some nodes sent more replies that were at fault themselves than error replies."""
+        """Count the given nodes whose rejections are mostly for malformed replies, rather than for errors."""
         sent = (self.standings[node].rejections for node in nodes if node in self.standings)
         return sum(2 * sum(reasons[reason] for reason in NO_GARBAGE) < reasons.total() for reasons in sent)
 
     def metrics(self) -> MetricRecord:
-        """Return the totals of the run so far: the node ids, and for each reason that occurred a list with a count for each."""
+        """Return the run's rejection counts as metrics: a list of node ids, and a parallel list of counts for each reason."""
         record = MetricRecord()
         nodes = sorted(self.standings)
         if nodes:
@@ -108,7 +108,7 @@ class Ledger:
         ) + (f"; and {len(ranked) - 16} more" if len(ranked) > 16 else "")
 
     def state(self) -> ConfigRecord:
-        """Return the ledger as a checkpoint keeps it."""
+        """Serialise the ledger for a checkpoint."""
         entries = {
             str(node): {**vars(standing), "rejections": {str(reason): count for reason, count in standing.rejections.items()}}
             for node, standing in self.standings.items()
@@ -116,7 +116,7 @@ class Ledger:
         return ConfigRecord({"standings": json.dumps(entries)})
 
     def restore(self, state: ConfigRecord) -> None:
-        """Go on from what `state` returned; `ConfigurationError`, and nothing is changed, for another value."""
+        """Restore the result of `state`. A malformed value raises `ConfigurationError` and changes nothing."""
         try:
             entries = json.loads(str(state["standings"]))
             self.standings = {_node(node): _standing(entry) for node, entry in entries.items()}

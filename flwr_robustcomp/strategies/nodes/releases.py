@@ -1,4 +1,4 @@
-"""Which nodes run an older release than the server. It is for the log alone: a node can claim any release."""
+"""Detection of nodes that run an older release than the server. It only feeds the log, since a node can claim any release."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from flwr_robustcomp.strategies.report import listed, node_label
 __all__ = ["Releases"]
 
 _TRIES = 2
-"""A node whose replies are rejected is not asked for ever."""
+"""Maximum number of times that a node is asked for its release, in case its replies are always rejected."""
 
 _OLDER = (
     "These nodes run an older release of flwr_robustcomp than the server's %s, or pack their replies without its mod: %s. "
@@ -25,20 +25,20 @@ _OLDER = (
 
 
 class Releases:
-    """Asks nodes for their release until each has replied, and names the older ones once."""
+    """Asks each node for its release of this package, and logs the outdated nodes once."""
 
     def __init__(self) -> None:
         self._tries: Counter[int] = Counter()
         self._known: set[int] = set()
         self._asked: set[int] = set()
         self._unnamed: set[int] = set()
-        self._named_in = 0  # the round of the last line
+        self._named_in = 0  # the round of the last warning
 
     def ask(self, messages: Sequence[Message], config_key: str, *, first: bool) -> None:
-        """Put the question into a round's messages, in place, if one of them goes to a node that is not known yet.
+        """Add the release query to a round's messages, in place, if any recipient's release is still unknown.
 
-        It joins the server's offer. Without an offer it joins the app's config, where an older mod lets the app see it; not in
-        the ``first`` round, since a run ends if all nodes fail in that one.
+        The query goes into the server's offer record, or else into the app's config. An older mod leaves it visible to the app
+        there, so the config is not used in the ``first`` round, in which a failure of all nodes ends the run.
         """
         nodes = {message.metadata.dst_node_id for message in messages} - self._known
         wanted = any(self._tries[node] < _TRIES for node in nodes)
@@ -51,11 +51,11 @@ class Releases:
         self.sent(messages)
 
     def sent(self, messages: Sequence[Message]) -> None:
-        """Note which of a round's messages have the question; a user's strategy may have replaced them."""
+        """Record which nodes were actually sent the query, since a user's strategy may have replaced the messages."""
         self._asked = {message.metadata.dst_node_id for message in messages if wire.release.is_asked(message.content)}
 
     def judge(self, server_round: int, screened: Screened, names: Mapping[int, str]) -> None:
-        """Log the older nodes that are new. Sampling can find some in every round, so after round t the next waits for 2 t."""
+        """Log newly found outdated nodes. After a warning in round t, the next one waits until round 2 t."""
         asked, self._asked = self._asked - self._known, set()
         self._tries.update(asked)
         replied = {update.node_id for update in (*screened.accepted, *screened.abstentions) if update.payloads}

@@ -18,11 +18,11 @@ from flwr_robustcomp.packing import RARELY_SAMPLED
 __all__ = ["Need", "SamplingView", "ask_enough", "gather_nodes", "mark_rare_sampling", "sample_size"]
 
 _RARE = 0.25
-"""The largest share of sampled nodes at which a residual waits too long to be of use."""
+"""Sampling fraction at or below which a node's error feedback residual is too stale to help."""
 
 
 def mark_rare_sampling(messages: Sequence[Message], nodes: int, config_key: str) -> None:
-    """Say in the config of a round's messages whether they go to few of all nodes; in place, as Flower sets the round."""
+    """Set `RARELY_SAMPLED` in each message's config, in place, if the round samples at most a quarter of the nodes."""
     for message in messages:
         if isinstance(config := message.content.get(config_key), ConfigRecord):
             config.pop(RARELY_SAMPLED, None)
@@ -31,7 +31,7 @@ def mark_rare_sampling(messages: Sequence[Message], nodes: int, config_key: str)
 
 
 class SamplingView(PassingGrid):
-    """Any Grid with only those node ids that ``available`` leaves; it is asked anew each time, for nodes come and go."""
+    """A view of a Grid that lists only the node ids that pass ``available``, which is called on every lookup."""
 
     def __init__(self, grid: Grid, available: Callable[[Iterable[int]], Iterable[int]]) -> None:
         super().__init__(grid)
@@ -44,30 +44,30 @@ class SamplingView(PassingGrid):
 
 @dataclass(frozen=True)
 class Need:
-    """Something that needs a number of nodes."""
+    """A requirement on the number of nodes per round, such as that of a trim or a quorum."""
 
-    subject: str  # what it is, as the user wrote it: "trim = 1"
+    subject: str  # the setting, for messages: "trim = 1"
     check: Callable[[int], None]  # raises `ConfigurationError` if so many nodes cannot move the model, even if all reply
-    trim: Callable[[int], int | None] = lambda nodes: None  # the largest that works with so many nodes, if any does
+    trim: Callable[[int], int | None] = lambda nodes: None  # the largest feasible trim for a node count, if any
     wanted: int = 0  # with fewer sampled, the first round starts only once no node has joined for two seconds
 
 
 _PAUSE = 0.5  # seconds
 _LOOKS, _BRIEF_LOOKS = 20, 4
-"""How often to look for nodes that join before those that are there count as all: stock simulation registers them gradually."""
+"""Number of polls for newly joined nodes before giving up; Flower's simulation registers its nodes gradually."""
 
 _FEW = "the filters work better with more"
 
 _SEARCHED = 64
-"""How many numbers of nodes are tried to find the least that is enough."""
+"""Number of larger node counts to try when an error message looks for the smallest sufficient one."""
 
 
 def ask_enough(sample: Callable[[], Iterable[Message]], needs: Sequence[Need], grid: Grid, sampling: FedAvg) -> list[Message]:
-    """Return the messages of the first round, or raise a `ConfigurationError` that says what to set if no round can succeed.
+    """Return the first round's messages once enough nodes are sampled; else raise `ConfigurationError` with advice.
 
-    While ``sample`` draws too few nodes for one of the needs, this waits until nobody has joined for ten seconds, and samples
-    anew. Grids that have all of their nodes from the start, which tell ``partition_of``, are not waited for. Where
-    ``fraction_train`` is 0, nobody is to train, and nothing is checked.
+    While ``sample`` draws too few nodes for ``needs``, this waits for more and resamples, until none has joined for ten
+    seconds. Grids with ``partition_of`` have all nodes from the start, and are not waited for. ``fraction_train = 0`` skips the
+    check.
     """
     while True:
         connected = len(list(grid.get_node_ids()))
@@ -86,12 +86,12 @@ def ask_enough(sample: Callable[[], Iterable[Message]], needs: Sequence[Need], g
 
 
 def sample_size(sampling: FedAvg, nodes: int) -> int:
-    """Return how many of so many nodes `FedAvg` asks to train."""
+    """Return the number of nodes that `FedAvg` samples for training out of ``nodes``."""
     return max(int(nodes * sampling.fraction_train), sampling.min_train_nodes)
 
 
 def gather_nodes(need: Need, grid: Grid, sampling: FedAvg) -> None:
-    """Wait for nodes as `ask_enough` does, but sample none: a user's ``configure_train`` may count its calls."""
+    """Wait for enough nodes to connect, as `ask_enough` does, but without calling the user's ``configure_train``."""
     least = max(sampling.min_available_nodes, sampling.min_train_nodes)
     if len(list(grid.get_node_ids())) < least:
         LOG.info("Waiting for %d nodes to connect", least)
@@ -133,7 +133,7 @@ def _refusal(need: Need, why: str, needs: Sequence[Need], asked: int, connected:
     if asked and (smaller := need.trim(asked)) is not None:
         advice.append(f"set trim = {smaller}" if smaller == 0 else f"set trim to at most {smaller}")
     options = f"fraction_train = {sampling.fraction_train:g}, min_train_nodes = {sampling.min_train_nodes}"
-    if needed is None:  # perhaps it is not about their number: a filter of somebody's own can be at fault
+    if needed is None:  # the node count may not be the cause: a custom filter can be at fault
         head = f"{need.subject} does not work with the {asked} of {connected} nodes that were sampled ({options})"
         return f"{head}: {', or '.join([why, *advice])}"
     if connected >= needed:

@@ -1,4 +1,4 @@
-"""Numbers the trainings that follow each other on one Grid, so that nodes know when their state is of an earlier one."""
+"""Numbering of consecutive training runs on one Grid, so that nodes can discard state from an earlier run."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ __all__ = ["Training", "training_on"]
 
 @dataclass
 class Training:
-    """The current training of a Grid's nodes, and its latest model."""
+    """The number and latest model of the current training run on a Grid."""
 
     number: int = 0
     model: ArrayRecord | None = None
     resumed: bool = False
-    """Whether the Grid's first round was not round 1. Its nodes then keep what they kept for the run before."""
+    """Whether the Grid started after round 1, so that its nodes keep their state from the previous run."""
 
     def enter_round(self, server_round: int, model: ArrayRecord) -> int:
-        """Return the training's number. A first round begins a new one, unless it goes on from the latest model."""
+        """Return the training run's number. Round 1 starts a new run, unless it continues from the latest model."""
         self.resumed |= server_round > 1 and self.model is None
         if server_round == 1 and self.model is not None and not same_model(model, self.model):
             self.number += 1
@@ -32,6 +32,6 @@ class Training:
 
 
 def training_on(grid: Grid) -> Training:
-    """Return a Grid's training. It is kept on the innermost Grid, which outlives strategies as the nodes' state does."""
+    """Return a Grid's `Training`. It is stored on the innermost Grid, which outlives strategies just as node state does."""
     training: Training = getattr(grids_in(grid)[-1], "__dict__", {}).setdefault("_robustcomp_training", Training())
     return training

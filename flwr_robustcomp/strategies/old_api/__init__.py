@@ -1,4 +1,4 @@
-"""Strategies of Flower's old API over packed updates, and our strategies under the old API's server."""
+"""Adapters between this package and Flower's old strategy API (``flwr.server.strategy``), in both directions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Any strategy of Flower's old API over compressed updates."""
+"""`DecompressedFit`: compressed updates for any strategy of Flower's old API."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def _of_packed(name: str) -> Any:
 
 
 class DecompressedFit(HostedFit):
-    """Put screening and decompression before any strategy of ``flwr.server.strategy``; `Decompressed` of the old API.
+    """Screen and decompress replies for any strategy of ``flwr.server.strategy``; the old API's `Decompressed`.
 
     The inner strategy gets ordinary ``FitRes``, w_t - gamma Q(x) for each client, and only those that passed screening.
 
@@ -34,11 +34,8 @@ class DecompressedFit(HostedFit):
     ----------
     strategy : flwr.server.strategy.Strategy
         FedAvg, FedProx, FedMedian, FedAdam, a wrapper for differential privacy, or a class of your own.
-    compressor, granularity, uncompressed
-        As for `Decompressed`. Arrays have no names in the old API but their numbers, ``"0"``, ``"1"``, ...; batch
-        statistics are recognised (`buffers`).
-    step_size, on_round, policy, reply
-        As for `Decompressed`.
+    compressor, granularity, uncompressed, step_size, on_round, policy, reply
+        As for `Decompressed`. The old API names arrays ``"0"``, ``"1"``, ...; batch statistics are recognised (`buffers`).
 
     Attributes
     ----------
@@ -52,9 +49,8 @@ class DecompressedFit(HostedFit):
 
     Notes
     -----
-    Rejected replies are failures to the inner strategy, so with ``accept_failures=False`` they leave the model as it is.
-    A client that leaves out a metric does not end the run, as under `Decompressed`. FedAvg of the old API
-    weights by the examples that clients claim, and so does this. Other attributes are the inner strategy's.
+    The inner strategy sees rejected replies as failures, so with ``accept_failures=False`` they leave the model unchanged. A
+    missing metric does not end the run. FedAvg still weights by reported example counts. Other attributes are forwarded.
 
     Examples
     --------

@@ -58,20 +58,20 @@ class _LazyParameters(Parameters):
 class OldHost(Host):
     """Translates between a `Server` and a strategy of ``flwr.server.strategy``.
 
-    The adapter leaves the client ``manager``, and a round's ``results`` and ``failures``, in `call`. It finds the strategy's
-    own ``metrics`` there afterwards, which need not be numbers.
+    `OldStrategy` passes the client ``manager`` and a round's ``results`` and ``failures`` in the `call` dictionary, and reads
+    the strategy's ``metrics`` back from it. These need not be numbers.
     """
 
     method: ClassVar[str] = "aggregate_fit"
     base: ClassVar[type] = OldFedAvg
 
     def sampling(self) -> dict[str, Any]:
-        """Return the sampling options. Without a defence nothing is asked of them: the strategy waits for clients itself."""
+        """Return the sampling options; all zero under `DecompressedFit`, whose inner strategy waits for clients itself."""
         return super().sampling() if self.wrapper is None else dict.fromkeys(SAMPLING, 0)
 
     def _configure_train(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> list[Message]:
         core, parameters = self.core, parameters_in(arrays)
-        if is_optimiser(core):  # it would go on from its own last result, which was not finished
+        if is_optimiser(core):  # else it would continue from its last result, before `Finish` corrected it
             model = [array.numpy() for array in readable(arrays).values()]
             vars(core).update(
                 {"current_weights": model} if "current_weights" in vars(core) else {"initial_parameters": parameters}
@@ -84,7 +84,7 @@ class OldHost(Host):
         return self._messages("train", server_round, self.strategy.configure_fit(server_round, parameters, clients), config)
 
     def evaluate_messages(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> list[Message]:
-        """Return the strategy's instructions as messages."""
+        """Call the strategy's ``configure_evaluate``, and return its instructions as messages."""
         asked = self.strategy.configure_evaluate(server_round, parameters_in(arrays), self.call["manager"])
         return self._messages("evaluate", server_round, asked, config)
 
@@ -172,7 +172,7 @@ class OldHost(Host):
 
 
 def _summed_up(function: Callable[[_Pairs], Mapping[str, Scalar]], pairs: _Pairs, name: str) -> dict[str, Scalar]:
-    """Call the app's metrics function through `aggregate_metrics`."""
+    """Call the app's old-style metrics function under the guards of `aggregate_metrics`."""
     returned: dict[str, Scalar] = {}
 
     def on_contents(contents: list[RecordDict], weight_key: str) -> MetricRecord:
@@ -186,7 +186,7 @@ def _summed_up(function: Callable[[_Pairs], Mapping[str, Scalar]], pairs: _Pairs
 
 
 class HostedFit(OldStrategy):
-    """Base of the adapters whose `Server` hosts a strategy of the old API, which also builds the configs and evaluates."""
+    """Base class of adapters that run an old-API strategy inside a `Server`. That strategy builds the configs and evaluates."""
 
     strategy: Any
 
@@ -203,7 +203,7 @@ class HostedFit(OldStrategy):
 
 
 class ProtectedFit(Facade, HostedFit):
-    """As `Protected`, for a strategy of ``flwr.server.strategy``. Rejected replies are among its ``failures``."""
+    """Puts a strategy of ``flwr.server.strategy`` behind a defence, like `Protected`. Rejected replies are ``failures``."""
 
     def __init__(self, strategy: OldApiStrategy, defence: CompressedStrategy, *, differences: bool = False) -> None:
         self._stand_for(OldHost(strategy, defence.ledger, differences=differences), defence)

@@ -52,16 +52,16 @@ __all__ = [
 ]
 
 Failure = tuple[ClientProxy, FitRes] | tuple[ClientProxy, EvaluateRes] | BaseException
-"""What Flower says of a client that did not reply as it should."""
+"""An entry of the ``failures`` list in Flower's old API."""
 
 OTHER_METRICS = "fitres.metrics"
-"""The ConfigRecord of a reply that keeps metrics which are no numbers."""
+"""Name of the ConfigRecord that holds a reply's non-numeric metrics."""
 
 _RAISED = 2
-"""Flower's code for an app that raised."""
+"""Flower's error code for an exception in the ClientApp."""
 
 _LOST = 5
-"""Flower's code for a node that is not there, which says nothing of the app."""
+"""Flower's error code for an unavailable node."""
 
 _MOST_WORDS = 3  # different failures that are quoted
 
@@ -83,12 +83,12 @@ def node_of(proxy: ClientProxy) -> int:
 
 
 def model_of(parameters: Parameters) -> ArrayRecord:
-    """Return a model of the old API as the record that layouts are made of; the bytes are shared."""
+    """Convert old-API Parameters to an ArrayRecord, without copying the bytes."""
     return named(Array("", (), parameters.tensor_type, tensor) for tensor in parameters.tensors)
 
 
 def parameters_in(arrays: ArrayRecord) -> Parameters:
-    """Return a dense model as the old API has it; the bytes are shared."""
+    """Convert a dense ArrayRecord to old-API Parameters, without copying the bytes."""
     return Parameters(list(stored_bytes(arrays).values()), "numpy.ndarray")
 
 
@@ -98,7 +98,7 @@ def scalars_of(metrics: MetricRecord | None) -> dict[str, Scalar]:
 
 
 def request_to(node: int, server_round: int, kind: str, model: ArrayRecord | None = None) -> Message:
-    """Return a message that stands for the one that Flower sends to a node."""
+    """Build a placeholder for the message that Flower's old API sends to a node."""
     return Message(
         RecordDict({} if model is None else {"arrays": model}), dst_node_id=node, message_type=kind, group_id=str(server_round)
     )
@@ -110,10 +110,9 @@ def trained(
     failures: Sequence[Failure],
     expected: RoundRequest,
 ) -> list[Message]:
-    """Return a round's replies to training as the new API has them.
+    """Convert a round's old-API ``fit`` results to reply messages. A sampled node without a result gets an error reply.
 
-    Of a packed reply the old API keeps the bytes and the first Array's ``stype``, so shapes, dtypes and names are those of
-    ``expected``. A node that was asked and has no result gets an error.
+    The old API keeps only the bytes and the first Array's ``stype``, so names, shapes and dtypes come from ``expected``.
     """
     replies = [
         Message(_fit_content(result, expected.of(node_of(proxy))), reply_to=_request(requests, node_of(proxy), "train"))
@@ -125,7 +124,7 @@ def trained(
 def evaluations(
     requests: Mapping[int, Message], results: Sequence[tuple[ClientProxy, EvaluateRes]], failures: Sequence[Failure]
 ) -> list[Message]:
-    """Return a round's replies to evaluation as the new API has them, the loss among the metrics; errors as in `trained`."""
+    """Convert old-API ``evaluate`` results to reply messages, with the loss as a metric. Missing nodes get error replies."""
     replies = []
     for proxy, result in results:
         content = RecordDict(metrics_records({**result.metrics, "loss": result.loss}, result.num_examples))
@@ -134,7 +133,7 @@ def evaluations(
 
 
 def _request(requests: Mapping[int, Message], node: int, kind: str) -> Message:
-    """Return the request of a node; a new one for a node that was not asked, whose reply screening then rejects."""
+    """Return a node's request, or a dummy for an unsampled node, whose reply screening then rejects."""
     return requests[node] if node in requests else request_to(node, 0, kind)
 
 
@@ -154,7 +153,7 @@ def _fit_content(result: FitRes, expected: RoundRequest) -> RecordDict:
 
 
 def metrics_records(metrics: Mapping[str, Any], examples: int) -> dict[str, Any]:
-    """Return a result's metrics as records. Those that are no numbers get their own, and count into the reply's size too."""
+    """Convert a result's metrics to a MetricRecord, plus a ConfigRecord for any non-numeric ones."""
     numbers = numbers_of(metrics)
     others = {name: value for name, value in metrics.items() if name not in numbers}
     numbers[WEIGHT_KEY] = examples
@@ -171,7 +170,7 @@ def metrics_of(content: RecordDict, result: FitRes | EvaluateRes | None) -> dict
 
 
 def _arrays(result: FitRes, expected: RoundRequest) -> ArrayRecord:
-    """Name a packed reply's tensors: the spans, the uncompressed arrays, the exact ones, as `CompressionMod` writes them."""
+    """Name a packed reply's tensors in the order that `CompressionMod` writes: spans, uncompressed arrays, exact arrays."""
     spans, buffers = expected.spans, expected.layout.uncompressed
     tensors, first, record = result.parameters.tensors, result.parameters.tensor_type, ArrayRecord()
     extra = len(tensors) - len(spans) - len(buffers)
@@ -184,12 +183,12 @@ def _arrays(result: FitRes, expected: RoundRequest) -> ArrayRecord:
         record[span.name or wire.MODEL_ARRAY] = Array(dtype_name(span.dtype), span.shape, stype, tensor)
     dense = [*(slot.name for slot in buffers), *map(wire.exact.array_name, range(extra))]
     for name, tensor in zip(dense, tensors[len(spans) :], strict=True):
-        record[name] = Array("", (), "numpy.ndarray", tensor)  # npy bytes tell their own shape and dtype
+        record[name] = Array("", (), "numpy.ndarray", tensor)  # the npy header has shape and dtype
     return record
 
 
 def _failed(requests: Mapping[int, Message], heard: set[int], failures: Sequence[Failure]) -> list[Message]:
-    """Return an error for each node without a result. Of an exception Flower does not say whose it is."""
+    """Return an error reply for each node without a result. Flower's exceptions name no node, so their texts are pooled."""
     by_node = {node_of(failure[0]): failure[1] for failure in failures if isinstance(failure, tuple)}
     errors = [
         Message(Error(_RAISED, f"{result.status.message}{UNPACKED}"), reply_to=_request(requests, node, "train"))
@@ -204,36 +203,36 @@ def _failed(requests: Mapping[int, Message], heard: set[int], failures: Sequence
 
 
 def _words(failure: BaseException) -> str:
-    held = failure.args[0] if failure.args else None
-    return str(held.reason) if isinstance(held, Error) else str(failure)
+    cause = failure.args[0] if failure.args else None
+    return str(cause.reason) if isinstance(cause, Error) else str(failure)
 
 
 def _code(failure: BaseException) -> int:
-    """Return Flower's code: kept by its workflow, lost by its client proxy, whose text has the class that the app raised."""
-    held = failure.args[0] if failure.args else None
+    """Return a failure's Flower error code. Flower's client proxy discards the code, which is then inferred from the text."""
+    cause = failure.args[0] if failure.args else None
     raised = any(mark in str(failure) for mark in ("(reason: <class '", "(reason: the ClientApp raised "))  # or our Grids'
-    return held.code if isinstance(held, Error) else _RAISED if raised else _LOST
+    return cause.code if isinstance(cause, Error) else _RAISED if raised else _LOST
 
 
 _A_DAY = 86400  # seconds; what Flower's manager waits for by default
 
 Available = Callable[[Iterable[int], int], Iterable[int]]
-"""Node ids, and how many are needed, to those that may be sampled."""
+"""A function from node ids and the number needed to the ids that may be sampled."""
 
 
 class AvailableClients(ClientManager):
-    """Any ClientManager with only the ``available`` clients; all else is the manager's own."""
+    """A view of a ClientManager that offers only the clients that pass ``available``; everything else is forwarded."""
 
     def __init__(self, manager: ClientManager, available: Available) -> None:
         self._manager = manager
         self._available = available
 
     def __getattr__(self, name: str) -> Any:
-        """Return an attribute of the manager's own."""
+        """Forward attribute lookups to the wrapped manager."""
         return getattr(self._manager, name)
 
     def get_node_ids(self) -> list[int]:
-        """Return the ids of all nodes, as a Grid does: it is what the strategies of the new API sample from."""
+        """Return the ids of all nodes, like a Grid, so that new-API strategies can sample from this view."""
         return [node_of(proxy) for proxy in list(self._manager.all().values())]
 
     def num_available(self) -> int:
@@ -255,13 +254,13 @@ class AvailableClients(ClientManager):
         return {cid: proxy for cid, proxy in clients.items() if node_of(proxy) in allowed}
 
     def wait_for(self, num_clients: int, timeout: int = _A_DAY) -> bool:
-        """Wait until so many clients are connected, those that are left out included."""
+        """Wait until ``num_clients`` are connected, including quarantined ones."""
         return self._manager.wait_for(num_clients, timeout)
 
     def sample(
         self, num_clients: int, min_num_clients: int | None = None, criterion: Criterion | None = None
     ) -> list[ClientProxy]:
-        """Sample as the manager does. Where too few are in good standing, clients that are left out come back."""
+        """Sample from the available clients. If they are too few, quarantined clients are readmitted."""
         self._manager.wait_for(num_clients if min_num_clients is None else min_num_clients, _A_DAY)
         eligible = [
             node_of(proxy) for proxy in list(self._manager.all().values()) if criterion is None or criterion.select(proxy)

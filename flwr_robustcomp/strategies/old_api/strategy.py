@@ -48,24 +48,17 @@ _ROUND = "server-round"
 
 
 class OldStrategy(OldApiStrategy):
-    """Let a strategy of the new API work for ``flwr.server.ServerApp(server_fn=...)`` and its old clients.
+    """Adapt a strategy of this package to Flower's old API: ``flwr.server.ServerApp(server_fn=...)`` and its clients.
 
     Parameters
     ----------
     strategy : CompressedStrategy or Decompressed
-        `NormThreshold`, `RobustCompressed`, ..., what `Settings.make_strategy` returns, or a descendant of your own.
-        Sampling is set there: ``fraction_train``, ``min_available_nodes``, ...
+        For example `RobustCompressed`, the result of `Settings.make_strategy`, or a subclass. It holds the sampling options.
+        Its attributes, such as ``reports`` and ``ledger``, can be read on the adapter.
     initial_parameters : Parameters, optional
-        As for FedAvg of the old API. Without it Flower takes those of a random client, whoever that is.
-    evaluate_fn : callable, optional
-        As for FedAvg of the old API: round, arrays and config to loss and metrics, on the server.
-    on_fit_config_fn, on_evaluate_config_fn : callable, optional
-        As for FedAvg of the old API: round to the ``config`` of ``fit`` and of ``evaluate``.
-
-    Attributes
-    ----------
-    strategy : Strategy
-        The strategy; its other attributes, ``reports`` and ``ledger`` among them, are this one's too.
+        As for the old FedAvg. Without it, Flower takes the model of a random client, which may be Byzantine.
+    evaluate_fn, on_fit_config_fn, on_evaluate_config_fn : callable, optional
+        As for the old FedAvg.
 
     Raises
     ------
@@ -74,8 +67,8 @@ class OldStrategy(OldApiStrategy):
 
     Notes
     -----
-    Metrics of a round are the strategy's: medians over the clients by default, not means weighted by claimed examples. Metrics
-    that are no numbers are not aggregated. Checkpoints (`Checkpointed`) need the new API's server.
+    The strategy aggregates the metrics, by default as medians rather than weighted means. Non-numeric metrics are not
+    aggregated. `Checkpointed` needs the new API's server.
 
     Examples
     --------
@@ -105,7 +98,7 @@ class OldStrategy(OldApiStrategy):
         self._asked: dict[str, dict[int, Message]] = {"train": {}, "evaluate": {}}
 
     def __getattr__(self, name: str) -> Any:
-        """Return an attribute of the strategy's."""
+        """Forward attribute lookups to the wrapped strategy."""
         if name == "strategy" or name.startswith("__"):  # not yet set, while a copy is made
             raise AttributeError(name)
         return getattr(self.strategy, name)
@@ -117,7 +110,7 @@ class OldStrategy(OldApiStrategy):
 
     @property
     def _call(self) -> dict[str, Any]:
-        """Where a hosted strategy of the old API finds what messages cannot hold (`OldHost`)."""
+        """The dictionary that passes old-API objects, which messages cannot hold, to and from the `OldHost`."""
         host = getattr(getattr(self._packed, "_server", None), "host", None)
         return {"results": [], "failures": []} if host is None else cast("dict[str, Any]", host.call)
 
@@ -142,7 +135,7 @@ class OldStrategy(OldApiStrategy):
     def configure_fit(
         self, server_round: int, parameters: Parameters, client_manager: ClientManager
     ) -> list[tuple[ClientProxy, FitIns]]:
-        """Ask as the strategy does."""
+        """Sample clients through the wrapped strategy, and return their training instructions."""
         refuse_secure_aggregation()
         return self._ask("train", server_round, parameters, client_manager)
 
@@ -150,27 +143,27 @@ class OldStrategy(OldApiStrategy):
         self, server_round: int, results: list[tuple[ClientProxy, FitRes]], failures: list[Any]
     ) -> tuple[Parameters | None, dict[str, Scalar]]:
         """Let the strategy screen, filter and aggregate."""
-        (arrays, metrics), own = self._aggregate("train", server_round, results, failures)
-        return (None if arrays is None else parameters_in(arrays)), {**own, **scalars_of(metrics)}
+        (arrays, metrics), hosted_metrics = self._aggregate("train", server_round, results, failures)
+        return (None if arrays is None else parameters_in(arrays)), {**hosted_metrics, **scalars_of(metrics)}
 
     def configure_evaluate(
         self, server_round: int, parameters: Parameters, client_manager: ClientManager
     ) -> list[tuple[ClientProxy, EvaluateIns]]:
-        """Ask as the strategy does."""
+        """Sample clients through the wrapped strategy, and return their evaluation instructions."""
         return self._ask("evaluate", server_round, parameters, client_manager)
 
     def aggregate_evaluate(
         self, server_round: int, results: list[tuple[ClientProxy, EvaluateRes]], failures: list[Any]
     ) -> tuple[float | None, dict[str, Scalar]]:
-        """Let the strategy sum up; the loss is one of its metrics."""
-        summary, own = self._aggregate("evaluate", server_round, results, failures)
+        """Aggregate the evaluation results through the wrapped strategy; its ``loss`` metric is returned as the loss."""
+        summary, hosted_metrics = self._aggregate("evaluate", server_round, results, failures)
         loss = (metrics := scalars_of(summary)).pop("loss", None)
-        return (loss if isinstance(loss, int | float) else None), {**metrics, **own}
+        return (loss if isinstance(loss, int | float) else None), {**metrics, **hosted_metrics}
 
     def _aggregate(
         self, kind: str, server_round: int, results: list[Any], failures: list[Any]
     ) -> tuple[Any, dict[str, Scalar]]:
-        """Return what the strategy makes of the results, and the metrics of a hosted one."""
+        """Return the result of ``aggregate_<kind>``, and the metrics of the hosted old-API strategy, if any."""
         (call := self._call).update(results=list(results), failures=list(failures), metrics={})
         try:
             aggregate = getattr(self._packed, f"aggregate_{kind}")
@@ -186,7 +179,7 @@ class OldStrategy(OldApiStrategy):
     def _ask(
         self, kind: str, server_round: int, parameters: Parameters, manager: ClientManager
     ) -> list[tuple[ClientProxy, Any]]:
-        """Return who is asked, and its instruction; remember the messages that the strategy would send."""
+        """Call ``configure_<kind>``, remember its messages, and return them as (client, instruction) pairs."""
         (call := self._call).update(manager=manager, proxies=None)
         config, grid = self._config(kind, server_round), _OldGrid(self, kind, server_round, parameters, manager)
         configure = getattr(self._packed, f"configure_{kind}")
@@ -200,10 +193,10 @@ class OldStrategy(OldApiStrategy):
 
 
 class _OldGrid(AvailableClients):
-    """The clients of one round as a Grid, of which strategies use no more than the node ids and `send_and_receive`."""
+    """Presents a ClientManager as a minimal Grid for one round: node ids and `send_and_receive`."""
 
     proxies: Mapping[int, ClientProxy]  # by node, once the strategy has sampled
-    config: Mapping[str, Scalar] | None = None  # the app's own, unless a hosted strategy has put one into each message
+    config: Mapping[str, Scalar] | None = None  # the app's, unless a hosted strategy has put one into each message
 
     def __init__(self, adapter: OldStrategy, kind: str, server_round: int, model: Parameters, manager: ClientManager) -> None:
         super().__init__(manager, lambda nodes, _needed: nodes)
@@ -211,10 +204,12 @@ class _OldGrid(AvailableClients):
         self._bundle: OneSlot[Parameters] = OneSlot()
 
     def instructions(self, messages: Sequence[Message]) -> list[tuple[ClientProxy, Any]]:
-        """Return each message's client and instruction, unless that client has left meanwhile."""
+        """Convert messages to (client, instruction) pairs, skipping clients that have disconnected."""
         kind = FitIns if self._kind == "train" else EvaluateIns
         asked = [(self.proxies.get(message.metadata.dst_node_id), message.content) for message in messages]
-        return [(proxy, kind(self._parameters(one), self._config(one))) for proxy, one in asked if proxy is not None]
+        return [
+            (proxy, kind(self._parameters(content), self._config(content))) for proxy, content in asked if proxy is not None
+        ]
 
     def _parameters(self, content: RecordDict) -> Parameters:
         if (arrays := next(iter(content.array_records.values()), None)) is None:
@@ -232,7 +227,7 @@ class _OldGrid(AvailableClients):
         return config
 
     def send_and_receive(self, messages: Sequence[Message], *, timeout: float | None) -> list[Message]:
-        """Ask the clients that could not unpack; the outcomes take the place of their failures, which name no client."""
+        """Resend to clients that could not decode the model; the outcomes replace their earlier failures."""
         method, call = "fit" if self._kind == "train" else self._kind, self._adapter._call
         with ThreadPoolExecutor() as pool:
             asked = [(p, pool.submit(getattr(p, method), ins, timeout, self._round)) for p, ins in self.instructions(messages)]
@@ -242,4 +237,4 @@ class _OldGrid(AvailableClients):
         replaced = [failure for failure in call["failures"] if isinstance(failure, BaseException)][: len(asked)]
         call["failures"] = [failure for failure in call["failures"] if failure not in replaced] + failures
         call["results"] += results
-        return self._adapter._replies(self._kind, {one.metadata.dst_node_id: one for one in messages}, results, failures)
+        return self._adapter._replies(self._kind, {sent.metadata.dst_node_id: sent for sent in messages}, results, failures)

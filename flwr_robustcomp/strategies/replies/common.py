@@ -55,10 +55,10 @@ Metrics = dict[str, int | float | list[int] | list[float]]
 Form = TypeVar("Form", bound=Hashable)
 
 RESERVED = "robustcomp."
-"""Before the names of the metrics that a strategy of ours reports itself. A client's metric may not have such a name."""
+"""Prefix of the metric names that are reserved for the plugin; clients may not use it."""
 
 _MAX_WEIGHT = 2**53
-"""Counts above this are not exact as floats, and no client has as many examples."""
+"""Largest accepted example count; larger integers are not exact as floats."""
 
 _MAX_METRICS = 1024
 _MAX_METRIC_NAME = 256  # characters
@@ -67,7 +67,7 @@ _MAX_DROPPED_NAMES = 64  # that a report keeps
 
 
 class Rejected(Exception):
-    """A reply fails a test; never leaves an `Inbox`."""
+    """Raised when a reply fails validation. `Inbox` catches it and records a `Rejection`."""
 
     def __init__(self, reason: Reason, detail: str) -> None:
         super().__init__(detail)
@@ -75,15 +75,15 @@ class Rejected(Exception):
 
 
 def sender(message: Message, asked: Mapping[str, int]) -> int:
-    """Return the node that a reply is of; raise `Rejected` unless that is a number of 64 bits, as in Flower's messages.
+    """Return the id of a reply's sender; raise `Rejected` unless it is a 64-bit integer.
 
-    For an error that the SuperLink answers itself it is the node that was asked, which ``asked`` has by message id.
+    An error from the SuperLink is attributed to the addressed node; ``asked`` maps message ids to node ids.
     """
     source = message.metadata.src_node_id
     if source == SERVER_NODE_ID and message.has_error():
         source = asked.get(message.metadata.reply_to_message_id, source)
     try:
-        node = int(operator.index(source))  # a Grid of one's own may number its nodes by numpy's integers
+        node = int(operator.index(source))  # a custom Grid may use NumPy integers
     except TypeError:
         node = None
     if node is None or not -(2**63) <= node < 2**64:
@@ -92,11 +92,10 @@ def sender(message: Message, asked: Mapping[str, int]) -> int:
 
 
 def rejections(node_id: int, messages: Sequence[Message], error: Exception) -> list[Rejection]:
-    """Return why a node's replies were not read; each error by itself, for the SuperLink answers for all lost nodes.
+    """Convert an exception from reading a node's replies into `Rejection` objects, one per message for error replies.
 
-    The last lines are a net below the tests of this module. A fault in a decoder must cost the reply that found it, not the
-    run; it is not what anything here relies on. The debug log has where it happened, without the exception's own lines: these
-    can quote the reply.
+    An unexpected exception, such as a decoder's bug, rejects the reply instead of ending the run. The debug log gets its
+    traceback without the exception's text, which may quote the reply.
     """
     if isinstance(error, Rejected) and error.reason is Reason.ERROR_REPLY:
         return [Rejection(node_id, error.reason, _error_of(message), _code_of(message)) for message in messages]
@@ -108,10 +107,9 @@ def rejections(node_id: int, messages: Sequence[Message], error: Exception) -> l
 
 
 def check_asked(message: Message, node_id: int, requests: Mapping[int, Metadata]) -> None:
-    """Reject a reply of a node that was not asked, or to something else than it was asked.
+    """Raise `Rejected` if the node was not sampled, or the reply does not answer this round's request.
 
-    Flower's `send_and_receive` returns replies to the ids that it pushed and no others. Grids, Flower's and ours, write those
-    ids into the requests; where one does not, the type of the message is all that is checked.
+    If the Grid wrote no message id into the request, only the message type is compared.
     """
     metadata, request = message.metadata, requests.get(node_id)
     if request is None:
@@ -129,7 +127,7 @@ def _error_of(message: Message) -> str:
             _, from_ray, words = reason.partition("ClientAppException occurred. Message: ")  # after Ray's own traceback
             return "the ClientApp failed: " + words.removesuffix("'>") if from_ray else reason
         return f"code {shown(code)}" if reason is None or reason == "" else f"reason {shown(reason)}, code {shown(code)}"
-    except Exception:  # noqa: BLE001 - an error of a foreign class is an error all the same
+    except Exception:  # noqa: BLE001 - a malformed error still counts as an error
         return "an error that cannot be read"
 
 
@@ -144,12 +142,11 @@ def _code_of(message: Message) -> int | None:
 def read_metrics(
     record: Mapping[str, Any], weight_key: str, weight_required: bool, *, ours: Collection[str] = ()
 ) -> tuple[Metrics, list[str]]:
-    """Return a client's metrics that are finite, and the names of the others; a reply is not worth less for a NaN.
+    """Validate a client's metrics; return the finite ones, and the names of those dropped.
 
-    A metric can be undefined on honest data: the area under a curve, say, where a client has examples of one class only. A
-    count of examples that is not one number in [0, 2^53] is dropped too, or rejects the reply where it is required. `Rejected`
-    is also raised for metrics that are too many, badly named, or no numbers. ``ours`` are the reserved names that a mod of ours
-    may use.
+    NaN does not reject a reply, since honest metrics can be undefined (AUC with one class). An example count outside [0, 2^53]
+    is dropped too, or raises `Rejected` if ``weight_required``. Too many, badly named or non-numeric metrics always raise it.
+    ``ours`` lists the reserved names that are allowed.
     """
     numbers_in_lists = sum([len(value) for value in record.values() if isinstance(value, list)])
     if len(record) > _MAX_METRICS or numbers_in_lists > _MAX_METRIC_NUMBERS:
@@ -179,13 +176,13 @@ def read_metrics(
 
 
 def common_to_most(forms: Sequence[AbstractSet[Form]]) -> set[Form]:
-    """Return what more than half of some sets have: a minority of clients can neither add to it nor take anything away."""
+    """Return the elements that occur in more than half of the sets."""
     counts = Counter(form for reply_forms in forms for form in reply_forms)
     return {form for form, count in counts.items() if 2 * count > len(forms)}
 
 
 def counted_drops(dropped: Iterable[str]) -> dict[str, int]:
-    """Return how many replies lost each metric; beyond 64 names, which clients can choose, the rest count as one."""
+    """Count the dropped metrics by name. Clients choose the names, so all but the 64 most frequent are pooled."""
     counts = Counter(dropped)
     named = dict(sorted(counts.items(), key=lambda item: (-item[1], item[0]))[:_MAX_DROPPED_NAMES])
     rest = counts.total() - sum(named.values())
@@ -193,10 +190,7 @@ def counted_drops(dropped: Iterable[str]) -> dict[str, int]:
 
 
 def shown(value: object) -> str:
-    """Return what a rejection says about a foreign value: short, and without writing out a large one first.
-
-    Python refuses to write an int of more than 4300 digits: ``str`` would raise.
-    """
+    """Describe an untrusted value briefly for a rejection message, without converting a large one to text (which can raise)."""
     if isinstance(value, int) and value.bit_length() > 64:
         return f"an integer of {value.bit_length()} bits"
     if isinstance(value, list | str | bytes):
@@ -213,21 +207,21 @@ def are_finite(numbers: Iterable[int | float]) -> bool:
 
 
 MODELS = 2.0
-"""How many times as large as the dense model a reply may be: no compressor's payload is twice as long as the model."""
+"""Default size limit of a reply, as a multiple of the dense model's size; no compressor's payload is that large."""
 
 _MAX_RECORDS = 16
-"""A reply of ours has three: arrays, metrics, norms. The others are for mods of the user's own."""
+"""Maximum number of records in a reply. Arrays, metrics and norms take three; the rest are for the user's mods."""
 
 _BESIDES = 1 << 20
-"""Bytes that a reply may hold beside its arrays: names, metrics, and the records of the user's own mods."""
+"""Maximum bytes in a reply besides array data: names, metrics, and the records of the user's mods."""
 
 _ENTRY = 64
-"""Bytes that an entry counts beside its name and value. Python needs more, and so _BESIDES bounds the number of entries too."""
+"""Bytes of overhead charged per record entry, so that `_BESIDES` also bounds the number of entries."""
 
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """How many bytes a reply may have: altogether, and outside of the data of Arrays."""
+    """Size limits of a reply in bytes: in ``total``, and ``besides`` the Array data."""
 
     total: int
     besides: int
@@ -235,7 +229,7 @@ class Limits:
 
 @dataclass(slots=True)
 class Size:
-    """What was counted of a reply: all of it, or enough to know that it is too large."""
+    """The measured size of a reply. Counting stops early once a limit is exceeded."""
 
     records: int = 0
     arrays: int = 0  # bytes of Array data
@@ -244,30 +238,30 @@ class Size:
     metric_records: list[MetricRecord] = field(default_factory=list)
 
     def within(self, limits: Limits) -> bool:
-        """Whether what was counted is allowed."""
+        """Whether the measured size is within the limits."""
         return self.besides <= limits.besides and self.arrays + self.besides <= limits.total
 
 
 EVALUATION = Limits(_BESIDES, _BESIDES)
-"""Of an evaluation reply, where the request held no arrays."""
+"""Size limits of an evaluation reply to a request without arrays."""
 
 
 def evaluation_limits(request: RecordDict) -> Limits:
-    """Return the limits of an evaluation reply, which may send the request's arrays back."""
+    """Return the size limits of an evaluation reply, which may echo the request's arrays."""
     arrays = [item for record in request.array_records.values() for item in record.items()]
     besides = _BESIDES + sum(_ENTRY + len(name) for name, _ in arrays)
     return Limits(int(MODELS * sum(len(array.data) for _, array in arrays)) + besides, besides)
 
 
 def training_limits(layout: Layout, models: float = MODELS) -> Limits:
-    """Return the limits of a reply to a model: so many dense models, whichever ArrayRecords their bytes are in."""
+    """Return the size limits of a training reply: ``models`` times the dense model over all ArrayRecords, plus overhead."""
     slots = (*layout.compressed, *layout.uncompressed)
     besides = _BESIDES + sum(_ENTRY + len(slot.name) for slot in slots)
     return Limits(int(models * sum(slot.shape.numel() * slot.dtype.itemsize for slot in slots)) + besides, besides)
 
 
 def size_of(message: Message, limits: Limits) -> Size:
-    """Count a reply's records and bytes, whichever records, lists and names they are in, until one of the limits is passed."""
+    """Measure a reply's records and bytes, and stop as soon as a limit is exceeded."""
     size = Size()
     if message.has_error():
         return size
@@ -292,7 +286,7 @@ def size_of(message: Message, limits: Limits) -> Size:
 
 
 def check_size(size: Size, limits: Limits) -> None:
-    """Reject a reply of too many records or bytes, and one with a bundle that was not opened when it came."""
+    """Raise `Rejected` for a reply with too many records or bytes, or with a bundle that was not unpacked on arrival."""
     if size.records > _MAX_RECORDS:
         raise Rejected(Reason.RECORDS, f"a reply holds at most {_MAX_RECORDS} records, got {size.records}")
     if not size.within(limits):
@@ -309,7 +303,7 @@ def check_size(size: Size, limits: Limits) -> None:
 
 
 def _list_bytes(values: Sequence[object], most: int) -> int:
-    """Return the bytes of a list, or as many as are more than ``most``."""
+    """Return the size of a list in bytes; stop counting once it exceeds ``most``."""
     size = 8 * len(values)
     for value in values if size <= most else ():
         size += max(0, _scalar_bytes(value) - 8)
@@ -327,34 +321,30 @@ def _scalar_bytes(value: object) -> int:
 @renamed_field("aside", "buffers")
 @dataclass(frozen=True, slots=True)
 class Update:
-    """An accepted reply.
+    """A client's training reply that passed screening, with its update still compressed.
 
     Attributes
     ----------
     message : Message
-        The reply without the model and a reported norm; what else it holds is foreign, and not looked at (`further_arrays`).
-    node_id : int
-        Its sender.
+        The reply without the model and the reported norm. Its other records are not validated (see `further_arrays`).
     payloads : tuple of Payload
-        Q(x), one for each span.
+        The compressed update Q(x), one payload per span.
     buffers : dict of str to Tensor
-        The arrays that travelled uncompressed.
+        The arrays that were sent uncompressed.
     reported_norm : float or None
-        ||x||_q as reported, within the bounds that the payloads allow.
+        The reported ||x||_q, checked against the bounds that the payloads imply.
     metrics : dict
-        The client's own metrics, all finite.
+        The client's finite metrics. ``dropped`` names the others.
     delta : float or None
-        What the client says its compression achieved; for the report alone.
-    dropped : tuple of str
-        The client's metrics that are not finite.
+        The contraction that the client claims for its compression; only used in the report.
     weight : float
-        How many examples the client claims; 0 where it does not say.
+        The reported example count, or 0 if there is none.
     exact : dict of str to Tensor
-        New values of compressed arrays that travelled exactly (`wire.exact`).
+        New values of normally compressed arrays that were sent exactly (`wire.exact`).
     tied : dict of str to str
         For each tied array, the earlier one that it equals.
     key : str
-        Of the model's ArrayRecord in the reply.
+        The name of the model's ArrayRecord in the reply.
     """
 
     message: Message
@@ -373,7 +363,7 @@ class Update:
 
 @dataclass(frozen=True)
 class Timing:
-    """When a round's messages were ready, when its last reply was read, and when each asked node first replied."""
+    """A round's timestamps: when its messages were ready, when its last reply was read, and each node's first reply."""
 
     asked_at: float
     read_at: float

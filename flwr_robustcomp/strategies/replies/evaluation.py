@@ -1,4 +1,4 @@
-"""Evaluation replies, screened against who was asked as those of training are."""
+"""Screening of evaluation replies."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ __all__ = ["Evaluation", "EvaluationReceiver"]
 
 @dataclass(frozen=True, slots=True)
 class Evaluation:
-    """An accepted reply, with its metrics that are finite and the names of the others."""
+    """An accepted evaluation reply, with its finite metrics and the names of those dropped."""
 
     node_id: int
     message: Message
@@ -38,9 +38,9 @@ class Evaluation:
 
 
 class EvaluationReceiver:
-    """Remembers who was asked to evaluate, and screens what comes back against it.
+    """Records a round's evaluation requests, and validates the replies against them.
 
-    ``weight_required`` says whether every reply must count its examples. A median does not need that; a weighted mean does.
+    ``weight_required`` makes the example count mandatory, as a weighted mean needs and a median does not.
     """
 
     def __init__(self, weight_key: str, *, weight_required: bool = True) -> None:
@@ -61,9 +61,9 @@ class EvaluationReceiver:
         return sent
 
     def screen(self, replies: Iterable[Message], arrivals: Arrivals | None = None) -> list[Evaluation]:
-        """Return the accepted replies, by ascending node id; rejections and late nodes go to the log.
+        """Return the accepted replies by ascending node id, and log rejections and late nodes.
 
-        Who was asked is checked where `ask` was called. ``arrivals`` says for how many replies a stream is waited for.
+        Senders are checked only if `ask` was called. ``arrivals`` sets the number of replies to wait for.
         """
         requests = self._requests or {}
         inbox = Inbox(requests, self._read)

@@ -1,4 +1,4 @@
-"""Arrays beside the model in an accepted reply, such as SCAFFOLD's control variates, read on the server's terms."""
+"""Validated access to extra arrays in a reply, such as SCAFFOLD's control variates."""
 
 from __future__ import annotations
 
@@ -16,22 +16,10 @@ __all__ = ["further_arrays"]
 
 
 def further_arrays(update: Update, key: str, like: Mapping[str, Tensor]) -> dict[str, Tensor] | None:
-    """Return the dense arrays that an accepted reply holds under a key, if they are what the server expects.
+    """Return validated copies of the extra dense arrays that an accepted reply holds in the ArrayRecord ``key``.
 
-    Parameters
-    ----------
-    update : Update
-        From a strategy's ``aggregate``.
-    key : str
-        The ArrayRecord's.
-    like : mapping of str to Tensor
-        The names, shapes and dtypes that the arrays must have.
-
-    Returns
-    -------
-    dict of str to Tensor, or None
-        Copies. None if the reply has no such record, if names, shapes or dtypes differ, or if a number is not finite: one
-        client's fault, which raises nothing.
+    Return None if the record is missing, has non-finite values, or differs from ``like`` in names, shapes or dtypes. A client's
+    fault never raises. Call this from a strategy's ``aggregate``.
 
     Examples
     --------

@@ -1,4 +1,4 @@
-"""The replies of a round, each read as soon as it is there; what comes of them does not depend on their order."""
+"""Collection of a round's replies as they arrive, with results that are independent of their order."""
 
 from __future__ import annotations
 
@@ -27,12 +27,9 @@ __all__ = ["Inbox", "Overflow", "mapped"]
 
 
 def mapped(parts: Sequence[bytes | memoryview]) -> Tensor:
-    """Write bytes into a temporary file; return them as a view of that file, shape (n,), uint8.
-
-    The system reads what a sum or an inner product needs, and lets it go again. The file has no name, and goes with the view.
-    """
+    """Write ``parts`` to a temporary file and return it memory-mapped, shape (n,), uint8. The file is freed with the tensor."""
     with tempfile.NamedTemporaryFile(prefix="robustcomp-", buffering=0) as file:
-        # Written first, and mapped then: on a full disk a write fails, and a write to mapped memory ends the process.
+        # Write before mapping: on a full disk a write raises, whereas a write to mapped memory kills the process.
         for part in parts:
             rest = memoryview(part)
             while rest:  # a system writes two gigabytes at a time
@@ -44,22 +41,22 @@ def mapped(parts: Sequence[bytes | memoryview]) -> Tensor:
 
 
 class Overflow:
-    """Keeps ``limit`` packed bytes of a round's updates in memory, and further updates in `mapped` files.
+    """Keeps up to ``limit`` bytes of a round's packed updates in memory, and spills the rest to memory-mapped files.
 
-    If a file cannot be written, because the disk is full for example, updates stay in memory and the log says so.
+    If a file cannot be written, updates stay in memory and a warning is logged.
     """
 
     def __init__(self, limit: float) -> None:
         self._left = limit
 
     def put(self, update: Update) -> Update:
-        """Return an update from where it is to stay. In a file it keeps only those notes that are payloads."""
+        """Return the update, moved to a file if memory is full. Moving drops the payloads' cached notes, except payloads."""
         bodies = [stored.body for payload in update.payloads for stored in (payload, *_derived(payload).values())]
         if (size := sum(map(len, bodies))) <= self._left:
             self._left -= size
             return update
         try:
-            # A memoryview answers as bytes do, but for their methods, which no compressor calls.
+            # A memoryview lacks only the methods of bytes, which no compressor calls.
             file = cast("bytes", memoryview(cast("Any", mapped(bodies).numpy())).toreadonly())
         except (OSError, RuntimeError) as error:  # the latter is torch's, if it cannot map the file
             LOG.warning("packed replies stay in memory, whatever arrivals.memory_limit says: %s", error)
@@ -67,14 +64,14 @@ class Overflow:
             return update
         views = (file[start:stop] for start, stop in pairwise(accumulate(map(len, bodies), initial=0)))
         payloads = []
-        for payload in update.payloads:  # compressors find out the other notes again
+        for payload in update.payloads:  # compressors recompute the other notes
             payloads.append(moved := replace(payload, body=next(views)))
             moved.notes.update({name: replace(note, body=next(views)) for name, note in _derived(payload).items()})
         return replace(update, payloads=tuple(payloads))
 
 
 def _derived(payload: Payload) -> dict[str, Payload]:
-    """Return the payloads among a payload's notes: what it expands to can be far larger than what was sent."""
+    """Return the payloads cached in a payload's ``notes``. They can be far larger than the received one."""
     return {name: note for name, note in payload.notes.items() if isinstance(note, Payload)}
 
 
@@ -83,7 +80,7 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class _Node(Generic[T]):
-    """What a node has sent in a round: one value at most is kept, however much it sends."""
+    """One node's replies in a round. At most one parsed value is kept, however many it sends."""
 
     contents: int = 0
     value: T | None = None
@@ -92,11 +89,11 @@ class _Node(Generic[T]):
 
     @property
     def accepted(self) -> bool:
-        """Whether there is one reply, and a good one."""
+        """Whether the node sent exactly one reply, and that is valid."""
         return self.contents == 1 and not self.errors and not self.fault
 
     def rejections(self, node_id: int) -> list[Rejection]:
-        """Return why there is no value."""
+        """Return the node's rejections: its errors, a duplicate reply, or the fault of its only reply."""
         if not self.contents:
             return self.errors
         if (count := self.contents + len(self.errors)) > 1:
@@ -105,13 +102,13 @@ class _Node(Generic[T]):
 
 
 class Inbox(Generic[T]):
-    """Reads the replies to ``requests``, and keeps what ``read`` makes of them, not the messages.
+    """Parses the replies to ``requests`` with ``read`` as they arrive, and keeps the results instead of the messages.
 
-    What ``read`` raises costs that reply. ``counts`` says whether a value is among those that a round waits for.
+    An exception in ``read`` rejects that reply. ``counts`` decides whether a result counts towards the replies that a round
+    awaits.
 
-    Of two replies from one node both are rejected: nothing says which is meant. A node that answers with errors alone has one
-    rejection for each, for the SuperLink answers for all lost nodes. What has no sender that can be read counts as the
-    `STRANGERS`', and so does the end of replies that break off: those that came before are read.
+    Duplicate replies from a node are all rejected. A node that sends only errors gets one rejection for each. Replies without a
+    readable sender, and a failure of the stream itself, are attributed to `STRANGERS`; earlier replies are kept.
     """
 
     def __init__(
@@ -126,20 +123,20 @@ class Inbox(Generic[T]):
         self.came: dict[int, float] = {}  # when each node first replied, whatever it sent, by `time.monotonic`
 
     def take_all(self, replies: Iterable[Message], enough: int | None = None) -> None:
-        """Read replies as they come. A `Stream` is stopped after ``enough`` good ones; what has come by then is read."""
+        """Parse replies as they arrive. A `Stream` stops waiting after ``enough`` valid ones, but is still drained."""
         try:
             for message in replies:
                 self.take(message)
                 if enough is not None and self._good >= enough and isinstance(replies, Stream):
                     replies.stop()
-        except Exception as error:  # noqa: BLE001 - a Grid's own, in the middle of its replies
+        except Exception as error:  # noqa: BLE001 - the Grid failed in the middle of the stream
             self._lost += rejections(STRANGERS, [], error)
 
     def take(self, message: Message) -> None:
-        """Read a reply."""
+        """Parse one reply, and record its value or its rejection."""
         try:
             node_id = sender(message, self._asked)
-        except Exception as error:  # noqa: BLE001 - whatever a reply does, it costs that reply only
+        except Exception as error:  # noqa: BLE001 - a bad reply must affect only itself
             self._lost += rejections(STRANGERS, [message], error)
             return
         self.came.setdefault(node_id, time.monotonic())
@@ -160,7 +157,7 @@ class Inbox(Generic[T]):
         return node.accepted and self._counts(cast("T", node.value))
 
     def close(self) -> tuple[list[T], list[Rejection]]:
-        """Return the values by ascending node id, and the rejections in an order that does not depend on that of arrival."""
+        """Return the accepted values and the rejections, both sorted by node id."""
         values: list[T] = []
         rejected = list(self._lost)
         for node_id, node in sorted(self._nodes.items()):

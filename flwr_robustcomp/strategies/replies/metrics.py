@@ -15,20 +15,18 @@ from flwr_robustcomp.strategies.replies.common import RESERVED, Metrics, are_fin
 __all__ = ["TOLD", "all_finite", "filled_contents", "finite_metrics", "median_metrics", "medians"]
 
 TOLD = f"{RESERVED}told."
-"""Before a metric's name: the number of clients that its median is over."""
+"""Prefix of the metrics that count how many clients contributed to each median."""
 
 
 def medians(metrics: Sequence[Metrics], weight_key: str) -> MetricRecord:
-    """Return the median of each screened metric over the clients that report it, entry by entry for lists, and their number.
+    """Return the median of each metric over the clients (elementwise for lists), and the number of clients behind it.
 
-    A metric counts where more than half of the m clients report it in one form, a number or a list of one length. It is the
-    median over these n clients, and n stands under ``robustcomp.told.<name>``. Whoever lacks one metric, or has it in another
-    form, counts for all others. The weight is left out: a client that claims 2^53 examples counts once, and one with none does
-    not count.
+    A metric is included if n > m / 2 of the m clients report it with the same shape; n is stored as ``robustcomp.told.<name>``.
+    A client that lacks one metric still counts for the others. Medians are unweighted, and clients with zero examples are
+    ignored.
 
-    f Byzantine clients with 2 f < m can neither add a metric nor suppress one that every honest client reports. While 2 f < n,
-    the median lies within the range of the honest values: both middle values of an even n do, and so does their mean. A metric
-    that some honest clients leave out has a smaller n, which is why n is told.
+    With 2 f < m, f Byzantine clients can neither add a metric nor suppress one that all honest clients report. With 2 f < n,
+    the median lies within the range of the honest values.
     """
     result = MetricRecord()
     for name, by_client in _agreed(
@@ -40,20 +38,15 @@ def medians(metrics: Sequence[Metrics], weight_key: str) -> MetricRecord:
 
 
 def median_metrics(contents: Sequence[RecordDict], weight_key: str) -> MetricRecord:
-    """Return `medians` of the clients' first MetricRecords; a Flower metrics aggregation function.
+    """Flower metrics aggregation function that returns the `medians` of each reply's first MetricRecord.
 
-    Parameters
-    ----------
-    contents : sequence of RecordDict, m of them
-        Need not be alike.
-    weight_key : str
-        Left out of the result and not used.
+    Replies may have different metrics. ``weight_key`` is omitted from the result, and does not weight the medians.
     """
     return medians([finite_metrics(content) for content in contents], weight_key)
 
 
 def all_finite(metrics: Mapping[str, Any]) -> bool:
-    """Whether no number among some metrics, or in their lists, is NaN or infinite."""
+    """Whether all numbers in the metrics, including list entries, are finite."""
     lists = (value if isinstance(value, list) else [value] for value in metrics.values())
     return are_finite(entry for entries in lists for entry in entries if isinstance(entry, int | float))
 
@@ -65,11 +58,10 @@ def finite_metrics(content: RecordDict) -> Metrics:
 
 
 def filled_contents(metrics: Sequence[Metrics], weights: Sequence[int | float], weight_key: str) -> list[RecordDict]:
-    """Return a RecordDict for each client, all with the same keys, for whatever of Flower's takes metrics.
+    """Return one RecordDict of metrics per client, all with the same keys, as Flower's aggregation requires.
 
-    Each has the client's weight under ``weight_key``, and the metrics that `medians` counts. A client that lacks one gets the
-    lower median of those who have it, which has the type that they report. So nobody is left out for its metrics, and nobody
-    can hide everybody's by leaving one out.
+    Each has the client's weight under ``weight_key``, and the metrics that most clients report. A missing value is filled with
+    the lower median, which preserves its type. So an omission neither excludes a client nor hides a metric.
     """
     agreed = _agreed(metrics, weight_key)
     middle = {name: _by_entry(statistics.median_low, list(by_client.values())) for name, by_client in agreed.items()}
@@ -81,7 +73,7 @@ def filled_contents(metrics: Sequence[Metrics], weights: Sequence[int | float], 
 
 
 def _agreed(metrics: Sequence[Metrics], weight_key: str) -> dict[str, dict[int, Any]]:
-    """Return the metrics that more than half of the clients report in one form, sorted by name: each value by its client."""
+    """Return ``{name: {client: value}}``, sorted by name, for the metrics that most clients report with the same shape."""
     by_form: defaultdict[tuple[str, int | None], dict[int, Any]] = defaultdict(dict)
     for client, reported in enumerate(metrics):
         for name, value in reported.items():

@@ -1,4 +1,4 @@
-"""The memory between `configure_train` and `aggregate_train`: w_t and who was asked, which Flower does not hand over."""
+"""The round's model and requests, which Flower does not pass from `configure_train` to `aggregate_train`."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def same_model(first: ArrayRecord, second: ArrayRecord) -> bool:
 
 
 def with_round(message: Message, server_round: int, *, override: bool) -> Message:
-    """Return a message that tells the round, which compressors draw from; with ``override`` also where it names another."""
+    """Return the message with ``server-round`` added, which seeds the compressors. ``override`` replaces an existing value."""
     configs = (record for record in message.content.values() if isinstance(record, ConfigRecord))
     named = next((number for config in configs if isinstance(number := config.get("server-round"), int)), None)
     if named == server_round or (named is not None and not override):
@@ -57,14 +57,14 @@ def with_round(message: Message, server_round: int, *, override: bool) -> Messag
 
 @receiver_aliases
 class UpdateReceiver:
-    """Remembers what a round asked for, and screens what comes back against it; the options are those of `RoundRequest`.
+    """Records a round's training requests, and validates the replies against them. The options are those of `RoundRequest`.
 
     Attributes
     ----------
     models_per_reply : float
-        How many times as large as the dense model a reply may be, its further records included; to be set before a run.
+        Size limit of a reply, including extra records, as a multiple of the dense model. Set it before the run.
     sort_order : float or None
-        The order of the norm that the strategy sorts updates by, None where it sorts by none: as `models_per_reply`.
+        Order of the norm by which the strategy sorts updates, if any. Set it before the run.
     """
 
     round_ = 0
@@ -95,7 +95,7 @@ class UpdateReceiver:
 
     @property
     def offer(self) -> dict[str, str | int]:
-        """What the nodes are told in each training round (`wire.offer`)."""
+        """The fields that each training message offers its node: the training run, and the accepted codec (`wire.offer`)."""
         offer: dict[str, str | int] = {wire.offer.TRAINING: self.training} if self.training else {}
         if self.resumed:
             offer[wire.offer.RESUMED] = 1
@@ -104,16 +104,16 @@ class UpdateReceiver:
         return offer
 
     def ask(self, server_round: int, arrays: ArrayRecord, messages: Iterable[Message]) -> list[Message]:
-        """Remember the round, the nodes and the model that each is sent; return the messages, with the round and the offer.
+        """Record the round, its nodes and their models; return the messages with the round number and the offer added.
 
-        w_t is the model in the messages. Where they hold different ones, it is ``arrays``, and each reply is read against the
-        model of its own node. A second call for a round replaces the first.
+        The global model is the one in the messages. If they hold different models, it is ``arrays``, and each reply is
+        validated against its node's model. A second call for a round replaces the first.
         """
         sent = list(messages)
         if self.packing.changing or self.packing.randomized:
             sent = [with_round(message, server_round, override=bool(self.packing.changing)) for message in sent]
         if offer := self.offer:
-            contents = {id(message.content): message.content for message in sent}  # those that were shared stay so
+            contents = {id(message.content): message.content for message in sent}  # shared contents stay shared
             offering = {identity: wire.offer.with_offer(content, offer) for identity, content in contents.items()}
             sent = [addressed(offering[id(message.content)], message.metadata) for message in sent]
         requests = {message.metadata.dst_node_id: message.metadata for message in sent}
@@ -155,15 +155,15 @@ class UpdateReceiver:
 
     @property
     def expected(self) -> RoundRequest:
-        """What the current round asked for."""
+        """The current round's request; `ConfigurationError` before the first `ask`."""
         if self._expected is None:
             raise ConfigurationError("aggregate_train needs the round's model: call configure_train first")
         return self._expected
 
     def largest_reply(self) -> Most:
-        """Return how many bytes a reply may have as it travels; infinity before the first round.
+        """Return the download limit for a serialised reply; infinite before the first round.
 
-        That is more than a reply may hold. Flower writes three ids of 64 characters for each array, and its name.
+        It exceeds the limit on the content, because Flower adds a name and three 64-character ids per array.
         """
         if self._expected is None:
             return Most()
@@ -172,17 +172,18 @@ class UpdateReceiver:
         return Most(max(limit.total for limit in limits) + besides, besides)
 
     def screen(self, replies: Iterable[Message], arrivals: Arrivals | None = None) -> Screened:
-        """Screen a round's replies as they come; ``arrivals`` says for how many of a stream's to wait, and where they wait."""
+        """Screen a round's replies as they arrive. ``arrivals`` sets the number to wait for, and the memory limit."""
         arrivals = Arrivals() if arrivals is None else arrivals
         screened = screen(replies, self.expected, arrivals.fewer(len(self.expected.nodes)), arrivals.bytes_in_memory)
         self._warn_of_compressed_statistics(screened)
         return screened
 
     def rebase(self, screened: Screened, model_of: Callable[[int], ArrayRecord | None]) -> bool:
-        """Measure every update from zero, in place, in the arrays that most nodes replace; ``model_of`` is what a node got.
+        """Handle arrays that most clients overwrite rather than train, such as SCAFFOLD's; return whether there are any.
 
-        Otherwise whatever shortens an update adds a share of the model's array to the reply, and so does the replica's lag.
-        Such arrays mirror the weights, so there are none unless one of the largest is among them. Return whether there are.
+        Their updates are recomputed in place against zero, from the model that each node received (``model_of``). Otherwise
+        clipping and the replica's lag would mix the old values into the result. Such arrays mirror the weights, so nothing is
+        done unless one of the largest arrays is among them.
         """
         expected, updates, layout = self.expected, screened.accepted, self.expected.layout
         if expected.personal or self.packing.granularity != "model" or self.norm_order is not None:
@@ -200,8 +201,8 @@ class UpdateReceiver:
             return False
         slots = [slot for number, slot in enumerate(layout.compressed) if replaced(number)]
         for index, update in enumerate(updates):
-            got, x = model_of(update.node_id), q.decode(update.payloads[0])
-            model = expected.model if got is None else wire.shared_tensors(got)
+            received, x = model_of(update.node_id), q.decode(update.payloads[0])
+            model = expected.model if received is None else wire.shared_tensors(received)
             for slot in slots:
                 x[slot.start : slot.stop] -= model[slot.name].reshape(-1)
             updates[index] = replace(update, payloads=(q.sparing(range(len(sizes))).compress(x.nan_to_num_()),))
@@ -210,7 +211,7 @@ class UpdateReceiver:
         return True
 
     def _warn_of_compressed_statistics(self, screened: Screened) -> None:
-        """Say once if nodes do not send the model's statistics exactly, as clients of earlier releases cannot."""
+        """Warn once if nodes compress the model's running statistics, as clients of earlier releases do."""
         if self._statistics_checked or not screened.accepted or not self.packing.uncompressed:
             return
         if nodes := [update.node_id for update in screened.accepted if not update.exact]:

@@ -1,4 +1,4 @@
-"""Foreign replies become accepted updates or rejections with a reason; a client's fault never raises."""
+"""Validation of untrusted training replies. Each becomes an `Update` or a `Rejection`; a client's fault never raises."""
 
 from __future__ import annotations
 
@@ -50,36 +50,36 @@ __all__ = ["RoundRequest", "Screened", "screen"]
 @request_aliases
 @dataclass(frozen=True)
 class RoundRequest:
-    """What the server asked for; everything that a reply is held against."""
+    """A training round's request: the model, layout and limits against which replies are validated."""
 
     layout: Layout
     spans: Sequence[Span]
-    requests: Mapping[int, Metadata]  # what each node was asked with: a reply must be to that very message
-    norm_order: float | None = None  # of the norm that must be reported, if one must
+    requests: Mapping[int, Metadata]  # by node, the message that its reply must answer
+    norm_order: float | None = None  # of the norm that clients must report, if any
     weight_key: str = "num-examples"
     weight_required: bool = False
     arrays_key: str = "arrays"  # of the model's ArrayRecord, where a reply has several
-    models: float = MODELS  # how many times as large as the dense model a reply may be, with its further records
+    models: float = MODELS  # size limit of a reply, as a multiple of the dense model
     sort_order: float | None = None  # of the norm that updates will be sorted by: it is computed while others still train
     model: Mapping[str, Tensor] = field(default_factory=dict)  # w_t
     personal: Mapping[int, RoundRequest] = field(default_factory=dict)  # for the nodes that were sent another model
     _equal: dict[tuple[str, str], bool] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     def of(self, node_id: int) -> RoundRequest:
-        """Return the request that a node's reply is held against."""
+        """Return the request for a node: its personal one if it was sent another model, else this one."""
         return self.personal.get(node_id, self)
 
     @functools.cached_property
     def statistics(self) -> set[str]:
-        """The arrays that a client may take for running statistics."""
+        """The names of the arrays that a client may treat as running statistics, and send exactly."""
         return possible_statistics(self.model)
 
     def abstains(self, update: Update) -> bool:
-        """Whether an update counts zero examples."""
+        """Whether a reply reports zero examples."""
         return update.metrics.get(self.weight_key) == 0
 
     def are_equal(self, first: str, second: str) -> bool:
-        """Whether two arrays of the model are equal; each pair is compared once, however many nodes name it."""
+        """Whether two named arrays of the model are equal. The result is cached."""
         if (first, second) not in self._equal:
             left, right = self.model[first], self.model[second]
             self._equal[first, second] = left.dtype == right.dtype and torch.equal(left, right)
@@ -92,27 +92,26 @@ class RoundRequest:
 
     @functools.cached_property
     def limits(self) -> Limits:
-        """How large a reply may be."""
+        """The size limits of a reply."""
         return training_limits(self.layout, self.models)
 
     @functools.cached_property
     def readers(self) -> dict[str, wire.PackedReader]:
-        """What reads each packed Array, by its name, in the order of the spans."""
+        """The parser of each packed Array, by name, in the order of the spans."""
         return {s.name or wire.MODEL_ARRAY: wire.PackedReader(s.compressor, s.shape, s.dtype) for s in self.spans}
 
     @functools.cached_property
     def names(self) -> frozenset[str]:
-        """The names of the Arrays in a reply."""
+        """The names of the Arrays that a reply must hold."""
         return frozenset({*self.readers, *(slot.name for slot in self.layout.uncompressed)})
 
 
 @dataclass(slots=True)
 class Screened:
-    """The outcome of screening a round's replies; a field that `RoundReport` has, too, means the same there.
+    """The outcome of screening a round's replies. Fields shared with `RoundReport` have the same meaning.
 
-    Accepted updates are sorted by node id, so that no sum depends on the order of arrival, and nor does the order of
-    rejections. Abstentions are well-formed replies that count zero examples. They are neither accepted nor rejected; metric
-    functions see them.
+    Updates and rejections are sorted by node id, so that no sum depends on the order of arrival. Abstentions are valid replies
+    with zero examples: they are neither accepted nor rejected, but metrics functions see them.
     """
 
     accepted: list[Update] = field(default_factory=list)
@@ -131,32 +130,32 @@ class Screened:
 
     @property
     def abstained(self) -> tuple[int, ...]:
-        """The nodes that count zero examples."""
+        """The ids of the nodes that reported zero examples."""
         return tuple(update.node_id for update in self.abstentions)
 
     @property
     def voters(self) -> int:
-        """How many nodes were asked and did not abstain: the quorum is a share of these."""
+        """The number of sampled nodes that did not abstain; the quorum is a fraction of it."""
         return len(self.asked) - len(self.abstentions)
 
     @property
     def missing(self) -> int:
-        """How many nodes have no update, or fault, in the round."""
+        """The number of late nodes for which no earlier update stands in."""
         return len(self.late) - len(self.staleness)
 
     @property
     def dropped_metrics(self) -> dict[str, int]:
-        """Metrics that are not finite, with the number of the accepted replies that lost them."""
+        """For each metric, the number of accepted replies from which it was dropped as non-finite."""
         return counted_drops(name for update in self.accepted for name in update.dropped)
 
 
 def screen(
     replies: Iterable[Message], expected: RoundRequest, enough: int | None = None, in_memory: float = math.inf
 ) -> Screened:
-    """Screen the replies of a training round, each as it comes; a `Stream` is stopped after ``enough`` accepted ones.
+    """Validate a training round's replies as they arrive. A `Stream` stops waiting after ``enough`` accepted ones.
 
-    ``in_memory`` packed bytes stay in memory, and `Overflow` has the others. `Inbox` has what becomes of more replies from one
-    node. Of a reply that is too large, ``bytes_received`` has what was counted until that was known.
+    Payloads beyond ``in_memory`` bytes are spilled to disk (`Overflow`). `Inbox` handles duplicates. An oversized reply adds to
+    ``bytes_received`` only until it exceeds the limit.
     """
     outcome, overflow = Screened(asked=expected.nodes), Overflow(in_memory)
 
@@ -214,7 +213,7 @@ def _read(node_id: int, message: Message, size: Size, expected: RoundRequest) ->
 
 
 def _without_model(message: Message, arrays: ArrayRecord) -> Message:
-    """Return a reply that does not keep the bytes of the model; the reply itself stays as it came."""
+    """Return a copy of a reply without the model and the plugin's records, so that their bytes can be freed."""
     rest = copy.copy(message)
     rest.content = message.content.copy()
     ours = (wire.NORM_RECORD, wire.exact.RECORD, wire.release.RECORD)
@@ -224,10 +223,7 @@ def _without_model(message: Message, arrays: ArrayRecord) -> Message:
 
 
 def _model_and_metrics(size: Size, key: str) -> tuple[str, Mapping[str, Any]]:
-    """Return the key of the model's ArrayRecord, and the metrics, if any.
-
-    A single ArrayRecord is the model's under any key; of several it is the one under ``key``. The others stay in the message.
-    """
+    """Return the name of the model's ArrayRecord (the only one, or else ``key``) and the metrics; `Rejected` if ambiguous."""
     arrays, metrics = size.array_records, size.metric_records
     if len(metrics) > 1 or not arrays or (len(arrays) > 1 and key not in arrays):
         raise Rejected(
@@ -256,7 +252,7 @@ def _read_buffer(name: str, array: Array, shape: torch.Size, dtype: torch.dtype,
 
 
 def _reported_norm(content: RecordDict, payloads: Sequence[Payload], spans: Sequence[Span], order: float) -> float:
-    """Return the reported norm if some x with these payloads has it."""
+    """Return the client's reported norm; raise `Rejected` if it is missing or inconsistent with the payloads."""
     record = content.get(wire.NORM_RECORD)
     value = record.get(wire.norm_key(order)) if isinstance(record, ConfigRecord) else None
     if not isinstance(value, int | float) or isinstance(value, bool) or not are_finite([value]) or value < 0:

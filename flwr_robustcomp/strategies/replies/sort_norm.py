@@ -20,19 +20,16 @@ def combine_norms(norms: Sequence[float], order: float) -> float:
 
 
 def sort_norm(packed: Sequence[tuple[Compressor, Payload]], order: float, reported: float | None = None) -> float:
-    """Return the norm that an update is sorted by.
+    """Return the norm by which an update is ranked for trimming.
 
-    ``packed`` has Q and Q(x) of each compressed vector. Without a report the norm is ||Q(x)||_q (Algorithm 2). With a
-    ``reported`` ||x||_q (Algorithm 1) it is the larger of the two, and the report alone for a compressor of C_normless.
+    ``packed`` holds (Q, Q(x)) for each compressed vector. Without a ``reported`` ||x||_q, the result is ||Q(x)||_q (Algorithm
+    2). With it, the result is the larger of the two. Algorithm 1 uses the report alone, which for honest clients is usually the
+    larger.
 
-    *Why the larger.* The mean is taken over the Q(x_i), so their length is what must be bounded. Algorithm 1 as printed bounds
-    ||x||, and leaves it to the honest compressor that ||Q(x)|| is near it. A sender of its own bytes chooses the draws too:
-    one vertex in all draws of `CrossPolytope`, at d = 1000, is 15.8 times as long as the smallest norm that its payload allows.
-    Sorted by the larger norm, a kept update is never longer than what it is sorted by. `theory.contraction` has what follows.
+    The mean is over Q(x), so its norm must be bounded too (`theory.contraction`). A Byzantine client chooses its random draws:
+    with `CrossPolytope` at d = 1000, Q(x) can be 15.8 times as long as the smallest norm that the payload allows.
 
-    *Why the report counts at all.* It is the norm that the paper sorts by, and an honest ||x|| is most often the larger.
-
-    *C_normless.* The signs of `Sign` have the norm d^(1/q) whatever x is. It would hide every report below it.
+    If a compressor discards the norm (the paper's C_normless), only the report counts: `Sign` always has the norm d^(1/q).
     """
     if reported is not None and not all(compressor.embeds_norm for compressor, _ in packed):
         return reported

@@ -1,4 +1,4 @@
-"""`StandIns`: a node's latest update counts in the rounds that go on without its reply."""
+"""Reuse of a late node's latest update in rounds that proceed without its reply."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from flwr_robustcomp.strategies.streaming.arrivals import GRACE, Arrivals
 __all__ = ["StandIns"]
 
 _SKETCHED = 1 << 15
-"""Numbers that are kept of each round's model. They give a cosine to within 0.006."""
+"""Length of the count sketch of each round's model; it estimates a cosine to within 0.006."""
 
 
 class _Past(NamedTuple):
@@ -37,15 +37,14 @@ class _Past(NamedTuple):
 
 
 class StandIns:
-    """Keeps at most one update for each node, for at most `Arrivals.staleness_limit` rounds.
+    """Caches each node's latest update, to stand in when the node is late, for up to `Arrivals.staleness_limit` rounds.
 
-    An update stands in only in a round that asked its node. Otherwise Byzantine clients could time their replies to meet in a
-    round that was sampled without them. So a node has the one update in a round that it would have had by replying in time.
+    An update stands in only in rounds that sampled its node. Otherwise Byzantine clients could time their replies to meet in
+    one round.
 
-    Counted once, a slow node's update would give its data less weight than a fast node's. Repeated in full, it would take the
-    model past the point where its node's training ended, and a slow node with most of the data would make the run diverge. So
-    in an asynchronous run it is shortened by the distance that the model has moved along it. That distance comes from
-    sketches, whose ``seed`` must be secret: whoever knows it can move the sketch much further than the model.
+    Used once, a slow node's update would underweight its data. Repeated in full, it would overshoot and could diverge. So an
+    asynchronous run shortens it by the distance that the model has already moved along it. That distance is estimated from
+    sketches, whose ``seed`` must be secret: an attacker who knows it can move the sketch much further than the model.
     """
 
     _now: RoundRequest  # of the current round
@@ -58,7 +57,7 @@ class StandIns:
         self._latest: dict[int, tuple[int, Update]] = {}  # by node, with the round that asked for it
 
     def enter_round(self, round_: int, now: RoundRequest) -> None:
-        """Remember a round, and forget those that are too old or had a model with other arrays."""
+        """Start a round, and evict cached rounds that are too old or had another model layout."""
         oldest = round_ - self._arrivals.staleness_limit if self._past and self._now.layout == now.layout else round_
         self._past = {number: past for number, past in self._past.items() if oldest <= number < round_}
         self._latest = {node: latest for node, latest in self._latest.items() if latest[0] in self._past}
@@ -68,12 +67,12 @@ class StandIns:
             self.suspend("the nodes get different models")
 
     def suspend(self, why: str) -> None:
-        """Let no update of this round or an earlier one stand in."""
+        """Discard the cached updates, and cache none from this round; log ``why``."""
         LOG.info("\t> no update stands in for a late node, because %s", why)
         self._past, self._latest = {}, {}
 
     def patience(self, node: int) -> float | None:
-        """Return how long to wait for a node, as in `GridStream`: briefly if it has kept up so far, or else not at all."""
+        """Return a node's `GridStream.patience`: `GRACE` if it kept up, 1 if it is behind, and None to wait as usual."""
         if not self._arrivals.asynchronous or node not in self._latest:
             return None
         return GRACE if self._latest[node][0] == self._round - 1 else 1.0
@@ -98,7 +97,7 @@ class StandIns:
             self._latest[update.node_id] = round_, self._overflow.put(update)
 
     def fill(self, screened: Screened) -> None:
-        """Add an update for each late node that has one, in place; in an asynchronous run, keep those of the other nodes."""
+        """Add each late node's cached update to ``screened``, in place. An asynchronous run also caches the new updates."""
         if self._arrivals.asynchronous and self._past:
             self._keep(self._round, screened)
         for node in filter(self._latest.__contains__, screened.late):
@@ -113,7 +112,7 @@ class StandIns:
         screened.accepted.sort(key=lambda update: update.node_id)
 
     def _repacked(self, update: Update, then: _Past) -> Update:
-        """Return what is left of an update, under this round's rotation: sums and inner products need a common one."""
+        """Shorten a stale update by the model's progress along it, and recompress it with this round's shared rotation."""
         now, left = self._past[self._round], 1.0
         x = decompress_spans(update.payloads, then.spans, self._now.layout.working_dtype)
         # A difference from an estimate says nothing of where its node wants the model to go.
@@ -132,7 +131,7 @@ class StandIns:
 
 
 def _sparing_as(compressor: Compressor, payload: Payload) -> Compressor:
-    """Return a compressor that keeps those arrays exact which are exact in a payload."""
+    """Return ``compressor``, set to keep exact the same arrays that are exact in ``payload``."""
     if isinstance(compressor, Arraywise) and compressor.is_own(payload):
         return compressor.sparing(compressor.coded(payload).exact)
     return compressor

@@ -1,4 +1,4 @@
-"""An estimate of each node's updates, which node and server both keep: Byz-EF21 (Rammal et al. 2024)."""
+"""Byz-EF21 (Rammal et al. 2024): node and server both keep a running estimate of the node's updates."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from flwr_robustcomp.strategies.research.node_vectors import NodeVectors
 __all__ = ["ByzEF21"]
 
 _LARGE = (2**12, 2**12)
-"""Shape of a large array, for which a compressor is judged before there is a model."""
+"""Shape of the hypothetical array on which a compressor is validated before the model is known."""
 
 
 class ByzEF21(NodeVectors):
-    """Nodes send C(x_i - g_i); the server filters and averages the estimates g_i <- g_i + C(x_i - g_i).
+    """Byz-EF21: nodes send C(x_i - g_i); the server filters and averages the estimates g_i <- g_i + C(x_i - g_i).
 
     Parameters
     ----------
@@ -35,36 +35,32 @@ class ByzEF21(NodeVectors):
     Raises
     ------
     ConfigurationError
-        For a compressor that neither contracts nor is unbiased: differences would grow. Or for one that does not unpack to the
-        same bits on every machine (`Compressor.exact_decode`).
+        If the compressor is neither contractive nor unbiased, or lacks `Compressor.exact_decode`.
 
     Notes
     -----
-    Where updates settle, the differences vanish, and with them what compression adds. So filters see honest nodes as
-    heterogeneous as they are, however few bits they send. `theory.ByzEF21BC` has the theorem: any delta > 0 will do. With
-    ``ClientMomentum(beta, double=True)`` on the nodes it is Byz-DM21, made for gradients of small batches.
+    As updates converge, the differences vanish, and so does the compression error. Filters then see only the true
+    heterogeneity, however few bits nodes send. Any delta > 0 works (`theory.ByzEF21BC`). With ``ClientMomentum(beta,
+    double=True)`` on the nodes this is Byz-DM21, designed for small batches.
 
-    *Unbiased compressors* need not contract. Through them a node mends only a part of what g_i is off by (`mended`).
-    That is Byz-DASHA, and with ``PAGE(p)`` on the nodes Byz-DASHA-PAGE. `theory.ByzDashaPage` has the theorem.
+    *Unbiased compressors* need not contract: a node then corrects only a fraction of the error in g_i per round (`mended`).
+    That is Byz-DASHA, and with ``PAGE(p)`` on the nodes Byz-DASHA-PAGE (`theory.ByzDashaPage`).
 
-    *Clients need no option.* The server's messages say that there is an estimate. `CompressionMod` then keeps one, in the place
-    of a residual. A client that knows nothing of it sends its whole update, which counts as such.
+    *Clients need no option.* The server's messages make `CompressionMod` keep an estimate instead of a residual. A client
+    without this support sends its whole update. So do clients that clip for differential privacy, whose bound does not cover a
+    difference.
 
-    *Both sides have the same bits, or begin anew.* Messages and replies name an estimate by its digest (`Estimate`). A reply
-    counts on top of the server's estimate if it names that one, by itself if the node does not have it, and not at all if it
-    names another, as a late one can. So a reply that was lost, late or rejected, a node that was restarted and a server that
-    resumed need no care. A node that lies about it spoils its own estimate alone.
+    *Synchronisation.* Messages identify an estimate by its digest (`Estimate`). A reply is added to the server's estimate if
+    the digests match, replaces it if the node lacks it, and is ignored otherwise. So lost, late or rejected replies and
+    restarts on either side are safe. A false digest corrupts only its sender's estimate.
 
-    *Cost.* m d numbers of the model's working precision on the server, in memory and in checkpoints, m being the nodes of a
-    round and ``most_absent`` more. A round needs up to twice that for a while. Beyond ``memory_limit`` they lie in temporary
-    files. Nodes keep one dense vector, and two with an unbiased compressor.
+    *Cost.* The server keeps m d numbers in working precision, in memory and in checkpoints, for m = the round's nodes +
+    ``most_absent``. A round briefly needs up to twice that. Beyond ``memory_limit`` they move to temporary files. Nodes keep
+    one dense vector, or two with an unbiased compressor.
 
-    *Half precision* (``precision="half"``) takes 2 bytes for each number on the server. Both sides then round an estimate after
-    each reply, by up to 1/256 of each number. The next difference has what that changed, so errors do not add up, but they do
-    not vanish either: of updates that stay the same, estimates end within 0.5 % of their length, with top-k as with unbiased
-    random-k.
-
-    *Under clipping for differential privacy* clients send whole updates, because the bound says nothing of a difference.
+    ``precision="half"`` takes 2 bytes per number on the server. Both sides round the estimate by up to 1/256 after each reply.
+    The next difference corrects that, so errors do not accumulate: for constant updates they stay within 0.5 % of the norm,
+    with top-k and with unbiased random-k.
 
     Examples
     --------
@@ -89,7 +85,7 @@ class ByzEF21(NodeVectors):
         super().summary()
 
     def told(self, messages: Iterable[Message]) -> Iterable[Message]:
-        """Name to each node the estimate that the server has of it."""
+        """Add to each message the digest of the server's estimate for its node."""
         held = self.vectors_in(self.carried)
         return [
             addressed(
@@ -100,11 +96,11 @@ class ByzEF21(NodeVectors):
         ]
 
     def estimate_of(self, node_id: int) -> Tensor | None:
-        """Return the estimate of a node."""
+        """Return the server's estimate g_i for a node, or None if it has none."""
         return self.vectors_in(self.carried).get(node_id)
 
     def changed(self, vector: Tensor | None, update: Update, round_: Round) -> Tensor:
-        """Add the difference to the estimate that it was taken from; without one, it is the update."""
+        """Return a node's new estimate: ``vector`` plus the received difference, or the whole update if the node sent that."""
         reported, dtype = Estimate.told_by(update.message), round_.layout.working_dtype
         if reported is not None and reported.digest != _name(vector).digest:
             # A late reply can be the difference from an estimate that is gone: by itself it says nothing of the update.

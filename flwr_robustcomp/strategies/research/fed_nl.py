@@ -1,4 +1,4 @@
-"""Hessians that the server learns from compressed differences, and its Newton step: FedNL (Safaryan et al. 2022)."""
+"""FedNL (Safaryan et al. 2022): Newton steps with Hessians that the server learns from compressed differences."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ from flwr_robustcomp.strategies.robust_compressed import RobustCompressed
 __all__ = ["HESSIAN", "FedNL"]
 
 HESSIAN = "hessian"
-"""Name of the model's last array, shape (d, d), where d is the number of all other coordinates."""
+"""Name of the model's last array, which carries the Hessian: shape (d, d), for d coordinates in all other arrays."""
 
 
 class FedNL(ByzEF21):
-    """Byz-EF21 on gradients and Hessians together: w_{t+1} = w_t - gamma [H + l I]^-1 g, with eigenvalues of at least lambda.
+    """Federated Newton method: Byz-EF21 on gradients and Hessians, then w_{t+1} = w_t - gamma [H + l I]^-1 g.
 
     Parameters
     ----------
     curvature : float
-        lambda > 0, a lower bound on the Hessian's eigenvalues.
+        Positive floor of the shifted Hessian's eigenvalues.
     shift : float
         c >= 0: eigenvalues are shifted by l, which is c times the median norm of the Hessians' changes.
     **options
@@ -48,23 +48,22 @@ class FedNL(ByzEF21):
 
     Notes
     -----
-    *The model* has one array more, the last: ``hessian``, zeros of shape (d, d). Nodes reply with updates, in which it has
-    their Hessian (``reply="update"``). It stays zero at the server, and with a `Downlink` zeros cost nothing. A model without
-    that array is trained as by `ByzEF21`.
+    *The model* needs an extra last array, ``hessian``: zeros of shape (d, d). Nodes reply with updates (``reply="update"``)
+    that hold their Hessian there. It stays zero on the server, and costs nothing with a `Downlink`. Without that array this is
+    `ByzEF21`.
 
-    *Compressors.* `ByName` lets gradients travel exactly: ``ByName("hessian", matching=TopK(ratio=0.1), others=Identity())``.
-    `LowRank` does so by itself.
+    *Compressors.* To send gradients exactly, use `LowRank` or ``ByName("hessian", matching=TopK(ratio=0.1),
+    others=Identity())``.
 
-    *The shift* makes steps short while the Hessians are hardly known, for then they change much. Without it, directions that
-    no node has sent yet count as flat, and the first steps are far too long.
+    *The shift* shortens steps while the Hessian estimates still change much. Without it, directions that no node has sent yet
+    count as flat, and the first steps are far too long. H is the mean after this round's replies; the authors' code uses the
+    mean before them.
 
-    *H* is the mean after this round's replies. In the authors' code it is the mean before them, one round older.
+    *Guarantee.* With honest nodes, any delta > 0 and a start near the minimum, the distance to it at least halves in each
+    round, and converges superlinearly (`theory.LearntHessians`). Neither rate depends on the condition number. With Byzantine
+    nodes, only the filters' guarantees for the two means hold.
 
-    *Guarantee.* With honest nodes, any delta > 0, and a start near enough to the minimum, the distance to it at least halves
-    in each round, and ever faster (`theory.LearntHessians`). Neither rate depends on the condition number. With Byzantine
-    nodes nothing is proved of the steps, but filters promise for both means what they promise for updates.
-
-    *Cost.* (d + 1) d numbers for each node at the server, and eigenvectors of a d x d matrix in each round.
+    *Cost.* (d + 1) d numbers per node on the server, and one d x d eigendecomposition per round.
 
     Examples
     --------
@@ -89,12 +88,12 @@ class FedNL(ByzEF21):
         super().summary()
 
     def shown(self, round_: Round, vectors: Mapping[int, Tensor]) -> Round:
-        """Return the round in which nodes have sent their gradients alone."""
+        """Return the round that the filters see first, with only the gradient part of each node's estimate."""
         d = _coordinates(round_.layout)
         return super().shown(round_, vectors) if d is None else _part(round_, vectors, 0, d)
 
     def aggregate(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
-        """Aggregate the gradients, then the Hessians; solve."""
+        """Aggregate the gradients, then the Hessians, and solve for the Newton step."""
         outcome = super().aggregate(round_, state)
         d = _coordinates(round_.layout)
         if d is None:
@@ -104,13 +103,13 @@ class FedNL(ByzEF21):
         changes = [
             vector_norm(vector[d:] - before[node][d:] if node in before else vector[d:], 2) for node, vector in now.items()
         ]
-        # Thresholds on the changes themselves would always drop the nodes that have most to tell.
+        # Thresholds on the changes themselves would always drop the nodes whose Hessians changed most.
         learnt = _dense(RobustCompressed.aggregate(self, _part(round_, now, d, round_.layout.dim), {}).step)
         direction = self._solved(learnt.reshape(d, d), _dense(outcome.step), changes)
         return replace(outcome, step=torch.cat([direction, torch.zeros_like(learnt)]))
 
     def _solved(self, hessian: Tensor, gradient: Tensor, changes: list[float]) -> Tensor:
-        """Return [H + l I]^-1 g, in double precision inside."""
+        """Return the Newton direction [H + l I]^-1 g, computed in double precision."""
         symmetric = (hessian + hessian.T).double() / 2
         if not bool(torch.isfinite(symmetric).all()):
             raise SkippedRound("the mean Hessian overflows")
@@ -121,13 +120,13 @@ class FedNL(ByzEF21):
 
 
 def _coordinates(layout: Layout) -> int | None:
-    """Return d; None for a model without a Hessian."""
+    """Return the number of model coordinates outside the Hessian array; None if the model has no such array."""
     last = layout.compressed[-1]
     return last.start if last.name == HESSIAN and tuple(last.shape) == (last.start, last.start) else None
 
 
 def _part(round_: Round, vectors: Mapping[int, Tensor], start: int, stop: int) -> Round:
-    """Return the round in which each node has sent these coordinates of its vector, as a model of one array."""
+    """Return a copy of the round whose updates are the slices ``start:stop`` of the nodes' vectors, as a one-array model."""
     dtype = round_.layout.working_dtype
     layout = Layout.of({"part": torch.zeros((), dtype=dtype).expand(stop - start)}, uncompressed=())
     span = Span(None, (stop - start,), dtype, 0, stop - start, Identity())

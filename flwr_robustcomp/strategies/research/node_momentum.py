@@ -18,7 +18,7 @@ __all__ = ["NodeMomentum"]
 
 
 class NodeMomentum(NodeVectors):
-    """Filter and average the momenta h_i <- beta h_i + (1 - beta) Q(x_i) in the place of the updates.
+    """Filter and average per-node momenta h_i <- beta h_i + (1 - beta) Q(x_i), kept on the server, instead of the updates.
 
     Parameters
     ----------
@@ -31,27 +31,23 @@ class NodeMomentum(NodeVectors):
 
     Notes
     -----
-    Made for ``RandomK(unbiased=True, shared=True)``. One mask a round for all nodes leaves honest payloads as heterogeneous as
-    the updates are, and no more: nodes with equal updates send equal bytes. The momentum averages over the masks of about 1 /
-    (1 - beta) rounds. With a robust filter the mean squared gradient then falls to a floor that the dissimilarity of the nodes
-    sets (Gupta et al. 2025, "Reconciling Communication Compression and Byzantine-Robustness in Distributed Learning").
-    `theory.RoSDHB` says how high that floor is, and which steps are small enough. Nodes keep no state.
+    Designed for ``RandomK(unbiased=True, shared=True)``. A shared mask adds no heterogeneity: equal updates give equal bytes.
+    The momentum averages over the masks of about 1 / (1 - beta) rounds. With a robust filter, the mean squared gradient falls
+    to a floor set by the nodes' dissimilarity (Gupta et al. 2025, "Reconciling Communication Compression and
+    Byzantine-Robustness in Distributed Learning"). `theory.RoSDHB` gives the floor and the step sizes. Nodes keep no state.
 
-    *Cost.* The server holds a dense vector for each node, in checkpoints too, and multiplies dense vectors. A round needs up to
-    twice their memory for a while. Beyond ``memory_limit`` they lie in temporary files. ``precision="half"`` takes 2 bytes for
-    each number. Its relative error is then up to about 1/256 / (1 - beta): 4 % with ``beta=0.9``, and too much with 0.99.
+    *Cost.* The server keeps one dense vector per node, also in checkpoints, and a round briefly needs up to twice that. Beyond
+    ``memory_limit`` they move to temporary files. ``precision="half"`` takes 2 bytes per number, with a relative error of up to
+    about 1/256 / (1 - beta): 4 % with ``beta=0.9``, and too much with 0.99.
 
-    *Absent nodes.* By default a node that was not heard in the last round starts from zero, and memory never exceeds one
-    round's nodes. Where a round asks few of them, many of these can be Byzantine by chance, and no filter of one round helps.
-    With ``most_absent`` absent nodes keep their vote, and a ``trim`` that is a share is one of all voters. That is delayed
-    momentum aggregation (Otsuka, Takezawa and Yamada 2026). `theory.sampling_failure` says how probable such a round is without
-    it, and `theory.DeMoA` what it costs: steps in proportion to how often a node is heard. Two things change with it:
+    *Absent nodes.* By default a node that missed the last round restarts from zero, so memory is bounded by one round's nodes.
+    But a small sample can be largely Byzantine by chance (`theory.sampling_failure`). With ``most_absent``, absent nodes still
+    vote, and a fractional ``trim`` applies to all voters. That is delayed momentum aggregation (Otsuka, Takezawa and Yamada
+    2026); its step size scales with the participation rate (`theory.DeMoA`). It is off by default, because stale votes can cost
+    accuracy. If you turn it on:
 
-    - A momentum is a mean over about 1 / (1 - beta) of a node's own turns, and these are rare. Take a small ``beta``, or 0.
-    - A vote has no largest age. Whoever was absent longest loses it once more than ``most_absent`` others are absent. A node
-      that is gone for good votes until then.
-
-    Absent votes come from older models and can cost accuracy, so they are off by default.
+    - Use a small ``beta``, or 0: a momentum averages about 1 / (1 - beta) of its node's rare participations.
+    - Votes have no age limit. The oldest is dropped only when more than ``most_absent`` nodes are absent.
 
     Examples
     --------

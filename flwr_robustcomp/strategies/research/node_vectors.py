@@ -1,4 +1,4 @@
-"""A vector for each node, kept by the server, which filters and rule see in the place of what the node sent."""
+"""Base class for strategies that keep a vector per node on the server, and aggregate these instead of the updates."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ __all__ = ["NodeVectors", "Precision", "VectorMemory", "as_sent"]
 
 
 class VectorMemory:
-    """Puts vectors into memory, or each into a `mapped` file where all of them would take more than ``limit`` gigabytes.
+    """Stores vectors in memory, or in memory-mapped files if together they would exceed ``limit`` gigabytes.
 
-    If a file cannot be written, because the disk is full for example, the vector stays in memory and the log says so.
+    If a file cannot be written, the vector stays in memory and a warning is logged.
 
     Examples
     --------
@@ -50,7 +50,7 @@ class VectorMemory:
         self._on_disk: bool | None = None
 
     def expect(self, count: int, size: int, what: str) -> None:
-        """Decide where ``count`` vectors of ``size`` bytes go, old and new together; log it whenever it changes."""
+        """Choose memory or disk for ``count`` vectors of ``size`` bytes each, and log any change under the label ``what``."""
         on_disk = count * size > self.limit
         if on_disk != self._on_disk:
             place = f"in temporary files under {tempfile.gettempdir()}" if on_disk else "in memory"
@@ -58,7 +58,7 @@ class VectorMemory:
         self._on_disk = on_disk
 
     def put(self, vector: Tensor) -> Tensor:
-        """Return a vector, shape (d,), from where it is to stay; it is not to be written to."""
+        """Return a vector, shape (d,), moved to a file if `expect` chose the disk. Treat the result as read-only."""
         if not self._on_disk:
             return vector
         try:
@@ -73,18 +73,18 @@ class VectorMemory:
 _T = TypeVar("_T")
 
 Precision = Literal["full", "half"]
-"""In which the vectors of nodes are kept."""
+"""Storage precision of per-node vectors: working precision, or bfloat16."""
 
 
 class NodeVectors(RobustCompressed):
-    """Base of `NodeMomentum` and `ByzEF21`: what a node sends changes its vector, and these are filtered and averaged.
+    """Base class of strategies that keep one vector per node, update it from each reply, and aggregate these vectors.
 
-    A subclass has one method, `changed`. The vectors are part of the state that checkpoints keep.
+    Subclasses, such as `NodeMomentum` and `ByzEF21`, implement `changed`. Checkpoints include the vectors.
 
     Parameters
     ----------
     most_absent : int
-        How many vectors are held of nodes that had no part in the round; those that were absent longest go first.
+        Number of absent nodes whose vectors are kept; the longest absent are evicted first.
     memory_limit : float or None
         Gigabytes of per-node vectors above which they move to temporary files.
     precision : {"full", "half"}
@@ -94,9 +94,8 @@ class NodeVectors(RobustCompressed):
 
     Notes
     -----
-    *Cost.* The server holds a dense vector for each node, and while a round replaces them the old and the new ones. The log of
-    the first round says how much that is, and where it lies (`VectorMemory`). Filters multiply dense vectors, a few at a time.
-    Checkpoints hold the vectors, too, and are made in memory.
+    During a round the server holds the old and the new dense vectors; the first round logs their size and location
+    (`VectorMemory`). Filters multiply a few at a time. Checkpoints are built in memory.
     """
 
     sees_dense: ClassVar[bool] = True
@@ -104,7 +103,7 @@ class NodeVectors(RobustCompressed):
     """Whether filters see the vectors of absent nodes, too, and the rule averages over them."""
 
     what: ClassVar[str] = "vector"
-    """What the vectors are, for messages and in checkpoints: one kind is not read as another."""
+    """Name of the kind of vector, used in messages and as a checkpoint key, so that kinds cannot be mixed up."""
 
     def __init__(
         self, *, most_absent: int, memory_limit: float | None = None, precision: Precision = "full", **options: Any
@@ -120,27 +119,21 @@ class NodeVectors(RobustCompressed):
     def changed(self, vector: Tensor | None, update: Update, round_: Round) -> Tensor:
         """Return a node's vector after an update, shape (d,), in working precision.
 
-        Parameters
-        ----------
-        vector : Tensor, shape (d,), or None
-            The one before, as it is kept (``precision``), not to be written to; None for a node that has none.
-        update : Update
-            What it sent.
-        round_ : Round
-            With the spans to unpack it by.
+        ``vector`` is the previous one, read-only and in the storage ``precision``, or None. ``round_.spans`` decodes the
+        update.
         """
 
     def shown(self, round_: Round, vectors: Mapping[int, Tensor]) -> Round:
-        """Return the round that filters, rule and step see; by default `as_sent`."""
+        """Return the round to aggregate; by default the nodes' vectors replace their updates (`as_sent`)."""
         return as_sent(round_, vectors)
 
     @classmethod
     def vectors_in(cls, state: Mapping[str, Tensor]) -> dict[int, Tensor]:
-        """Return the vectors of a state by node id; who took part last stands last."""
+        """Return the per-node vectors in ``state`` by node id, the most recent participants last."""
         return {int(number): vector for number, vector in cls._divided(state)[0].items()}
 
     def check_carried(self, state: Mapping[str, Tensor], d: int | None = None, dtype: torch.dtype | None = None) -> None:
-        """Refuse anything but vectors of nodes, and what the step can have left."""
+        """Raise `ConfigurationError` unless ``state`` holds only valid per-node vectors and server optimiser state."""
         vectors, others = self._divided(state)
         for number in vectors:
             require(number.isascii() and number.isdecimal(), f"the node of a {self.what}", number, "a node id")
@@ -149,7 +142,7 @@ class NodeVectors(RobustCompressed):
         super().check_carried(others, d, dtype)
 
     def aggregate(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
-        """Change the vectors, and let `RobustCompressed` see them as if they had been sent uncompressed."""
+        """Update each node's vector, and aggregate the vectors as if they were uncompressed updates."""
         before, after = self.vectors_in(state), {}
         self._expect(
             len({*before, *round_.nodes}) + len(round_), round_.layout.dim * self._kept(round_.layout.working_dtype).itemsize
@@ -182,7 +175,7 @@ class NodeVectors(RobustCompressed):
         )
 
     def restore(self, state: RecordDict) -> None:
-        """Go on from what `state` returned."""
+        """Restore the result of `state`, and move the vectors to disk if they exceed ``memory_limit``."""
         super().restore(state)
         vectors, others = self._divided(self.carried)
         if vectors:
@@ -190,7 +183,7 @@ class NodeVectors(RobustCompressed):
             self.carried = others | self._named({node: self.vector_memory.put(vector) for node, vector in vectors.items()})
 
     def handed(self) -> dict[str, Tensor]:
-        """Return what the last round left: the vectors themselves, which nobody writes to, and copies of all else."""
+        """Return the carried state for a round: the read-only per-node vectors uncopied, and copies of the rest."""
         vectors, others = self._divided(self.carried)
         return {name: vector.clone() for name, vector in others.items()} | self._named(vectors)
 
@@ -206,14 +199,14 @@ class NodeVectors(RobustCompressed):
 
     @classmethod
     def _divided(cls, state: Mapping[str, Tensor]) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
-        """Return the vectors of nodes by what stands for the node, and what else there is by its name."""
+        """Split ``state`` into the per-node vectors, keyed by node id as a string, and the remaining entries."""
         prefix = f"{cls.what} "
         vectors = {name.removeprefix(prefix): vector for name, vector in state.items() if name.startswith(prefix)}
         return vectors, {name: vector for name, vector in state.items() if not name.startswith(prefix)}
 
 
 def as_sent(round_: Round, vectors: Mapping[int, Tensor]) -> Round:
-    """Return the round in which each of these nodes has sent its vector, uncompressed."""
+    """Return a copy of the round with ``vectors`` as the nodes' uncompressed updates."""
     dense, sent, updates = Identity(), {update.node_id: update for update in round_.updates}, []
     for node, vector in sorted(vectors.items()):
         require(is_finite(vector), f"the vector of node {node}", "NaN or inf", "finite")
@@ -227,5 +220,5 @@ def as_sent(round_: Round, vectors: Mapping[int, Tensor]) -> Round:
 
 
 def _uncopied(x: Tensor) -> Payload:
-    """Return what `Identity` makes of a vector, in the vector's own memory."""
+    """Wrap a vector as an `Identity` payload without copying it."""
     return Payload(tuple(x.shape), x.dtype, (), cast("bytes", values_in_bytes(x)))

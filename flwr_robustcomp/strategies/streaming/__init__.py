@@ -1,4 +1,4 @@
-"""Replies that are read as they arrive: when a round goes on without the last ones, and what becomes of these."""
+"""Streaming of replies as they arrive, with deadlines and the handling of stragglers."""
 
 from __future__ import annotations
 

@@ -12,18 +12,18 @@ from flwr_robustcomp.errors import require
 __all__ = ["GRACE", "Arrivals", "LateReplies"]
 
 LateReplies = Literal["drop", "next"]
-"""What becomes of a reply whose round has gone on without it."""
+"""The policy for a reply that arrives after its round: drop it, or use it in the next round."""
 
 GRACE = 1.5
-"""An asynchronous round takes at most this many times as long as half of its nodes do, if the others have a stand-in."""
+"""An asynchronous round lasts at most this multiple of the median reply time, if the missing nodes have cached updates."""
 
 _STALEST = 32
-"""Rounds for which an update stands in. That is enough for a node 16 times as slow as the others."""
+"""Maximum age in rounds of a cached update in an asynchronous run; enough for a node 16 times as slow as the others."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Arrivals:
-    """When a round goes on although replies are missing. By default it waits for all nodes but stragglers.
+    """Configures when a round proceeds despite missing replies. By default it waits for all nodes but stragglers.
 
     Parameters
     ----------
@@ -45,16 +45,12 @@ class Arrivals:
 
     Notes
     -----
-    *One silent node must not stop a run.* Flower waits an hour for it, in every round, for the SuperLink takes a SuperNode that
-    hangs for a living one. In simulations of this package every node replies, so none is a straggler there.
+    Flower alone waits an hour for a hung SuperNode in every round. This package's simulations have no stragglers. A busy node
+    gets no further message until it has answered; it works in order, and would otherwise fall ever further behind.
 
-    *A busy node gets no further message* until it has answered the last one. A SuperNode works off its messages in order, so a
-    slow one would fall further behind in every round.
-
-    *Byzantine clients answer first.* With m nodes asked and s of them not waited for, the first m - s replies hold every
-    Byzantine client, and the honest nodes among the late ones are missing. So a ``trim`` that is a share counts the late nodes
-    too: it stands for as many Byzantine clients as if all had replied. A strategy that needs n replies against t Byzantine
-    clients can leave out m - n nodes, and the first round refuses a larger surplus.
+    Byzantine clients may answer first: if s of m nodes are not waited for, the first m - s replies can include all of them. So
+    a fractional ``trim`` counts the late nodes too. A strategy that needs n replies allows a surplus of m - n, and the first
+    round refuses a larger one.
 
     Examples
     --------
@@ -86,12 +82,12 @@ class Arrivals:
 
     @property
     def staleness_limit(self) -> int:
-        """By how many rounds an update may be older than a round in which it counts."""
+        """The maximum age, in rounds, at which a late update is still used."""
         return _STALEST if self.asynchronous else int(self.late == "next")
 
     @property
     def cuts(self) -> bool:
-        """Whether nodes that are neither lost nor stragglers may be late."""
+        """Whether a deadline or surplus is set."""
         return self.deadline is not None or self.surplus > 0
 
     @property
@@ -100,14 +96,14 @@ class Arrivals:
         return math.inf if self.memory_limit is None else self.memory_limit * 1e9
 
     def enough(self, asked: int) -> int:
-        """Return how many of the replies of ``asked`` nodes a round waits for."""
+        """Return the number of replies that a round of ``asked`` nodes waits for."""
         spare = math.floor(self.surplus * asked + 1e-9) if isinstance(self.surplus, float) else self.surplus
         return max(0, asked - spare)
 
     def fewer(self, asked: int) -> int | None:
-        """Return `enough` where it is fewer than all; None where a round waits for every node."""
+        """Return the number of replies to wait for, or None if the round waits for all ``asked`` nodes."""
         return first if (first := self.enough(asked)) < asked else None
 
     def limit(self, timeout: float | None) -> float | None:
-        """Return after how many seconds a round goes on in any case; None for never."""
+        """Return the smaller of ``timeout`` and the deadline, in seconds; None if neither is set."""
         return min((seconds for seconds in (timeout, self.deadline) if seconds is not None), default=None)

@@ -25,17 +25,17 @@ from flwr_robustcomp.strategies.streaming.stream import Stream
 __all__ = ["Downloads", "GridStream", "Overdue", "StreamingGrid", "kind_of"]
 
 _LOST = 3
-"""Rounds stop waiting for a node that was late so many times in a row."""
+"""Number of consecutive late replies after which rounds stop waiting for a node."""
 
 _ASYNCHRONOUS = "robustcomp.arrivals.asynchronous = true lets slow nodes count without holding up the others"
 
 OnLate = Callable[[Metadata, Message], bool]
-"""Takes a request and its late reply, and returns whether that came in time to be of use."""
+"""Callback for a request and its late reply; returns whether the reply was still usable."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Request:
-    """An unanswered request: when it was sent and left behind, and how many seconds its round allowed."""
+    """An unanswered request: when it was sent, when its round ended, and how many seconds the round allowed."""
 
     metadata: Metadata
     sent_at: float
@@ -66,7 +66,7 @@ class Overdue:
         allowed: float = math.inf,
         on_late: OnLate | None = None,
     ) -> None:
-        """Take the open requests of a round that ends now, by message id; ``allowed`` is how long it would have waited."""
+        """Track an ending round's unanswered requests, by message id. ``allowed`` is the round's time limit in seconds."""
         now = self._clock()
         for message_id, metadata in requests.items():
             self._open[message_id] = request = _Request(metadata, (sent_at or {}).get(message_id, now), now, allowed, on_late)
@@ -107,7 +107,7 @@ class Overdue:
         return {message_id: request.metadata for message_id, request in self._open.items()}
 
     def took(self, reply: Message) -> bool:
-        """Whether a reply is to one of these requests; it is then recorded as late."""
+        """If a reply answers an overdue request, record it as late and return True."""
         if reply.metadata.reply_to_message_id not in self._open:
             return False
         request, now = self._close(reply.metadata.reply_to_message_id), self._clock()
@@ -136,7 +136,7 @@ class Overdue:
         return request
 
     def came(self) -> dict[int, float]:
-        """Return the nodes whose training reply came late since this was last asked, and how long after its round's end."""
+        """Return and clear the late training replies: for each node, the seconds between its round's end and its reply."""
         came, self._came = self._came, {}
         return came
 
@@ -147,22 +147,22 @@ def kind_of(request: Metadata) -> str:
 
 
 def _is_of_the_node(reply: Message) -> bool:
-    """Whether a node has answered itself: the SuperLink does so for one that is gone, or never uploads its reply."""
+    """Whether a reply comes from the node, rather than being the SuperLink's error for an unavailable node or reply."""
     return not (reply.has_error() and reply.error.code in UNAVAILABLE)
 
 
 _AT_ONCE = 512
-"""Replies that a Grid without a SuperLink is asked for at once: more than that are never held as messages."""
+"""Batch size for pulling replies from a Grid without a SuperLink; it bounds the number of messages in memory."""
 
 _LONG = 10.0
-"""Seconds after which a download goes on beside others: a reply may be in a million pieces."""
+"""Seconds to wait for one reply's download before it continues in the background."""
 
 
 class Downloads:
-    """Brings a Grid's replies one after the other, and goes on with the next where an upload is not complete.
+    """Downloads a Grid's replies one at a time, without blocking on incomplete uploads.
 
-    ``largest`` returns how many bytes a reply may have now. ``requests`` is how many requests the last `pull` took: a SuperLink
-    is asked about each node by itself, any other Grid about hundreds at once.
+    ``largest`` returns the current size limit of a reply. ``requests`` counts the network requests of the last `pull`: one per
+    node for a SuperLink, and one per batch for other Grids.
     """
 
     def __init__(self, grid: Grid, largest: Callable[[], Most] = Most) -> None:
@@ -171,13 +171,13 @@ class Downloads:
         self.requests = 0
         self._guarded = True
         self._slow: dict[int, Announced] = {}
-        self._long: set[int] = set()  # nodes whose download took long once: no later one is waited for
-        weakref.finalize(self, _drop, self._slow)  # a run is over where nobody holds its Grid
+        self._long: set[int] = set()  # nodes with a slow download; their later downloads never block
+        weakref.finalize(self, _drop, self._slow)  # cancel pending downloads once the run's Grid is freed
 
     def pull(self, requests: Mapping[str, Metadata]) -> Iterator[list[Message]]:
-        """Yield the replies that are there to these requests, by message id.
+        """Yield the available replies to ``requests``, which are keyed by message id.
 
-        A slow reply is yielded by a later call. A node has one at most: its next one takes the place of one that is not there.
+        A slow download is yielded by a later call. Each node has at most one; a newer one replaces it.
         """
         under_way = {download.request.message_id for download in self._slow.values()}
         left = {key: request for key, request in requests.items() if key not in under_way}
@@ -199,7 +199,7 @@ class Downloads:
                 yield [came]
 
     def _wait(self, reply: Announced) -> Message | None:
-        """Return a reply, or leave it in the place of the node's last one that was not there."""
+        """Wait briefly for a download and return its message; else return None, and keep it as the node's pending download."""
         node = reply.request.dst_node_id
         if not reply.wait(0.0 if node in self._long else _LONG):
             self._long.add(node)
@@ -216,33 +216,32 @@ def _drop(replies: dict[int, Announced]) -> None:
 
 
 _SHORTEST, _LONGEST, _SHARE = 0.05, 3.0, 0.05
-"""Seconds between two looks for replies: a share of the time waited so far, so that polling lengthens a round by that share, or
-by the shortest pause. The longest is what Flower itself waits."""
+"""The polling interval is `_SHARE` of the time waited so far, between `_SHORTEST` and `_LONGEST` (Flower's) seconds."""
 
 _IDLE = 0.5
-"""The longest pause that a slow, empty poll causes. Below it, such polls take `_SHARE` of the SuperLink's time."""
+"""Maximum back-off in seconds after a slow, empty poll. Below it, such polls take `_SHARE` of the SuperLink's time."""
 
 _REST = 0.005
-"""Seconds between two looks for each request that one takes, so that the SuperLink has time for its nodes."""
+"""Seconds of pause per request in a poll, so that the SuperLink has time to serve its nodes."""
 
 _LEAST = 60.0
-"""Seconds that a round waits for stragglers in any case: within them the SuperLink notices that a SuperNode is gone."""
+"""Minimum seconds to wait for stragglers; long enough for the SuperLink to notice a lost SuperNode."""
 
 _RETRY = 3600.0
 """Seconds for which a silent node counts as busy, unless the run's timeout is longer."""
 
 _SLOW = 3.0
-"""The log names asynchronous rounds if one takes this many times as long as half of the nodes did, and over `_LEAST`."""
+"""The log suggests asynchronous mode if a round takes this multiple of the median reply time, and at least `_LEAST` seconds."""
 
 
 class StreamingGrid(PassingGrid):
-    """Any Grid; `send_and_receive` returns as soon as the messages are sent, and its replies come as they are iterated over.
+    """Wraps a Grid so that `send_and_receive` returns at once, with an iterable that yields replies as they arrive.
 
-    ``deliver`` turns the stream of replies into what `send_and_receive` returns, ``bundle`` turns messages into what is
-    pushed, and ``largest`` is as in `Downloads`.
+    ``deliver`` post-processes the stream of replies, ``bundle`` pre-processes the messages, and ``largest`` is as in
+    `Downloads`.
 
-    A Grid is asked by its own `send_and_receive`, with the deadline for a timeout, where that does more than push and pull: a
-    class that overrides it alone, or one that says so by an attribute ``whole_rounds``.
+    A Grid that overrides only `send_and_receive`, or sets ``whole_rounds``, is not streamed. Its method is called with the
+    deadline as the timeout.
     """
 
     def __init__(
@@ -282,24 +281,23 @@ class StreamingGrid(PassingGrid):
 
 
 class GridStream(Stream):
-    """The replies to pushed messages, pulled as they come, until the deadline or ``timeout``; None waits for ever.
+    """A round's replies, pulled from a Grid as they arrive, until the deadline or ``timeout`` (None for no limit).
 
-    Nodes that have to start may all be late in a run's first round. So that round waits ``timeout`` for its first reply, and
-    the deadline begins anew with a reply that comes after it. A Grid that has a method ``wait_for_any``, as ours have, is not
-    polled.
+    Nodes may start slowly, so the first round waits up to ``timeout`` for its first reply, which restarts an expired deadline.
+    A Grid with a ``wait_for_any`` method is not polled.
 
-    The wait for stragglers ends at `Arrivals.straggler_factor` times the time that most nodes took. While fewer than half of
-    the nodes lie, an honest node is among the first half. So Byzantine clients can neither hold up a round for longer, nor end
-    it before a node that takes less than that factor times as long as the fastest honest one.
+    The wait for stragglers ends at `Arrivals.straggler_factor` times the time that a majority took. Any majority includes an
+    honest node. So a Byzantine minority can neither prolong the round further, nor cut off a node that is within that factor of
+    the fastest honest one.
 
     Attributes
     ----------
     patience : callable
-        For a node that the round can do without, how many times as long as half of the nodes it may take; else None.
+        Returns a node's time limit as a multiple of the median reply time, or None if the round needs its reply.
     on_reply : callable
-        Gets each node that replies in time.
+        Called with the id of each node that replies in time.
     on_late : callable or None
-        Gets the replies that come after the end.
+        Called with each request and reply that arrives after the round.
     """
 
     def __init__(self, grid: StreamingGrid, timeout: float | None) -> None:
@@ -327,7 +325,7 @@ class GridStream(Stream):
         self.asked = 0  # how many messages were pushed, the held ones included
         self.kinds: set[str] = set()  # of the messages, such as "train"
         self.held: list[Message] = []  # messages to busy nodes; each is sent when its node becomes free, or never
-        self.unanswered: dict[int, Message] = {}  # by node, what it was sent and has not answered
+        self.unanswered: dict[int, Message] = {}  # by node
         self.arrived: dict[int, float] = {}  # when each node replied, by `time.monotonic`
 
     @property
@@ -336,7 +334,7 @@ class GridStream(Stream):
         return self._replied > len(self._waiting) + len(self.held)
 
     def push(self, messages: Sequence[Message]) -> None:
-        """Send messages and wait for their replies; those that the Grid could not send are not waited for."""
+        """Send messages, or hold them while their nodes are busy. Messages that the Grid fails to send are not awaited."""
         self.kinds.update(kind_of(message.metadata) for message in messages)
         self.asked += len(messages)
         self.held += messages
@@ -357,28 +355,28 @@ class GridStream(Stream):
         self._sent_at.update(dict.fromkeys(sent, self._clock()))
 
     def stop(self) -> None:
-        """End with this look at what has come."""
+        """End the stream after the current poll."""
         self._end = -math.inf
 
     def bursts(self) -> Iterator[list[Message]]:
-        """Yield what comes until nothing is missing or the time is over."""
+        """Yield batches of replies until none is awaited or the time is up."""
         try:
             while self._awaits_replies():
                 looked, waiting, asked = self._clock(), len(self._waiting), self.asked
-                over = looked >= self._end  # asked before the look, which finds all that came in time
+                over = looked >= self._end  # checked before the poll, so that it finds all timely replies
                 yield from self._look()
                 self._time_half()
                 in_vain = self._clock() - looked if len(self._waiting) == waiting else 0.0
                 if over or self._end == -math.inf or not self._awaits_replies():
                     break
                 self._send_to_free_nodes()
-                if self.asked == asked and not self._more_may_come(in_vain):  # what was sent again gets a look
+                if self.asked == asked and not self._more_may_come(in_vain):  # after a resend, poll again at once
                     break
         finally:
             self._leave_behind()
 
     def _time_half(self) -> None:
-        """Note when half of the nodes have answered. Those that failed, or got the model again, set no pace."""
+        """Record the time at which half of the nodes have answered. Errors and replies that led to a resend do not count."""
         pending = {request.dst_node_id for request in self._pending()}
         if len(self._answered - pending) >= len(pending):
             self._half_took = min(self._half_took, self._clock() - self._begun)
@@ -402,11 +400,11 @@ class GridStream(Stream):
         self._waiting = {}
 
     def _look(self) -> Iterator[list[Message]]:
-        for there in self._downloads.pull({**self._waiting, **self._overdue.requests()}):
-            for reply in there:
-                with contextlib.suppress(Exception):  # foreign: what cannot be opened stays, for screening to reject
+        for batch in self._downloads.pull({**self._waiting, **self._overdue.requests()}):
+            for reply in batch:
+                with contextlib.suppress(Exception):  # a malformed bundle stays, for screening to reject
                     reply.content = unbundled(reply.content, self._downloads._largest().besides)
-            came = [reply for reply in there if not self._overdue.took(reply)]
+            came = [reply for reply in batch if not self._overdue.took(reply)]
             if came:
                 now = self._clock()
                 for reply in came:
@@ -430,7 +428,7 @@ class GridStream(Stream):
         return self._awaited_until() > self._clock()
 
     def _awaited_until(self) -> float:
-        """Return until when a reply is worth waiting for. Until most nodes have replied, that of a lost node is, too."""
+        """Return the clock time until which some pending reply is awaited. Lost nodes count until a majority has replied."""
         until, has_most = -math.inf, self._has_most
         for request in self._pending(busy=self._wait_for_busy or not has_most):
             if (factor := self.patience(request.dst_node_id)) is not None:
@@ -443,7 +441,7 @@ class GridStream(Stream):
         return self._factor is not None and self._overdue.lost(request.dst_node_id, kind_of(request))
 
     def _more_may_come(self, in_vain: float) -> bool:
-        """Wait a while after a look that took so many seconds and found nothing; return whether to look again."""
+        """Wait before the next poll; return whether to poll again. ``in_vain`` is the last poll's duration if it was empty."""
         now = self._clock()
         left = max(0.0, min(self._end, self._awaited_until()) - now)
         if (wait := getattr(self._grid, "wait_for_any", None)) is not None:
@@ -459,8 +457,8 @@ def _nodes(requests: Iterable[Metadata]) -> str:
 
 
 def _has_its_own_way(grid: Grid) -> bool:
-    """Whether a Grid's `send_and_receive` does more than push, and pull until all have replied."""
-    if getattr(grid, "whole_rounds", False) or not isinstance(grid, Grid):  # what only looks like one has what Flower calls
+    """Whether a Grid has a custom `send_and_receive`, which streaming through push and pull would bypass."""
+    if getattr(grid, "whole_rounds", False) or not isinstance(grid, Grid):  # a duck-typed Grid may lack push and pull
         return True
     sends, pushes = (
         next(i for i, cls in enumerate(type(grid).__mro__) if name in vars(cls))

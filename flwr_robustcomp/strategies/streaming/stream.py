@@ -1,4 +1,4 @@
-"""The replies of a round in the order in which they come, for whoever reads them to send more, or to have had enough."""
+"""Streams of a round's replies, whose reader can send more messages or stop early."""
 
 from __future__ import annotations
 
@@ -11,21 +11,21 @@ __all__ = ["Given", "Stream"]
 
 
 class Stream(ABC, Iterable[Message]):
-    """Replies that come in bursts; an iterable of Message for all who need no more. It can be read once."""
+    """A single-use iterable of replies, which arrive in batches (`bursts`)."""
 
     relay: Callable[[Stream], Iterator[list[Message]]] | None = None
-    """Reads the bursts before whoever iterates over the stream does, and yields what is to be passed on of each."""
+    """Optional hook that consumes the stream's batches during iteration, and yields the replies to pass on."""
 
     @abstractmethod
     def bursts(self) -> Iterator[list[Message]]:
-        """Yield the replies that have come together. Between two bursts the reader may `push` and `stop`."""
+        """Yield batches of replies that arrived together. Between batches the reader may call `push` and `stop`."""
 
     @abstractmethod
     def push(self, messages: Sequence[Message]) -> None:
         """Send further messages, and yield their replies too."""
 
     def stop(self) -> None:
-        """Wait no longer, if anybody waits: what has come already is still yielded."""
+        """Stop waiting for replies. Those that have already arrived are still yielded."""
 
     def __iter__(self) -> Iterator[Message]:
         """Yield one reply after the other."""
@@ -34,9 +34,9 @@ class Stream(ABC, Iterable[Message]):
 
 
 class Given(Stream):
-    """Replies that somebody else has waited for; ``send`` sends further messages and returns their replies.
+    """A `Stream` over an ordinary iterable of replies. ``send`` sends further messages and returns their replies.
 
-    Where ``replies`` raises, the replies that came are yielded, and the exception comes last.
+    If ``replies`` raises, the exception is deferred until the received replies have been yielded.
     """
 
     def __init__(self, replies: Iterable[Message], send: Callable[[Sequence[Message]], Iterable[Message]]) -> None:
@@ -45,11 +45,11 @@ class Given(Stream):
         self._came: list[Message] = []
 
     def bursts(self) -> Iterator[list[Message]]:
-        """Yield all replies, then those to what was pushed."""
+        """Yield all given replies as one batch, then the replies to pushed messages."""
         broken = None
         try:
             self._came.extend(self._replies)
-        except Exception as error:  # noqa: BLE001 (a Grid's own: screening counts it, after the replies that came)
+        except Exception as error:  # noqa: BLE001 (the Grid failed: screening records that after the received replies)
             broken = error
         while self._came:
             burst, self._came = self._came, []
