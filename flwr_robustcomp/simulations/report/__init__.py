@@ -13,6 +13,7 @@ from flwr_robustcomp.simulations.report.differences import pairs
 from flwr_robustcomp.simulations.report.export import Format, check_format, export_figures, export_tables
 from flwr_robustcomp.simulations.report.page import chapters, left_out, render_page, render_pairs
 from flwr_robustcomp.simulations.report.study import read_study
+from flwr_robustcomp.simulations.report.trial import verdict_of
 
 __all__ = ["PAGE_FILE", "PAIRS_FILE", "report", "side_by_side"]
 
@@ -60,13 +61,14 @@ def report(
     """
     check_format(figures)
     study = read_study(folder)
-    parts = chapters(study)
+    trial = verdict_of(study)
+    parts = chapters(study, trial)
     pictures = None if figures is None else folder / "figures"
     # A link on the way, in a folder that somebody else made, would have everything written where they like.
     for name, target in (("csv", csv), ("latex", latex), ("figures", pictures)):
         if target is not None and (link := foreign_link(target, folder)):
             raise ConfigurationError(f"{name} must go to a folder of its own, got a link at {str(link)!r}")
-    page = _write(folder, PAGE_FILE, render_page(study, parts))
+    page = _write(folder, PAGE_FILE, render_page(study, parts, trial))
     files: list[Path] = []
     if csv is not None:
         files += export_tables(parts, csv, "csv")
@@ -74,7 +76,7 @@ def report(
         files += export_tables(parts, latex, "tex")
     if figures is not None and pictures is not None:
         files += export_figures(parts, pictures, figures)
-    words = [*(line for part in parts for line in part.words), *left_out(study)]
+    words = [*(trial.lines if trial else ()), *(line for part in parts for line in part.words), *left_out(study)]
     return page, [printable(line, _LONGEST) for line in words], files
 
 

@@ -4,18 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Literal
+from typing import get_args
 
 from flwr_robustcomp.charts.canvas import Spec, escaped, frame
 from flwr_robustcomp.simulations.report.estimate import aligned
 from flwr_robustcomp.simulations.report.section import Section, Setting
 from flwr_robustcomp.simulations.report.tables import Table
-from flwr_robustcomp.simulations.report.verdicts import Defence, Verdicts
+from flwr_robustcomp.simulations.report.verdicts import Defence, Grade, Verdicts
 
-__all__ = ["Heat", "HeatMap", "Verdict", "heat_chart", "heat_map"]
-
-Verdict = Literal["holds", "weak", "beaten", "none"]
-"""Within the margin of the best result without attack; below it; brought below it by the attack; nothing to compare with."""
+__all__ = ["Heat", "HeatMap", "heat_chart", "heat_map"]
 
 
 @dataclass(frozen=True)
@@ -38,7 +35,7 @@ class Heat:
     setting: Setting
     text: str
     full: str
-    verdict: Verdict
+    verdict: Grade
     best: bool
 
 
@@ -76,7 +73,7 @@ def heat_map(section: Section, verdicts: Verdicts) -> HeatMap:
         if place not in verdicts.finals:
             return None
         note = verdicts.backdoor_note(*place)
-        return Heat(*place, texts[place] + note, str(verdicts.finals[place]) + note, _verdict(verdicts, *place), place in best)
+        return Heat(*place, texts[place] + note, str(verdicts.finals[place]) + note, verdicts.grade(*place), place in best)
 
     groups = [
         (
@@ -112,16 +109,6 @@ def _best(section: Section, verdicts: Verdicts) -> set[tuple[Defence, Setting]]:
     return winners
 
 
-def _verdict(verdicts: Verdicts, defence: Defence, setting: Setting) -> Verdict:
-    if verdicts.beaten(defence, setting):
-        return "beaten"
-    holds = verdicts.withstands(defence, setting)
-    return "none" if holds is None else "holds" if holds else "weak"
-
-
-_VERDICTS = ("holds", "weak", "beaten", "none")
-
-
 def heat_chart(heat: HeatMap) -> Spec:
     """Return the cells of a heat map with the colours of their verdicts, a row for each defence and compressor."""
     rows = [
@@ -132,7 +119,7 @@ def heat_chart(heat: HeatMap) -> Spec:
         if cell is not None
     ]
     axis = {"title": None, "domain": False, "ticks": False, "grid": False, "labelLimit": 260}
-    colours = {"domain": _VERDICTS, "range": [f"var(--{verdict})" for verdict in _VERDICTS]}
+    colours = {"domain": get_args(Grade), "range": [f"var(--{grade})" for grade in get_args(Grade)]}
     spec = {
         **frame(heat.table.caption),
         "height": 26 * max(1, len({row["row"] for row in rows})),

@@ -25,8 +25,8 @@ from flwr_robustcomp.simulations.report.filtering import detection, nodes, norms
 from flwr_robustcomp.simulations.report.heatmap import HeatMap, heat_map
 from flwr_robustcomp.simulations.report.section import Run, Section, Study
 from flwr_robustcomp.simulations.report.tables import MISSING, Table
-from flwr_robustcomp.simulations.report.trial import verdict_of
-from flwr_robustcomp.simulations.report.trial_results import REPEATS
+from flwr_robustcomp.simulations.report.trial import Verdict
+from flwr_robustcomp.simulations.report.trial_results import REPEATS, SUITE
 from flwr_robustcomp.simulations.report.verdicts import (
     ACCURACY_MARGIN,
     APP_MARGIN,
@@ -215,28 +215,34 @@ class Chapter:
         return None if self.verdicts.comparable else incomparable(self.section)
 
     @property
-    def backdoor_rule(self) -> str:
-        """How backdoors are judged; empty where the comparison has none."""
-        rule = f" Or a backdoor succeeds on more than {100 * BACKDOOR_LIMIT:.0f}\u202f% of the marked images."
-        return rule if self.verdicts.backdoors else ""
-
-    @property
-    def margin(self) -> tuple[str, str]:
-        """What it takes to withstand an attack, and to be beaten, in words that end before what is compared with."""
+    def legend(self) -> tuple[str, str, str]:
+        """The meanings of the heat map's colours "holds", "weak" and "beaten"."""
+        if self.verdicts.trial is not None:
+            return (
+                "Keeps the quality or, under attack, ends near your unattacked app: as above, over all metrics and seeds.",
+                "Does not, and falls short without attack too.",
+                "Does not, because of the attack.",
+            )
         if self.section.app_metric:
-            return f"Ends at most {APP_MARGIN:.0%} worse than", f"Ends more than {APP_MARGIN:.0%} worse than"
-        if self.section.better == "higher":
+            near, far = f"Ends at most {APP_MARGIN:.0%} worse than", f"Ends more than {APP_MARGIN:.0%} worse than"
+        elif self.section.better == "higher":
             points = f"{100 * ACCURACY_MARGIN:.0f} points of accuracy"
-            return f"Ends at most {points} below", f"Ends more than {points} below"
-        share = f"{100 * ERROR_SHARE:.0f}\u202f% of the orders of magnitude of"
-        return f"Gains at least {share}", f"Gains less than {share}"
+            near, far = f"Ends at most {points} below", f"Ends more than {points} below"
+        else:
+            share = f"{100 * ERROR_SHARE:.0f}\u202f% of the orders of magnitude of"
+            near, far = f"Gains at least {share}", f"Gains less than {share}"
+        beaten = f"{far} its own result without attack, and no seed does as well as there."
+        if self.verdicts.backdoors:
+            beaten += f" Or a backdoor succeeds on more than {100 * BACKDOOR_LIMIT:.0f}\u202f% of the marked images."
+        return f"{near} the best result without attack.", "Further from that, but not clearly beaten.", beaten
 
 
-def chapters(study: Study) -> list[Chapter]:
-    """Return a chapter for each comparison of a study."""
+def chapters(study: Study, trial: Verdict | None) -> list[Chapter]:
+    """Return a chapter for each comparison. Those of a ``trial`` take its grades, and have no findings of their own."""
     chapters = []
     for section in study.sections:
-        verdicts = judge(section)
+        grades = trial.grades if trial and section.name in (SUITE, REPEATS) else None
+        verdicts = judge(section, grades)
         blocks: dict[str, Sequence[Block[charts.Panel]]] = {
             "rounds": against_rounds(section),
             "time": against_time(section),
@@ -247,12 +253,12 @@ def chapters(study: Study) -> list[Chapter]:
             "spread": unlikeness(section),
             "delta": contraction(section),
         }
-        words, heat = summary(section, verdicts), heat_map(section, verdicts)
-        chapters.append(Chapter(section, words, verdicts, cards(section, verdicts), heat, blocks, expense(section)))
+        words, findings = (summary(section, verdicts), cards(section, verdicts)) if grades is None else ([], [])
+        chapters.append(Chapter(section, words, verdicts, findings, heat_map(section, verdicts), blocks, expense(section)))
     return chapters
 
 
-def render_page(study: Study, parts: Sequence[Chapter]) -> str:
+def render_page(study: Study, parts: Sequence[Chapter], trial: Verdict | None) -> str:
     """Return the report of one folder as HTML.
 
     Raises
@@ -264,7 +270,6 @@ def render_page(study: Study, parts: Sequence[Chapter]) -> str:
         "compressor": dict.fromkeys(name for part in parts for name in part.section.compressors),
         "attack": dict.fromkeys(name for part in parts for name in part.heat.columns),
     }
-    start, trial = study.starts[-1] if study.starts else None, verdict_of(study)
     return (
         _environment()
         .get_template("page.html")
@@ -274,7 +279,7 @@ def render_page(study: Study, parts: Sequence[Chapter]) -> str:
             trial=trial,
             skipped=left_out(study),
             chapters=parts,
-            start=start,
+            start=study.starts[-1] if study.starts else None,
             filters=filters,
             topics=TOPICS,
             marks={"weak": "▽", "beaten": "✗"},

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from pydantic import BaseModel, Field
@@ -15,8 +15,9 @@ from flwr_robustcomp.simulations.report.section import Study
 from flwr_robustcomp.simulations.report.study import read_document
 from flwr_robustcomp.simulations.report.tables import Table
 from flwr_robustcomp.simulations.report.trial_results import SUITE, Gap, Recipe, Results, results_of
+from flwr_robustcomp.simulations.report.verdicts import Grade
 from flwr_robustcomp.simulations.report.words import join
-from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK
+from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, SuiteCell
 
 __all__ = ["NOTES_FILE", "SUITE", "Notes", "Verdict", "duration", "verdict_of"]
 
@@ -38,7 +39,10 @@ class Notes(BaseModel):
 
 @dataclass(frozen=True)
 class Verdict:
-    """The conclusion, the findings and tables of all recipes. ``recipe`` and ``diff`` are empty if none is advised."""
+    """The outcome of a trial, and the only source of judgements for its page, heat map and terminal output.
+
+    ``recipe`` is the recommended recipe and ``diff`` its patch; both are empty if none is recommended.
+    """
 
     recipe: str
     headline: str
@@ -46,6 +50,13 @@ class Verdict:
     tables: Sequence[Table]
     diff: str
     caveat: str
+    grades: Mapping[SuiteCell, Grade]
+
+    @property
+    def lines(self) -> list[str]:
+        """The headline, the findings and the caveat as plain text."""
+        findings = [f"{card.label}: {card.headline}. {card.words}" for card in self.findings]
+        return [line for line in (self.headline, *findings, self.caveat) if line]
 
 
 def verdict_of(study: Study) -> Verdict | None:
@@ -66,9 +77,9 @@ def verdict_of(study: Study) -> Verdict | None:
     tables = [_results(results), _costs(results, notes)]
     missing = f"Left out, because runs failed or are missing: {join(results.unfinished)}. " if results.unfinished else ""
     if refusal := _refusal(results, best, faster):
-        return Verdict("", refusal, findings, tables, "", missing.strip())
+        return Verdict("", refusal, findings, tables, "", missing.strip(), results.grades())
     diff, caveat = notes.diffs.get(best.name, ""), (missing + notes.caveats.get(best.name, "")).strip()
-    return Verdict(best.name, _advice(results, best, trade, faster), findings, tables, diff, caveat)
+    return Verdict(best.name, _advice(results, best, trade, faster), findings, tables, diff, caveat, results.grades())
 
 
 def _refusal(results: Results, best: Recipe, faster: bool) -> str | None:
@@ -93,7 +104,7 @@ def _refusal(results: Results, best: Recipe, faster: bool) -> str | None:
 
 
 def _advice(results: Results, best: Recipe, trade: Saving, faster: bool) -> str:
-    held, lost = results.withstood(best), [attack for attack in results.attacks if not results.holds(best, attack)]
+    held, lost = results.withstood(best), results.lost(best)
     if not held:
         defence = "The runs show no attack that it withstands and yours does not."
     else:
@@ -139,7 +150,7 @@ def _defence(results: Results, best: Recipe) -> Card:
     for attack in results.attacks:
         by_result.setdefault(results.compared(best, stock, attack), []).append(attack)
     words = f"Against {stock.name}: {'; '.join(f'{result} under {join(names)}' for result, names in by_result.items())}."
-    if lost := [attack for attack in results.attacks if not results.holds(best, attack)]:
+    if lost := results.lost(best):
         words = f"It does not hold under {join(lost)}. {words}"
     if harmless := [attack for attack in results.attacks if results.holds(stock, attack)]:
         words += (

@@ -16,8 +16,9 @@ from flwr_robustcomp.simulations.report.estimate import Estimate
 from flwr_robustcomp.simulations.report.filtering import filtered
 from flwr_robustcomp.simulations.report.link_time import Saving, cpu_seconds, saving
 from flwr_robustcomp.simulations.report.section import Run, Section, Study
+from flwr_robustcomp.simulations.report.verdicts import Grade
 from flwr_robustcomp.simulations.scenario.flower_app import UNCHANGED
-from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK
+from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, SuiteCell
 
 __all__ = ["REPEATS", "SUITE", "Gap", "Metric", "Recipe", "Results", "results_of"]
 
@@ -91,7 +92,7 @@ class Recipe:
     """The runs of one row of the trial. Bytes, times and trimmed nodes are those of its runs without attack."""
 
     def __init__(self, name: str, runs: Sequence[Run]) -> None:
-        self.name = name
+        self.name, self.cells = name, [run.cell for run in runs]
         self._runs = {(run.cell.group.attack, run.cell.scenario.seed): run for run in runs}
         self.seeds = self.seeds_of(NO_ATTACK)
         self.runs = [self._runs[NO_ATTACK, seed] for seed in self.seeds]
@@ -180,6 +181,22 @@ class Results:
     def withstood(self, recipe: Recipe) -> list[str]:
         """Return the attacks that harm the unchanged app, and under which a recipe holds."""
         return [attack for attack in self.attacks if self.holds(recipe, attack) and not self.holds(self.stock, attack)]
+
+    def lost(self, recipe: Recipe) -> list[str]:
+        """Return the attacks under which a recipe does not hold."""
+        return [attack for attack in self.attacks if not self.holds(recipe, attack)]
+
+    def grades(self) -> dict[SuiteCell, Grade]:
+        """Return the heat map's colour for each run that the verdict counts."""
+        rows = (self.stock, *self.recipes, *self.peers)
+        return {cell: self._grade(recipe, cell.group.attack) for recipe in rows for cell in recipe.cells}
+
+    def _grade(self, recipe: Recipe, attack: str) -> Grade:
+        if attack == NO_ATTACK:
+            return "holds" if all(gap.finding == "level" for gap in self.gaps(recipe)) else "weak"
+        if attack not in self.attacks:  # repeats left over from a trial with other attacks
+            return "none"
+        return "holds" if self.holds(recipe, attack) else "beaten" if self.holds(recipe, NO_ATTACK) else "weak"
 
     def worst_attack(self, recipe: Recipe) -> str:
         """Return the attack that costs a recipe most."""

@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import math
 import statistics
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
+from typing import Literal
 
 from flwr_robustcomp.simulations.report.estimate import Estimate
 from flwr_robustcomp.simulations.report.section import Section, Setting
-from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK
+from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, SuiteCell
 
-__all__ = ["ACCURACY_MARGIN", "APP_MARGIN", "BACKDOOR_LIMIT", "ERROR_SHARE", "Defence", "Verdicts", "judge"]
+__all__ = ["ACCURACY_MARGIN", "APP_MARGIN", "BACKDOOR_LIMIT", "ERROR_SHARE", "Defence", "Grade", "Verdicts", "judge"]
+
+Grade = Literal["holds", "weak", "beaten", "none"]
+"""A result is near the unattacked reference, short of it, broken by the attack, or not judged."""
 
 ACCURACY_MARGIN = 0.05
 """What an attack may cost: this much accuracy ..."""
@@ -56,6 +61,8 @@ class Verdicts:
         Success rates by defence and setting, where the attack plants a backdoor.
     relative : bool
         Whether `APP_MARGIN` applies.
+    trial : dict or None
+        In a trial, its grades by defence and setting. `grade` then returns these, and ignores this module's margins.
     """
 
     finals: dict[tuple[Defence, Setting], Estimate]
@@ -64,6 +71,7 @@ class Verdicts:
     initial: float
     backdoors: dict[tuple[Defence, Setting], Estimate] = field(default_factory=dict)
     relative: bool = False
+    trial: dict[tuple[Defence, Setting], Grade] | None = None
 
     def backdoored(self, defence: Defence, setting: Setting) -> bool:
         """Whether the attack plants a backdoor that works."""
@@ -91,6 +99,15 @@ class Verdicts:
             if attack == NO_ATTACK and final.values:
                 found.setdefault(defence, final)
         return found
+
+    def grade(self, defence: Defence, setting: Setting) -> Grade:
+        """Return the verdict on one cell of the heat map."""
+        if self.trial is not None:
+            return self.trial.get((defence, setting), "none")
+        if self.beaten(defence, setting):
+            return "beaten"
+        holds = self.withstands(defence, setting)
+        return "none" if holds is None else "holds" if holds else "weak"
 
     def withstands(self, defence: Defence, setting: Setting) -> bool | None:
         """Whether a defence ends near the reference and without a backdoor; None where run or reference is missing."""
@@ -154,10 +171,11 @@ class Verdicts:
         return -final.mean if self.higher_is_better else math.log(max(final.mean, 1e-300))
 
 
-def judge(section: Section) -> Verdicts:
-    """Return the verdicts over the finished runs of a comparison."""
+def judge(section: Section, grades: Mapping[SuiteCell, Grade] | None = None) -> Verdicts:
+    """Return the verdicts on a comparison's finished runs; for a part of a trial, with the trial's ``grades``."""
     values: dict[tuple[Defence, Setting], list[float]] = {}
     successes: dict[tuple[Defence, Setting], list[float]] = {}
+    trial: dict[tuple[Defence, Setting], Grade] = {}
     for cell in section.cells:
         group = cell.group
         values.setdefault((Defence(group.compressor, group.strategy), (group.byzantine, group.attack)), [])
@@ -165,6 +183,8 @@ def judge(section: Section) -> Verdicts:
         group = run.cell.group
         key = Defence(group.compressor, group.strategy), (group.byzantine, group.attack)
         values[key].append(section.value(run.records[-1]))
+        if grades and run.cell in grades:
+            trial[key] = grades[run.cell]
         if group.byzantine and isinstance(success := run.records[-1].get("backdoor"), int | float):
             successes.setdefault(key, []).append(success)
     finals = {key: Estimate(section.metric, tuple(found)) for key, found in values.items()}
@@ -173,4 +193,5 @@ def judge(section: Section) -> Verdicts:
     reference = (max if higher else min)(clean) if clean else math.nan
     first = [value for run in section.runs if math.isfinite(value := section.value(run.records[0]))]
     backdoors = {key: Estimate("backdoor", tuple(rates)) for key, rates in successes.items()}
-    return Verdicts(finals, higher, reference, statistics.fmean(first) if first else math.nan, backdoors, section.app_metric)
+    initial = statistics.fmean(first) if first else math.nan
+    return Verdicts(finals, higher, reference, initial, backdoors, section.app_metric, None if grades is None else trial)

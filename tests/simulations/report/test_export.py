@@ -15,7 +15,7 @@ from flwr_robustcomp.simulations.report.study import read_study
 
 def test_every_table_becomes_csv_and_latex(folder: Path, tmp_path: Path) -> None:
     _, _, files = report(folder, csv=tmp_path / "csv", latex=tmp_path / "tex")
-    tables = [table for chapter in chapters(read_study(folder)) for table in chapter.tables]
+    tables = [table for chapter in chapters(read_study(folder), None) for table in chapter.tables]
     assert len(files) == 2 * len(tables) == len(set(files))
     with (tmp_path / "csv" / "digits-heat-map.csv").open(newline="", encoding="utf-8") as file:
         header, *rows = csv.reader(file)
@@ -26,7 +26,7 @@ def test_every_table_becomes_csv_and_latex(folder: Path, tmp_path: Path) -> None
 
 @pytest.mark.parametrize("ending", ["svg", "pdf", "png"])
 def test_every_chart_becomes_a_picture(folder: Path, tmp_path: Path, ending: export.Format) -> None:
-    (part,) = chapters(read_study(folder))[1:]
+    (part,) = chapters(read_study(folder), None)[1:]
     part = replace(part, blocks={topic: part.blocks[topic][:1] for topic in ("rounds", "bytes")})
     files = export.export_figures([part], tmp_path, ending)
     assert len(files) == len(set(files)) == 1 + 2 * len(part.section.settings)

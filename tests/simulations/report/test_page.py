@@ -110,7 +110,7 @@ def test_the_page_says_how_to_repeat_it(text: str, folder: Path) -> None:
 
 
 def test_every_topic_is_there(folder: Path) -> None:
-    digits, squares = chapters(read_study(folder))
+    digits, squares = chapters(read_study(folder), None)
     assert [block.title for block in digits.blocks["rounds"]] == ["l1-sign", "top-k"]  # sign joins their panels
     labels = [label for label, _ in digits.blocks["rounds"][0].legend]
     assert labels == ["ours", "fed-avg", "<vote> & co (sign)"]

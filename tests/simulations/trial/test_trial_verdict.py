@@ -1,7 +1,11 @@
 """The verdict on made-up results."""
 
+import html
+import re
+
 import pytest
 
+from flwr_robustcomp.simulations.report import report
 from flwr_robustcomp.simulations.report.link_time import saving
 from flwr_robustcomp.simulations.report.section import Run, Section, Study
 from flwr_robustcomp.simulations.report.trial import verdict_of
@@ -11,7 +15,7 @@ LEVEL = [0.9, 0.9, 0.9]
 STOCK = (LEVEL, 0.1, 10**8)
 
 
-def judge(folder, start=0.1, **recipes):
+def study_of(folder, start=0.1, **recipes):
     """A recipe is its accuracy by seed, its accuracy under attack, its bytes, and perhaps further metrics."""
     (folder / "app.json").write_text('{"import_seconds": 1, "diffs": {"default": "+", "other": "+"}}')
     strategies = [{"name": name} for name in recipes]
@@ -22,7 +26,11 @@ def judge(folder, start=0.1, **recipes):
         accuracy = attacked if cell.group.byzantine else clean[cell.scenario.seed]
         record = {"round": 2, "accuracy": accuracy, "bytes": size, "link_bytes": size, "exchanges": 1, **dict(*others)}
         runs.append(Run(cell, [{"round": 0}, {"round": 1, "accuracy": start}, record], {}))
-    return verdict_of(Study(folder, [Section("trial", "T", suite.cells(), runs, {}, "accuracy", "higher", 1, {})], []))
+    return Study(folder, [Section("trial", "T", suite.cells(), runs, {}, "accuracy", "higher", 1, {})], [])
+
+
+def judge(folder, **recipes):
+    return verdict_of(study_of(folder, **recipes))
 
 
 @pytest.mark.parametrize(
@@ -69,6 +77,28 @@ def test_conclusions(tmp_path, stock, recipe, words, advised):
 def test_an_attack_that_does_no_harm_is_named(tmp_path):
     assert "did not harm" in judge(tmp_path, app=(LEVEL, 0.89, 10**8), default=(LEVEL, 0.9, 10)).findings[1].words
     assert "did not harm" not in judge(tmp_path, app=STOCK, default=(LEVEL, 0.9, 10)).findings[1].words
+
+
+@pytest.mark.parametrize(
+    ("start", "default", "colours"),
+    [
+        (0.8, (LEVEL, 0.86, 10, {"server.f1": 0.7}), ["holds", "beaten"]),  # a comparison's five points would pass it
+        (0.1, (LEVEL, 0.83, 10, {"server.f1": 0.7}), ["holds", "holds"]),  # and would fail this one
+        (0.1, (LEVEL, 0.9, 10, {"server.f1": 0.0}), ["weak", "weak"]),  # only the trial judges further metrics
+    ],
+)
+def test_the_page_its_colours_and_the_printed_summary_give_one_verdict(tmp_path, monkeypatch, start, default, colours):
+    study = study_of(tmp_path, start, app=(*STOCK, {"server.f1": 0.7}), default=default)
+    monkeypatch.setattr("flwr_robustcomp.simulations.report.read_study", lambda folder: study)
+    monkeypatch.setattr("flwr_robustcomp.simulations.report.page.STILLS", 0)
+    path, lines, _ = report(tmp_path)
+    page, printed, verdict = html.unescape(path.read_text("utf-8")), "\n".join(lines), verdict_of(study)
+    holds = colours[1] == "holds"
+    for text in (page, printed):
+        assert verdict.headline in text
+        assert ("It withstands" in text, "It does not hold under" in text) == (holds, not holds)
+        assert "efault withstands" not in text and "is beaten" not in text
+    assert re.findall(r'<td class="(\w+)" data-attack', page)[2:] == colours
 
 
 def test_saved_time():
