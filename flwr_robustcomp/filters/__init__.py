@@ -1,6 +1,6 @@
-"""Robust aggregation rules that need inner products only: mathematics, free of flwr.
+"""Robust aggregation rules that work on the updates' inner products and do not import Flower.
 
-`FILTERS` is the closed registry that strategies, scenarios and the contract tests walk.
+`FILTERS` is the closed registry that strategies, scenarios and the contract tests use.
 """
 
 from __future__ import annotations

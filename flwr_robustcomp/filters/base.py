@@ -1,4 +1,4 @@
-"""The interface of a filter: from the inner products of m vectors to linear combinations of them."""
+"""The `Filter` interface, which maps the inner products of m vectors to linear combinations of them."""
 
 from __future__ import annotations
 
@@ -20,12 +20,11 @@ __all__ = ["Filter", "all_but", "check_trim", "kept_rows", "shortening", "trim_o
 @renamed_method("reach", "norm_bound")
 @dataclass(frozen=True)
 class Filter(ABC):
-    """A robust aggregation rule that needs inner products only; immutable, and free of any state.
+    """Base class of the stateless, immutable robust aggregation rules that work on inner products.
 
-    A filter maps m vectors to k linear combinations of them: n of the m vectors as they are (a filter in the strict sense),
-    m mixtures (nearest-neighbour mixing), or a single weighted sum (the geometric median). What it returns is the matrix
-    of coefficients, so that filters chain by matrix products, and the server's one sum over packed payloads
-    computes the outcome.
+    A filter maps m vectors to k linear combinations: a subset (selection), m mixtures (nearest-neighbour mixing), or one
+    weighted sum (the geometric median). It returns only the coefficient matrix. So filters chain by matrix products, and the
+    server computes the aggregate in one sum over the compressed payloads.
 
     Parameters
     ----------
@@ -37,24 +36,24 @@ class Filter(ABC):
     name : str
         The name in the registry and in scenarios.
     honest_gain : float
-        How many times R long the outcome can be in a place of an honest vector, R being the largest honest norm.
+        Bounds the norm of an output that replaces an honest vector, as a multiple of the largest honest norm R.
     spends : bool
-        Whether what it drops is taken off the trim of the filters after it that share a budget.
+        Whether the vectors that it drops are deducted from the trim of later filters with ``shares``.
     shares : bool
-        Whether its trim is what earlier filters that spend have left of it.
+        Whether its trim is reduced by the drops of earlier filters with ``spends``.
     looks_at : tuple of str
-        What it asks for beside norms and inner products: fields of `Beside`. A strategy that lacks one refuses the filter.
+        The fields of `Beside` that it needs. A strategy that cannot supply one refuses the filter.
     trusts_root : bool
-        Whether it judges by the server's own sample. Then its ``trim`` may be half of the vectors and more, and R, where it
-        promises anything, is the largest norm of the honest updates and the root's.
+        Whether it relies on the server's clean (root) data. Then ``trim`` may be half of the vectors or more, and R includes
+        the norm of the server's update.
     lengthens : bool
-        Whether its rows may have sums above 1, so that no bound of an earlier filter holds for what it returns.
+        Whether its coefficient rows may sum to more than 1, which voids the bounds of earlier filters.
 
     Notes
     -----
-    *What a filter promises* is `norm_bound`: with at most ``trim`` Byzantine vectors, of any lengths and directions, the mean
-    of what it returns is at most `norm_bound` R long. So a vector that the filter drops has no influence on what it keeps:
-    whether it is 10 or 10^100 times as long as the others, the outcome stays within the same bound. The default is no promise.
+    A filter's guarantee is `norm_bound`: with at most ``trim`` arbitrary Byzantine vectors, the mean output has norm at most
+    `norm_bound` times R. The bound is the same whether an outlier is 10 or 10^100 times as long as the other vectors. By
+    default there is no guarantee.
 
     Examples
     --------
@@ -82,61 +81,42 @@ class Filter(ABC):
         check_trim(self.trim)
 
     def least(self, trim: int) -> int:
-        """Return the smallest number of vectors that the filter works with when it expects ``trim`` Byzantine ones."""
+        """Return the minimum number of input vectors needed to tolerate ``trim`` Byzantine ones."""
         return 2 * trim + 1
 
     def left(self, m: int, trim: int) -> int:
-        """Return the smallest number of vectors that the filter makes of m."""
+        """Return the minimum number of output vectors for m inputs."""
         return m
 
     def longest(self, m: int, trim: int) -> float:
-        """Return C such that every vector it returns is at most C R long; infinite where nothing is promised of single ones."""
+        """Return C such that each output has norm at most C R, R being the largest honest norm; inf if there is no bound."""
         return math.inf
 
     def norm_bound(self, m: int, trim: int) -> float:
-        """Return C such that the mean of what it returns is at most C R long, R the largest honest norm.
+        """Return C such that the mean output has norm at most C R, R being the largest honest norm.
 
-        Parameters
-        ----------
-        m : int
-            How many vectors it is given, at least `least` (trim).
-        trim : int
-            How many of them may be Byzantine.
-
-        Returns
-        -------
-        float
-            `longest` by default, for a mean is no longer than the longest.
+        At most ``trim`` of the m >= ``least(trim)`` inputs are Byzantine. The default is `longest`, which also bounds the mean.
         """
         return self.longest(m, trim)
 
     @abstractmethod
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Return the coefficients, shape (k, m), of what the filter makes of the vectors.
+        """Filter m >= ``least(trim)`` vectors, expecting ``trim`` Byzantine ones; return output coefficients, shape (k, m).
 
-        Parameters
-        ----------
-        vectors : Vectors
-            m >= `least` (trim) of them.
-        trim : int
-            How many Byzantine vectors to expect among them.
-
-        Returns
-        -------
-        numpy.ndarray, shape (k, m), float64
-            Non-negative, with row sums of at most 1, unless it `lengthens`; without that `reach_of` does not hold for chains.
+        Coefficients are non-negative float64, and each row sums to at most 1 unless `lengthens` is set. `reach_of` relies on
+        that.
         """
 
     @property
     def most_relief(self) -> float:
-        """The largest factor of `relief`."""
+        """An upper bound on the scale factors that `relief` returns."""
         return 1.0
 
     def relief(self, vectors: Vectors, trim: int) -> Matrix | None:
-        """Return by which factors, shape (k,), its vectors are longer in the end than the filters after it see them.
+        """Return factors, shape (k,), that scale this filter's outputs back up at the end of the chain; None for no scaling.
 
-        That is for vectors which all of these filters keep as they are. Times the coefficients of `combine` a factor is at most
-        1: nothing becomes longer than it was. None, the default, is for no difference.
+        They apply only if all later filters just select vectors. A factor times its coefficient from `combine` is at most 1, so
+        no vector exceeds its original norm.
         """
         return None
 
@@ -149,19 +129,19 @@ def check_trim(trim: int | float) -> None:
 
 
 def trim_of(trim: int | float, m: int) -> int:
-    """Return how many of m vectors that is; a fraction is rounded up, with room for the rounding of 0.11 * 200."""
+    """Convert ``trim`` to a count out of m vectors; a fraction is rounded up, with a tolerance for floating-point error."""
     return trim if isinstance(trim, int) else math.ceil(trim * m - 1e-9)
 
 
 def kept_rows(kept: npt.NDArray[np.intp], m: int) -> Matrix:
-    """Return the coefficients that keep some of m vectors as they are, shape (len(kept), m)."""
+    """Return the selection matrix that keeps the vectors at the indices ``kept``, shape (len(kept), m)."""
     rows = np.zeros((kept.size, m))
     rows[np.arange(kept.size), kept] = 1.0
     return rows
 
 
 def all_but(vectors: Vectors, suspicion: Matrix | None, trim: int) -> Matrix:
-    """Return the coefficients that drop up to ``trim`` vectors of positive suspicion, the worst first, as weights allow."""
+    """Return a selection matrix that drops up to ``trim`` vectors of positive suspicion, highest first, as weights allow."""
     dropped: list[int] = []
     for index in [] if suspicion is None else np.argsort(-suspicion, kind="stable")[: (suspicion > 0).sum()].tolist():
         if len(dropped) < trim and (vectors.weights is None or vectors.weights.may_drop([*dropped, index])):
@@ -170,5 +150,5 @@ def all_but(vectors: Vectors, suspicion: Matrix | None, trim: int) -> Matrix:
 
 
 def shortening(lengths: Matrix, radius: float | Matrix) -> Matrix:
-    """Return min(1, radius / length) for each length, without dividing by zero or overflowing."""
+    """Return the clipping factor min(1, radius / length) for each length, without dividing by zero or overflowing."""
     return np.divide(radius, lengths, out=np.ones_like(lengths), where=lengths > radius)

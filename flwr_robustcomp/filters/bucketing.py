@@ -1,4 +1,4 @@
-"""Average small groups, drawn by lot, and let another filter go on from there."""
+"""Bucketing: average random groups of updates before another filter runs."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ __all__ = ["Bucketing"]
 
 @dataclass(frozen=True)
 class Bucketing(Filter):
-    """Replace the vectors by the means of buckets of ``size`` of them.
+    """Replace the vectors by the means of random buckets of ``size`` vectors.
 
     Parameters
     ----------
     size : int
         Vectors in a bucket, at least 1; the last may hold fewer.
     seed : int
-        Of the lot.
+        Shuffle seed.
 
     Notes
     -----
-    Karimireddy et al. 2022, Algorithm 1. With f Byzantine vectors up to f buckets are spoiled, so what follows must expect
+    Karimireddy et al. 2022, Algorithm 1. With f Byzantine vectors up to f buckets are corrupted, so the next filter must expect
     the same ``trim`` among fewer vectors.
 
     Examples
@@ -50,14 +50,14 @@ class Bucketing(Filter):
         require(isinstance(self.size, int) and self.size >= 1, "size", self.size, "an integer, at least 1")
 
     def left(self, m: int, trim: int) -> int:
-        """Return ceil(m / size)."""
+        """Return the number of buckets, ceil(m / size)."""
         return -(-m // self.size)
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Average."""
+        """Return the coefficients that average each random bucket, one row per bucket."""
         m = len(vectors)
         order = generator(self.seed, "bucketing").permutation(m)
-        bucket = np.arange(m) // self.size  # of each place in the order
+        bucket = np.arange(m) // self.size  # of each position in the permutation
         means = np.zeros((int(bucket[-1]) + 1, m))
         means[bucket, order] = 1.0
         return np.asarray(means / means.sum(axis=1, keepdims=True))

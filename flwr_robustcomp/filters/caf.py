@@ -1,4 +1,4 @@
-"""Weigh vectors down along the direction in which they scatter most, and take the mean that scattered least."""
+"""The covariance-bound agnostic filter (CAF), which down-weights outliers along the direction of largest variance."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from flwr_robustcomp.filters.vectors import Matrix, Vectors, centred, is_roundin
 __all__ = ["CAF"]
 
 _ROUNDING = 1e-9
-"""A share of a weight that may be rounding: projections are off by a few units in the last place times their number."""
+"""A weight multiplier below this counts as zero, because rounding errors in the projections could explain it."""
 
 
 @dataclass(frozen=True)
 class CAF(Filter):
-    """The covariance-bound agnostic filter: a weighted mean, whose weights fall with the distance along bad directions.
+    """The covariance-bound agnostic filter: a weighted mean that down-weights outliers along the top principal direction.
 
     Parameters
     ----------
@@ -36,15 +36,16 @@ class CAF(Filter):
 
     The covariance has the eigenvalues of S K S, K the Gram matrix of the x_i - mu and S = diag(sqrt(c_i / C)), and with u its
     leading eigenvector, tau_i is the square of (K S u)_i / sqrt(lambda). The largest tau is taken among the vectors that still
-    have a weight. So each step takes all weight from one of them, and there are at most m steps. A vector without weight cannot
-    hold up the others, however long it is.
+    have a weight. So each step takes all weight from one of them, and there are at most m steps. A vector with zero weight has
+    no further influence, whatever its norm.
 
-    *Reach*, with h honest vectors and b <= t Byzantine ones, h > b. Let the Byzantine vectors have more of sum_i c_i tau_i than
-    the honest ones. Then the honest ones lose less weight. While that is so, less than 2 t is lost in all, and the filter goes
-    on. So there is a first step s where it is not so. Let C_h and C_b be the weights of the two there: C_h - C_b >= h - b. Let
-    Delta be the distance of their means along v. The honest tau, weighted, add up to at most C_h R^2 + C_h C_b^2 Delta^2 / C^2,
-    the others to at least C_b C_h^2 Delta^2 / C^2, which gives Delta^2 <= R^2 C^2 / (C_b (C_h - C_b)). Hence lambda is at
-    most 2 C_h^2 R^2 / (C (C_h - C_b)) <= L R^2 at s, L = 2 h / (h - b), and so it is for the mean that is returned.
+    *Norm bound*, with h honest vectors of norm at most R and b <= t Byzantine ones, h > b. While the Byzantine vectors
+    contribute more to sum_i c_i tau_i, the honest ones lose less weight. Then less than 2 t is lost in total, and the filter
+    continues. So there is a first step s where they do not contribute more. Let C_h and C_b be the honest and Byzantine weights
+    at s: C_h - C_b >= h - b. Let Delta be the distance of their means along v. The honest tau, weighted, add up to at most
+    C_h R^2 + C_h C_b^2 Delta^2 / C^2, the others to at least C_b C_h^2 Delta^2 / C^2. That gives
+    Delta^2 <= R^2 C^2 / (C_b (C_h - C_b)). Hence lambda <= 2 C_h^2 R^2 / (C (C_h - C_b)) <= L R^2 at s, with L = 2 h / (h - b).
+    The same bound holds for the returned mean.
 
     Wherever lambda <= L R^2, mu is within R sqrt(L C_b / C_h) of the honest mean, and up to s C_b / C_h <= b / h. After s
     weights only fall: the second moment about the mu of s stays at most m L R^2, and with C > m - 2 t the mean has moved by at
@@ -62,40 +63,40 @@ class CAF(Filter):
     name: ClassVar[str] = "caf"
 
     def left(self, m: int, trim: int) -> int:
-        """Return 1."""
+        """Return 1, because the output is a single weighted mean."""
         return 1
 
     def norm_bound(self, m: int, trim: int) -> float:
-        """Return 1 + sqrt(2 h / (h - t)) (sqrt(t / h) + sqrt(m / (m - 2 t))) with h = m - t; infinite for t >= m/2."""
+        """Return the norm bound 1 + sqrt(2 h / (h - t)) (sqrt(t / h) + sqrt(m / (m - 2 t))), h = m - t; inf for t >= m/2."""
         if 2 * trim >= m:
             return math.inf
         honest = m - trim
         return 1 + math.sqrt(2 * honest / (honest - trim)) * (math.sqrt(trim / honest) + math.sqrt(m / (m - 2 * trim)))
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Go through the steps, and return the shares of the best one."""
+        """Down-weight outliers iteratively; return the weights, shape (1, m), with the smallest top covariance eigenvalue."""
         m = len(vectors)
         weights = np.ones(m)
         best, smallest = weights / m, math.inf
         while True:
             alive = np.flatnonzero(weights)
             shares = weights[alive] / weights[alive].sum()
-            gram = vectors.gram[np.ix_(alive, alive)]  # what has no weight has no say, nor any rounding errors
+            gram = vectors.gram[np.ix_(alive, alive)]  # zero-weight vectors must not add rounding errors
             value, projections = _leading(gram, shares)
             if value < smallest:
                 best, smallest = np.zeros(m), value
                 best[alive] = shares
             if is_rounding(value, np.sqrt(np.outer(shares, shares)) * gram):
-                return best[None, :]  # all that has weight is the same
+                return best[None, :]  # the remaining vectors are identical
             left = 1 - np.square(projections / np.abs(projections).max())
-            # Twins of the farthest vector go with it: what rounding leaves of one would steer the next step.
+            # Drop copies of the farthest vector too: a weight left over from rounding would steer the next step.
             weights[alive] *= np.where(left > _ROUNDING, left, 0.0)
             if weights.sum() <= m - 2 * trim:
                 return best[None, :]
 
 
 def _leading(gram: Matrix, shares: Matrix) -> tuple[float, Matrix]:
-    """Return the leading eigenvalue of a weighted covariance and, up to a factor, <x_i - mu, v>, shape (k,)."""
+    """Return the top eigenvalue of the weighted covariance, and the centred vectors' projections on its axis, up to scale."""
     roots, about = np.sqrt(shares), centred(gram, shares)
     values, axes = np.linalg.eigh(roots[:, None] * about * roots)
     return float(values[-1]), about @ (roots * axes[:, -1])

@@ -1,4 +1,4 @@
-"""Clip every vector's distance from a centre, and move the centre."""
+"""Centred clipping, which moves a centre by the clipped differences between the updates and that centre."""
 
 from __future__ import annotations
 
@@ -18,25 +18,25 @@ __all__ = ["CentredClipping"]
 
 @dataclass(frozen=True)
 class CentredClipping(Filter):
-    """v <- v + (1/m) sum_i (x_i - v) min(1, tau / ||x_i - v||), from v = 0.
+    """Aggregate by centred clipping: iterate v <- v + (1/m) sum_i (x_i - v) min(1, tau / ||x_i - v||) from v = 0.
 
     Parameters
     ----------
     iterations : int
         Steps, at least 1.
     radius : float, optional
-        tau; by default the largest distance to v but for those of the ``trim`` farthest, anew in each step.
+        tau; by default the (``trim`` + 1)-th largest distance to v, recomputed in each step.
 
     Notes
     -----
-    Karimireddy et al. 2021, section 4. They start from the last round's aggregate; a filter keeps no state, and zero, where the
-    first of several steps lands the centre among the vectors, does as well. v stays a combination of the vectors, so inner
-    products are all it needs.
+    Karimireddy et al. 2021, section 4. They start from the last round's aggregate; filters are stateless, so this one starts
+    from zero. That works as well, because the first step moves the centre among the vectors. v stays a combination of the
+    vectors, so inner products are all it needs.
 
-    *Reach* without a fixed radius, alpha = t/m: tau is at most the largest honest distance to v, at most R + ||v||. An honest
-    x_i is clipped to the segment between v and x_i, and any other to at most ||v|| + tau, so that ||v'|| <= (1 - alpha)
-    max(||v||, R) + alpha (2 ||v|| + R). From v = 0 the first step has ||v|| <= R, and after n of them ||v|| + R <=
-    2 R (1 + alpha)^(n - 1).
+    *Norm bound* without a fixed radius, alpha = t/m: tau is at most the largest honest distance to v, at most R + ||v||. An
+    honest x_i is clipped to the segment between v and x_i, and any other to at most ||v|| + tau, so that ||v'|| <= (1 - alpha)
+    max(||v||, R) + alpha (2 ||v|| + R). From v = 0 the first step has ||v|| <= R, and after n of them
+    ||v|| + R <= 2 R (1 + alpha)^(n - 1). R is the largest honest norm.
 
     Examples
     --------
@@ -58,15 +58,15 @@ class CentredClipping(Filter):
         require(self.radius is None or self.radius > 0, "radius", self.radius, "positive or None")
 
     def left(self, m: int, trim: int) -> int:
-        """Return 1."""
+        """Return 1, because the output is the single final centre."""
         return 1
 
     def norm_bound(self, m: int, trim: int) -> float:
-        """Return 2 (1 + t/m)^(n - 1) - 1 after n steps; infinite for a fixed radius, which has nothing to do with R."""
+        """Return the norm bound 2 (1 + trim/m)^(iterations - 1) - 1; inf for a fixed radius, which ignores the honest norms."""
         return math.inf if self.radius is not None else 2 * (1 + trim / m) ** (self.iterations - 1) - 1
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Iterate."""
+        """Run the clipping iterations from zero, and return the final centre's coefficients, shape (1, m)."""
         m, gram = len(vectors), vectors.gram
         centre = np.zeros(m)  # coefficients of v
         for _ in range(self.iterations):

@@ -1,4 +1,4 @@
-"""Filters one after the other: what a chain makes of vectors, and what it promises."""
+"""Filter chains: applying filters in sequence, and the norm bounds that a chain guarantees."""
 
 from __future__ import annotations
 
@@ -19,58 +19,35 @@ __all__ = ["Bounds", "Walk", "bounds_of", "chain", "chain_as_left", "chain_rows"
 
 
 def chain(filters: Sequence[Filter], vectors: Vectors) -> Matrix:
-    """Apply filters as `chain_rows` does, and take the mean of what the last one leaves.
-
-    Returns
-    -------
-    numpy.ndarray, shape (m,), float64
-        Coefficients of the vectors in the aggregate; zero for those that a filter dropped.
-    """
+    """Apply filters in sequence and average the outputs; return each input's coefficient, shape (m,), zero if dropped."""
     return np.asarray(chain_rows(filters, vectors).mean(axis=0))
 
 
 def chain_rows(filters: Sequence[Filter], vectors: Vectors) -> Matrix:
-    """Apply filters one after the other.
+    """Apply filters in sequence to m vectors, and return the coefficients of the k final outputs, shape (k, m).
 
-    Parameters
-    ----------
-    filters : sequence of Filter
-        Fractions are of the m vectors of the start.
-    vectors : Vectors
-        m of them.
-
-    Returns
-    -------
-    numpy.ndarray, shape (k, m), float64
-        Coefficients of what the last filter leaves: k combinations of the vectors.
-
-    Raises
-    ------
-    ConfigurationError
-        If a filter is left with fewer vectors than it needs.
+    A fractional trim always refers to the original m. Raises `ConfigurationError` if a filter receives too few vectors.
     """
     return walk(filters, vectors, [False] * len(filters)).rows
 
 
 def chain_as_left(filters: Sequence[Filter], vectors: Vectors, yielding: Sequence[bool]) -> tuple[Matrix, list[Filter]]:
-    """Apply filters as `chain_rows` does, some of them for as many Byzantine vectors as they can with what they are left.
+    """Apply filters like `chain_rows`, but let some of them lower their trim if they receive too few vectors.
 
     Parameters
     ----------
-    filters, vectors
-        As for `chain_rows`.
     yielding : sequence of bool
-        Which filters lower their trim where they are left with too few. One that is left with too few for any passes all on.
+        For each filter, whether it may lower its trim. If even trim 0 needs more vectors, it passes its input through.
 
     Returns
     -------
     (numpy.ndarray, shape (k, m), float64, list of Filter)
-        What `chain_rows` returns, and the filters, those that yielded with the counts that they worked with for trims.
+        The output coefficients, and the filters with each lowered trim replaced by the count that was used.
 
     Raises
     ------
     ConfigurationError
-        If one of the others is left with too few.
+        If a filter that may not lower its trim receives too few vectors.
 
     Examples
     --------
@@ -92,11 +69,11 @@ class Walk:
     Attributes
     ----------
     rows, filters
-        What `chain_as_left` returns.
+        The output coefficients, shape (k, m), and the filters with the trims that they used.
     reduced_by : dict of int to str
-        By index of a vector, the name of the last filter that dropped it or made it count less.
+        Maps a vector's index to the name of the last filter that dropped or down-weighted it.
     needs : dict of int to str
-        By index of a filter that yielded, what it needed.
+        Maps the index of each filter that received too few vectors to a message that says how many it needs.
     """
 
     rows: Matrix
@@ -106,24 +83,24 @@ class Walk:
 
 
 def walk(filters: Sequence[Filter], vectors: Vectors, yielding: Sequence[bool]) -> Walk:
-    """Apply filters as `chain_as_left` does, and note which filter reduced which vector."""
+    """Apply filters like `chain_as_left`, and also record which filter dropped or down-weighted each vector."""
     m = len(vectors)
     total: Matrix | None = None
     relief: Matrix | None = None
     spent, counted = 0, np.ones(m)
-    worked: list[Filter] = []
+    applied: list[Filter] = []
     reduced_by: dict[int, str] = {}
     needs: dict[int, str] = {}
     for stage, yields in zip(filters, yielding, strict=True):
         taken = spent if stage.shares else 0
         trim, left = max(0, trim_of(stage.trim, m) - taken), len(vectors)
         if left < stage.least(trim):
-            needs[len(worked)] = f"{stage.name!r} with trim {trim} needs at least {stage.least(trim)} updates, got {left}"
+            needs[len(applied)] = f"{stage.name!r} with trim {trim} needs at least {stage.least(trim)} updates, got {left}"
             if not yields:
-                raise ConfigurationError(needs[len(worked)])
+                raise ConfigurationError(needs[len(applied)])
             trim = next((t for t in range(trim, 0, -1) if stage.least(t) <= left), 0)
             stage = replace(stage, trim=trim and trim + taken)
-        worked.append(stage)
+        applied.append(stage)
         step = stage.combine(vectors, trim) if stage.least(trim) <= left else np.eye(left)
         if np.ndim(step) != 2 or np.shape(step)[1] != left:
             raise ConfigurationError(
@@ -137,32 +114,23 @@ def walk(filters: Sequence[Filter], vectors: Vectors, yielding: Sequence[bool]) 
             total = step @ total if scaled is None else total[scaled[0]] * scaled[1][:, None]
         before, counted = counted, counted_shares(total)
         reduced_by |= dict.fromkeys(np.flatnonzero(counted < before * (1 - 1e-9)).tolist(), stage.name)
-        # Rows of the identity pick vectors: these stay what they were, and need no Gram matrix of their own.
+        # A pure selection leaves the vectors unchanged, so it needs no new Gram matrix.
         picked = scaled[0] if scaled is not None and bool((scaled[1] == 1.0).all()) else None
         relief = stage.relief(vectors, trim) if relief is None or picked is None else relief[picked]
-        if len(worked) < len(filters):
+        if len(applied) < len(filters):
             vectors = vectors.combined(step) if picked is None else vectors.subset(picked)
     if total is None:
-        return Walk(np.eye(m), worked, reduced_by)
-    return Walk(total if relief is None else total * relief[:, None], worked, reduced_by, needs)
+        return Walk(np.eye(m), applied, reduced_by)
+    return Walk(total if relief is None else total * relief[:, None], applied, reduced_by, needs)
 
 
 def fitted(filters: Sequence[Filter], m: int, shares: Sequence[bool] | None = None) -> list[Filter]:
-    """Return the filters of a chain, those whose trim is a share with the largest count up to it that they can work with.
+    """Return the filters with integer trims for m vectors, lowering each fractional trim until the filter has enough inputs.
 
     Parameters
     ----------
-    filters : sequence of Filter
-        As for `chain`. A trim that is a count stays: it is a number of nodes that somebody fears.
-    m : int
-        How many vectors the chain is given.
     shares : sequence of bool, optional
-        Which trims are shares; by default those that are fractions.
-
-    Returns
-    -------
-    list of Filter
-        With counts for trims.
+        Which trims may be lowered. By default only fractions may, because an integer is an explicit number of attackers.
 
     Examples
     --------
@@ -172,7 +140,10 @@ def fitted(filters: Sequence[Filter], m: int, shares: Sequence[bool] | None = No
     """
     result, left, spent = [], m, 0
     for i, stage in enumerate(filters):
-        trim, room = trim_of(stage.trim, m), left + spent if stage.shares else left  # what was spent is taken off both
+        trim, room = (
+            trim_of(stage.trim, m),
+            left + spent if stage.shares else left,
+        )  # earlier drops reduce the trim and the inputs equally
         if isinstance(stage.trim, float) if shares is None else shares[i]:
             trim = next((t for t in range(trim, 0, -1) if stage.least(t) <= room), 0)
         result.append(replace(stage, trim=trim))
@@ -183,34 +154,24 @@ def fitted(filters: Sequence[Filter], m: int, shares: Sequence[bool] | None = No
 
 
 def own_budgets(filters: Sequence[Filter]) -> list[Filter]:
-    """Return the filters of a chain without those that share what an earlier one has left of its trim."""
+    """Return the filters with an independent trim budget, omitting those whose trim is reduced by an earlier filter's drops."""
     spending = itertools.accumulate((stage.spends for stage in filters), operator.or_, initial=False)
     return [stage for stage, shared in zip(filters, spending, strict=False) if not (stage.shares and shared)]
 
 
 def reach_of(filters: Sequence[Filter], m: int) -> float:
-    """Return C such that the outcome of `chain` is at most C times as long as the longest honest vector.
+    """Return C such that the aggregate of `chain` has norm at most C times the largest honest norm.
 
-    Parameters
-    ----------
-    filters : sequence of Filter
-        As for `chain`.
-    m : int
-        How many vectors the chain is given. At most as many of them are Byzantine as the smallest ``trim`` among the filters.
-
-    Returns
-    -------
-    float
-        Infinite where nothing is promised: without filters, or where the last one promises nothing and none before it bounds
-        single vectors.
+    The number of Byzantine vectors among the m inputs must not exceed the smallest ``trim`` of the filters. C is infinite for
+    an empty chain, or if the last filter has no bound and no earlier one bounds individual vectors.
 
     Notes
     -----
-    A filter leaves at most as many Byzantine vectors as it was given, in the place of honest vectors it puts some of at most
-    `Filter.honest_gain` times their length, and its rows are convex combinations or shorter, unless it `Filter.lengthens`. So a
-    bound on single vectors, once there, stays, and the last filter's own bound holds for the lengths that it was given. One
-    that shares a budget which an earlier one may have spent on honest vectors adds no bound of its own. What a filter promises
-    is about vectors as it sees them; an earlier one can make them longer in the end (`Filter.relief`).
+    A filter never increases the number of Byzantine vectors, and scales the bound on honest norms by at most
+    `Filter.honest_gain`. Its coefficient rows sum to at most 1 unless it sets `Filter.lengthens`. So a bound on individual
+    vectors persists, and the last filter's bound applies to its inputs. A filter adds no bound on the mean if an earlier one
+    may have spent their shared budget on honest vectors. Bounds are multiplied by the rescaling of earlier filters
+    (`Filter.relief`).
 
     Examples
     --------
@@ -226,18 +187,18 @@ def reach_of(filters: Sequence[Filter], m: int) -> float:
 
 @dataclass(frozen=True)
 class Bounds:
-    """What a chain of filters promises of m vectors, in units of the largest honest norm; see `reach_of`.
+    """The guarantees of a filter chain; norms are multiples of the largest honest norm. See `reach_of`.
 
     Attributes
     ----------
     longest : float
-        How long a single vector that it leaves can be.
+        The bound on the norm of each output.
     mean : float
-        How long their mean can be, by what the last filter promises.
+        The last filter's bound on the norm of the mean output.
     gain : float
-        How long a vector that stands in the place of an honest one can be.
+        The bound on the norm of an output that replaces an honest vector.
     count, most : int
-        How many it leaves, at least and at most.
+        The minimum and maximum number of outputs.
 
     Examples
     --------
@@ -255,14 +216,9 @@ class Bounds:
 
 
 def bounds_of(filters: Sequence[Filter], m: int, *, yielding: bool = False) -> Bounds:
-    """Return what a chain promises of m vectors.
+    """Return the norm bounds and output counts that a filter chain guarantees for m vectors; see `reach_of`.
 
-    Parameters
-    ----------
-    filters, m
-        As for `reach_of`.
-    yielding : bool
-        Whether a filter that is left with too few works for fewer (`chain_as_left`). If it may have to, it promises nothing.
+    With ``yielding``, a filter that may receive too few vectors lowers its trim (`chain_as_left`), and contributes no bound.
     """
     bound, gain, outcome, count, spent, relief = math.inf, 1.0, math.inf, m, 0, 1.0
     for stage in filters:
@@ -273,9 +229,8 @@ def bounds_of(filters: Sequence[Filter], m: int, *, yielding: bool = False) -> B
         count = max(count, stage.least(trim))  # with fewer left, `chain` refuses
         bound = min(math.inf if stage.lengthens else bound, relief * gain * stage.longest(count, trim))
         stage_bound = math.inf if stage.shares and spent else relief * stage.norm_bound(count, trim)
-        outcome = gain * (
-            1.0 if trim == 0 and not stage.lengthens else stage_bound
-        )  # without Byzantine clients, a combination of honest ones
+        # With trim 0, the output is a combination of honest vectors.
+        outcome = gain * (1.0 if trim == 0 and not stage.lengthens else stage_bound)
         gain, kept = gain * stage.honest_gain, stage.left(count, max(0, trim - spent) if stage.shares else trim)
         count, spent = kept, spent + (count - kept if stage.spends else 0)
         relief *= stage.most_relief

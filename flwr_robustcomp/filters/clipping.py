@@ -17,25 +17,24 @@ __all__ = ["AdaptiveClipping", "LooseClipping", "NormClipping"]
 
 @dataclass(frozen=True)
 class NormClipping(Filter):
-    """Scale every vector down to a radius.
+    """Clip every vector's l2 norm to a radius, by default the (``trim`` + 1)-th largest norm.
 
     Parameters
     ----------
     trim : int or float
-        How many of the largest norms set no standard: without ``radius`` it is the largest of the others.
+        t; without ``radius``, the radius is the (t + 1)-th largest norm.
     radius : float, optional
         A fixed radius instead.
     quantile : float, optional
-        q in (0, 1], instead of both: the radius is the smallest norm that a share q of the vectors do not exceed. 0.5 is the
-        median, of an even number the lower one.
+        q in (0, 1]: use the q-quantile of the norms as the radius instead. 0.5 is the lower median.
 
     Notes
     -----
-    Sun et al. 2019, section 4 ("norm thresholding of updates"). Nothing is dropped, so there is nothing to win by staying just
-    under a threshold but the honest length.
+    Sun et al. 2019, section 4 ("norm thresholding of updates"). Nothing is dropped. An attacker who stays just under the radius
+    gets no more than an honest norm.
 
-    *Reach.* Of any t + 1 vectors one is honest. So the norm of rank m - t in ascending order, and every smaller one, is at most
-    R. A quantile has the rank ceil(q m), which is at most m - t for q <= 1 - t/m.
+    *Norm bound.* Any t + 1 vectors include an honest one. So the norm of rank m - t in ascending order, and every smaller one,
+    is at most the largest honest norm R. A quantile has the rank ceil(q m), which is at most m - t for q <= 1 - t/m.
 
     Examples
     --------
@@ -58,7 +57,7 @@ class NormClipping(Filter):
         require(self.radius is None or self.quantile is None, "quantile", self.quantile, "None where a radius is given")
 
     def longest(self, m: int, trim: int) -> float:
-        """Return 1: the radius is at most R; infinite for a fixed radius, and for a quantile above 1 - t/m."""
+        """Return 1, as the radius is at most the largest honest norm; inf for a fixed radius or a quantile above 1 - trim/m."""
         return 1.0 if self.radius is None and self._rank(m, trim) <= m - trim else math.inf
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
@@ -70,38 +69,37 @@ class NormClipping(Filter):
         return np.diag(shortening(vectors.norms, float(radius)))
 
     def _rank(self, m: int, trim: int) -> int:
-        """Return which norm in ascending order is the radius, from 1; with room for the rounding of 0.55 * 100."""
+        """Return the 1-based ascending rank of the norm that serves as the radius, tolerating floating-point error."""
         return m - trim if self.quantile is None else math.ceil(self.quantile * m - 1e-9)
 
 
 @dataclass(frozen=True)
 class LooseClipping(Filter):
-    """Clip as `NormClipping` does for the filters after it; vectors that they keep count with up to ``margin`` times that.
+    """Clip norms for the later filters, then let the vectors that they keep count with up to ``margin`` times the radius.
 
     Parameters
     ----------
     trim : int or float
-        t: the radius r is the largest norm but for t, as in `NormClipping`.
+        t: the radius r is the (t + 1)-th largest norm, as in `NormClipping`.
     margin : float
         c >= 1: no vector is longer than c r in the end; with 1 this is `NormClipping`.
 
     Notes
     -----
-    Clipping has two purposes, and they ask for different radii. Filters of directions raise a false alarm where honest vectors
-    differ in length, so they must see them clipped. But where nodes have non-IID data, the longest updates are often those of
-    nodes with rare data. To clip these in the aggregate costs accuracy, also where nobody attacks.
+    Detection and aggregation need different radii. Direction-based filters raise false alarms if honest norms differ, so they
+    must see clipped vectors. But with non-IID data, the longest updates often come from nodes with rare data. Clipping these in
+    the aggregate costs accuracy, even without an attack.
 
-    So the filters after it see every vector clipped at r, and what all of them keep as it is counts with the length
+    So later filters see every vector clipped at r, and a vector that they all keep unchanged is aggregated with the norm
 
         min(||x||, max(r, 2 c r - ||x||)),
 
-    which is its own up to c r, then falls, and is r again from (2 c - 1) r on. A vector that is a little longer than others may
-    be that of an honest minority, and one that is much longer gains nothing by it. This is what redescending estimators do
-    (Hampel 1974). It matters where a Byzantine client's data are its own: nobody else corrects the model there, so that the
-    Byzantine client's updates grow. If one of the filters mixes or rescales vectors, its result was made for the clipped ones,
-    and stays as it is.
+    which equals ||x|| up to c r, then falls, and is r from (2 c - 1) r on, as in redescending estimators (Hampel 1974). A
+    slightly longer vector may come from an honest minority, while a much longer one gains nothing. That matters if a Byzantine
+    client has unique data: no other client corrects the model there, so its updates grow. If a later filter mixes or rescales
+    vectors, its result is left unchanged.
 
-    *Reach.* Of any t + 1 vectors one is honest, so r is at most R, and no vector is longer than c R in the end.
+    *Norm bound.* Any t + 1 vectors include an honest one, so r is at most the largest honest norm R, and no output exceeds c R.
 
     Examples
     --------
@@ -122,19 +120,19 @@ class LooseClipping(Filter):
 
     @property
     def most_relief(self) -> float:
-        """The margin."""
+        """The largest factor by which `relief` scales a clipped vector back up, which is ``margin``."""
         return self.margin
 
     def longest(self, m: int, trim: int) -> float:
-        """Return the margin."""
+        """Return ``margin``: no output exceeds that multiple of the largest honest norm."""
         return self.margin
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Scale each vector by min(1, r / norm)."""
+        """Clip each vector to the (``trim`` + 1)-th largest norm; `relief` later undoes part of that."""
         return NormClipping().combine(vectors, trim)
 
     def relief(self, vectors: Vectors, trim: int) -> Matrix:
-        """Return how much longer than r each vector counts."""
+        """Return the factor in [1, ``margin``] by which each clipped vector is scaled back up in the final aggregate."""
         radius = vectors.honest_norm(trim)
         if radius == 0:
             return np.ones(len(vectors))
@@ -144,7 +142,7 @@ class LooseClipping(Filter):
 
 @dataclass(frozen=True)
 class AdaptiveClipping(Filter):
-    """Scale the k = floor(2 (t/m) (m - t)) longest of m vectors down to the norm of the next longest.
+    """Adaptive robust clipping (ARC): clip the k = floor(2 (t/m) (m - t)) longest of m vectors to the next largest norm.
 
     Parameters
     ----------
@@ -154,11 +152,11 @@ class AdaptiveClipping(Filter):
     Notes
     -----
     Allouah et al. 2025 (ARC, adaptive robust clipping). `NormClipping` shortens the t longest; this one shortens almost twice
-    as many where t is small beside m. It drops nothing. A rule that is (t, kappa)-robust is (t, kappa + 2 t / (m - 2 t))-robust
-    behind it, as the paper shows: put one there.
+    as many if t is much smaller than m. It drops nothing. Follow it with a robust rule: the paper shows that a
+    (t, kappa)-robust rule is then (t, kappa + 2 t / (m - 2 t))-robust.
 
-    *Reach.* For t < m/2 the factor 2 (m - t) / m exceeds 1, so that k >= t. At least one of the k + 1 longest is then honest,
-    and the shortest of these, whose norm is the radius, is at most R long.
+    *Norm bound.* For t < m/2 the factor 2 (m - t) / m exceeds 1, so that k >= t. At least one of the k + 1 longest is then
+    honest, so the radius is at most the largest honest norm.
 
     Examples
     --------
@@ -172,7 +170,7 @@ class AdaptiveClipping(Filter):
     name: ClassVar[str] = "adaptive-clipping"
 
     def longest(self, m: int, trim: int) -> float:
-        """Return 1: the radius is at most R; with half of the vectors or more Byzantine there is no promise."""
+        """Return 1, as the radius is at most the largest honest norm; inf if half or more of the vectors may be Byzantine."""
         return 1.0 if 2 * trim < m else math.inf
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:

@@ -1,4 +1,4 @@
-"""Drop what lies farthest along the direction in which the vectors scatter most."""
+"""The divide-and-conquer (DnC) filter, which drops outliers along the direction of largest variance."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ __all__ = ["DnC"]
 
 @dataclass(frozen=True)
 class DnC(Filter):
-    """Divide and conquer: drop the ``factor`` t vectors of largest projection on the leading singular direction.
+    """Divide and conquer: drop the ``factor * trim`` vectors with the largest projections on the top singular direction.
 
     Parameters
     ----------
@@ -26,26 +26,25 @@ class DnC(Filter):
     factor : float
         c, positive and finite: each pass drops q = ceil(c t) vectors.
     iterations : int
-        n, passes over what is left, at least 1. So n q vectors are dropped together.
+        n, the number of passes, at least 1; n q vectors are dropped in total.
 
     Notes
     -----
     Shejwalkar and Houmansadr 2021, Algorithm 2. With v the leading right singular vector of the centred vectors, the score of
     a vector is <x_i - mean, v>^2, which is lambda_1 u_i^2 for the leading eigenvector u of the centred Gram matrix.
 
-    *What differs.* The paper scores a random part of the coordinates, because it decomposes a dense matrix; here all
-    coordinates count, as m x m numbers suffice. The sketch of `RobustCompressed` is the same idea. The paper draws that part n
-    times and keeps what every draw keeps. Without draws these passes would be the same, so each looks at what the last left.
-    `Spectral` is the same with a stopping rule: this filter drops its vectors in any round.
+    *Differences from the paper.* It scores a random subset of coordinates, draws that subset n times, and keeps the vectors
+    that pass every draw. Here the m x m Gram matrix covers all coordinates (the sketch of `RobustCompressed` subsamples them),
+    so each pass works on the survivors of the previous one. DnC drops vectors in every round; `Spectral` adds a stopping rule.
 
-    *Reach.* One pass promises nothing for t > 1: of two Byzantine vectors, huge and in orthogonal directions, it sees one. Put
-    a filter that bounds lengths before it, as in ``"norm-clipping+dnc"``. With n >= t passes there is a bound. Either every
-    pass drops a Byzantine vector, and none is left; or some pass drops honest ones alone. In that one let b <= t of the k
-    vectors be Byzantine, h = k - b, mu >= 0 the mean along v and D the largest distance from it of a Byzantine vector along v.
-    A dropped honest vector is farther, so D <= R + mu. The sum along v is k mu <= h R + b (mu + D), so
-    that R + mu <= 2 h R / (h - b). All other distances are at most R + mu, too, and lambda_1 <= k (2 h R / (h - b))^2. Dropping
-    more does not raise it. Of the l = m - n q vectors at the end at most t are Byzantine, and their mean is within
-    sqrt(t lambda_1 / (l (l - t))) of that of the honest ones, as for `Spectral`.
+    *Norm bound.* One pass gives none for t > 1: it detects only one of two huge, orthogonal Byzantine vectors. Put a filter
+    that bounds lengths before it, as in ``"norm-clipping+dnc"``. With n >= t passes there is a bound. Either every pass drops a
+    Byzantine vector, and none is left; or some pass drops only honest ones. In that pass, let b <= t of the k vectors be
+    Byzantine, h = k - b, mu >= 0 the mean along v and D the largest distance from it of a Byzantine vector along v. A dropped
+    honest vector is farther, so D <= R + mu. The sum along v is k mu <= h R + b (mu + D), so that R + mu <= 2 h R / (h - b).
+    All other distances are at most R + mu, too, and lambda_1 <= k (2 h R / (h - b))^2. Dropping more does not raise it. Of the
+    l = m - n q vectors at the end at most t are Byzantine, and their mean is within sqrt(t lambda_1 / (l (l - t))) of that of
+    the honest ones, as for `Spectral`.
 
     Examples
     --------
@@ -67,15 +66,15 @@ class DnC(Filter):
         require(isinstance(self.iterations, int) and self.iterations >= 1, "iterations", self.iterations, "at least 1")
 
     def least(self, trim: int) -> int:
-        """Return 2 t + 1, and one more than what is dropped."""
+        """Return the minimum number of inputs: at least 2 trim + 1, and more than all passes drop."""
         return max(2 * trim, self.iterations * self._dropped(trim)) + 1
 
     def left(self, m: int, trim: int) -> int:
-        """Return m - n q."""
+        """Return m minus the number of vectors dropped in all passes."""
         return m - self.iterations * self._dropped(trim)
 
     def norm_bound(self, m: int, trim: int) -> float:
-        """Return 1 + 2 h / (h - t) sqrt(t m / (l (l - t))), l = m - n q and h = l + q - t, for n >= t; infinite for n < t."""
+        """Return the bound on the mean's norm that the class notes derive; inf with fewer ``iterations`` than ``trim``."""
         left = self.left(m, trim)
         honest = left + self._dropped(trim) - trim
         if self.iterations < trim or honest <= trim or left <= trim:
@@ -83,7 +82,7 @@ class DnC(Filter):
         return 1 + 2 * honest / (honest - trim) * math.sqrt(trim * m / (left * (left - trim)))
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Drop so many in each pass, unless all that is left is the same but for rounding."""
+        """Drop the top-scoring vectors in each pass, stopping early if the rest are identical up to rounding."""
         kept = np.arange(len(vectors))
         for _ in range(self.iterations):
             gram = vectors.gram[np.ix_(kept, kept)]
@@ -95,5 +94,5 @@ class DnC(Filter):
         return kept_rows(kept, len(vectors))
 
     def _dropped(self, trim: int) -> int:
-        """Return q, with room for the rounding of c t."""
+        """Return the number of vectors dropped per pass, ceil(factor * trim), tolerating floating-point error."""
         return math.ceil(self.factor * trim - 1e-9)

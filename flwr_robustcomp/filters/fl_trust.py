@@ -1,4 +1,4 @@
-"""Trust each vector as far as it points where the server's own points, at the length of the server's own."""
+"""FLTrust, which weights each update by its cosine with the server's update from clean (root) data."""
 
 from __future__ import annotations
 
@@ -14,40 +14,39 @@ from flwr_robustcomp.filters.vectors import Matrix, Vectors
 __all__ = ["FLTrust"]
 
 _SHORTEST = 2.0**-64
-"""In lengths of the root: a shorter vector says nothing, and its coefficient would not fit into single precision."""
+"""Vectors shorter than this multiple of the root update's norm are ignored; their coefficients could overflow float32."""
 
 
 @dataclass(frozen=True)
 class FLTrust(Filter):
-    """Make one mean of all vectors, each scaled to the root's length and weighted by its trust.
+    """Average the vectors, each rescaled to the norm of the server's root update and weighted by its cosine with it.
 
     Parameters
     ----------
     trim : int or float
-        Changes nothing: the rule has no number of Byzantine vectors that it is for.
+        Unused: the rule assumes no number of Byzantine vectors.
 
     Raises
     ------
     ConfigurationError
-        In a round, if the root is zero or not finite, or no vector has a direction that it trusts.
+        In a round, if the root update is zero or not finite, or no vector has a positive cosine with it.
 
     Notes
     -----
-    With x_0 the server's own update from a small clean sample, the trust of x_i is relu(cos(x_i, x_0)), and the outcome is
+    With x_0 the root update, which the server computes on a small clean sample, the trust of x_i is relu(cos(x_i, x_0)), and
+    the outcome is
 
         sum_i relu(cos(x_i, x_0)) (||x_0|| / ||x_i||) x_i / sum_i relu(cos(x_i, x_0))
 
-    (Cao et al. 2021, section IV, equations 2 to 4). It is one row. Vectors shorter than 2^-64 times the root have no weight.
+    (Cao et al. 2021, section IV, equations 2 to 4). Vectors shorter than 2^-64 times the root have no weight.
 
-    *What is promised.* The outcome is a convex combination of vectors of length ||x_0||, whatever the clients send, and however
-    many of them are Byzantine: it is at most ||x_0|| long, and its inner product with x_0 is positive. So an adversary chooses
-    a direction within the half-space of the root, and never a length. In the terms of `Filter.norm_bound`: 1, where R is the
-    largest norm of the honest updates *and the root's*, for any ``trim``. The sum of the row can exceed 1, where honest updates
-    are shorter than the root (`lengthens`); so no bound of an earlier filter carries over, and this one takes its place.
+    *Guarantee.* For any number of Byzantine clients, the outcome is a convex combination of vectors of norm ||x_0||. So its
+    norm is at most ||x_0||, and its inner product with x_0 is positive. `Filter.norm_bound` is 1 for any ``trim``, with R the
+    largest norm among the honest updates and the root update. The coefficients can sum to more than 1 if honest updates are
+    shorter than x_0 (`lengthens`), so this bound replaces those of earlier filters.
 
-    *What is not.* All colluders can agree on one direction at an angle to the root, and outweigh the honest in it: then the
-    step has a component that nobody honest asked for, up to ||x_0|| long. Nor is the mean unbiased where nodes are non-IID: an
-    honest node whose data the root's sample lacks has little trust.
+    *Limits.* Colluders can agree on a direction at an angle to x_0 and outweigh the honest nodes, which adds a component of
+    norm up to ||x_0||. With non-IID data the mean is biased against honest nodes whose data the root sample lacks.
 
     Examples
     --------
@@ -65,19 +64,19 @@ class FLTrust(Filter):
     lengthens: ClassVar[bool] = True
 
     def least(self, trim: int) -> int:
-        """Return 1: one honest vector is enough."""
+        """Return 1, because the rule does not need an honest majority."""
         return 1
 
     def left(self, m: int, trim: int) -> int:
-        """Return 1."""
+        """Return 1, because the output is a single weighted mean."""
         return 1
 
     def longest(self, m: int, trim: int) -> float:
-        """Return 1: the outcome is at most as long as the root, and R is the largest norm of the honest and the root."""
+        """Return 1: the output is no longer than the server's root update, which counts as honest."""
         return 1.0
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Weigh every vector by its trust, at the root's length."""
+        """Return the coefficients, shape (1, m), of the trust-weighted mean of the vectors rescaled to the root's norm."""
         root = vectors.root
         require(0 < root.norm < np.inf, "norm of the root's update", root.norm, "positive and finite")
         norms = np.where(vectors.norms > _SHORTEST * root.norm, vectors.norms, np.inf)

@@ -1,4 +1,4 @@
-"""Keep the majority that lies closest together in direction, and shorten it to the median norm."""
+"""The FLAME filter: cosine clustering followed by clipping to the median norm."""
 
 from __future__ import annotations
 
@@ -17,27 +17,25 @@ __all__ = ["Flame", "majority_cluster"]
 
 @dataclass(frozen=True)
 class Flame(Filter):
-    """Keep the densest cluster of cosines that is a majority, with every vector shortened to the median norm of all.
+    """Keep the densest majority cluster by cosine distance, and clip its vectors to the median norm of all inputs.
 
     Parameters
     ----------
     trim : int or float
-        Not used: the majority decides. What is promised is promised for so many Byzantine vectors.
+        Affects only the stated bound, which assumes this many Byzantine vectors.
 
     Notes
     -----
-    Nguyen et al. 2022, Algorithm 1. The clustering is theirs, HDBSCAN on the cosine distances 1 - cos with
-    clusters of more than m/2 vectors and one neighbour as the measure of density; `majority_cluster` says why that is a small
-    computation.
+    Nguyen et al. 2022, Algorithm 1. The clustering is HDBSCAN on the distances 1 - cos, with clusters of more than m/2 vectors
+    and density measured by one neighbour; see `majority_cluster`.
 
-    *What differs.* They add Gaussian noise to the mean, which is a matter of the step and is left out. They take the cosines of
-    models; here they are those of updates, because the last model, which all have in common, hides what differs. A zero vector
-    has no direction, and is at distance 1 from all others. Of an even number of norms the median is the lower one.
+    *Differences from the paper.* No Gaussian noise is added to the mean. Cosines are taken between updates, not models, whose
+    common part would hide the differences. A zero vector is at distance 1 from all others. The median is the lower median.
 
-    *Reach.* While fewer than half of the vectors are Byzantine, an honest one is at least as long as the lower median. So
-    nothing it returns is longer than R. It says nothing of directions: a majority is kept, and colluders can be a part of it.
+    *Norm bound.* With an honest majority, the lower median is at most the largest honest norm, and so is every output's norm.
+    Directions have no guarantee: colluders can be part of the kept majority.
 
-    *What it costs.* The cluster is the smallest that is a majority. Of vectors that are all alike little more than half stay.
+    *Cost.* The cluster is the smallest majority, so even with honest IID updates little more than half are kept.
 
     Examples
     --------
@@ -51,38 +49,37 @@ class Flame(Filter):
     name: ClassVar[str] = "flame"
 
     def left(self, m: int, trim: int) -> int:
-        """Return floor(m/2) + 1."""
+        """Return the size of the smallest majority, floor(m/2) + 1."""
         return m // 2 + 1
 
     def longest(self, m: int, trim: int) -> float:
-        """Return 1: all are shortened to the median; with half of the vectors or more Byzantine there is no promise."""
+        """Return 1, as outputs are clipped to the median norm; inf if half or more of the vectors may be Byzantine."""
         return 1.0 if 2 * trim < m else math.inf
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Cluster, and shorten."""
+        """Select the majority cluster by cosine distance, and clip its vectors to the median norm."""
         m = len(vectors)
         kept = majority_cluster(1.0 - vectors.cosines)
         return kept_rows(kept, m) * shortening(vectors.norms, float(np.sort(vectors.norms)[(m - 1) // 2]))
 
 
 def majority_cluster(distances: Matrix) -> npt.NDArray[np.intp]:
-    """Return the first cluster of single linkage that has more than half of the points, ascending.
+    """Return the ascending indices of the first single-linkage cluster that contains more than half of the points.
 
     Parameters
     ----------
     distances : numpy.ndarray, shape (m, m), float64
-        Symmetric; what stands on the diagonal does not matter.
+        Symmetric; the diagonal is ignored.
 
     Notes
     -----
-    This is what HDBSCAN (Campello et al. 2013) finds with clusters of at least floor(m/2) + 1 points and ``min_samples = 1``,
-    a single cluster allowed. With one neighbour its mutual reachability is the distance itself. Two clusters of that size are
-    never disjoint, so those of single linkage form a chain by inclusion, no split has two children that count, and the cluster
-    that it selects is the last one before a split leaves no majority.
+    This is what HDBSCAN (Campello et al. 2013) finds with clusters of at least floor(m/2) + 1 points and ``min_samples = 1``, a
+    single cluster allowed. With one neighbour its mutual reachability is the distance itself. Two clusters of that size are
+    never disjoint, so they are nested, and HDBSCAN selects the innermost.
 
-    Prim's algorithm visits all points of a cluster before it leaves it, whatever the radius. So clusters are runs of its order,
-    cut where a point joined by more than the radius, and the radius sought is the smallest maximum over floor(m/2) joins in a
-    row. Distances that differ by rounding alone count as equal.
+    Prim's algorithm visits all points of a cluster before it leaves it, whatever the radius. So clusters are runs in its
+    visiting order, cut at edges longer than the radius. The required radius is the smallest maximum over floor(m/2) consecutive
+    edges. Distances that differ by rounding alone count as equal.
     """
     m = len(distances)
     order, joined = _prim(distances)
@@ -96,7 +93,7 @@ def majority_cluster(distances: Matrix) -> npt.NDArray[np.intp]:
 
 
 def _prim(distances: Matrix) -> tuple[npt.NDArray[np.intp], Matrix]:
-    """Return the order in which Prim's algorithm visits points from the first on, and by which distance each joined."""
+    """Return the order in which Prim's algorithm visits the points from point 0, and the edge length that added each."""
     m, here = len(distances), 0
     order, joined, nearest, left = np.zeros(m, np.intp), np.zeros(m), np.full(m, np.inf), np.ones(m, np.bool_)
     for place in range(m):

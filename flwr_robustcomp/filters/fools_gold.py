@@ -1,4 +1,4 @@
-"""Weigh down the nodes that have sent the same as another node, over the rounds."""
+"""FoolsGold, a Sybil defence that down-weights nodes with similar update histories."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from flwr_robustcomp.filters.vectors import Matrix, Vectors
 __all__ = ["FoolsGold"]
 
 _SAME = 1e-12
-"""A distance from a cosine of one that is rounding."""
+"""A cosine within this distance of 1 counts as 1, to allow for rounding."""
 
 
 @dataclass(frozen=True)
 class FoolsGold(Filter):
-    """Scale each vector by how little its node's history resembles that of any other node.
+    """Down-weight each vector whose node's update history resembles another node's, as a defence against Sybils.
 
     Parameters
     ----------
@@ -34,18 +34,16 @@ class FoolsGold(Filter):
     Fung, Yoon and Beschastnikh 2020, Algorithm 1. With c_ij the cosines of the histories and v_i = max_{j != i} c_ij:
 
     1. *Pardoning:* c_ij is multiplied by v_i / v_j where v_j > v_i, so that a node which resembles a colluder by chance does
-       not pay for the colluder's own resemblance to others.
+       not pay for the colluder's resemblance to others.
     2. alpha_i = 1 - max_{j != i} c_ij, divided by the largest of them.
     3. The weight is kappa (log(alpha_i / (1 - alpha_i)) + 1/2), clipped to [0, 1].
 
-    Where the definition is silent: a cosine below zero counts as zero, as does that of a history of zeros; with all alphas zero
-    everybody is the same, and all weights are 1. The original weighs by features that the model finds important as an option;
-    this is the form without.
+    Cases that the paper leaves open: a negative cosine, or a cosine with an all-zero history, counts as zero. If all alphas are
+    zero, all weights are 1. The paper's optional weighting by feature importance is not implemented.
 
-    *What it is for:* Sybils, who send the same over and over, while honest nodes differ from each other. *Its weakness* is the
-    reverse. Where honest nodes are alike they are taken for Sybils: with IID data it weighs down whom it should keep, and the
-    step is shorter. One Byzantine node alone, or colluders who take care to differ, have weight 1. It promises no `norm_bound`;
-    put a filter before it that bounds lengths.
+    It targets Sybils, who repeatedly send the same update while honest nodes differ. With IID data it mistakes honest nodes for
+    Sybils, which shortens the step. A lone Byzantine node, or colluders who take care to differ, get weight 1. It has no
+    `norm_bound`, so put a norm-bounding filter before it.
 
     Examples
     --------
@@ -67,14 +65,14 @@ class FoolsGold(Filter):
         require(0 < self.confidence < math.inf, "confidence", self.confidence, "positive and finite")
 
     def least(self, trim: int) -> int:
-        """Return 1: there is no majority to count on."""
+        """Return 1, because the rule does not need an honest majority."""
         return 1
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Weigh."""
+        """Return a diagonal matrix of the FoolsGold weights in [0, 1], computed from the nodes' histories."""
         cosines = _cosines(vectors.history)
-        likest = cosines.max(axis=1)  # (m,)
-        pardon = np.divide(likest[:, None], likest, out=np.ones_like(cosines), where=likest > likest[:, None])
+        max_cosine = cosines.max(axis=1)  # (m,)
+        pardon = np.divide(max_cosine[:, None], max_cosine, out=np.ones_like(cosines), where=max_cosine > max_cosine[:, None])
         alphas = 1.0 - (cosines * pardon).max(axis=1)
         largest = float(alphas.max())
         if largest <= _SAME:
@@ -86,7 +84,7 @@ class FoolsGold(Filter):
 
 
 def _cosines(gram: Matrix) -> Matrix:
-    """Return the cosines of other vectors, shape (m, m), none below zero; zero on the diagonal."""
+    """Return the pairwise cosines from a Gram matrix, clipped to [0, 1] and with a zero diagonal."""
     lengths = np.sqrt(np.maximum(np.diag(gram), 0.0))
     lengths = np.where(lengths > 0, lengths, 1.0)
     cosines = np.clip(gram / lengths[:, None] / lengths, 0.0, 1.0)

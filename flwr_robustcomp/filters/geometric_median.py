@@ -1,4 +1,4 @@
-"""The point whose summed distance to all vectors is smallest."""
+"""The geometric median: the point with the smallest sum of distances to the updates."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from flwr_robustcomp.filters.vectors import ROUNDINGS, Matrix, Vectors
 __all__ = ["GeometricMedian", "distances_to"]
 
 _RESOLUTION = math.sqrt(4 * ROUNDINGS * np.finfo(np.float64).eps)
-"""The distance that rounding alone can put between equal unit vectors: its square is a sum of four inner products."""
+"""The largest distance between equal unit vectors that rounding errors in the Gram matrix can produce."""
 
 
 @dataclass(frozen=True)
@@ -27,7 +27,7 @@ class GeometricMedian(Filter):
     iterations : int
         Steps, at least 1.
     smoothing : float
-        Distances below nu, this share of the median distance to the start, count as nu, so that no weight is infinite.
+        Sets nu, the floor on distances that keeps weights finite, as a fraction of the median distance to the start.
 
     Notes
     -----
@@ -35,14 +35,15 @@ class GeometricMedian(Filter):
     inner products are all it needs; a step sets w_i to 1 / max(nu, ||x_i - z||), normalised. ``trim`` is not used: the median
     withstands any minority.
 
-    *The start* z_0 is the mean of the vectors after each was shortened to the median norm. A start at the mean, as in RFA, is
-    wherever one long vector wants it, and so is nu: then every other distance counts as nu, and the outcome is near the mean.
+    *The start* z_0 is the mean of the vectors after each was clipped to the median norm. RFA starts at the plain mean, but then
+    one long vector controls both the start and nu: all other distances count as nu, and the result stays near the mean.
 
-    *Reach.* Let h of the m vectors be honest, b = m - h < h. The median norm is at most R, so ||z_0|| <= R, every honest
-    vector is within 2 R of it, and nu <= 2 s R with s = ``smoothing``. A step never increases g(z) = sum_i phi(||x_i - z||),
-    phi(r) = r from nu on and r^2 / (2 nu) + nu / 2 below, because it minimises a majorant of g. With Delta = ||z - z_0|| the
-    honest terms have grown by at least h (Delta - 2 * 2 R - nu / 2), as r <= phi(r) <= r + nu / 2, and the others have shrunk
-    by at most b Delta, as phi has a slope of at most 1. So Delta <= (4 + s) R h / (h - b), after any number of steps.
+    *Norm bound.* Let h of the m vectors be honest, b = m - h < h. The median norm is at most the largest honest norm R, so
+    ||z_0|| <= R, every honest vector is within 2 R of it, and nu <= 2 s R with s = ``smoothing``. A step never increases g(z) =
+    sum_i phi(||x_i - z||), phi(r) = r from nu on and r^2 / (2 nu) + nu / 2 below, because it minimises a majorant of g. With
+    Delta = ||z - z_0|| the honest terms have grown by at least h (Delta - 2 * 2 R - nu / 2), as r <= phi(r) <= r + nu / 2, and
+    the others have shrunk by at most b Delta, as phi has a slope of at most 1. So Delta <= (4 + s) R h / (h - b), after any
+    number of steps.
 
     Examples
     --------
@@ -64,15 +65,15 @@ class GeometricMedian(Filter):
         require(0 < self.smoothing <= 1, "smoothing", self.smoothing, "in (0, 1]")
 
     def left(self, m: int, trim: int) -> int:
-        """Return 1."""
+        """Return 1, because the output is the single median vector."""
         return 1
 
     def norm_bound(self, m: int, trim: int) -> float:
-        """Return 1 + (4 + smoothing) h / (h - b) with b = ``trim`` and h = m - b."""
+        """Return the norm bound 1 + (4 + smoothing) (m - trim) / (m - 2 trim); inf without an honest majority."""
         return 1 + (4 + self.smoothing) * (m - trim) / (m - 2 * trim) if 2 * trim < m else math.inf
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Iterate from the mean of the shortened vectors."""
+        """Run Weiszfeld steps from the mean of the clipped vectors, and return the median's coefficients, shape (1, m)."""
         m, gram = len(vectors), vectors.gram
         norm = float(np.sort(vectors.norms)[(m - 1) // 2])
         weights = shortening(vectors.norms, norm) / m

@@ -1,4 +1,4 @@
-"""Drop what is longer than any honest vector can be expected to be, before anything else looks at it."""
+"""The length filter, which drops updates of implausibly large norm before other filters run."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from flwr_robustcomp.filters.vectors import Matrix, Vectors
 __all__ = ["FACTOR", "Length", "length_limit", "overlong"]
 
 FACTOR = 100.0
-"""How many times the median norm a vector may be long: far above the spread of honest non-IID nodes."""
+"""The default norm limit, as a multiple of the median norm; far above the spread of honest non-IID nodes."""
 
 
 @dataclass(frozen=True)
@@ -26,17 +26,16 @@ class Length(Filter):
     Parameters
     ----------
     trim : int or float
-        How many Byzantine vectors to expect. It matters where the median norm is zero: then ``factor`` times the largest norm
-        but for ``trim`` is the bound.
+        Byzantine vectors to expect. If the median norm is zero, the (``trim`` + 1)-th largest norm replaces it.
     factor : float
         Above 1.
 
     Notes
     -----
-    While fewer than half of the vectors are Byzantine, the median norm is at most the largest honest one, R. So whatever passes
-    is at most ``factor`` R long, and a convex combination of it as well. Unlike `Norm` it has no budget to spend: where no norm
-    stands out by ``factor``, nothing is dropped. Colluders can lower the median to the honest quantile at
-    (1/2 - alpha) / (1 - alpha), and not below. What is dropped tells by its rank alone, never by how long it is. The
+    While fewer than half of the vectors are Byzantine, the median norm is at most the largest honest one, R. So every kept
+    vector, and any convex combination of them, has norm at most ``factor`` R. Unlike `Norm` it has no budget to spend: where no
+    norm stands out by ``factor``, nothing is dropped. Colluders can lower the median to the honest quantile at
+    (1/2 - alpha) / (1 - alpha), and not below. A dropped vector affects the threshold only through its rank, not its norm. The
     construction is this project's; thresholds relative to a median norm are folklore (Sun et al. 2019, section 4).
 
     Examples
@@ -56,39 +55,29 @@ class Length(Filter):
         require(1 < self.factor < math.inf, "factor", self.factor, "above 1 and finite")
 
     def least(self, trim: int) -> int:
-        """Return 1: whoever is alone sets the standard."""
+        """Return 1, because the filter works on any number of vectors."""
         return 1
 
     def left(self, m: int, trim: int) -> int:
-        """Return ceil(m/2): what is at most the median stays."""
+        """Return ceil(m/2), because vectors up to the median norm are always kept."""
         return (m + 1) // 2
 
     def longest(self, m: int, trim: int) -> float:
-        """Return ``factor``; with half of the vectors or more Byzantine there is no promise."""
+        """Return ``factor``, the output bound relative to the largest honest norm; inf without an honest majority."""
         return self.factor if 2 * trim < m else math.inf
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Keep the others."""
+        """Select the vectors whose norm is at most ``factor`` times the median norm."""
         return kept_rows(np.flatnonzero(~overlong(vectors.norms, trim, self.factor)), len(vectors))
 
 
 def overlong(norms: Matrix, trim: int, factor: float = FACTOR) -> npt.NDArray[np.bool_]:
-    """Return which of m vectors are longer than ``factor`` times the median of all norms, shape (m,).
-
-    Parameters
-    ----------
-    norms : numpy.ndarray, shape (m,), float64
-        l2 norms, finite.
-    trim : int
-        As for `Length`.
-    factor : float
-        As for `Length`.
-    """
+    """Return a mask of the finite l2 ``norms``, shape (m,), that exceed `length_limit`: ``factor`` times their median."""
     return norms > length_limit(norms, trim, factor) if norms.size else np.zeros(0, np.bool_)
 
 
 def length_limit(norms: Matrix, trim: int, factor: float) -> float:
-    """Return the largest norm that `overlong` lets pass, of at least one norm."""
+    """Return ``factor`` times the lower median of one or more norms, or times the (trim + 1)-th largest if that is zero."""
     ordered = np.sort(norms)
-    # The lower median: of an even number the upper one can be a colluder's while b = m/2 - 1 are Byzantine and all are long.
+    # Long Byzantine vectors cannot raise the lower median above the honest norms, even if they are exactly half.
     return factor * float(ordered[(norms.size - 1) // 2] or ordered[max(0, norms.size - 1 - trim)])

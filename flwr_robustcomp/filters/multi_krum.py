@@ -1,4 +1,4 @@
-"""Keep the vectors whose neighbours are near."""
+"""Multi-Krum, which keeps the updates that are closest to their nearest neighbours."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ class MultiKrum(Filter):
     Blanchard et al. 2017, sections 3 and 6, with f = ``trim``; the guarantee asks for m >= 2 f + 3. Distances follow from inner
     products.
 
-    *Reach.* An honest vector has at least m - f - 1 honest others within 2 R, so its score is at most S = (m - f - 2) 4 R^2,
-    and so are the m - f smallest scores. A Byzantine vector among these has at least m - 2 f - 1 honest ones among its nearest
-    m - f - 2, the nearest of them within sqrt(S / (m - 2 f - 1)).
+    *Norm bound*, with R the largest honest norm. An honest vector has at least m - f - 1 honest others within 2 R, so its score
+    is at most S = (m - f - 2) 4 R^2, and so are the m - f smallest scores. A Byzantine vector among these has at least m - 2 f
+    - 1 honest ones among its nearest m - f - 2, the nearest of them within sqrt(S / (m - 2 f - 1)).
 
     Examples
     --------
@@ -39,19 +39,19 @@ class MultiKrum(Filter):
     name: ClassVar[str] = "multi-krum"
 
     def least(self, trim: int) -> int:
-        """Return 2 f + 3."""
+        """Return 2 trim + 3, the minimum number of vectors for Krum's guarantee."""
         return 2 * trim + 3
 
     def left(self, m: int, trim: int) -> int:
-        """Return m - f."""
+        """Return m - trim, the number of vectors kept."""
         return m - trim
 
     def longest(self, m: int, trim: int) -> float:
-        """Return 1 + 2 sqrt((m - f - 2) / (m - 2 f - 1))."""
+        """Return the bound on a kept vector's norm, relative to the largest honest norm; the class notes derive it."""
         return 1 + 2 * math.sqrt((m - trim - 2) / (m - 2 * trim - 1))
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Keep the m - f best."""
+        """Select the m - trim vectors with the smallest Krum scores."""
         m = len(vectors)
         nearest = np.sort(vectors.squared_distances, axis=1)[:, 1 : m - trim - 1]  # (m, m - f - 2), without itself
         order = np.argsort(nearest.sum(axis=1), kind="stable")

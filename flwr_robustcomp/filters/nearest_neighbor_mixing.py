@@ -1,4 +1,4 @@
-"""Replace every vector by the mean of its nearest neighbours, and let another filter go on from there."""
+"""Nearest-neighbour mixing (NNM), a pre-aggregation step for non-IID data."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ __all__ = ["NearestNeighborMixing"]
 
 @dataclass(frozen=True)
 class NearestNeighborMixing(Filter):
-    """Replace x_i by the mean of the m - f vectors nearest to it, itself included.
+    """Replace each of the m vectors by the mean of its m - ``trim`` nearest neighbours, itself included.
 
     Notes
     -----
-    Allouah et al. 2023, Algorithm 2 (NNM), with f = ``trim``: it makes what follows robust where honest vectors differ from
-    node to node, and leaves m vectors. An honest vector has m - f honest ones within 2 R, itself included, so its mixture is at
-    most 3 R long. A Byzantine one has itself in its mixture: something robust must follow.
+    Allouah et al. 2023, Algorithm 2 (NNM), with f = ``trim``. It makes the next filter robust to non-IID data. With R the
+    largest honest norm, an honest vector has m - f honest ones within 2 R, itself included, so its mixture has norm at most 3
+    R. A Byzantine vector remains in its mixture, so a robust filter must follow.
 
     Examples
     --------
@@ -37,7 +37,7 @@ class NearestNeighborMixing(Filter):
     honest_gain: ClassVar[float] = 3.0
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Mix."""
+        """Return the (m, m) matrix whose row i averages the m - trim vectors nearest to vector i."""
         m = len(vectors)
         nearest = np.argsort(vectors.squared_distances, axis=1, kind="stable")[:, : m - trim]  # (m, m - f)
         mixture = np.zeros((m, m))

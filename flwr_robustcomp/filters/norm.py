@@ -1,4 +1,4 @@
-"""Keep the vectors of smallest norm: the paper's own filter (Algorithms 1 and 2)."""
+"""Norm thresholding (Ghosh et al. 2020, Algorithms 1 and 2), which keeps the updates of smallest norm."""
 
 from __future__ import annotations
 
@@ -15,14 +15,7 @@ __all__ = ["Norm", "shortest"]
 
 
 def shortest(norms: npt.ArrayLike, count: int) -> npt.NDArray[np.intp]:
-    """Return the places of the ``count`` smallest norms, ascending; of equal norms the first ones.
-
-    Parameters
-    ----------
-    norms : array_like of float, shape (m,)
-        Finite.
-    count : int
-        From 0 to m.
+    """Return the ascending indices of the ``count`` smallest of m finite norms, 0 <= count <= m; ties go to the first.
 
     Examples
     --------
@@ -38,8 +31,8 @@ class Norm(Filter):
 
     Notes
     -----
-    Ghosh et al. 2020, Algorithms 1 and 2, line 6. Equal norms are kept in the order given. It bounds what is kept by the
-    largest honest norm, and nothing else: a vector of honest length in a harmful direction passes.
+    Ghosh et al. 2020, Algorithms 1 and 2, line 6. Equal norms are kept in the order given. It guarantees only that no kept
+    vector exceeds the largest honest norm: a vector of honest length in a harmful direction passes.
 
     Examples
     --------
@@ -53,13 +46,13 @@ class Norm(Filter):
     name: ClassVar[str] = "norm"
 
     def left(self, m: int, trim: int) -> int:
-        """Return m - t."""
+        """Return m - trim, the number of vectors kept."""
         return m - trim
 
     def longest(self, m: int, trim: int) -> float:
-        """Return 1: of the m - t shortest, the longest is no longer than the longest of any m - t vectors."""
+        """Return 1: none of the m - trim shortest vectors exceeds the largest honest norm."""
         return 1.0
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Keep the smallest."""
+        """Select the m - trim vectors of smallest norm."""
         return kept_rows(shortest(vectors.norms, len(vectors) - trim), len(vectors))

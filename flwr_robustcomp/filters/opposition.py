@@ -1,4 +1,4 @@
-"""The opposition filter: drop a node that keeps pulling against the others."""
+"""The opposition filter, which drops nodes whose updates persistently point against the majority."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ __all__ = ["Opposition"]
 
 
 _MIRROR = 0.2
-"""How much of the typical agreement a node must reverse. A site with data of its own is nearer to zero than an attacker."""
+"""To be dropped, a node's mean cosine must be below -0.2 times the typical magnitude; honest non-IID nodes stay nearer 0."""
 
 
 @dataclass(frozen=True)
 class Opposition(Filter):
-    """Drop the nodes whose agreement with the majority is negative, and far below everybody else's.
+    """Drop the nodes whose mean cosine with the majority over recent rounds is negative and far below the others'.
 
     Parameters
     ----------
@@ -33,8 +33,8 @@ class Opposition(Filter):
     Notes
     -----
     A node's agreement is its mean cosine with the majority, averaged over the last rounds (`Vectors.agreement`). In a deep
-    model honest cosines are small, so that no eigenvalue shows a single attacker. But they are very much alike, and whoever
-    goes uphill has the opposite sign. Zero vectors and trusted ones set no standard, and stay. It bounds no length.
+    model honest cosines are small, so no eigenvalue reveals a single attacker. But they vary little, and gradient ascent flips
+    the sign. Zero vectors and trusted vectors are kept, and excluded from the statistics. The filter does not bound norms.
 
     Examples
     --------
@@ -57,11 +57,11 @@ class Opposition(Filter):
         require(0 < self.deviations < math.inf, "deviations", self.deviations, "positive and finite")
 
     def left(self, m: int, trim: int) -> int:
-        """Return m - t."""
+        """Return m - trim, because at most ``trim`` vectors are dropped."""
         return m - trim
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Drop those that agree least."""
+        """Drop up to ``trim`` vectors whose nodes' mean cosine with the majority is below the threshold, lowest first."""
         trusted = False if vectors.weights is None else vectors.weights.trusted
         judged, suspicion = np.flatnonzero(np.where(trusted, 0, vectors.norms)), np.zeros(len(vectors))
         if trim := max(0, min(trim, (judged.size - 1) // 2)):
@@ -69,7 +69,7 @@ class Opposition(Filter):
         return all_but(vectors, suspicion, trim)
 
     def excess(self, agreement: Matrix, trim: int, dimension: float) -> Matrix:
-        """Return how far each node's agreement lies below the limit, shape (m,); positive for those that oppose."""
+        """Return how far each node's ``agreement`` (mean cosine) is below the threshold, shape (m,); positive means suspect."""
         majority = np.sort(agreement)[trim:]
         typical, spread = float(np.median(majority)), max(float(majority.std()), dimension**-0.5)
         return np.asarray(min(-_MIRROR * abs(typical), typical - self.deviations * spread) - agreement)

@@ -1,4 +1,4 @@
-"""Let another filter look at what the nodes have sent over the rounds, and not at this round's updates."""
+"""A wrapper that applies a filter to the nodes' update histories instead of the current updates."""
 
 from __future__ import annotations
 
@@ -18,32 +18,28 @@ _DEFAULT = Spectral()
 
 @dataclass(frozen=True)
 class OverTime(Filter):
-    """Combine the round's vectors as another filter combines the histories of their nodes.
+    """Run another filter on the nodes' update histories, and apply its coefficients to this round's vectors.
 
     Parameters
     ----------
     trim : int or float
-        As for the other filter; it has none of its own.
+        The trim for the wrapped filter; leave it unset there.
     filter : Filter
-        Which looks at inner products alone; `Spectral` by default. In names it stands behind a colon, as in
-        ``"over-time:directions"``.
+        Must need only inner products; `Spectral` by default. In names it follows a colon: ``"over-time:directions"``.
 
     Notes
     -----
-    A history is the fading mean of what a node sent (`Beside.history`). Over r rounds independent noise shrinks by sqrt(r) and
-    what colluders repeat does not, so that a direction stands out which no single round shows (Karimireddy et al. 2021, who
-    have every client send its momentum; Allen-Zhu et al. 2021, who add up at the server). The heterogeneity of honest nodes
-    does not shrink either: it is repeated, too. So over time a filter also sees honest minorities more clearly.
+    A history is the exponential moving average of a node's updates (`Beside.history`). Over r rounds, independent noise shrinks
+    by sqrt(r) while a repeated attack does not, which reveals directions that no single round shows (Karimireddy et al. 2021
+    use client momentum; Allen-Zhu et al. 2021 accumulate on the server). Non-IID differences persist too, so honest minorities
+    also stand out more.
 
-    A filter that picks vectors picks nodes by their histories. The coefficients of one that mixes or shortens are those of the
-    histories, and apply to the round's vectors.
+    *Norm bound.* There is none, because a history does not bound the current vector. Put a norm-bounding filter first, as in
+    ``"norm-clipping+over-time:spectral"``. A mixing filter can put a Byzantine vector of any norm in place of an honest one;
+    then `reach_of` counts only the earlier filters.
 
-    *Length.* It promises none, whatever the other filter does: a history says nothing of how long this round's vector is. Put
-    a filter before it that bounds lengths, as in ``"norm-clipping+over-time:spectral"``. A filter that mixes can put a
-    Byzantine vector of any length in the place of an honest one, so that `reach_of` then holds for what stands before alone.
-
-    *The budget* is shared as the other filter shares it: what ``over-time:directions`` drops is taken off the trim of a
-    `Spectral` after it.
+    *The budget* is shared as the wrapped filter shares it: the drops of ``over-time:directions`` reduce a later `Spectral`'s
+    trim.
 
     Examples
     --------
@@ -66,30 +62,30 @@ class OverTime(Filter):
         require(isinstance(self.filter, Filter), "filter", self.filter, "a Filter")
         require(not self.filter.looks_at, "filter", self.filter.name, "one that looks at inner products alone")
         require(self.filter.trim == 0, "filter.trim", self.filter.trim, "left out: the trim is that of over-time")
-        # Of the class for other filters; here the other filter decides.
+        # These are class attributes elsewhere; here they follow the wrapped filter.
         object.__setattr__(self, "spends", self.filter.spends)
         object.__setattr__(self, "shares", self.filter.shares)
         object.__setattr__(self, "honest_gain", 1.0 if self.filter.honest_gain == 1.0 else math.inf)
 
     def least(self, trim: int) -> int:
-        """Return what the other filter needs."""
+        """Return the wrapped filter's minimum number of inputs."""
         return self.filter.least(trim)
 
     def left(self, m: int, trim: int) -> int:
-        """Return what the other filter leaves."""
+        """Return the wrapped filter's minimum number of outputs."""
         return self.filter.left(m, trim)
 
     @property
     def most_relief(self) -> float:
-        """That of the other filter."""
+        """The wrapped filter's upper bound on the scale factors of `relief`."""
         return self.filter.most_relief
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Let the other filter look at the histories."""
+        """Return the coefficients that the wrapped filter computes from the nodes' histories."""
         return self.filter.combine(_histories(vectors), trim)
 
     def relief(self, vectors: Vectors, trim: int) -> Matrix | None:
-        """Return that of the histories."""
+        """Return the wrapped filter's final scale factors (`Filter.relief`), computed from the nodes' histories."""
         return self.filter.relief(_histories(vectors), trim)
 
 

@@ -1,4 +1,4 @@
-"""The profile filter: drop an update whose length lies in other arrays than everybody else's."""
+"""The profile filter, which drops updates whose norm is distributed unusually across the model's arrays."""
 
 from __future__ import annotations
 
@@ -14,13 +14,14 @@ from flwr_robustcomp.filters.vectors import Matrix, Vectors
 __all__ = ["Profile", "excess"]
 
 _MARGIN = 2.0
-"""An array is in excess beyond this many times its (t + 1)-th largest norm."""
+"""An array's norm is excessive above this multiple of that array's (trim + 1)-th largest norm among the updates."""
 
 
 def excess(array_norms: Matrix, trim: int) -> Matrix:
-    """Return the share of each vector's squared length that is in excess in each array; both have the shape (m, arrays).
+    """Return the fraction of each vector's squared norm that exceeds each array's limit; both shapes are (m, arrays).
 
-    Vectors are first shortened to the median length, so that length alone is no excess.
+    The limit is twice the array's (trim + 1)-th largest norm. Vectors are first clipped to the median norm, so scale alone is
+    not flagged.
     """
     lengths = np.hypot.reduce(array_norms, axis=1)
     factors = shortening(lengths, float(np.sort(lengths)[(len(lengths) - 1) // 2]))
@@ -31,7 +32,7 @@ def excess(array_norms: Matrix, trim: int) -> Matrix:
 
 @dataclass(frozen=True)
 class Profile(Filter):
-    """Drop the vectors that have most of their squared length in arrays where the others have little.
+    """Drop the vectors whose squared norm is concentrated in arrays (layers) where the other vectors are small.
 
     Parameters
     ----------
@@ -42,8 +43,8 @@ class Profile(Filter):
 
     Notes
     -----
-    Honest updates are nearly orthogonal, but they divide their length among the arrays alike. An attacker gains by moving it
-    to the sensitive ones. Only an excess counts, so a node may freeze layers that the others train. It bounds no length.
+    Honest updates are nearly orthogonal, but they have similar per-array norms. An attacker gains by moving norm to the
+    sensitive arrays. Only an excess counts, so a node may freeze layers that the others train. The filter does not bound norms.
 
     Examples
     --------
@@ -66,9 +67,9 @@ class Profile(Filter):
         require(0 < self.share < 1, "share", self.share, "in (0, 1)")
 
     def left(self, m: int, trim: int) -> int:
-        """Return m - t."""
+        """Return m - trim, because at most ``trim`` vectors are dropped."""
         return m - trim
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Drop those with the largest excess."""
+        """Drop up to ``trim`` vectors whose total per-array `excess` is above ``share``, largest first."""
         return all_but(vectors, excess(vectors.array_norms, trim).sum(axis=1) - self.share if trim else None, trim)

@@ -1,4 +1,4 @@
-"""Keep vectors of plausible length whose shares of signs are those of most, and shorten them to the median norm."""
+"""SignGuard, which filters updates by their norms and sign statistics."""
 
 from __future__ import annotations
 
@@ -19,27 +19,17 @@ _STEPS = 300
 
 
 def bandwidth_of(points: Matrix, share: float = 0.5) -> float:
-    """Return the mean, over all points, of the distance within which a share of them lie, itself included."""
+    """Estimate a mean-shift bandwidth: the mean radius around a point that covers a fraction ``share`` of all points."""
     nearest = np.sort(_distances(points, points), axis=1)
     return math.fsum(nearest[:, max(1, int(share * len(points))) - 1]) / len(points)
 
 
 def mean_shift(points: Matrix, bandwidth: float) -> npt.NDArray[np.intp]:
-    """Return the cluster of each point, shape (m,); 0 is that of the densest peak.
+    """Cluster points, shape (m, k), by mean shift; return a label per point, with 0 for the densest mode.
 
-    Parameters
-    ----------
-    points : numpy.ndarray, shape (m, k), float64
-        The points.
-    bandwidth : float
-        The radius of the window; a point at this distance is inside.
-
-    Notes
-    -----
-    Comaniciu and Meer 2002, with a flat window. From every point a centre moves to the mean of the points in its window until
-    it rests. Of centres within a window of each other the one with most points stays, and a point belongs to the nearest that
-    stayed. Equally dense ones go by their coordinates, and sums are taken in that order, too: a point at the edge of a window
-    would otherwise be inside or outside by their rounding. So the outcome does not depend on the order of the points.
+    Comaniciu and Meer 2002, with a flat kernel whose radius ``bandwidth`` is inclusive. Modes within one bandwidth merge into
+    the densest, and each point joins the nearest remaining mode. Ties and sums follow the lexicographic order of the
+    coordinates, so the result, including its rounding, does not depend on the order of the points.
     """
     order = np.lexsort(points.T[::-1])
     clusters = np.empty(len(points), np.intp)
@@ -69,35 +59,32 @@ def _distances(a: Matrix, b: Matrix) -> Matrix:
 
 
 _RESOLUTION = 1e-12
-"""Shares of signs that differ by less are the same: one coordinate of a model is more."""
+"""The tolerance within which sign fractions count as equal; far less than one coordinate's contribution."""
 
 
 @dataclass(frozen=True)
 class SignGuard(Filter):
-    """Keep the largest cluster by shares of signs, as far as norms are near the median, and shorten to the median.
+    """Keep the vectors with a plausible norm in the largest cluster of sign statistics, and clip them to the median norm.
 
     Parameters
     ----------
     trim : int or float
-        Not used: the majority decides. What is promised is promised for so many Byzantine vectors.
+        Affects only the stated bound, which assumes this many Byzantine vectors.
     lower, upper : float
         Norms from ``lower`` to ``upper`` times the median are plausible, 0 <= lower <= 1 <= upper.
 
     Notes
     -----
-    Xu et al. 2022 (SignGuard): norms within [0.1, 3] of the median; mean shift over the shares of negative, zero
-    and positive entries, of which the largest cluster is trusted; the mean of what is in both, shortened to the median norm.
+    Xu et al. 2022. Mean shift clusters the fractions of negative, zero and positive entries.
 
-    *What differs.* The paper counts in a random part of the coordinates, because it has dense vectors; packed signs are all
-    counted. The paper leaves the window of the mean shift open: here it is the distance within which half of the points lie, on
-    average, and every point belongs to a cluster. Of an even number of norms the median is the lower one. Where no vector is in
-    both sets, those of plausible norm are kept: the vector of median norm is one of them.
+    *Differences from the paper.* All coordinates are counted, not a random subset. The paper leaves the bandwidth open; here it
+    is the mean radius that covers half of the points, and every point joins a cluster. The median is the lower median. If no
+    vector passes both tests, those of plausible norm are kept, which always include the median.
 
-    Counts are of the model's own coordinates. Those of a rotated basis say nothing, so payloads of rotated compressors are
-    decoded for it, one at a time. Behind a filter that mixes vectors it is refused.
+    Signs are counted in the model's basis, so rotated payloads are decoded, one at a time. It cannot follow a mixing filter.
 
-    *Reach.* While fewer than half of the vectors are Byzantine, an honest one is at least as long as the lower median. So
-    nothing it returns is longer than R. Of directions it promises nothing: whoever has the honest shares of signs passes.
+    *Norm bound.* With an honest majority, the lower median is at most the largest honest norm, and so is every output's norm.
+    Directions have no guarantee: any vector with honest sign statistics passes.
 
     Examples
     --------
@@ -120,15 +107,15 @@ class SignGuard(Filter):
         require(1 <= self.upper < math.inf, "upper", self.upper, "at least 1 and finite")
 
     def left(self, m: int, trim: int) -> int:
-        """Return 1."""
+        """Return 1, because only one vector is guaranteed to be kept."""
         return 1
 
     def longest(self, m: int, trim: int) -> float:
-        """Return 1: all are shortened to the median; with half of the vectors or more Byzantine there is no promise."""
+        """Return 1, as outputs are clipped to the median norm; inf if half or more of the vectors may be Byzantine."""
         return 1.0 if 2 * trim < m else math.inf
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Keep what both sets have, and shorten."""
+        """Select the vectors that pass both the norm test and the sign clustering, and clip them to the median norm."""
         m = len(vectors)
         median = float(np.sort(vectors.norms)[(m - 1) // 2])
         plausible = (vectors.norms >= self.lower * median) & (vectors.norms <= self.upper * median)
@@ -138,6 +125,6 @@ class SignGuard(Filter):
 
 
 def _largest_cluster(shares: Matrix) -> npt.NDArray[np.bool_]:
-    """Return which points are in the largest cluster, shape (m,); of equally large ones that of the densest peak."""
+    """Return a mask of the points in the largest mean-shift cluster, shape (m,); ties go to the densest mode."""
     clusters = mean_shift(shares, bandwidth_of(shares) + _RESOLUTION)
     return np.asarray(clusters == np.bincount(clusters).argmax())

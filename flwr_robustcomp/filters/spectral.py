@@ -1,4 +1,4 @@
-"""Spectral filters: drop the updates that make one direction stand out."""
+"""Spectral filters, which drop the updates responsible for an outlying eigenvalue of the scatter matrix."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ from flwr_robustcomp.filters.vectors import Beside, Matrix, Vectors, centred, is
 __all__ = ["Directions", "Groups", "Spectral", "VectorSpread", "eigenvalue_ratio", "spread_of", "spread_seen"]
 
 _COPY = 0.05
-"""Two directions are nearly copies if their squared distance is at most this share of the median one."""
+"""Two updates are near-duplicates if their cosine distance is at most this fraction of the median over all pairs."""
 
 _LINE = 0.7
-"""Directions lie on one line if it holds this share of their squared length."""
+"""Normalised updates count as collinear if one axis holds more than this fraction of their total squared norm."""
 
 _STEPS = 8
-"""A budget is spent in about as many steps; one vector at a time was no better on the paper's regression, and slower."""
+"""The trim budget is spent in about this many batches; single drops are slower, and no better on the paper's regression."""
 
 
 @grown_method("is_quiet", "d")
 @dataclass(frozen=True, init=False)
 class Spectral(Filter):
-    """While the leading eigenvalue of the scatter stands out, drop the vectors with the largest share of its eigenvector.
+    """Drop the outliers along the top principal direction, while the scatter matrix's top eigenvalue is unusually large.
 
     Parameters
     ----------
@@ -69,30 +69,29 @@ class Spectral(Filter):
     tighter estimate, and so few vectors hardly spread their eigenvalues: the threshold is 1 + (kappa - 1) / 4, 1.5 by default.
     In few dimensions honest eigenvalues do spread, by about (1 + sqrt(m / d))^4, and it grows by that factor, up to 2 kappa.
 
-    *Weights.* A vector that is trusted, or heavier than what is left of the budget (`Weights`), stays. The search goes on
-    among the others. The two bounds below are for equal weights.
+    *Weights.* A vector that is trusted, or heavier than the remaining budget (`Weights`), is kept. The search continues among
+    the others. The two bounds below are for equal weights.
 
-    *Two thresholds.* One must be high, so that honest rounds pass, and then it also lets the last few colluders pass, whose
-    direction no longer stands out that far. Once one direction has, there is an adversary, and a drop too many costs less than
-    a colluder: the filter goes on to the lower one. This is the hysteresis of edge detectors (Canny 1986).
+    *Two thresholds.* ``slack`` must be high so that honest rounds pass, but then it would also pass the last few colluders.
+    Once it is exceeded, an attack is likely, and an extra drop costs less than a kept colluder. So the filter continues down to
+    ``resume_slack``. This is the hysteresis of edge detectors (Canny 1986).
 
-    *What it guarantees.* Let b <= t of the k vectors be Byzantine when the filter stops by either threshold, kappa standing
-    for that one, and Delta the distance between their
-    mean and the honest mean. Along that line the scatter is at least b (1 - b/k) Delta^2 <= lambda_1 <= kappa lambda_H, so
-    the mean of all is off the honest one by b Delta / k <= sqrt(kappa b lambda_H / (k (k - b))): with lambda_H = k sigma^2
-    that is about sigma sqrt(kappa alpha), the order that no rule can beat for honest vectors of covariance at
-    most sigma^2 I (Diakonikolas et al. 2016). Honest vectors that were dropped cost at most as much again. If the budget is
-    spent before the rule is met, what is left is `norm_bound`.
+    *Bias bound.* Let b <= t of the k vectors be Byzantine when the filter stops at either threshold, kappa, and let Delta be
+    the distance between their mean and the honest mean. Along that line the scatter is at least b (1 - b/k) Delta^2 <= lambda_1
+    <= kappa lambda_H, so the mean of all is off the honest one by b Delta / k <= sqrt(kappa b lambda_H / (k (k - b))): with
+    lambda_H = k sigma^2 that is about sigma sqrt(kappa alpha), the order that no rule can beat for honest vectors of covariance
+    at most sigma^2 I (Diakonikolas et al. 2016). Honest vectors that were dropped cost at most as much again. If the budget is
+    spent before the rule is met, only `norm_bound` holds.
 
-    *Reach*, with R the largest honest norm and h the number of honest vectors. Stopped by a threshold, the bias above is at
-    most R sqrt(kappa b / k), as lambda_H <= h R^2. With the budget spent on Byzantine vectors alone, none is left. Otherwise
+    *Norm bound*, with R the largest honest norm and h the number of honest vectors. Stopped by a threshold, the bias above is
+    at most R sqrt(kappa b / k), as lambda_H <= h R^2. With the budget spent on Byzantine vectors alone, none is left. Otherwise
     look at the step that first drops an honest vector j. Let u be the leading direction, mu >= 0 the mean along it, a_i the
-    distance from mu of vector i along u, and D the largest. The filter drops the q = ceil(t / 8) largest, and none below
-    D / sqrt(2). So D <= sqrt(2) a_j <= sqrt(2) (R + mu), and at most n = q - 1 Byzantine vectors are farther from mu than j.
-    The b' Byzantine vectors that are left add up to at least k mu - h R along u, and to at most b' mu + B (R + mu) with
-    B = b' + (sqrt(2) - 1) n. Hence R + mu <= 2 h R / (h - B), and lambda_1 <= k D^2 is at most k (c R)^2 with
-    c = 2 sqrt(2) h / (h - B). Dropping more does not raise lambda_1, so that at the end the mean is within
-    c R sqrt(t m / ((m - t) (m - 2 t))) of that of the honest vectors left.
+    distance from mu of vector i along u, and D the largest. The filter drops the q = ceil(t / 8) largest, and none below D /
+    sqrt(2). So D <= sqrt(2) a_j <= sqrt(2) (R + mu), and at most n = q - 1 Byzantine vectors are farther from mu than j. The b'
+    Byzantine vectors that are left add up to at least k mu - h R along u, and to at most b' mu + B (R + mu) with B = b' +
+    (sqrt(2) - 1) n. Hence R + mu <= 2 h R / (h - B), and lambda_1 <= k D^2 is at most k (c R)^2 with c = 2 sqrt(2) h / (h - B).
+    Dropping more does not raise lambda_1, so that at the end the mean is within c R sqrt(t m / ((m - t) (m - 2 t))) of that of
+    the honest vectors left.
 
     Examples
     --------
@@ -140,15 +139,15 @@ class Spectral(Filter):
         return self.resume_slack
 
     def least(self, trim: int) -> int:
-        """Return 2 t + 3, so that lambda_{t+2} is still an eigenvalue when t vectors are gone; 2 t + 1 for t <= 1."""
+        """Return the minimum input count: 2 trim + 3, so that lambda_{trim+2} survives all drops; 2 trim + 1 if trim <= 1."""
         return 2 * trim + (3 if trim > 1 else 1)
 
     def left(self, m: int, trim: int) -> int:
-        """Return m - t."""
+        """Return m - trim, because at most ``trim`` vectors are dropped."""
         return m - trim
 
     def norm_bound(self, m: int, trim: int) -> float:
-        """Return 1 plus the larger of the two shifts, in units of R; infinite where h <= B, for t just below m/2."""
+        """Return the bound on the mean's norm that the class notes derive; it can be inf for ``trim`` just below m/2."""
         honest, crowd = m - trim, trim + (math.sqrt(2) - 1) * (math.ceil(trim / _STEPS) - 1)
         if honest <= crowd:
             return math.inf
@@ -157,33 +156,33 @@ class Spectral(Filter):
         return 1 + max(stopped, spent)
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Drop a few at a time until the rule is met or the budget is spent."""
+        """Drop outliers in small batches until the eigenvalue test passes or ``trim`` vectors have been dropped."""
         m, d, slack = len(vectors), vectors.dimension, self.slack
         examined, most = np.arange(m), math.ceil(trim / _STEPS)
-        # Most rounds are quiet, and eigenvalues alone cost a third of what they cost with their vectors.
+        # Most rounds pass the test, and eigenvalues alone cost a third of a full decomposition.
         if trim and self.is_quiet(vectors.gram, trim, d=d):
             return kept_rows(examined, m)
         dropped: list[int] = []
         while (left := trim - len(dropped)) > 0 and examined.size >= trim + (3 if trim > 1 else 2):
             gram = vectors.gram[np.ix_(examined, examined)]
-            values, vectors_of = np.linalg.eigh(centred(gram))
+            values, eigenvectors = np.linalg.eigh(centred(gram))
             if slack is not None and _is_met(gram, values, trim, min(slack, self.resume_slack) if dropped else slack, d):
                 break
-            # All that is left is the same but for rounding: no direction means anything. What is gone has no say in it.
+            # The remaining vectors are identical up to rounding, so the eigenvector is meaningless.
             if is_rounding(float(values[-1]), gram):
                 break
-            shares = np.square(vectors_of[:, -1])
+            shares = np.square(eigenvectors[:, -1])
             worst = np.argsort(-shares, kind="stable")[: min(most, left)]
-            # A direction that belongs to one vector says nothing of the others, however few steps are left.
+            # If one vector dominates the direction, do not fill the batch with vectors that barely contribute.
             worst = worst[shares[worst] >= shares[worst[0]] / 2]
             for index in examined[worst].tolist():
                 if vectors.weights is None or vectors.weights.may_drop([*dropped, index]):
                     dropped.append(index)
-            examined = np.delete(examined, worst)  # a vector that must stay is no cover for the next outlier
+            examined = np.delete(examined, worst)  # an undroppable vector must not mask the next outlier
         return kept_rows(np.delete(np.arange(m), dropped), m)
 
     def is_quiet(self, gram: Matrix, trim: int, d: float = math.inf) -> bool:
-        """Whether all vectors of a Gram matrix, shape (m, m), pass; never with a fixed budget."""
+        """Whether the Gram matrix passes the eigenvalue test, so that nothing is dropped; always False if ``slack`` is None."""
         values: Matrix = np.asarray(np.linalg.eigvalsh(centred(gram)), np.float64)
         return self.slack is not None and _is_met(gram, values, trim, self.slack, d)
 
@@ -194,7 +193,7 @@ def _warn_of_calm() -> None:
 
 
 def _is_met(gram: Matrix, values: npt.NDArray[np.floating[Any]], trim: int, slack: float, d: float) -> bool:
-    """Whether lambda_1 <= kappa lambda_{t+2}, of eigenvalues in ascending order; see `Spectral` for three and four vectors."""
+    """Test the stopping rule lambda_1 <= slack * lambda_{trim+2} on ascending eigenvalues; see `Spectral` for m < 5."""
     if trim == 1 and len(gram) < 5:
         others = (np.delete(np.delete(gram, i, axis=0), i, axis=1) for i in range(len(gram)))
         honest = min(np.linalg.eigvalsh(centred(rest))[-1] for rest in others)
@@ -205,7 +204,7 @@ def _is_met(gram: Matrix, values: npt.NDArray[np.floating[Any]], trim: int, slac
 
 @dataclass(frozen=True)
 class Directions(Filter):
-    """The spectral filter on unit vectors: colluders agree in direction, and non-IID honest nodes differ in length first.
+    """Apply the spectral filter to the normalised vectors, to detect colluders by direction regardless of norm.
 
     Parameters
     ----------
@@ -217,19 +216,17 @@ class Directions(Filter):
     Notes
     -----
     The Gram matrix of the unit vectors x_i / ||x_i|| is G_ij / (||x_i|| ||x_j||); a zero vector stays zero. Everything else is
-    `Spectral`, its stopping rule and its guarantee included, with R = 1. What that says is about directions alone: the mean of
+    `Spectral`, its stopping rule and its guarantee included, with R = 1. The guarantee concerns only directions: the mean of
     the unit vectors that are kept is near that of the honest ones.
 
-    *Why beside* `Spectral`. Where nodes have non-IID data, the honest updates of a round differ in length, and a direction in
-    which a long honest update lies stands out. The plain filter then drops that node, round after round, and what colluders of
-    honest length agree on hides behind it. Unit vectors show neither. What they do not show either is length: Byzantine clients
-    who differ in length alone, as nodes with wrong labels do, are what the plain filter finds. So this filter belongs before
-    it.
+    *Use it before* `Spectral`. With non-IID data, honest norms differ, and a long honest update can dominate the scatter.
+    `Spectral` then drops that node in every round and misses colluders of honest norm. Normalising avoids both. But it hides
+    Byzantine clients that differ only in norm, such as those with wrong labels, which `Spectral` finds.
 
-    *Length.* It promises none. Put a filter before it that bounds lengths (`NormClipping`, `Length`), as in
+    *Norm bound.* There is none. Put a filter before it that bounds lengths (`NormClipping`, `Length`), as in
     ``"loose-clipping+directions+spectral"``.
 
-    *The budget* is one for both: what this filter drops is taken off the trim of a `Spectral` after it.
+    *The budget* is shared: this filter's drops reduce the trim of a later `Spectral`.
 
     Examples
     --------
@@ -253,24 +250,24 @@ class Directions(Filter):
         require(1 < self.resume_slack < math.inf, "resume_slack", self.resume_slack, "above 1 and finite")
 
     def least(self, trim: int) -> int:
-        """Return what `Spectral` needs."""
+        """Return the minimum number of inputs, which is the same as for `Spectral`."""
         return Spectral().least(trim)
 
     def left(self, m: int, trim: int) -> int:
-        """Return m - t."""
+        """Return m - trim, because at most ``trim`` vectors are dropped."""
         return m - trim
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Let `Spectral` look at the unit vectors."""
+        """Return the selection matrix that `Spectral` computes from the normalised vectors."""
         units = Vectors.of_gram(vectors.cosines, Beside(weights=vectors.weights, dimension=vectors.dimension))
         return Spectral(trim, self.slack, self.resume_slack).combine(units, trim)
 
 
 @dataclass(frozen=True)
 class Groups(Directions):
-    """`Directions` with a threshold that non-IID honest nodes do not reach.
+    """Detect colluding groups like `Directions`, but with a higher threshold that tolerates honest non-IID nodes.
 
-    Where two vectors are nearly copies, it is `Directions` and then `Spectral`, both with their usual threshold.
+    If two vectors are near-duplicates, it instead runs `Directions` and then `Spectral`, both with the usual threshold.
 
     Parameters
     ----------
@@ -284,8 +281,8 @@ class Groups(Directions):
     Notes
     -----
     Among 20 nodes with Dirichlet(0.5) labels, the honest ratio of eigenvalues lies between 3 and 6. Colluders do most harm by
-    sending the same vector, and honest nodes do not do that. Those who differ on purpose meet ``wide_slack``, and need another
-    bound, as clipping by array and by coordinate gives it.
+    sending the same vector, and honest nodes do not do that. Colluders who deliberately differ face only ``wide_slack``, so
+    they need another bound, such as per-array and per-coordinate clipping.
 
     Nothing is dropped where the directions lie on one line, with more than t at each end: both ends then have an honest node.
     A linear model on raw features looks like that near its optimum, because the intercept is most of every update.
@@ -309,7 +306,7 @@ class Groups(Directions):
         require(self.slack <= self.wide_slack < math.inf, "wide_slack", self.wide_slack, f"finite and at least {self.slack}")
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Choose the threshold."""
+        """Drop outliers by direction at the threshold ``wide_slack``, or at ``slack`` if there are near-duplicates."""
         if trim and _at_both_ends(vectors, trim):
             return np.eye(len(vectors))
         gaps = 1 - vectors.cosines[np.triu_indices(len(vectors), 1)]
@@ -320,12 +317,12 @@ class Groups(Directions):
 
 
 def _at_both_ends(vectors: Vectors, trim: int) -> bool:
-    """Whether directions lie on one line, and each end has more untrusted vectors than can be Byzantine."""
+    """Whether the vectors are nearly collinear, and each of the two orientations has too many to be all Byzantine."""
     line, weights = _LINE * len(vectors), vectors.weights
     if np.linalg.norm(vectors.cosines) <= line:  # bounds the leading eigenvalue, and spares most rounds the decomposition
         return False
-    values, vectors_of = np.linalg.eigh(vectors.cosines)
-    along = vectors_of[:, -1] if weights is None else np.where(weights.trusted, 0.0, vectors_of[:, -1])
+    values, eigenvectors = np.linalg.eigh(vectors.cosines)
+    along = eigenvectors[:, -1] if weights is None else np.where(weights.trusted, 0.0, eigenvectors[:, -1])
     ends = (np.flatnonzero(sign * along > 1e-6).tolist() for sign in (1, -1))
     by_weight = None if weights is None or weights.by_count else weights
     return bool(values[-1] > line) and all(len(end) > trim and not (by_weight and by_weight.may_drop(end)) for end in ends)
@@ -336,23 +333,22 @@ _QUANTILES = (0.05, 0.5, 0.95)
 
 @dataclass(frozen=True, slots=True)
 class VectorSpread:
-    """How heterogeneous the vectors of a round are.
+    """Heterogeneity statistics of a round's updates: eigenvalue ratios and pairwise cosines.
 
     Attributes
     ----------
     ratio : float or None
-        lambda_1 / lambda_{t+2} of their scatter, what `Spectral` compares with its slack. None where there are too few vectors,
-        or too few that differ.
+        lambda_1 / lambda_{t+2} of the scatter, which `Spectral` compares with its slack. None with too few distinct vectors.
     direction_ratio : float or None
-        The same of the unit vectors, what `Directions` compares with its slack.
+        The same ratio for the unit vectors, which `Directions` compares with its slack.
     cosines : tuple of float, or None
         Quantiles of the cosines of all pairs, at 5, 50 and 95 %. None where there is no pair of vectors that are not zero.
 
     Notes
     -----
-    With at most t Byzantine vectors lambda_{t+2} is at most the largest eigenvalue of the honest scatter (`Spectral`), and
-    lambda_1 is anybody's. The ratio of an honest round is near the edge of the Marchenko-Pastur law over a quantile of it,
-    below 3; nodes with non-IID data, or colluders, raise it. Cosines near zero say that the nodes of a round have little in
+    With at most t Byzantine vectors lambda_{t+2} is at most the largest eigenvalue of the honest scatter (`Spectral`), while
+    attackers can raise lambda_1. The ratio of an honest round is near the edge of the Marchenko-Pastur law over a quantile of
+    it, below 3; nodes with non-IID data, or colluders, raise it. Cosines near zero say that the nodes of a round have little in
     common.
 
     Examples
@@ -370,7 +366,7 @@ class VectorSpread:
     cosines: tuple[float, float, float] | None = None
 
     def __str__(self) -> str:
-        """Return it as a few words for a log line."""
+        """Format the statistics for a log line."""
         ratios = " and ".join("?" if value is None else f"{value:.3g}" for value in (self.ratio, self.direction_ratio))
         cosines = "?" if self.cosines is None else " / ".join(f"{cosine:.2f}" for cosine in self.cosines)
         if self.ratio is None and self.direction_ratio is None:  # as among three nodes
@@ -379,21 +375,13 @@ class VectorSpread:
 
 
 def spread_of(vectors: Vectors, trim: int) -> VectorSpread:
-    """Return the spread of vectors; their Gram matrix is computed for it, if it was not.
-
-    Parameters
-    ----------
-    vectors : Vectors
-        m of them.
-    trim : int
-        t, the number of Byzantine vectors to expect.
-    """
+    """Return heterogeneity statistics of the vectors, expecting ``trim`` Byzantine ones; computes the Gram matrix if needed."""
     gram = vectors.gram
-    lengths = np.sqrt(np.maximum(np.diag(gram), 0.0))  # a sketch estimates both, and cosines are of one estimate
+    lengths = np.sqrt(np.maximum(np.diag(gram), 0.0))  # not the exact norms: a sketched Gram matrix needs its diagonal
     scale = np.where(lengths > 0, lengths, 1.0)
     units = gram / scale[:, None] / scale
-    some = np.flatnonzero(lengths > 0)
-    pairs = np.clip(units[np.ix_(some, some)][np.triu_indices(some.size, 1)], -1.0, 1.0)
+    non_zero = np.flatnonzero(lengths > 0)
+    pairs = np.clip(units[np.ix_(non_zero, non_zero)][np.triu_indices(non_zero.size, 1)], -1.0, 1.0)
     low, middle, high = np.quantile(pairs, _QUANTILES).tolist() if pairs.size else (0.0, 0.0, 0.0)
     return VectorSpread(
         eigenvalue_ratio(gram, trim), eigenvalue_ratio(units, trim), (low, middle, high) if pairs.size else None
@@ -411,10 +399,9 @@ def eigenvalue_ratio(gram: Matrix, trim: int) -> float | None:
 
 
 def spread_seen(filters: Sequence[Filter], vectors: Vectors, trim: int) -> VectorSpread | None:
-    """Return the spread of the vectors of a round, as the first filter sees it that drops or merges any.
+    """Return heterogeneity statistics of the input to the first filter that drops or merges vectors.
 
-    Filters before that one shorten or mix, and their outcome is what it sees. None where no filter has looked at inner
-    products: nothing is computed then.
+    Earlier clipping and mixing filters are applied first. Returns None if the Gram matrix has not been computed yet.
     """
     if not vectors.has_gram:
         return None

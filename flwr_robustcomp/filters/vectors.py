@@ -35,7 +35,7 @@ _T = TypeVar("_T")
 
 @dataclass(frozen=True)
 class Root:
-    """What the server's own update, from a clean sample, has to do with m vectors.
+    """The server's root update, computed on clean data, given by its norm and its inner products with m vectors.
 
     Attributes
     ----------
@@ -59,19 +59,18 @@ class Root:
 
 @dataclass(frozen=True)
 class Beside:
-    """What a filter may ask for beside inner products; each is computed once, and only if a filter asks.
+    """Side information for filters, beyond inner products; each item is computed lazily, when a filter needs it.
 
     Attributes
     ----------
     signs : callable or None
         Returns the shares of the coordinates that are negative, zero and positive, shape (m, 3), float64.
     history : callable or None
-        Returns the inner products of the fading means of each node's updates over the rounds, shape (m, m), float64.
+        Returns the Gram matrix of the moving averages of each node's updates, shape (m, m), float64.
     root : callable or None
         Returns the `Root`.
     losses : callable or None
-        Returns the losses, shape (k,), float64, of the model less mixtures of the vectors, on the server's own clean sample; of
-        coefficients of shape (k, m).
+        Maps coefficients (k, m) to k float64 losses on the server's clean sample, of the model minus each combination.
     weights : Weights or None
         None where all vectors weigh the same and none is trusted.
     dimension : float
@@ -102,7 +101,7 @@ class Beside:
 
 
 class Vectors:
-    """m vectors of R^d as a filter sees them: by their inner products, never by their coordinates.
+    """A filter's view of m updates: their norms and a lazily computed Gram matrix, but not their coordinates.
 
     Parameters
     ----------
@@ -111,7 +110,7 @@ class Vectors:
     gram : callable
         Returns the inner products, shape (m, m), float64, symmetric; called once, and only if a filter asks.
     beside : Beside, optional
-        What else is known of the vectors.
+        Side information on the vectors.
 
     Examples
     --------
@@ -131,21 +130,21 @@ class Vectors:
 
     @classmethod
     def of_gram(cls, gram: Matrix, beside: Beside | None = None) -> Vectors:
-        """Return the vectors of a Gram matrix, shape (m, m)."""
+        """Create `Vectors` from a precomputed Gram matrix, shape (m, m)."""
         return cls(np.sqrt(np.maximum(np.diag(gram), 0.0)), lambda: gram, beside)
 
     @classmethod
     def of_rows(cls, rows: Matrix, root: Matrix | None = None, gram: Matrix | None = None) -> Vectors:
-        """Return the vectors that are the rows of a matrix, with all that a filter may ask for.
+        """Create `Vectors` from the rows of a dense matrix, including the side information that filters may need.
 
         Parameters
         ----------
         rows : numpy.ndarray, shape (m, d)
-            The vectors. Their signs are known, and a past of this one round.
+            The vectors. They also serve as their nodes' histories.
         root : numpy.ndarray, shape (d,), optional
-            The server's own update. The loss of a mixture is half its squared distance to it.
+            The server's root update. The loss of a combination is half its squared distance to this.
         gram : numpy.ndarray, shape (m, m), optional
-            Their inner products, where they are to be rounded otherwise.
+            Replaces ``rows @ rows.T``, for example to control its rounding.
         """
         products = rows @ rows.T if gram is None else gram
         beside = Beside(signs=lambda: signs_of(rows), history=lambda: products)
@@ -162,7 +161,7 @@ class Vectors:
 
     @functools.cached_property
     def gram(self) -> Matrix:
-        """Inner products, shape (m, m)."""
+        """The Gram matrix of inner products, shape (m, m), computed on first access."""
         return self._gram()
 
     @property
@@ -172,7 +171,7 @@ class Vectors:
 
     @functools.cached_property
     def cosines(self) -> Matrix:
-        """G_ij / (||x_i|| ||x_j||), shape (m, m), symmetric; zero for a zero vector, also with itself."""
+        """The symmetric matrix of pairwise cosines, shape (m, m); a zero vector has cosine 0, even with itself."""
         lengths = np.where(self.norms > 0, self.norms, 1.0)
         cosines = self.gram / lengths[:, None] / lengths
         return np.asarray((cosines + cosines.T) / 2)
@@ -187,23 +186,20 @@ class Vectors:
 
     @functools.cached_property
     def signs(self) -> Matrix:
-        """Shares of the coordinates that are negative, zero and positive, shape (m, 3).
+        """The fractions of negative, zero and positive coordinates in each vector, shape (m, 3).
 
-        Raises
-        ------
-        ConfigurationError
-            If nobody knows them: of vectors that a filter has mixed, or of a Gram matrix alone. So do the next four.
+        Like all side information, it raises `ConfigurationError` if unavailable, as after mixing or with only a Gram matrix.
         """
         return _known(self._beside.signs, "signs")()
 
     @functools.cached_property
     def history(self) -> Matrix:
-        """Inner products of the fading means of each node's updates over the rounds, shape (m, m)."""
+        """The Gram matrix of the exponential moving averages of each node's updates, shape (m, m)."""
         return _known(self._beside.history, "history")()
 
     @functools.cached_property
     def array_norms(self) -> Matrix:
-        """The l2 norm of each array, shape (m, arrays)."""
+        """The l2 norm of each model array within each vector, shape (m, arrays)."""
         return _known(self._beside.array_norms, "array_norms")()
 
     @functools.cached_property
@@ -213,32 +209,32 @@ class Vectors:
 
     @functools.cached_property
     def root(self) -> Root:
-        """What the server's own update has to do with the vectors."""
+        """The norm of the server's root update, computed on clean data, and its inner products with the vectors."""
         return _known(self._beside.root, "root")()
 
     @functools.cached_property
     def losses(self) -> Matrix:
-        """Loss of the model less each vector on the server's own sample, shape (m,)."""
-        of = self._beside.losses
-        return _known(of and (lambda: of(np.eye(len(self)))), "losses")()
+        """The loss on the server's clean sample after subtracting each vector from the model, shape (m,)."""
+        losses_of = self._beside.losses
+        return _known(losses_of and (lambda: losses_of(np.eye(len(self)))), "losses")()
 
     @property
     def weights(self) -> Weights | None:
-        """Their weights; None for equal ones, and after a filter has mixed the vectors."""
+        """The vectors' aggregation weights; None if they are equal, or after a filter has mixed the vectors."""
         return self._beside.weights
 
     def honest_norm(self, trim: int) -> float:
-        """Return a norm that some honest vector reaches: the (trim + 1)-th largest, or its counterpart by weight."""
+        """Return a lower bound on the largest honest norm: the (trim + 1)-th largest norm, or its weighted counterpart."""
         suspects = self.weights.longest_suspects(self.norms) if self.weights and not self.weights.by_count else trim
         return float(np.sort(self.norms)[len(self) - suspects - 1])
 
     def scaled(self, factors: Matrix) -> Vectors:
-        """Return the vectors times positive factors, shape (m,); the Gram matrix stays uncomputed if it was."""
+        """Return the vectors multiplied by positive ``factors``, shape (m,), without computing the Gram matrix."""
         beside = self._picked(np.arange(len(self)), factors)
         return Vectors(self.norms * factors, lambda: self.gram * np.outer(factors, factors), beside)
 
     def subset(self, kept: npt.NDArray[np.intp]) -> Vectors:
-        """Return some of the vectors; the Gram matrix stays uncomputed if it was."""
+        """Return the vectors at the indices ``kept``, without computing the Gram matrix."""
         return Vectors(self.norms[kept], lambda: self.gram[np.ix_(kept, kept)], self._picked(kept, np.ones(kept.size)))
 
     def combined(self, coefficients: Matrix) -> Vectors:
@@ -253,7 +249,7 @@ class Vectors:
         return Vectors.of_gram((gram + gram.T) / 2, beside)
 
     def _picked(self, picked: npt.NDArray[np.intp], scales: Matrix) -> Beside:
-        """Return what is known of scaled vectors, one for each index; the signs and histories of a vector stay its own."""
+        """Return the side information of the selected, rescaled vectors; signs and histories are not rescaled."""
         side, chosen = self._beside, np.eye(len(self))[picked] * scales[:, None]  # (k, m)
         return Beside(
             signs=side.signs and (lambda: self.signs[picked]),
@@ -267,7 +263,7 @@ class Vectors:
         )
 
     def _mixed(self, coefficients: Matrix) -> Beside:
-        """Return what is known of mixtures: sums are linear, signs are not."""
+        """Return the side information of linear combinations: histories, root products and losses, but not signs or weights."""
         side = self._beside
         return Beside(
             history=side.history and (lambda: coefficients @ self.history @ coefficients.T),
@@ -278,7 +274,7 @@ class Vectors:
 
 
 def scaled_vectors(coefficients: Matrix) -> tuple[npt.NDArray[np.intp], Matrix] | None:
-    """Return which vector each combination is a multiple of, and its factor; None if one mixes vectors or turns one round."""
+    """Return (indices, factors) if every coefficient row just scales one vector by a non-negative factor; otherwise None."""
     if bool((np.count_nonzero(coefficients, axis=1) > 1).any()) or bool((coefficients < 0).any()):
         return None
     picked = np.asarray(coefficients.argmax(axis=1))
@@ -286,14 +282,14 @@ def scaled_vectors(coefficients: Matrix) -> tuple[npt.NDArray[np.intp], Matrix] 
 
 
 def agreement_of(cosines: Matrix, trim: int) -> Matrix:
-    """Return each vector's mean cosine with the majority, which is the m - t most agreeing vectors; shape (m,)."""
+    """Return each vector's mean cosine with the majority, the m - trim vectors of highest total cosine; shape (m,)."""
     others = cosines - np.diag(np.diag(cosines))
     majority = np.isin(np.arange(len(others)), np.argsort(others.sum(axis=1), kind="stable")[trim:])
     return np.asarray(others[:, majority].sum(axis=1) / np.maximum(1, majority.sum() - majority))
 
 
 def signs_of(rows: Matrix) -> Matrix:
-    """Return the shares of the coordinates that are negative, zero and positive, shape (m, 3), of rows, shape (m, d)."""
+    """Return the fractions of negative, zero and positive entries in each row, shape (m, 3)."""
     return np.stack([(rows < 0).mean(axis=1), (rows == 0).mean(axis=1), (rows > 0).mean(axis=1)], axis=1)
 
 
@@ -302,7 +298,7 @@ def _distance_losses(rows: Matrix, root: Matrix, mixing: Matrix) -> Matrix:
 
 
 def _composed(losses: Callable[[Matrix], Matrix] | None, coefficients: Matrix) -> Callable[[Matrix], Matrix] | None:
-    """Return the losses of mixtures of k mixtures, which have coefficients of shape (k, m)."""
+    """Wrap a loss function so that it takes coefficients over the k outputs of ``coefficients``, shape (k, m)."""
     return losses and (lambda mixing: losses(mixing @ coefficients))
 
 
@@ -313,24 +309,16 @@ def _known(known: Callable[[], _T] | None, what: str) -> Callable[[], _T]:
 
 
 ROUNDINGS = 16
-"""Units in the last place by which an inner product may be off: it depends on the processor's order of additions. Entries that
-are off by that much move an eigenvalue by at most as much times their number in a row."""
+"""The assumed rounding error of an inner product, in units in the last place; it depends on the summation order.
+
+Errors of this size move an eigenvalue of an m x m Gram matrix by at most m times as much.
+"""
 
 
 def centred(gram: Matrix, shares: Matrix | None = None) -> Matrix:
-    """Return the Gram matrix of k vectors minus a mean of them, symmetric if the Gram matrix is.
+    """Centre a Gram matrix G, shape (k, k), on a weighted mean: return (I - 1 w^T) G (I - w 1^T), symmetric if G is.
 
-    Parameters
-    ----------
-    gram : numpy.ndarray, shape (k, k), float64
-        Inner products.
-    shares : numpy.ndarray, shape (k,), float64, optional
-        The coefficients w of the mean, adding up to 1; by default 1/k each.
-
-    Returns
-    -------
-    numpy.ndarray, shape (k, k), float64
-        (I - 1 w^T) G (I - w 1^T). With equal shares its non-zero eigenvalues are those of the scatter.
+    w is ``shares``, which sum to 1. With the default, 1/k each, the non-zero eigenvalues are those of the scatter matrix.
     """
     means = gram.mean(axis=0) if shares is None else gram @ shares  # <x_i, mean>, shape (k,)
     square = means.mean() if shares is None else shares @ means
@@ -338,18 +326,18 @@ def centred(gram: Matrix, shares: Matrix | None = None) -> Matrix:
 
 
 def is_rounding(value: float, gram: Matrix) -> bool:
-    """Whether an eigenvalue of the scatter is what rounding of the Gram matrix alone can make."""
+    """Whether an eigenvalue of the scatter is small enough to be only a rounding error of the Gram matrix."""
     return value <= ROUNDINGS * float(np.finfo(np.float64).eps) * len(gram) * float(np.abs(gram).max())
 
 
 _COSINE = 1e-6
-"""Cosines are below: far above rounding, and far below what makes a direction stand out."""
+"""The upper bound on the cosines in `specimen`: far above rounding error, but too small to trigger a spectral filter."""
 
 
 def specimen(m: int) -> Vectors:
-    """Return m nearly orthogonal unit vectors that know all that a filter can ask for; the root is along their sum.
+    """Return m synthetic, nearly orthogonal unit vectors with all side information, for a dry run of a filter chain.
 
-    No two of them have the same cosine with a third, so that a filter which keeps a majority cluster drops all others.
+    The root update points along their sum. Their cosines differ, so a majority-cluster filter keeps only the smallest majority.
 
     Examples
     --------

@@ -1,4 +1,4 @@
-"""Filtering with unequal weights: a trim budget in weight, and the update length that a node's size explains."""
+"""Filtering with unequal weights: weight caps, trim budgets by weight, and update norms expected from data set sizes."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ _Floats = npt.NDArray[np.float64]
 _Indices = npt.NDArray[np.intp]
 
 MOST_SHARE = 0.45
-"""The most that any t nodes hold of a sum that is `capped`, unless that would take a cap below the median."""
+"""The largest fraction of the total weight that `capped` lets any ``trim`` nodes hold; the cap stops at the median."""
 
 _ROUNDING = 1e-9
 _EXPONENTS = np.linspace(0, 1, 101)
 _HONEST_SPREAD = 0.4
-"""Of log lengths: an update 1.5 times off the fit begins to count as an outlier."""
+"""The scale of the Welsch loss on log norms: an update about 1.5 times off the fit starts to count as an outlier."""
 
 _NEARLY_EVEN = 1.25
-"""The largest ratio of a size to the mean in a split that counts as even."""
+"""Data set sizes count as nearly equal if the largest is at most this multiple of the mean."""
 
 _WIDEST = 2.0**20
-"""The largest ratio of a size to the median that explains length; it keeps products of rescaled updates finite."""
+"""Data set sizes are clamped to within this factor of the median, which keeps products of rescaled updates finite."""
 
 
 @dataclass(frozen=True)
@@ -35,12 +35,12 @@ class Weights:
     Attributes
     ----------
     shares : numpy.ndarray, shape (m,), float64
-        Of the round's total weight.
+        Each vector's fraction of the round's total weight.
     trusted : numpy.ndarray, shape (m,), bool
         The vectors that are known to be honest.
     budget : float
-        The share of the round's total weight that may be Byzantine, less what has been dropped. Infinite where the weights
-        are only claimed: filters then count vectors, however heavy.
+        The fraction of the round's total weight that may be Byzantine, minus the weight already dropped. Infinite if the
+        weights are self-reported: filters then count vectors instead.
     """
 
     shares: _Floats
@@ -49,32 +49,32 @@ class Weights:
 
     @property
     def by_count(self) -> bool:
-        """Whether a trim counts vectors, and not their weight."""
+        """Whether the trim budget counts vectors instead of their weight."""
         return self.budget == np.inf
 
     def subset(self, kept: _Indices) -> Weights:
-        """Return the weights of some vectors; the others are charged to the budget."""
+        """Return the weights of the ``kept`` vectors, deducting the dropped weight from the budget."""
         return Weights(self.shares[kept], self.trusted[kept], self.budget - float(np.delete(self.shares, kept).sum()))
 
     def may_drop(self, indices: list[int]) -> bool:
-        """Return whether these vectors can all be Byzantine."""
+        """Whether these vectors may all be dropped: none is trusted, and their total weight is within the budget."""
         return not self.trusted[indices].any() and bool(self.shares[indices].sum() <= self.budget * (1 + _ROUNDING))
 
     def longest_suspects(self, norms: _Floats) -> int:
-        """Return how many of the longest vectors to pass over, so that an honest one is at least as long as the next.
+        """Return how many of the longest vectors fit in the Byzantine weight budget, at most (m - 1) // 2.
 
-        With the next one they hold more untrusted weight than the budget, or are at least half of all.
+        Trusted vectors count as weightless. The next largest norm is then at most the largest honest norm.
         """
         held = np.cumsum(np.where(self.trusted, 0.0, self.shares)[np.argsort(-norms, kind="stable")])
         return min(int((held <= self.budget * (1 + _ROUNDING)).sum()), (norms.size - 1) // 2)
 
     def average(self, rows: _Floats) -> tuple[_Floats, _Floats]:
-        """Return the weighted mean of what filters left, given their coefficients of shape (k, m).
+        """Return the coefficients of the weighted mean of the filtered vectors, given the filters' ``rows``, shape (k, m).
 
         Returns
         -------
         coefficients : numpy.ndarray, shape (1, m)
-            Of the vectors in that mean.
+            Each input vector's coefficient in that mean.
         survived : numpy.ndarray, shape (m,)
             The share of each vector that counts: 0 if dropped, below 1 if clipped, 1 if trusted.
         """
@@ -83,10 +83,10 @@ class Weights:
 
 
 def capped(values: _Floats, trim: int, exempt: npt.NDArray[np.bool_]) -> _Floats:
-    """Return m values under the highest cap at which no ``trim`` of them hold over `MOST_SHARE` of the sum.
+    """Cap m weights at the highest level at which no ``trim`` of them hold more than `MOST_SHARE` of the sum.
 
-    The cap is at least the median, or else a few tiny values could pull all others down. The ``exempt`` values count into the
-    sum as they are.
+    The cap is at least the median, so a few tiny values cannot pull the others down. ``exempt`` values count in the sum
+    uncapped.
 
     Examples
     --------
@@ -109,10 +109,10 @@ def capped(values: _Floats, trim: int, exempt: npt.NDArray[np.bool_]) -> _Floats
 
 
 def weight_budget(fraction: float, sizes: Iterable[float]) -> float:
-    """Return the share of a federation's weight that a trim of this fraction of its nodes stands for.
+    """Convert a trim ``fraction`` of the nodes to a fraction of the total weight, given the nodes' data set ``sizes``.
 
-    In a nearly even split it covers the largest nodes too. Otherwise one example above the mean would exempt one node of five
-    from all filters.
+    For nearly equal sizes, the budget is raised to cover the largest nodes. Otherwise, with five nodes, one example above the
+    mean would make a node too heavy for any filter to drop.
     """
     positive = [size for size in sizes if size]
     excess = max(positive) * len(positive) / sum(positive) if positive else 1.0
@@ -120,7 +120,7 @@ def weight_budget(fraction: float, sizes: Iterable[float]) -> float:
 
 
 def counted_shares(rows: _Floats) -> _Floats:
-    """Return how much each of m vectors counts in the mean of k combinations, shape (k, m); 1 if all used ones count alike."""
+    """Return each input's relative weight in the mean of ``rows``, shape (k, m): 0 if dropped, 1 if simply kept."""
     sums = rows.sum(axis=0)
     return np.asarray(sums * (np.count_nonzero(sums) / max(1, len(rows))))
 
@@ -133,12 +133,11 @@ def relative_sizes(sizes: _Floats) -> _Floats:
 
 
 def explained_lengths(norms: _Floats, sizes: _Floats) -> _Floats:
-    """Return how many times as long as a median-sized node's each update is expected to be, shape (m,).
+    """Return each update's expected norm given its node's data set size, relative to a median-sized node; shape (m,).
 
-    That is size^p. The exponent depends on how clients train, and changes during a run: near 1 for local epochs of steps
-    that agree, 1/2 for steps that are mostly noise, and 0 where all nodes take the same number of steps. So it is fitted in
-    each round, within [0, 1], to bring the log lengths closest to their median. Welsch's loss is bounded, so an outlier has
-    no pull on the fit, however large its node is.
+    The model is size^p. The exponent is near 1 for local epochs of aligned steps, 1/2 for noisy steps, and 0 if all nodes take
+    the same number of steps. It changes during a run, so each round fits p in [0, 1] to bring the log norms closest to their
+    median. The fit uses the bounded Welsch loss, so an outlier cannot pull it, however large its node.
 
     Examples
     --------

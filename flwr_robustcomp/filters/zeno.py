@@ -1,4 +1,4 @@
-"""Keep the vectors that lower the loss on the server's own sample most."""
+"""Zeno, which keeps the updates that most reduce the loss on the server's clean sample."""
 
 from __future__ import annotations
 
@@ -17,24 +17,24 @@ __all__ = ["Zeno"]
 
 @dataclass(frozen=True)
 class Zeno(Filter):
-    """Keep the m - t vectors of the best score: what the loss loses by a step along them, less a price for their length.
+    """Keep the m - ``trim`` vectors with the best score: the loss decrease on the server's sample minus a norm penalty.
 
     Parameters
     ----------
     trim : int or float
         t, how many are dropped; as a count it may be half of the vectors and more, and must leave one.
     rho : float
-        The price of a squared unit of length, in units of the loss; finite, not negative.
+        The penalty per unit of squared norm; finite, not negative.
 
     Notes
     -----
     score(x) = loss(w) - loss(w - x) - rho ||x||^2 with the loss of a small clean sample (Xie et al. 2019, Definition 2). Their
     x is a gradient that the server multiplies by gamma, ours is the whole step, so rho here is theirs over gamma^2. A loss that
-    is not a number counts as infinite. loss(w) is the same for all, and is not computed. Ties go to the smaller place.
+    is not a number counts as infinite. loss(w) is the same for all, and is not computed. Ties go to the lower index.
 
-    *What is promised.* With at most t Byzantine vectors each kept one scores at least as high as the worst honest one: either
-    it is honest, or an honest one was dropped for it. So rho ||x||^2 <= loss(w) - s for each kept x, s being the least honest
-    score. That bounds lengths by the data, and not by R: alone `norm_bound` promises nothing, and rho = 0 bounds nothing.
+    *Guarantee.* With at most t Byzantine vectors each kept one scores at least as high as the worst honest one: either it is
+    honest, or an honest one was dropped for it. So rho ||x||^2 <= loss(w) - s for each kept x, s being the least honest score.
+    This bound depends on the data and not on the honest norms, so `norm_bound` is infinite. With rho = 0 norms are unbounded.
 
     Cost: one decoded update and one evaluation for each vector.
 
@@ -59,15 +59,15 @@ class Zeno(Filter):
         require(0 <= self.rho < math.inf, "rho", self.rho, "finite and not negative")
 
     def least(self, trim: int) -> int:
-        """Return t + 1."""
+        """Return trim + 1, because one vector must remain; no honest majority is needed."""
         return trim + 1
 
     def left(self, m: int, trim: int) -> int:
-        """Return m - t."""
+        """Return m - trim, the number of vectors kept."""
         return m - trim
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Keep the m - t best."""
+        """Select the m - trim vectors with the lowest loss plus norm penalty."""
         losses = np.where(np.isnan(vectors.losses), np.inf, vectors.losses)
         require(bool(np.isfinite(losses).any()), "finite losses of the model less one update", 0, "at least 1")
         order = np.argsort(losses + self.rho * np.square(vectors.norms), kind="stable")

@@ -1,4 +1,4 @@
-"""Compiled loops over packed bits, and how to ask for them; see `library`."""
+"""Optional C kernels for loops over packed bits; `library` loads and dispatches them."""
 
 from flwr_robustcomp.kernels.library import (
     NUMPY,

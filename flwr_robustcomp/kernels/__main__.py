@@ -1,4 +1,4 @@
-"""``python -m flwr_robustcomp.kernels``: compile the kernels in their place, for an installation that came without them."""
+"""``python -m flwr_robustcomp.kernels``: compile the C kernels in place, for an installation that lacks them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ __all__ = ["main"]
 
 
 def main() -> None:
-    """Compile, or say why not; a missing compiler is no failure."""
+    """Compile the kernels; if that fails, print the reason and exit normally, because NumPy can replace them."""
     try:
         print(f"built {build()}")
     except BuildError as error:

@@ -1,7 +1,7 @@
 """Compile the kernels into one shared library: when the package is installed, or by ``python -m flwr_robustcomp.kernels``.
 
-It needs gcc or clang, and nothing of Python's own headers: the library is loaded with `ctypes`, so that one build serves every
-version of Python. Where there is no compiler, numpy does the same work, slower, with the same results.
+It needs gcc or clang, but no Python headers: the library is loaded with `ctypes`, so one build serves every Python version.
+Without a compiler, the slower NumPy fallbacks give the same results.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _SOURCES = Path(__file__).parent
 _ONCE = "library.c"
 
 LIBRARY = "kernels.clib"
-"""The file's name on every system. Python takes files that end in .so or .pyd for modules, and this is none."""
+"""The shared library's file name on every platform. It avoids .so and .pyd, which Python would treat as a module."""
 
 _AVX2 = ["-mavx2", "-mbmi2", "-mpopcnt"]
 _AVX512 = ["-mavx512f", "-mavx512bw", "-mavx512vl", "-mavx512dq", "-mavx512vpopcntdq"]
@@ -32,17 +32,17 @@ _X86 = {"avx2": _AVX2, "avx512": [*_AVX2, *_AVX512]}
 _WIDE = platform.machine() in ("x86_64", "AMD64") and sys.platform != "win32"
 
 TARGETS: dict[str, list[str]] = {"portable": [], **(_X86 if _WIDE else {})}
-"""What the kernels are compiled for, the widest last, with the compiler's flags. Which of them serves is decided on import."""
+"""The compiler flags of each instruction-set target, widest last. The target to use is selected on import."""
 
 _FLAGS = ["-std=c11", "-O3", "-ffp-contract=off", "-fno-math-errno", "-fvisibility=hidden", "-Wall", "-Wextra", "-Wno-psabi"]
 
 
 class BuildError(RuntimeError):
-    """There is no compiler, or it failed; with what it said."""
+    """No C compiler was found, or compilation failed; the message includes the compiler's output."""
 
 
 def digest() -> str:
-    """Return a digest of the sources, by which a library that was made from others is known; empty where there are none."""
+    """Return a hash of the C sources, used to detect a stale library; empty if the sources are not installed."""
     files = sorted([*_SOURCES.glob("*.c"), *_SOURCES.glob("*.h")])
     return hashlib.sha256(b"".join(file.read_bytes() for file in files)).hexdigest()[:16] if files else ""
 
@@ -50,7 +50,7 @@ def digest() -> str:
 def compiler() -> str | None:
     """Return the C compiler of this machine, or None."""
     named = (os.environ.get("CC"), "cc", "gcc", "clang")
-    return next((found for name in named if name and (found := shutil.which(name))), None)
+    return next((path for name in named if name and (path := shutil.which(name))), None)
 
 
 def build(folder: Path = _SOURCES) -> Path:
@@ -68,10 +68,10 @@ def build(folder: Path = _SOURCES) -> Path:
         with ThreadPoolExecutor(min(8, os.cpu_count() or 1)) as pool:
             list(pool.map(_run, ([command, *flags, "-c", *arguments, "-o", unit] for unit, arguments in units.items())))
         folder.mkdir(parents=True, exist_ok=True)
-        # Moved into its place as a whole: a process that has the old one open keeps it.
-        beside = folder / f"{LIBRARY}.{os.getpid()}"
-        _run([command, "-shared", *units, "-o", str(beside)])
-        return beside.replace(folder / LIBRARY)
+        # Replace the library atomically; a process that has the old one open keeps it.
+        temporary = folder / f"{LIBRARY}.{os.getpid()}"
+        _run([command, "-shared", *units, "-o", str(temporary)])
+        return temporary.replace(folder / LIBRARY)
 
 
 def _run(command: list[str]) -> None:

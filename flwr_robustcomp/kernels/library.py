@@ -1,7 +1,7 @@
-"""The compiled kernels, found when the package is imported; numpy stands in where they are not.
+"""Loading and dispatch of the optional C kernels.
 
-Each kernel has a numpy form that gives the same bits: the order of every sum is ours. A kernel is never needed, and a
-caller asks for it by name: ``kernel("add_signs_f32")`` is None where numpy is to do the work.
+Each kernel has a NumPy fallback with the same summation order, and so the same bits. Callers look kernels up by name:
+``kernel("add_signs_f32")`` returns None if the fallback must be used.
 """
 
 from __future__ import annotations
@@ -39,10 +39,10 @@ __all__ = [
 T = TypeVar("T")
 
 NUMPY = "numpy"
-"""What stands in for the kernels."""
+"""The name of the backend that uses the NumPy fallbacks instead of C kernels."""
 
 VARIABLE = "ROBUSTCOMP_KERNELS"
-"""An environment variable that asks for one of `available`; by default the fastest serves."""
+"""The environment variable that selects a kernel backend from `available`; the default is the fastest."""
 
 _TYPES = {"p": ctypes.c_void_p, "n": ctypes.c_size_t, "u": ctypes.c_uint64}
 _ARGUMENTS = {
@@ -82,10 +82,10 @@ _ARGUMENTS = {
     "write_gaps": "pnnpnpnpp",
     "write_words": "pppnppp",
 }
-"""The arguments of each kernel, whatever its type: p for a pointer, n for a size, u for 64 bits."""
+"""Each kernel's C signature, shared by its float32 and float64 variants: p is a pointer, n a size_t, u a uint64."""
 
 _LEAST = 1 << 22
-"""Steps of a kernel, about a millisecond, below which a thread costs more than it saves."""
+"""The minimum work per thread, in kernel steps (about a millisecond); below it a thread costs more than it saves."""
 
 _NO_BYTES = ctypes.c_char * 0
 
@@ -107,7 +107,7 @@ _KNOWN: dict[tuple[str, str], Kernel] = {}
 
 
 def available() -> tuple[str, ...]:
-    """Return what can do the work on this machine, the fastest first: targets of the compiled kernels, and `NUMPY`."""
+    """Return the kernel backends that this machine supports, fastest first: the compiled targets, then `NUMPY`."""
     if _LIBRARY is None:
         return (NUMPY,)
     return (*reversed(list(TARGETS)[: _LIBRARY.robustcomp_level() + 1]), NUMPY)
@@ -120,19 +120,19 @@ def _chosen() -> str:
 
 
 class _Use:
-    """What does the work in this process."""
+    """The kernel backend that is currently selected in this process."""
 
     target = _chosen()
 
 
 def in_use() -> str:
-    """Return which of `available` does the work."""
+    """Return the name of the active kernel backend, one of `available`."""
     return _Use.target
 
 
 @contextmanager
 def using(target: str) -> Iterator[None]:
-    """Let another of `available` do the work, in this process, for a while; to compare them."""
+    """Temporarily switch the whole process to another kernel backend from `available`, for example to compare them."""
     require(target in available(), "target", target, f"one of {', '.join(available())}")
     before, _Use.target = _Use.target, target
     try:
@@ -142,20 +142,20 @@ def using(target: str) -> Iterator[None]:
 
 
 def kernel(name: str) -> Kernel | None:
-    """Return a kernel by its name in the C source, for the target in use; None where numpy does the work."""
+    """Return the named C kernel for the active backend, or None if the caller must use its NumPy fallback."""
     target = _Use.target
     if target == NUMPY or _LIBRARY is None:
         return None
-    found = _KNOWN.get((name, target))
-    if found is None:
-        found = getattr(_LIBRARY, f"{name}_{target}")
-        found.argtypes = [_TYPES[kind] for kind in _ARGUMENTS[name.removesuffix("_f32").removesuffix("_f64")]]
-        _KNOWN[name, target] = found
-    return found
+    function = _KNOWN.get((name, target))
+    if function is None:
+        function = getattr(_LIBRARY, f"{name}_{target}")
+        function.argtypes = [_TYPES[kind] for kind in _ARGUMENTS[name.removesuffix("_f32").removesuffix("_f64")]]
+        _KNOWN[name, target] = function
+    return function
 
 
 def address(array: npt.NDArray[Any]) -> int:
-    """Return where the entries of a contiguous array begin; the caller keeps it alive."""
+    """Return the data pointer of a contiguous array; the caller must keep the array alive."""
     if not array.flags.c_contiguous:
         raise ConfigurationError("an array for a kernel must be contiguous, got strides")
     if array.flags.writeable:  # in a third of the time
@@ -164,33 +164,31 @@ def address(array: npt.NDArray[Any]) -> int:
 
 
 def addresses(bodies: Sequence[bytes]) -> ctypes.Array[ctypes.c_char_p]:
-    """Return pointers to bytes, which the caller keeps alive; nothing is copied."""
+    """Return a C array of pointers to the byte strings, without copying; the caller must keep them alive."""
     return (ctypes.c_char_p * len(bodies))(*[_pointer(body) for body in bodies])
 
 
 def _pointer(body: bytes) -> ctypes.c_char_p:
-    """Return a pointer to bytes, or to the memoryview that stands for them where they lie in a mapped file."""
+    """Return a C pointer to a bytes object, or to a memoryview of a memory-mapped file."""
     return ctypes.c_char_p(body if type(body) is bytes else address(np.asarray(body)))
 
 
 def _threads() -> int:
-    """Return as many as torch was told to use. A process without torch is a client's, whose few kernels need only one."""
+    """Return torch's thread count, or 1 if torch is not loaded, as on a client, which runs few kernels."""
     return torch.get_num_threads() if torch_is_loaded() else 1
 
 
 def in_parts(work: Callable[[int, int], None], size: int, steps: int, unit: int = 64) -> None:
-    """Call ``work(start, stop)`` on parts of ``size`` coordinates, in as many threads as torch was told to use.
+    """Split ``range(size)`` into disjoint parts and call ``work(start, stop)`` on each, in up to torch's number of threads.
 
     Parameters
     ----------
     work : callable
-        Lets go of the interpreter's lock, as kernels do. Parts do not meet, and a part's result does not depend on the others.
-    size : int
-        Number of coordinates.
+        Should release the GIL, as kernels do. Its result for one part must not depend on the others.
     steps : int
-        How much work there is, in all; a little is done at once.
+        An estimate of the total work; a small job runs in the calling thread.
     unit : int
-        Parts begin at multiples of it.
+        Parts begin at multiples of this.
     """
     count = max(1, min(_threads(), steps // _LEAST, size // unit))
     step = -(-size // (count * unit)) * unit
@@ -205,7 +203,7 @@ def in_parts(work: Callable[[int, int], None], size: int, steps: int, unit: int 
 
 
 def mapped(work: Callable[[int], T], items: range, steps: int) -> list[T]:
-    """Return ``work`` of each item, from as many threads as torch was told to use; ``steps`` is as for `in_parts`."""
+    """Return ``[work(i) for i in items]``, in up to torch's number of threads if the work estimate ``steps`` is large."""
     if (count := min(_threads(), steps // _LEAST, len(items))) < 2:
         return [*map(work, items)]
     with ThreadPoolExecutor(count) as pool:

@@ -1,6 +1,6 @@
 """An ANS coder in plain Python, for platforms without a wheel of ``constriction``, such as ARM Linux.
 
-Both write the same words. Only QSGD with more than 127 levels and payloads of older wire versions get here.
+Both write the same words. ANS is needed only for QSGD with more than 127 levels and for older wire versions.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _WORD = 32
 
 
 def cumulative_frequencies(counts: npt.NDArray[np.int64]) -> list[int]:
-    """Return the k + 1 bounds in [0, 2^24] of k symbols with positive counts c_i that sum to n.
+    """Return the ANS model of k symbols as k + 1 cumulative bounds in [0, 2^24], from positive counts c_i that sum to n.
 
     Bound i is i + floor(C_i (2^24 - k) / n) with C_i = sum_{j<i} c_j, in double precision and with the quotient first.
     """
@@ -28,7 +28,7 @@ def cumulative_frequencies(counts: npt.NDArray[np.int64]) -> list[int]:
 
 
 class AnsCoder:
-    """A stack of 32-bit words under a 64-bit state, with the methods of ``constriction.stream.stack.AnsCoder``."""
+    """An ANS coder with 32-bit words and a 64-bit state; a drop-in for ``constriction.stream.stack.AnsCoder``."""
 
     def __init__(self, words: npt.NDArray[np.uint32] | None = None) -> None:
         self._stack = array("I", b"" if words is None else words.tobytes())
@@ -39,7 +39,7 @@ class AnsCoder:
             self._state = self._state << _WORD | self._stack.pop()
 
     def encode_reverse(self, symbols: npt.NDArray[np.int32], bounds: list[int]) -> None:
-        """Push symbols, the last one first."""
+        """Encode symbols in reverse, so that they decode in order; ``bounds`` comes from `cumulative_frequencies`."""
         state, stack = self._state, self._stack
         for symbol in reversed(array("i", symbols.tobytes())):
             frequency = bounds[symbol + 1] - bounds[symbol]
@@ -50,7 +50,7 @@ class AnsCoder:
         self._state = state
 
     def decode(self, bounds: list[int], count: int) -> npt.NDArray[np.int32]:
-        """Pop ``count`` symbols."""
+        """Decode the next ``count`` symbols; ``bounds`` comes from `cumulative_frequencies`."""
         state, stack, symbols = self._state, self._stack, []
         for _ in range(count):
             quantile = state & 0xFFFFFF
@@ -63,7 +63,7 @@ class AnsCoder:
         return np.array(symbols, np.int32)
 
     def get_compressed(self) -> npt.NDArray[np.uint32]:
-        """Return the stack and then the state, low word first and without leading zeros."""
+        """Return the encoded words: the stack, then the state with its low word first and no leading zero words."""
         state = [self._state >> shift & 0xFFFFFFFF for shift in range(0, self._state.bit_length(), _WORD)]
         return np.array(self._stack + array("I", state), np.uint32)
 

@@ -35,12 +35,12 @@ Value = TypeVar("Value", bound=np.generic)
 
 
 def packed_size(count: int, width: int = 1) -> int:
-    """Bytes that ``count`` integers of ``width`` bits take."""
+    """Return the number of bytes needed to pack ``count`` integers of ``width`` bits."""
     return (count * width + 7) // 8
 
 
 def view_bytes(body: bytes, start: int = 0) -> npt.NDArray[np.uint8]:
-    """Return packed bytes from one on as an array that shares their memory and cannot be written to."""
+    """Return a read-only uint8 view of ``body[start:]``, without copying."""
     return np.frombuffer(body, np.uint8, offset=start)
 
 
@@ -91,7 +91,7 @@ def pack_uints(values: npt.NDArray[np.unsignedinteger], width: int) -> bytes:
 
 
 def unpack_uints(body: bytes, count: int, width: int) -> npt.NDArray[np.uint32]:
-    """Unpack ``count`` integers of ``width`` <= 32 bits, shape (count,), from as many bytes as they take."""
+    """Unpack ``count`` integers of ``width`` <= 32 bits, shape (count,); the inverse of `pack_uints`."""
     unpack = kernels.kernel("unpack_uints")
     if unpack is not None and width:
         data, unpacked = np.frombuffer(body, np.uint8), np.empty(count, np.uint32)
@@ -111,7 +111,7 @@ def unpack_uints(body: bytes, count: int, width: int) -> npt.NDArray[np.uint32]:
 
 
 def pack_codes(codes: npt.NDArray[np.uint8], width: int) -> bytes:
-    """Pack bytes below 2**width, width <= 8, shape (n,), as `pack_uints` does, without widening them where width divides 8."""
+    """Pack uint8 codes of ``width`` <= 8 bits like `pack_uints`, but without widening them if ``width`` divides 8."""
     if 8 % width:
         return pack_uints(codes, width)
     padded = np.zeros((packed_size(codes.size, width), 8 // width), np.uint8)
@@ -123,7 +123,7 @@ def pack_codes(codes: npt.NDArray[np.uint8], width: int) -> bytes:
 
 
 def look_up(body: bytes, values: npt.NDArray[Value], count: int) -> npt.NDArray[Value]:
-    """Return what ``count`` packed integers stand for, shape (count,), given a value for each of the 2**width, width <= 8."""
+    """Decode ``count`` packed indices through the lookup table ``values``, which has 2**width entries, width <= 8."""
     width = values.size.bit_length() - 1
     if 8 % width:
         return values[unpack_uints(body, count, width)]
@@ -133,7 +133,7 @@ def look_up(body: bytes, values: npt.NDArray[Value], count: int) -> npt.NDArray[
 
 
 def choose_by_bits(out: npt.NDArray[Value], bitmap: bytes, pair: npt.NDArray[Value]) -> None:
-    """Write one of two values for each bit into ``out``, shape (d,), contiguous: the first for 0, the second for 1."""
+    """Fill the contiguous vector ``out`` with ``pair[0]`` where the bitmap has a 0 and ``pair[1]`` where it has a 1."""
     of_byte = pair[np.arange(256)[:, None] >> np.arange(8) & 1]  # (256, 8)
     whole = out.size // 8
     # With another mode than "raise", take writes to `out` directly; no byte is beyond 255.
@@ -143,12 +143,12 @@ def choose_by_bits(out: npt.NDArray[Value], bitmap: bytes, pair: npt.NDArray[Val
 
 
 def _groups(count: int) -> int:
-    """Return the groups of eight integers; eight of w bits fill exactly w bytes, so every group has the same layout."""
+    """Return ceil(count / 8). Eight integers of w bits fill exactly w bytes, so all groups of eight share one layout."""
     return (count + 7) // 8
 
 
 def _places(width: int) -> list[tuple[int, int, int, int]]:
-    """Return, for each of a group's eight integers, its number, its first and last byte, and its shift in the first."""
+    """Return (index, first byte, last byte, bit shift) for each integer in a packed group of eight."""
     return [(k, k * width // 8, (k * width + width - 1) // 8, k * width % 8) for k in range(8)]
 
 
@@ -158,6 +158,6 @@ def bitmap_rows(bitmaps: Sequence[bytes]) -> npt.NDArray[np.uint8]:
 
 
 def words_at(bitmap: bytes, places: npt.NDArray[np.intp]) -> bytes:
-    """Return the chosen words of 64 bits of a bitmap, which zeros complete."""
+    """Return the 64-bit words of a bitmap at the indices ``places``; the last word is padded with zeros."""
     whole = b"".join([bitmap, bytes(-len(bitmap) % 8)])
     return np.frombuffer(whole, np.uint64)[places].tobytes()

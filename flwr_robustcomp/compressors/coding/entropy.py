@@ -1,9 +1,8 @@
-"""Symbols at their empirical entropy: an asymmetric numeral system with the symbols' own counts as its model.
+"""Entropy coding with an asymmetric numeral system (ANS), using the symbols' empirical counts as the model.
 
-The coder is that of the ``constriction`` library (Bamler 2022), its ``AnsCoder`` with 32-bit words, a 64-bit state and
-24-bit probabilities; docs/wire-format.md says what a reader in another language has to do. ANS is a bijection: a reader
-that ends with an empty state after n symbols has read the one and only encoding of them.
-Without the library, `ans` writes the same words.
+The coder is ``AnsCoder`` of the ``constriction`` library (Bamler 2022): 32-bit words, a 64-bit state and 24-bit probabilities.
+`ans` is the fallback, and docs/wire-format.md specifies the format. ANS is a bijection, so an empty state after n symbols
+proves that the encoding is canonical.
 """
 
 from __future__ import annotations
@@ -30,9 +29,9 @@ _CHUNK = 1 << 16
 
 
 def encode_ranks(ranks: Symbols, counts: npt.NDArray[np.int64]) -> bytes:
-    """Encode symbols in [0, k) whose counts, shape (k,), all positive, the reader knows: the coder's words and nothing else.
+    """ANS-encode symbols in [0, k) without a header; the decoder must know their positive ``counts``, shape (k,).
 
-    Within 0.1 % of the entropy of the symbols and 8 bytes; nothing at all for k = 1.
+    The size is within 0.1 % plus 8 bytes of the entropy. For k = 1 the result is empty.
     """
     if counts.size == 1:
         return b""
@@ -44,12 +43,9 @@ def encode_ranks(ranks: Symbols, counts: npt.NDArray[np.int64]) -> bytes:
 
 
 def decode_ranks(words: bytes, counts: npt.NDArray[np.int64]) -> Iterator[tuple[int, Symbols]]:
-    """Decode what `encode_ranks` made, a few at a time: pairs of the first position and the symbols from there.
+    """Decode the output of `encode_ranks` in chunks, yielding (start index, symbols).
 
-    Raises
-    ------
-    WireError
-        After the last chunk also if the words are not the encoding of symbols with these counts.
+    Raises `WireError` if the words do not encode symbols with these counts. That may happen only after the last chunk.
     """
     n = int(counts.sum())
     if len(words) % 4 or (counts.size == 1 and words):
@@ -73,13 +69,10 @@ def decode_ranks(words: bytes, counts: npt.NDArray[np.int64]) -> Iterator[tuple[
 
 
 def encode_symbols(symbols: Symbols) -> bytes:
-    """Encode n >= 1 symbols in [0, 2**16).
+    """ANS-encode n >= 1 symbols in [0, 2**16), together with their histogram.
 
-    Returns
-    -------
-    bytes
-        Smallest and largest symbol (two bytes each), the counts of those from the smallest to the last but one in bit_length(n)
-        bits each, and the coder's words.
+    The layout is: the smallest and the largest symbol (two bytes each); the counts of that range except the last, in
+    bit_length(n) bits each; the ANS words.
     """
     low, high = int(symbols.min()), int(symbols.max())
     counts = np.bincount(symbols - low, minlength=high - low + 1)
@@ -91,25 +84,16 @@ def encode_symbols(symbols: Symbols) -> bytes:
 
 
 def histogram(body: bytes, n: int, alphabet: int) -> tuple[int, npt.NDArray[np.int64], bytes]:
-    """Read the counts without decoding the symbols.
-
-    Parameters
-    ----------
-    body : bytes
-        What `encode_symbols` returned.
-    n : int
-        How many symbols there must be.
-    alphabet : int
-        Symbols lie in [0, alphabet).
+    """Parse the header that `encode_symbols` wrote for n symbols in [0, alphabet), without decoding the symbols.
 
     Returns
     -------
     low : int
         The smallest symbol.
     counts : numpy.ndarray, shape (high - low + 1,), int64
-        Of low and the symbols that follow; they sum to n.
+        The count of each symbol from ``low`` upwards; they sum to n.
     words : bytes
-        The coder's.
+        The rest of the body, which holds the ANS words.
 
     Raises
     ------
@@ -134,12 +118,9 @@ def histogram(body: bytes, n: int, alphabet: int) -> tuple[int, npt.NDArray[np.i
 
 
 def decode_chunks(body: bytes, n: int, alphabet: int) -> Iterator[tuple[int, Symbols]]:
-    """Decode n symbols a few at a time: pairs of the first position and the symbols from there.
+    """Decode the n symbols that `encode_symbols` wrote in chunks, yielding (start index, symbols).
 
-    Raises
-    ------
-    WireError
-        As `histogram`; after the last chunk also if the words are not the encoding of symbols with these counts.
+    Raises `WireError` as `histogram` and `decode_ranks` do, possibly only after the last chunk.
     """
     low, counts, words = histogram(body, n, alphabet)
     present = np.flatnonzero(counts)
@@ -149,12 +130,12 @@ def decode_chunks(body: bytes, n: int, alphabet: int) -> Iterator[tuple[int, Sym
 
 
 def decode_symbols(body: bytes, n: int, alphabet: int) -> Symbols:
-    """Decode n symbols, shape (n,); errors as `decode_chunks`."""
+    """Decode the n symbols that `encode_symbols` wrote, shape (n,); raises `WireError` for an invalid encoding."""
     return np.concatenate([chunk for _, chunk in decode_chunks(body, n, alphabet)])
 
 
 def _backend(counts: npt.NDArray[np.int64]) -> tuple[Any, Any]:
-    """Return the coder's class, and its model of k >= 2 symbols with these counts, all positive."""
+    """Return the available ANS coder class and its probability model for k >= 2 symbols with these positive counts."""
     try:
         from constriction import stream  # noqa: PLC0415 (not on every platform)
     except ImportError:

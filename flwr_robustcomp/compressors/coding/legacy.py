@@ -1,16 +1,16 @@
 """Decoders for the levels, positions and signs of earlier wire versions.
 
-These are read but never written. An inner codec has the form of the same release.
+These formats are read but never sent. A nested codec uses its format of the same release.
 
-- ``qsgd`` 2, ``tern-grad`` 1: with coding 1, form 1 is counted symbols, used if shorter than form 0. They are also read with
+- ``qsgd`` 2, ``tern-grad`` 1: with coding 1, form 1 is `encode_symbols`, used if shorter than form 0. They are also read with
   the defaults of 0.1.0: no buckets, contraction, and 16 levels where 32 are configured (inside ``top-k``, in any version).
 - ``low-rank+<codec>`` 1: a fifth header byte is 1 before a matrix's factors, or 0 before a vector in the oldest version of
   ``<codec>``.
 - ``sparse-ternary`` 1: signs are a bitmap or, if shorter, ANS-coded with counts (negative, positive).
-- ``random-k`` 1: the k smallest ``mix(seed, i + 1)`` win, with ties to the lower position i.
+- ``random-k`` 1: the k smallest ``mix(seed, i + 1)`` are kept, with ties to the lower position i.
 
-In ``top-k`` 2, ``sparse-ternary`` 1 and ``non-zeros`` 1, a byte before the positions names the shortest of three forms, of
-equally short ones the first:
+In ``top-k`` 2, ``sparse-ternary`` 1 and ``non-zeros`` 1, a byte before the positions names the shortest of three forms. Ties
+go to the first:
 
 - 0: the fixed form, as today;
 - 1: gaps g with a Rice code: the quotients g >> r in unary, in one string of bits that is padded to a byte, and then the
@@ -44,13 +44,7 @@ __all__ = ["read_older_levels", "read_older_positions", "read_older_signs", "wri
 
 
 def read_older_levels(body: bytes, d: int, fixed: FixedLevels) -> Levels:
-    """Read d levels that were written with ``coding="entropy"``.
-
-    Raises
-    ------
-    WireError
-        If the bytes are not what an older version made of any levels.
-    """
+    """Decode d levels that an older version wrote with ``coding="entropy"``; raises `WireError` unless canonical."""
     form, data = body[:1], body[1:]
     if form == b"\0":
         levels = fixed.unpack(data, d)
@@ -66,11 +60,11 @@ def read_older_levels(body: bytes, d: int, fixed: FixedLevels) -> Levels:
 
 
 _FIXED, _RICE, _ENTROPY = 0, 1, 2
-_SPARSE = 128  # one position in this many coordinates, or fewer, is left to the Rice code
+_SPARSE = 128  # the ANS-coded bitmap is tried only above a density of 1 / _SPARSE
 
 
 def write_older_positions(index: Positions, d: int, coding: Coding) -> bytes:
-    """Write positions as `positions.write_positions` did; for tests, and to see whether bytes are canonical."""
+    """Encode sparse indices in the legacy format; used only in tests and to check that received bytes are canonical."""
     if coding == "fixed":
         return write_fixed(index, d)
     forms = [write_fixed(index, d), _write_rice(index, d)]
@@ -83,7 +77,7 @@ def write_older_positions(index: Positions, d: int, coding: Coding) -> bytes:
 
 
 def read_older_positions(data: bytes, k: int, d: int, coding: Coding) -> Positions:
-    """Read what `write_older_positions` made; arguments, result and errors as `positions.read_positions`."""
+    """Decode k sparse indices below d from the legacy format; the result and errors are as for `read_positions`."""
     if coding == "fixed":
         return read_fixed(data, k, d)
     if not 1 <= len(data) <= largest_size(k, d, coding):
@@ -105,16 +99,16 @@ def read_older_positions(data: bytes, k: int, d: int, coding: Coding) -> Positio
 
 
 def _is_canonical(index: Positions, data: bytes, d: int) -> bool:
-    """Whether these bytes, of which the positions were read, are the ones that a writer makes."""
+    """Whether ``data``, which decoded to ``index``, is exactly the encoding that `write_older_positions` produces."""
     if data[0] != _ENTROPY:
         return write_older_positions(index, d, "entropy") == data
-    # Words that end in an empty state are the only ones of these symbols: it remains to see that no other code is as short.
+    # An ANS encoding that ends in an empty state is unique, so only check that no other form is as short.
     shortest = min(fixed_size(index.size, d), len(_write_rice(index, d)))
     return index.size * _SPARSE > d and len(data) - 1 < shortest
 
 
 def _rice_parameter(k: int, d: int) -> int:
-    """Return r, near log2(ln 2 * d/k), where a Rice code of geometric gaps is shortest."""
+    """Return the Rice parameter r, about log2(ln 2 * d/k), which minimises the code length of geometric gaps."""
     return max(0, round(math.log2(max(1.0, math.log(2) * d / k))))
 
 
@@ -142,25 +136,22 @@ def _read_rice(data: bytes, k: int, d: int) -> Positions:
     return np.cumsum(gaps + 1) - 1
 
 
-_HEAD = struct.Struct("<II")  # positive signs, and the bytes that the signs take
+_HEAD = struct.Struct("<II")  # the number of positive signs, and the byte length of the encoded signs
 
 
 def write_older_signs(positive: npt.NDArray[np.bool_]) -> bytes:
-    """Write signs, shape (k,), as a bitmap or through the entropy coder, whichever is shorter; nothing where all are alike."""
+    """Encode k signs in the legacy format: a header, then the shorter of a bitmap and ANS words (none if all are equal)."""
     count = int(positive.sum())
-    alike = count in (0, positive.size)
-    coded = b"" if alike else encode_ranks(positive.astype(np.int32), np.array([positive.size - count, count]))
+    all_equal = count in (0, positive.size)
+    coded = b"" if all_equal else encode_ranks(positive.astype(np.int32), np.array([positive.size - count, count]))
     signs = min(pack_bits(positive), coded, key=len)  # equally short: the bitmap
     return _HEAD.pack(count, len(signs)) + signs
 
 
 def read_older_signs(body: bytes, k: int) -> tuple[npt.NDArray[np.bool_], bytes]:
-    """Read k signs from the front of a body, and return which are positive, shape (k,), and the rest of the body.
+    """Decode k legacy signs from the start of ``body``; return the mask of positive signs and the remaining bytes.
 
-    Raises
-    ------
-    WireError
-        If the bytes are not what `write_older_signs` makes of some k signs.
+    Raises `WireError` unless the encoding is canonical.
     """
     if len(body) < _HEAD.size:
         raise WireError("truncated signs")

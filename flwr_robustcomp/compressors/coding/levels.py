@@ -55,46 +55,46 @@ __all__ = [
 
 
 class FixedLevels(Protocol):
-    """A form of known size."""
+    """A fixed-width encoding of quantisation levels, whose size depends only on their number."""
 
     @property
     def s(self) -> int:
-        """The largest magnitude."""
+        """The largest possible magnitude of a level."""
 
     def size(self, d: int) -> int:
-        """Return the bytes of d levels."""
+        """Return the encoded size of d levels in bytes."""
 
     def pack(self, levels: Levels) -> bytes:
-        """Write levels, shape (d,)."""
+        """Encode levels, shape (d,)."""
 
     def unpack(self, body: bytes, d: int) -> Levels:
-        """Read d levels; raises `WireError` unless the bytes are what `pack` makes of them."""
+        """Decode d levels; raises `WireError` unless the encoding is canonical."""
 
     def part(self, body: bytes, d: int, start: int, stop: int) -> bytes:
-        """Return the bytes of a range of d levels, which begins at a multiple of 8 and ends at one or at d."""
+        """Return the encoding of ``levels[start:stop]``. Both bounds are multiples of 8, or ``stop`` is d."""
 
 
 @dataclass(frozen=True)
 class Integers:
-    """A level as the integer level + s, of ceil(log2(2 s + 1)) bits."""
+    """A fixed-width encoding that stores each level as the unsigned integer level + s, in ceil(log2(2 s + 1)) bits."""
 
     s: int
 
     @property
     def width(self) -> int:
-        """The bits of a level."""
+        """The number of bits per level."""
         return (2 * self.s).bit_length()
 
     def size(self, d: int) -> int:
-        """Return ceil(d width / 8)."""
+        """Return the encoded size of d levels in bytes, ceil(d * width / 8)."""
         return packed_size(d, self.width)
 
     def pack(self, levels: Levels) -> bytes:
-        """Write the integers end to end."""
+        """Encode levels as bit-packed unsigned integers."""
         return pack_uints((levels.astype(np.int32) + self.s).astype(np.uint32), self.width)
 
     def unpack(self, body: bytes, d: int) -> Levels:
-        """Read them."""
+        """Decode d levels; raises `WireError` for a wrong length, non-zero padding or a level outside [-s, s]."""
         if len(body) != self.size(d) or not padding_is_zero(body, d * self.width):
             raise WireError(f"{d} levels must take {self.size(d)} bytes, and padding bits must be zero")
         symbols = unpack_uints(body, d, self.width)
@@ -103,55 +103,52 @@ class Integers:
         return (symbols.astype(np.int32) - self.s).astype(np.int16)
 
     def part(self, body: bytes, d: int, start: int, stop: int) -> bytes:
-        """Return the bytes of a range."""
+        """Return the bytes that encode ``levels[start:stop]``."""
         return body[self.size(start) : self.size(stop)]
 
 
 @dataclass(frozen=True)
 class Bitmaps:
-    """Levels -1, 0 and 1 as two bitmaps: of the ones, and of the minus ones."""
+    """A fixed-width encoding of ternary levels as two bitmaps: one marks the +1 entries, the other the -1 entries."""
 
     s: int = 1
 
     def size(self, d: int) -> int:
-        """Return 2 ceil(d / 8)."""
+        """Return the encoded size of d levels in bytes, 2 ceil(d / 8)."""
         return 2 * packed_size(d)
 
     def pack(self, levels: Levels) -> bytes:
-        """Write the bitmaps."""
+        """Encode levels as the bitmap of +1 entries followed by the bitmap of -1 entries."""
         return pack_bits(levels > 0) + pack_bits(levels < 0)
 
     def unpack(self, body: bytes, d: int) -> Levels:
-        """Read them."""
+        """Decode d ternary levels; raises `WireError` if the bitmaps are invalid."""
         plus, minus = planes = self.planes(body, d)
         check_planes(planes, d)
         return unpack_bits(plus, d).astype(np.int16) - unpack_bits(minus, d)
 
     def part(self, body: bytes, d: int, start: int, stop: int) -> bytes:
-        """Return the bitmaps of a range."""
+        """Return the two concatenated bitmaps that encode ``levels[start:stop]``."""
         return b"".join(plane[start // 8 : packed_size(stop)] for plane in self.planes(body, d))
 
     def planes(self, body: bytes, d: int) -> Planes:
-        """Return the two bitmaps."""
+        """Split ``body`` into the bitmaps of +1 and of -1 entries; raises `WireError` for a wrong length."""
         if len(body) != self.size(d):
             raise WireError(f"two bitmaps must take {self.size(d)} bytes, got {len(body)}")
         return body[: packed_size(d)], body[packed_size(d) :]
 
 
 LARGEST = 1023
-"""Magnitude of a level. So sums of 1024 squares stay below 2^31."""
+"""The largest level magnitude that the rANS code supports. It keeps sums of 1024 squares below 2^31."""
 
 _HEAD = struct.Struct("<hB")
 
 
 def encode_levels(levels: Levels) -> bytes:
-    """Encode levels, shape (d,), that lie within `LARGEST` and span at most 256 whole numbers.
+    """Encode levels with rANS. Their magnitudes must not exceed `LARGEST`, and their range must span at most 256 integers.
 
-    Returns
-    -------
-    bytes
-        The smallest level; how much larger the largest is; the frequencies of all between them, the largest excepted; half the
-        bytes of each segment, the last excepted; the segments.
+    The layout is: the smallest level; the largest minus the smallest; the frequencies of that range except the last; half the
+    byte length of each segment except the last; the segments.
     """
     low, high = int(levels.min()), int(levels.max())
     head = _HEAD.pack(low, high - low)
@@ -164,20 +161,20 @@ def encode_levels(levels: Levels) -> bytes:
 
 @dataclass(frozen=True, eq=False)
 class CodedLevels:
-    """What `encode_levels` made, of which only the frequencies have been read.
+    """rANS-coded levels from `encode_levels`, with the header parsed and the segments still encoded.
 
     Attributes
     ----------
     d : int
         Number of levels.
     frequencies : numpy.ndarray, shape (range,), uint16
-        Of the smallest level and those that follow.
+        The frequency of each level, from the smallest upwards.
     words : Words
-        Their words.
+        The coding tables built from the frequencies.
     segments : numpy.ndarray, uint8
-        Their bytes.
+        The encoded segments, concatenated.
     ends : numpy.ndarray, shape (segments,), int64
-        Where the bytes of each segment end.
+        The end offset of each segment in ``segments``.
     """
 
     d: int
@@ -188,13 +185,9 @@ class CodedLevels:
 
     @classmethod
     def read(cls, body: bytes, start: int, d: int, largest: int) -> CodedLevels | Levels:
-        """Read d levels of magnitude ``largest`` at most from ``body[start:]``; return an array if all are the same.
+        """Parse the header of d levels in [-largest, largest] at ``body[start:]``; return a plain array if all are equal.
 
-        Raises
-        ------
-        WireError
-            If the frequencies or the sizes of segments are truncated, or not what a writer makes. The segments themselves are
-            not looked at.
+        Raises `WireError` if the frequencies or segment sizes are truncated or invalid. The segments are not validated.
         """
         if len(body) < start + _HEAD.size:
             raise WireError("truncated levels")
@@ -224,20 +217,20 @@ class CodedLevels:
         return cls(d, frequencies, words_of(frequencies, low), segments, ends)
 
     def levels(self) -> Levels:
-        """Return the levels, shape (d,); raises `WireError` if the segments are not an encoding."""
+        """Decode all levels, shape (d,); raises `WireError` if a segment is invalid."""
         levels = read_segments(self.segments, self.ends, self.d, self.words)
         if levels is None:
             raise WireError("the segments are not an encoding of levels")
         return levels
 
     def part(self, start: int, stop: int) -> Levels:
-        """Return the levels of whole segments."""
+        """Decode ``levels[start:stop]``; the range must consist of whole segments."""
         first, last = start // SEGMENT, -(-stop // SEGMENT)
         offset, ends = int(self.ends[first - 1]) if first else 0, self.ends[first:last]
         return replace(self, d=stop - start, segments=self.segments[offset : ends[-1]], ends=ends - offset).levels()
 
     def measured(self, s: int, bucket: int | None) -> Magnitudes:
-        """Return the magnitudes in each bucket; raises `WireError` unless all is what a writer makes of these levels."""
+        """Return per-bucket magnitude statistics of the levels; raises `WireError` unless the encoding is canonical."""
         measure = kernels.kernel("measure_words")
         if measure is None:
             levels = self.levels()
@@ -250,7 +243,7 @@ class CodedLevels:
         return magnitudes
 
     def _measured_by(self, measure: kernels.Kernel, s: int, bucket: int | None) -> tuple[npt.NDArray[np.int64], Magnitudes]:
-        """Return how often each level occurs, and the magnitudes, from one look at the segments."""
+        """Return the level histogram and the per-bucket statistics, in one pass of the C kernel over the segments."""
         cell = min(bucket or SEGMENT, SEGMENT)
         cells = np.zeros((-(-self.d // cell), 5), np.int64)
         tables, data, ends = (kernels.address(array) for array in (self.words.memory, self.segments, self.ends))
@@ -270,29 +263,29 @@ class CodedLevels:
         return counts, Magnitudes.of_cells(cells, bucket // cell if bucket else len(cells))
 
     def _levels_seen(self, seen: npt.NDArray[np.uint32]) -> npt.NDArray[np.int64]:
-        """Return how often each level occurs, given how often each word does."""
+        """Convert a histogram of words (runs of levels) to a histogram of levels."""
         tables = self.words.tables
         inside = np.arange(tables["levels"].shape[1]) < tables["lengths"][:, None]
         times = np.repeat(seen, tables["lengths"])
         counts = np.bincount(tables["levels"][inside].astype(np.int64) - self.words.low, times, self.frequencies.size)
         whole: npt.NDArray[np.int64] = counts.astype(np.int64)
-        whole[0] -= whole.sum() - self.d  # what fills up the last word of a segment
+        whole[0] -= whole.sum() - self.d  # discount the padding in each segment's last word
         return whole
 
 
 def add_coded(
     out: npt.NDArray[np.floating], coded: Sequence[CodedLevels], steps: npt.NDArray[np.floating], bucket: int | None
 ) -> None:
-    """Add m vectors of levels times their step to ``out`` in place, one after the other, a segment of all of them at a time.
+    """Add m rANS-coded level vectors, scaled by their step sizes, to ``out`` in place, in order and segment by segment.
 
     Parameters
     ----------
     out : numpy.ndarray, shape (d,), float32 or float64, contiguous
         The accumulator.
     coded : sequence of CodedLevels, m of them
-        That were checked.
+        Already validated.
     steps : numpy.ndarray, shape (m, n), of the dtype of ``out``
-        Of each vector and bucket.
+        The step size of each vector in each of the n buckets.
     """
     add = kernels.kernel(f"add_words_f{8 * out.itemsize}")
     if add is None:
@@ -316,7 +309,7 @@ def _counts(levels: Levels, low: int, high: int) -> npt.NDArray[np.int64]:
     """Return how often each level from ``low`` to ``high`` occurs."""
     count = kernels.kernel("count_levels")
     if count is None or not levels.flags.c_contiguous:
-        # numpy widens levels to 8 bytes before it counts them: so a part at a time.
+        # numpy widens levels to 8 bytes before it counts them, so count in chunks.
         parts = (levels[start : start + SEGMENT] - low for start in range(0, levels.size, SEGMENT))
         return np.asarray(np.sum([np.bincount(part, minlength=high - low + 1) for part in parts], axis=0))
     counts, smallest = np.zeros(RANGE, np.int64), np.array(low, np.int16)
@@ -326,30 +319,20 @@ def _counts(levels: Levels, low: int, high: int) -> npt.NDArray[np.int64]:
 
 @dataclass(frozen=True, eq=False)
 class LevelEntries:
-    """d levels, given by those that are not zero.
-
-    Attributes
-    ----------
-    d : int
-        Number of levels.
-    index : numpy.ndarray, shape (k,), int64
-        Ascending.
-    values : numpy.ndarray, shape (k,), int16
-        Not zero.
-    """
+    """A sparse vector of d levels: the ascending positions ``index`` and the non-zero ``values``, both of shape (k,)."""
 
     d: int
     index: npt.NDArray[np.int64]
     values: Levels
 
     def levels(self) -> Levels:
-        """Return all levels, shape (d,)."""
+        """Return the levels as a dense array, shape (d,)."""
         levels = np.zeros(self.d, np.int16)
         levels[self.index] = self.values
         return levels
 
     def measured(self, s: int, bucket: int | None) -> Magnitudes:
-        """Return the magnitudes in each bucket."""
+        """Return per-bucket magnitude statistics of the levels."""
         size = bucket or self.d
         numbers = np.zeros((-(-self.d // size), 5), np.int64)
         buckets, starts = np.unique(self.index // size, return_index=True)
@@ -359,52 +342,52 @@ class LevelEntries:
         return Magnitudes(numbers)
 
     def add_to(self, out: npt.NDArray[np.floating], steps: npt.NDArray[np.floating], bucket: int | None) -> None:
-        """Add the levels times the step of their bucket, shape (n,), to ``out`` in place."""
+        """Add the levels, scaled by the per-bucket step sizes ``steps``, to ``out`` in place."""
         out[self.index] += self.values.astype(out.dtype) * steps[self.index // (bucket or self.d)]
 
 
 _FIXED, _WORDS, _ENTRIES, _WIDE = range(4)
 
 _SPARSE = 32
-"""If at most one level in so many is not zero, entries are shorter than words, which hold no more than eight zeros."""
+"""The sparse form is used if at most one level in this many is non-zero; an rANS word covers only eight zeros."""
 
 _SIZES = struct.Struct("<II")
 
 PackedLevels = CodedLevels | LevelEntries | Levels
-"""Levels as they were read: still coded, as entries, or unpacked."""
+"""Parsed levels in any representation: still rANS-coded, sparse, or a dense array."""
 
 
 @dataclass(frozen=True)
 class LevelForm:
-    """How the levels of a quantiser travel.
+    """The wire encoding of a quantiser's levels.
 
     Attributes
     ----------
     fixed : FixedLevels
-        The form of known size.
+        The fixed-width encoding.
     coding : {"entropy", "fixed"}
-        Whether the others may be used.
+        Whether variable-length encodings may be used too.
 
     Notes
     -----
-    With ``coding="entropy"`` a byte names the form, which follows from the levels alone:
+    With ``coding="entropy"`` a leading byte names the form, which depends only on the levels:
 
-    - *entries*, if at most one level in 32 is not zero;
-    - else *words*, if the levels lie within 1023 and span at most 256 numbers;
-    - else *wide*: the coder of `entropy`, one symbol for each level.
+    - *entries* (sparse), if at most one level in 32 is non-zero;
+    - else *words* (rANS), if no magnitude exceeds 1023 and the range spans at most 256 integers;
+    - else *wide*: the ANS coder of `entropy`, with one symbol per level.
 
-    The fixed form is written instead unless that one is shorter.
+    The fixed-width form is written instead if it is at least as short.
     """
 
     fixed: FixedLevels
     coding: Coding
 
     def largest(self, d: int) -> int:
-        """Return the most bytes of d levels; exact for the fixed form."""
+        """Return the maximum encoded size of d levels in bytes; exact with ``coding="fixed"``."""
         return self.fixed.size(d) + (self.coding == "entropy")
 
     def write(self, levels: Levels) -> bytes:
-        """Write levels, shape (d,)."""
+        """Encode levels, shape (d,)."""
         if self.coding == "fixed":
             return self.fixed.pack(levels)
         form, data = _suiting(levels), b""
@@ -421,7 +404,7 @@ class LevelForm:
         return bytes([_FIXED]) + self.fixed.pack(levels)
 
     def read(self, body: bytes, start: int, d: int) -> PackedLevels:
-        """Read what `write` made of d levels, as far as their use needs; errors as `measured`."""
+        """Parse d levels at ``body[start:]``, decoding lazily. May raise `WireError`, but only `measured` validates fully."""
         if self.coding == "fixed":
             return self.fixed.unpack(body[start:], d)
         form, start = body[start] if start < len(body) else -1, start + 1
@@ -437,12 +420,9 @@ class LevelForm:
         raise WireError("the form of the levels must be 0, 1, 2 or 3")
 
     def measured(self, body: bytes, start: int, d: int, bucket: int | None) -> Magnitudes:
-        """Return the magnitudes in each bucket of what `write` made of d levels.
+        """Validate the d encoded levels at ``body[start:]``, and return their per-bucket magnitude statistics.
 
-        Raises
-        ------
-        WireError
-            If the bytes are not what `write` makes of any levels. All of them are looked at.
+        Every byte is checked: raises `WireError` unless the encoding is canonical.
         """
         packed = self.read(body, start, d)
         if self.coding == "fixed":
@@ -463,9 +443,9 @@ class LevelForm:
     def add(
         self, out: npt.NDArray[np.floating], packed: Sequence[PackedLevels], steps: npt.NDArray[np.floating], bucket: int | None
     ) -> None:
-        """Add m vectors of levels times their steps, shape (m, n), to ``out`` in place.
+        """Add m level vectors, scaled by per-bucket step sizes of shape (m, n), to ``out`` in place.
 
-        The order is that of the vectors, first of those in words and then of the others, on every processor.
+        The order is the same on every processor: first the rANS-coded vectors, then the others, each in the given order.
         """
         steps = steps.astype(out.dtype)
         coded = [i for i, vector in enumerate(packed) if isinstance(vector, CodedLevels)]
@@ -478,7 +458,7 @@ class LevelForm:
                 add_levels(out, vector, row, bucket)
 
     def reader(self, body: bytes, start: int, d: int, steps: npt.NDArray[np.floating], bucket: int | None) -> Reader | None:
-        """Return a reader of checked levels times their steps, shape (n,); None for the wide form, which is one stream."""
+        """Return a slice reader of validated levels times their per-bucket steps; None for the wide form, which cannot seek."""
 
         def scaled(levels: Callable[[int, int], Levels], unit: int) -> Reader:
             return aligned(lambda a, b: levels(a, b).astype(steps.dtype) * spread(steps, bucket, a, b), unit, d)
@@ -511,12 +491,12 @@ class LevelForm:
 
 
 def unpacked(packed: PackedLevels) -> Levels:
-    """Return the levels, shape (d,)."""
+    """Decode parsed levels of any representation to a dense array, shape (d,)."""
     return packed if isinstance(packed, np.ndarray) else packed.levels()
 
 
 def _suiting(levels: Levels) -> int:
-    """Return the form that suits levels, the fixed one aside."""
+    """Choose the variable-length form for these levels: `_ENTRIES`, `_WORDS` or `_WIDE`."""
     if 0 < int(np.count_nonzero(levels)) * _SPARSE <= levels.size:
         return _ENTRIES
     low, high = int(levels.min()), int(levels.max())

@@ -1,4 +1,4 @@
-"""Masks: which segments of a vector an update touches, and their bytes."""
+"""Segment masks, which mark the non-zero segments of an update, and their serialisation."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ Mask = npt.NDArray[np.bool_]
 
 @dataclass(frozen=True)
 class Runs:
-    """Disjoint ranges of a contiguous vector, by their first coordinates and their lengths."""
+    """Disjoint index ranges of a contiguous vector, given by their start offsets and lengths."""
 
     starts: Integers
     lengths: Integers
 
     @property
     def size(self) -> int:
-        """Number of coordinates in all of them."""
+        """The total number of coordinates in the ranges."""
         return int(self.lengths.sum())
 
     def gather(self, x: Floats) -> Floats:
-        """Return the entries of x in these ranges, end to end."""
+        """Return the entries of x in these ranges, concatenated."""
         entries = np.empty(self.size, x.dtype)
         self._copy(entries, self._offsets(), x, self.starts)
         return entries
@@ -63,14 +63,14 @@ class Runs:
 
 @dataclass(frozen=True)
 class Segments:
-    """The n segments of a vector, grouped into chunks of neighbours.
+    """A partition of a vector into n contiguous segments, with adjacent segments grouped into chunks.
 
     Attributes
     ----------
     edges : numpy.ndarray, shape (n + 1,), int64
-        Their first coordinates, then d.
+        The start of each segment, followed by the vector's length d.
     lengths, chunks : numpy.ndarray, shape (n,), int64
-        The number of coordinates of each, and the chunk that it lies in.
+        The length of each segment, and the index of its chunk.
     firsts : numpy.ndarray, shape (chunks,), int64
         The first segment of each chunk.
     """
@@ -84,7 +84,7 @@ class Segments:
         return self.lengths.size
 
     def touched(self, x: Floats) -> Mask:
-        """Return which segments of a contiguous vector have an entry that is not zero."""
+        """Return a mask of the segments in which the contiguous vector x has a non-zero entry."""
         if (scan := kernels.kernel(f"any_in_runs_f{8 * x.itemsize}")) is None:
             return np.asarray(np.logical_or.reduceat(x != 0, self.edges[:-1]))
         touched = np.empty(len(self), np.bool_)
@@ -92,18 +92,18 @@ class Segments:
         return touched
 
     def occupancy(self, mask: Mask) -> Integers:
-        """Return how many coordinates of each chunk lie in the marked segments."""
+        """Return, for each chunk, the number of its coordinates that lie in segments marked by ``mask``."""
         return np.asarray(np.add.reduceat(self.lengths * mask, self.firsts))
 
     def runs(self, mask: Mask, part: slice | None = None) -> Runs:
-        """Return the marked segments, neighbours joined; of a part of whole chunks, counted from its start."""
+        """Return the marked segments as merged ranges; if given, only within ``part`` (whole chunks) and relative to it."""
         first, last = (0, len(self)) if part is None else np.searchsorted(self.edges, [part.start, part.stop])
         changes = np.flatnonzero(np.diff(mask[first:last], prepend=False, append=False))
         bounds = self.edges[first + changes]
         return Runs(bounds[::2] - self.edges[first], bounds[1::2] - bounds[::2])
 
     def runs_in(self, mask: Mask, chunks: Integers) -> Runs:
-        """Return the marked segments of some ascending full chunks, counted as if these lay end to end."""
+        """Return the marked segments of the given full chunks (ascending), as ranges in the concatenation of those chunks."""
         firsts = self.firsts[chunks]
         counts = np.searchsorted(self.chunks, chunks, side="right") - firsts
         inside = np.repeat(firsts - np.cumsum(counts) + counts, counts) + np.arange(counts.sum())
@@ -112,7 +112,7 @@ class Segments:
 
 
 def write_mask(touched: Mask) -> bytes:
-    """Write a bit for each segment; or the places where the mask changes, if they are few, as with frozen arrays."""
+    """Serialise a segment mask as a bitmap, or as the indices where it flips if they are few, as with frozen arrays."""
     changes = np.flatnonzero(np.diff(touched, prepend=True))
     if _is_bitmap(changes.size, touched.size):
         return pack_bits(touched)
@@ -120,12 +120,12 @@ def write_mask(touched: Mask) -> bytes:
 
 
 def _is_bitmap(changes: int, n: int) -> bool:
-    """Whether a mask is written as bits; otherwise it is shorter than they are, so that its length tells its form."""
+    """Whether a mask of n segments with this many flips is written as a bitmap. The other form is always shorter."""
     return _COUNT.size + 1 + packed_size(changes, n.bit_length()) >= packed_size(n)
 
 
 def read_mask(data: bytes, n: int) -> Mask:
-    """Read a mask of n segments; `WireError` unless `write_mask` writes these bytes."""
+    """Decode a mask of n segments from `write_mask`; raises `WireError` unless it is canonical and omits a segment."""
     if len(data) == packed_size(n):
         touched = unpack_bits(data, n).view(np.bool_)
         changes = int(np.count_nonzero(touched[1:] != touched[:-1])) + (not touched[0])

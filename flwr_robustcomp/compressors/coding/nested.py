@@ -1,4 +1,4 @@
-"""A payload inside another's body: the inner compressor's header, then its body."""
+"""Nested payloads: a composed codec embeds the inner compressor's header and body in its body."""
 
 from __future__ import annotations
 
@@ -20,17 +20,14 @@ __all__ = ["Unspoken", "check_length", "nest", "nested_compressor", "no_scalars"
 
 
 def nest(payload: Payload, compressor: Compressor) -> bytes:
-    """Return header and body of a payload."""
+    """Serialise a payload as its header followed by its body, for embedding in another payload."""
     return struct.pack(compressor.header, *payload.scalars) + payload.body
 
 
 def unnest(body: bytes, compressor: Compressor, shape: tuple[int, ...], dtype: torch.dtype) -> Payload:
-    """Read what `nest` wrote.
+    """Parse a nested payload; the inverse of `nest`.
 
-    Raises
-    ------
-    WireError
-        If the length is not one that the compressor writes for this shape and dtype, or the header is not canonical.
+    Raises `WireError` if the length is invalid for this compressor, shape and dtype, or the header is not canonical.
     """
     size = struct.calcsize(compressor.header)
     if len(body) >= size:
@@ -47,21 +44,21 @@ def unnest(body: bytes, compressor: Compressor, shape: tuple[int, ...], dtype: t
 
 
 def upgraded_with(payload: Payload, compressor: Compressor) -> Payload:
-    """Return the inner payload of an older version of a composed codec in its current form.
+    """Upgrade the inner payload of an older composed codec to the inner codec's current format.
 
-    The version on the wire is that of the outer codec and counts for both: whenever an inner form changes, the versions of the
-    codecs that are composed with it are raised, too. So the inner payload has the form before the current one.
+    The wire carries only the outer codec's version, which is raised whenever an inner format changes. So the inner payload is
+    in the inner codec's previous format.
     """
     return compressor.upgraded(payload, compressor.older_versions[-1]) if compressor.older_versions else payload
 
 
 def no_scalars(compressor: Compressor) -> Scalars:
-    """Return the scalars of a header of zero bytes, for a payload in which the compressor had nothing to do."""
+    """Return all-zero header scalars, for a payload in which the inner compressor had no values to encode."""
     return struct.unpack_from(compressor.header, bytes(struct.calcsize(compressor.header)))
 
 
 def check_length(compressor: Compressor, payload: Payload) -> None:
-    """Raise `WireError` unless the body has a length that the compressor writes for so many entries."""
+    """Raise `WireError` unless the body's length is valid for this compressor and the payload's size and dtype."""
     largest = compressor.body_size(payload.size, payload.dtype)
     if len(payload.body) > largest or (compressor.exact_size and len(payload.body) < largest):
         wanted = f"{largest}" if compressor.exact_size else f"at most {largest}"
@@ -72,7 +69,7 @@ _AT_MOST = {True: "", False: " at most"}
 
 
 def nested_compressor(body: bytes, inner: Sequence[type[Compressor]]) -> Compressor:
-    """Return the compressor that wrote a nested payload, for readers that are not configured with one."""
+    """Rebuild the inner compressor from a nested payload's header, for a reader that was not configured with it."""
     header = inner[0].header_of(inner[1:])
     size = struct.calcsize(header)
     if len(body) < size:
@@ -81,7 +78,7 @@ def nested_compressor(body: bytes, inner: Sequence[type[Compressor]]) -> Compres
 
 
 class Unspoken(Compressor):
-    """An inner compressor of which a payload gives the name alone, because it had nothing to do there."""
+    """A placeholder for an inner compressor that encoded no values, so that the payload has its name but no parameters."""
 
     name: ClassVar[str] = "unspoken"
 
@@ -91,30 +88,30 @@ class Unspoken(Compressor):
 
     @property
     def codec(self) -> str:
-        """The codec of the compressor that stood here."""
+        """The codec name of the compressor that this placeholder replaces."""
         return self._codec
 
     @property
     def header(self) -> str:  # type: ignore[override]
-        """That of the compressor that stood here."""
+        """The header's ``struct`` format, taken from the compressor that this placeholder replaces."""
         return self._header
 
     def delta(self, d: int) -> None:
-        """Return None: nothing is known."""
+        """Return None, because the placeholder has no known compression guarantee."""
         return None
 
     def body_size(self, d: int, dtype: torch.dtype) -> int:
-        """Return 0."""
+        """Return 0, because the placeholder encodes no values."""
         return 0
 
     def check(self, payload: Payload) -> None:
-        """Refuse every payload."""
+        """Raise `WireError` for every payload, because the compressor's parameters are unknown."""
         raise WireError(f"the parameters of {self._codec} did not travel")
 
     def encode(self, flat: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
-        """Raise `WireError`: nobody knows the parameters."""
+        """Raise `WireError`, because the compressor's parameters are unknown."""
         raise WireError(f"the parameters of {self._codec} did not travel")
 
     def decode(self, payload: Payload) -> Tensor:
-        """Raise `WireError`: nobody knows the parameters."""
+        """Raise `WireError`, because the compressor's parameters are unknown."""
         raise WireError(f"the parameters of {self._codec} did not travel")

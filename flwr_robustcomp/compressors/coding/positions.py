@@ -1,15 +1,15 @@
 """Sparse indices: k positions out of d in about log2 C(d, k) bits, coded in O(k) with Tunstall's code (1967).
 
-A set is written by its gaps, the numbers of places that are left out before each position. Gaps of a random set are geometric:
-their r lowest bits are close to uniform and travel as they are. Their quotients g >> r, in unary, make a string of independent
-bits, of which Tunstall's code leaves little more than the entropy.
+A set is encoded by its gaps g, the number of indices skipped before each position. The gaps of a random set are geometric.
+Their r lowest bits are nearly uniform and are sent raw. The quotients g >> r, in unary, form a string of independent bits,
+which Tunstall's code compresses almost to its entropy.
 
-r is the largest number for which at least half of the bits of that string are zeros. So their share of ones lies between 2/7
-and 1/2 whatever k and d are. A random set takes at most 1.5 % more than log2 C(d, k) bits, near 0.34 d, and less than 0.7 %
-more below d / 50. Of more than d / 2 positions, those that are left out are written.
+r is the largest value for which at least half of that string is zeros, so the fraction of ones lies between 2/7 and 1/2 for any
+k and d. A random set takes at most 1.5 % more than log2 C(d, k) bits (the worst case is near k = 0.34 d), and less than 0.7 %
+more for k < d / 50. If k > d / 2, the complement is encoded.
 
-r and the words follow from k and d alone, and each set has one form. Where it is longer than a form of fixed size (a bitmap, or
-k numbers), that one is written: of very few positions, or of sets that are far from random.
+r and the dictionary depend only on k and d, and each set has one encoding. A fixed-size form (a bitmap, or k integers) is
+written instead if it is shorter, which happens for very few positions or for sets that are far from random.
 """
 
 from __future__ import annotations
@@ -51,37 +51,32 @@ __all__ = [
     "write_positions",
 ]
 
-# Tunstall's code: a string of bits as bytes, each of which stands for one of 256 words (Tunstall 1967).
-#
-# It is the mirror image of Huffman's code. Huffman gives words of one length codes of different lengths. Tunstall gives words
-# of different lengths codes of one length, eight bits here. So a reader can look up each byte without having read those before
-# it.
+# Tunstall's code maps 256 variable-length bit strings (words) to one byte each, so every byte decodes independently.
 #
 # The words are the leaves of a tree: every string begins with exactly one of them. The tree grows in 255 steps, each of which
-# replaces the most probable word by the two that are one bit longer. Bits are taken to be independent, with a share of a / 16
-# ones. For a = 8 a byte stands for its own bits.
+# replaces the most probable word by its two one-bit extensions. Bits are modelled as independent, each being 1 with probability
+# a / 16. For a = 8 a byte encodes exactly eight bits.
 
 SIXTEENTHS = 16
-"""The share of ones is a multiple of 1 / 16: a finer one saves 0.1 %."""
+"""The probability of a 1 bit is rounded to a multiple of 1 / 16; a finer grid would save only 0.1 %."""
 
 _CODES = 256
 _ONES = 8
-"""No word has more ones."""
+"""The maximum number of 1 bits in a Tunstall word."""
 
 Mask = npt.NDArray[np.bool_]
 
 
 @dataclass(frozen=True, eq=False)
 class Words:
-    """The words of one share of ones.
+    """The lookup tables of a Tunstall code, which maps 256 variable-length bit strings (words) to bytes.
 
     Attributes
     ----------
     entries : numpy.ndarray, shape (256, 10), uint8
-        For each byte ten numbers: the places of the ones in its word, filled up with zeros to eight; how many ones there are;
-        and the word's length.
+        Decoding table, by byte: the offsets of the word's 1 bits (zero-padded to eight), their count, and the word's length.
     codes : numpy.ndarray, shape (2**longest,), uint16
-        For the next ``longest`` bits of a string: the byte of the word that they begin with, plus 256 times its length.
+        Encoding table, by the next ``longest`` bits: the byte of the word that they begin with, plus 256 times its length.
     shortest, longest : int
         Bits of the shortest and of the longest word.
     """
@@ -94,16 +89,14 @@ class Words:
 
 @cache
 def words_of(a: int) -> Words:
-    """Return the words for a share of a / 16 ones, 5 <= a <= 8: they have up to 14 bits, and up to eight ones.
+    """Build the Tunstall code for bits that are 1 with probability a / 16, 5 <= a <= 8.
 
-    Notes
-    -----
-    At first byte 0 stands for the empty word. Each step takes the most probable word; of equally probable ones, that of the
-    smallest byte. With a zero added to its end the word keeps its byte, and with a one added it gets the next free byte.
-    Probabilities are whole numbers, so that every machine finds the same words.
+    Words have up to 14 bits and up to eight ones. Byte 0 starts as the empty word. Each step splits the most probable word,
+    with ties to the smallest byte. Its 0-extension keeps the byte, and its 1-extension gets the next free byte. Probabilities
+    are integers, so every machine builds the same code.
     """
     words = [(0, 0)]
-    heap = [(-(SIXTEENTHS ** (4 * _ONES)), 0)]  # (minus the probability, byte); 1 is so large that no division has a rest
+    heap = [(-(SIXTEENTHS ** (4 * _ONES)), 0)]  # (minus the probability, byte); scaled so that every division is exact
     for free in range(1, _CODES):
         share, byte = heapq.heappop(heap)
         bits, length = words[byte]
@@ -122,7 +115,7 @@ def words_of(a: int) -> Words:
 
 
 def write_bits(string: Mask, words: Words) -> bytes:
-    """Write bits that end with a one, shape (n,); zeros are added until a word ends."""
+    """Tunstall-encode a bit string, shape (n,), that ends with a 1; the last word is padded with zeros."""
     windows = np.zeros(string.size, np.uint16)
     padded = np.pad(string, (0, words.longest)).astype(np.uint16)
     for place in range(words.longest):
@@ -136,16 +129,16 @@ def write_bits(string: Mask, words: Words) -> bytes:
 
 
 def read_ones(data: bytes, words: Words) -> tuple[npt.NDArray[np.int64], int]:
-    """Return the places of the ones in the string that bytes stand for, and where the word of the last byte begins."""
+    """Tunstall-decode bytes; return the indices of the 1 bits, and the bit offset at which the last word starts."""
     entries = words.entries[np.frombuffer(data, np.uint8)]
     ends = np.cumsum(entries[:, _ONES + 1], dtype=np.int64)
     starts = ends - entries[:, _ONES + 1]
-    there = np.arange(_ONES) < entries[:, _ONES, None]
-    return (starts[:, None] + entries[:, :_ONES])[there], int(starts[-1])
+    used = np.arange(_ONES) < entries[:, _ONES, None]
+    return (starts[:, None] + entries[:, :_ONES])[used], int(starts[-1])
 
 
 Coding = Literal["entropy", "fixed"]
-"""The smallest form that the encoder finds, or one of known size."""
+"""The encoding mode: "entropy" picks the shortest form, and "fixed" uses a form whose size is known in advance."""
 
 Positions = npt.NDArray[np.int64]
 
@@ -158,17 +151,17 @@ def check_coding(coding: str) -> None:
 
 
 def fixed_size(k: int, d: int) -> int:
-    """Return the bytes of the fixed form."""
+    """Return the byte size of k positions below d in the fixed-size form, a bitmap or fixed-width integers."""
     return packed_size(d) if _is_bitmap(k, d) else packed_size(k, _width(d))
 
 
 def largest_size(k: int, d: int, coding: Coding) -> int:
-    """Return the most bytes that `write_positions` makes; exact for the fixed form."""
+    """Return the maximum byte size that `write_positions` produces; exact with ``coding="fixed"``."""
     return fixed_size(k, d) + (coding == "entropy")
 
 
 def write_positions(index: Positions, d: int, coding: Coding) -> bytes:
-    """Write ascending distinct positions below d, shape (k,), k >= 1; before all but fixed ones a byte names the form."""
+    """Encode k >= 1 ascending, distinct indices below d. With ``coding="entropy"`` a leading byte names the form."""
     if coding == "fixed":
         return write_fixed(index, d)
     written = _write_gaps(index, d)
@@ -176,17 +169,9 @@ def write_positions(index: Positions, d: int, coding: Coding) -> bytes:
 
 
 def read_positions(data: bytes, k: int, d: int, coding: Coding) -> Positions:
-    """Read k positions below d.
+    """Decode k ascending, distinct indices below d, shape (k,); the inverse of `write_positions`.
 
-    Returns
-    -------
-    numpy.ndarray, shape (k,), int64
-        Ascending, distinct.
-
-    Raises
-    ------
-    WireError
-        If the bytes are not what `write_positions` makes of some k positions. Nothing larger than O(k) is allocated.
+    Raises `WireError` unless the encoding is canonical. Allocates at most O(k) memory.
     """
     if coding == "fixed":
         return read_fixed(data, k, d)
@@ -255,11 +240,11 @@ def _read_gaps(data: bytes, k: int, d: int) -> Positions:
 
 
 def _parameters(k: int, d: int) -> tuple[int, Words]:
-    """Return r and the words, 1 <= k <= d / 2.
+    """Return r, the number of raw low bits per gap, and the Tunstall code for k positions below d, 1 <= k <= d / 2.
 
-    The string has k ones, one for each gap. The gaps add up to d - k. Their remainders are (2^r - 1) / 2 on average, so that
-    the quotients add up to (d - k - k (2^r - 1) / 2) / 2^r, the number of zeros. That makes a share of
-    2 k 2^r / (2 d + (2^r - 1) k) ones. r is the largest for which this is at most 1/2; the share is then above 2/7.
+    The unary string has k ones, one per gap. The gaps sum to d - k, and their remainders average (2^r - 1) / 2. So the
+    quotients sum to (d - k - k (2^r - 1) / 2) / 2^r, which is the number of zeros. The fraction of ones is therefore 2 k 2^r /
+    (2 d + (2^r - 1) k). r is the largest value for which this is at most 1/2; it is then above 2/7.
     """
     r = (-(-(2 * d - k + 1) // (3 * k)) - 1).bit_length() - 1  # the largest with (3 2^r + 1) k <= 2 d
     ones, bits = 2 * k << r, 2 * d + ((1 << r) - 1) * k
@@ -267,7 +252,7 @@ def _parameters(k: int, d: int) -> tuple[int, Words]:
 
 
 def _others(index: Positions, d: int) -> Positions:
-    """Return the positions below d that are not among these."""
+    """Return the complement of ``index`` in range(d)."""
     mask = np.ones(d, np.bool_)
     mask[index] = False
     return np.flatnonzero(mask).astype(np.int64, copy=False)
@@ -277,7 +262,7 @@ def _others(index: Positions, d: int) -> Positions:
 
 
 def write_fixed(index: Positions, d: int) -> bytes:
-    """Write positions as a bitmap or as numbers of one width, whichever is shorter for k and d."""
+    """Encode positions as a bitmap or as fixed-width integers, whichever is shorter for k and d."""
     if not _is_bitmap(index.size, d):
         return pack_uints(index.astype(np.uint32), _width(d))
     mask = np.zeros(d, np.bool_)
@@ -286,7 +271,7 @@ def write_fixed(index: Positions, d: int) -> bytes:
 
 
 def read_fixed(data: bytes, k: int, d: int) -> Positions:
-    """Read what `write_fixed` made; errors as `read_positions`."""
+    """Decode k positions below d from `write_fixed`; raises `WireError` unless the encoding is canonical."""
     bitmap = _is_bitmap(k, d)
     if len(data) != fixed_size(k, d) or not padding_is_zero(data, d if bitmap else k * _width(d)):
         raise WireError("positions are truncated, or padding bits are not zero")
@@ -304,5 +289,5 @@ def _is_bitmap(k: int, d: int) -> bool:
 
 
 def _width(d: int) -> int:
-    """Bits of a position below d."""
+    """Return the number of bits needed for an index below d."""
     return max(1, (d - 1).bit_length())

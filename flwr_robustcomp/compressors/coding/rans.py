@@ -1,12 +1,12 @@
 """Interleaved rANS over words, which are short runs of quantisation levels.
 
-The coder's state x lies in [2^16, 2^32). To write a word of frequency f whose slots begin at c, the lower 16 bits of x are sent
-if x >= 2^20 f; then x becomes (x div f) 2^12 + x mod f + c. Reading undoes both (Duda 2013). With one state, each step would
-have to wait for the last one. So the words of a segment go to up to four states (*lanes*) in turn. All 16 bits that are sent
-lie in one stream, in the order in which a reader needs them (Giesen 2014).
+The state x lies in [2^16, 2^32). To encode a word of frequency f whose slots begin at c, the lower 16 bits of x are emitted if
+x >= 2^20 f; then x becomes (x div f) 2^12 + x mod f + c. Decoding undoes both (Duda 2013). A single state would serialise the
+steps, so the words of a segment go round-robin to up to four states (*lanes*). All lanes emit into one stream, in the order in
+which the decoder needs the bits (Giesen 2014).
 
-A segment of 16,384 levels is coded on its own. So several threads can read segments at once, and a sum of many vectors unpacks
-one segment of each at a time.
+Each segment of 16,384 levels is coded independently. So threads can decode segments in parallel, and a sum of many vectors
+decodes only one segment of each at a time.
 """
 
 from __future__ import annotations
@@ -32,29 +32,26 @@ __all__ = [
     "write_segments",
 ]
 
-# Short runs of levels as single symbols, so that an entropy coder has fewer steps to make.
-#
-# Levels that are mostly 0 carry one or two bits each, and a coder's step takes the same time however few bits it writes. So the
-# coder writes *words* of one to eight levels. The words are the leaves of a tree. At first these are the levels themselves.
-# Then the most probable leaf is replaced by its continuations, again and again, while there are at most 256 leaves (Tunstall
-# 1967). A word of eight levels is not continued, nor one with a probability below 1/256, whose continuations would cost more
-# than they save. Every sequence of levels is cut into words in one way only. The probability of a word is the product of those
-# of its levels, so that only the frequencies of single levels have to travel.
+# Levels that are mostly 0 carry one or two bits each, but a coding step takes the same time however few bits it writes. So a
+# symbol is a *word* of one to eight levels. The words are the leaves of a tree, which starts with the single levels. The most
+# probable leaf is repeatedly replaced by its extensions, up to 256 leaves (Tunstall 1967). A word is not extended beyond eight
+# levels, or if its probability is below 1/256, where that costs more than it saves. Every sequence splits into words uniquely.
+# A word's probability is the product of its levels' probabilities, so only the level frequencies are sent.
 
 BITS = 12
-"""Of a frequency: those of all levels add up to 2^12, and so do those of all words."""
+"""The precision of rANS frequencies in bits: level frequencies sum to 2^12, and so do word frequencies."""
 
 RANGE = 256
-"""How many levels a model can have, from the smallest to the largest; and how many words."""
+"""The maximum span of levels in an rANS model, and also its maximum number of words."""
 
 _LONGEST = 8
-"""Levels of a word, at most."""
+"""The maximum number of levels in a word."""
 
 _SLOTS = 1 << BITS
-"""What frequencies add up to."""
+"""The number of rANS slots, which is the sum of all frequencies."""
 
 _WHOLE = 1 << 30
-"""Stands for the probability 1 while the tree grows, in whole numbers that are the same everywhere."""
+"""Probability 1 in fixed point. Integer arithmetic makes the word tree identical on every machine."""
 
 TABLES = np.dtype(
     [
@@ -65,25 +62,27 @@ TABLES = np.dtype(
         ("lengths", "u1", RANGE),
     ]
 )
-"""What a reader looks up, as `Tables` in kernels/words.h: for each of 4096 slots the frequency of its word, its place among the
-word's slots, and the word; for each word its levels and their number."""
+"""The layout of the rANS decoding tables, which matches `Tables` in kernels/words.h.
+
+Per slot: its word's frequency, its offset among that word's slots, and the word. Per word: its levels and their count.
+"""
 
 Frequencies = npt.NDArray[np.uint16]
 
 
 @dataclass(frozen=True, eq=False)
 class Words:
-    """The words of a model.
+    """The encoding and decoding tables of an rANS model whose symbols are words, which are short runs of levels.
 
     Attributes
     ----------
     low : int
         The smallest level.
     memory : numpy.ndarray, uint8
-        The tables for a reader, as bytes.
+        The decoding tables, as raw bytes.
     nodes : numpy.ndarray, shape (256 * range,), uint32
-        For a writer, who starts at node 0: ``nodes[node + level - low]`` is 256 + the number of the word that ends with this
-        level, or 2^16 times the next node where the word goes on.
+        The encoder's trie, rooted at node 0. ``nodes[node + level - low]`` is 256 + the word's index if this level ends a word,
+        and otherwise 2^16 times the next node.
     """
 
     low: int
@@ -92,15 +91,15 @@ class Words:
 
     @property
     def tables(self) -> npt.NDArray[np.void]:
-        """The tables for a reader, shape (), of `TABLES`."""
+        """The decoding tables, viewed as one record of dtype `TABLES`."""
         return self.memory.view(TABLES)[0]  # type: ignore[no-any-return]
 
 
 def frequencies_of(counts: npt.NDArray[np.int64]) -> Frequencies:
-    """Return frequencies, shape (range,), that add up to 4096, from the counts of levels, of which some may be zero.
+    """Normalise level counts to rANS frequencies that sum to 4096; a frequency is zero exactly where the count is.
 
-    1 + floor(c (4096 - k) / n) where a count c is positive, with n the sum of the counts and k the number of positive ones.
-    What is left goes to the first of the most frequent. So what occurs has a frequency, and nothing else has.
+    A positive count c becomes 1 + floor(c (4096 - k) / n), where n is the total and k the number of positive counts. The
+    remainder goes to the first of the most frequent levels.
     """
     present = counts > 0
     frequencies = np.where(present, 1 + counts * (_SLOTS - int(present.sum())) // int(counts.sum()), 0)
@@ -109,7 +108,7 @@ def frequencies_of(counts: npt.NDArray[np.int64]) -> Frequencies:
 
 
 def words_of(frequencies: Frequencies, low: int) -> Words:
-    """Return the words of levels from ``low`` on, shape (range <= 256,), of which at least two have a frequency."""
+    """Build the rANS tables from the frequencies of at most 256 levels starting at ``low``; two or more must be non-zero."""
     memory, nodes = np.zeros(TABLES.itemsize, np.uint8), np.empty(RANGE * frequencies.size, np.uint32)
     words = Words(low, memory, nodes)
     make = kernels.kernel("make_words")
@@ -123,7 +122,7 @@ def words_of(frequencies: Frequencies, low: int) -> Words:
 
 
 def _make(tables: npt.NDArray[np.void], nodes: npt.NDArray[np.uint32], frequencies: list[int], low: int) -> None:
-    """Fill the tables as the kernel does."""
+    """Build the word tree and fill ``tables`` and ``nodes`` in place; the Python fallback of the C kernel."""
     levels = [level for level, frequency in enumerate(frequencies) if frequency]
     words: list[tuple[int, ...]] = [()]
     weights, places, node = [_WHOLE], [0], 0
@@ -159,36 +158,32 @@ def _make(tables: npt.NDArray[np.void], nodes: npt.NDArray[np.uint32], frequenci
 
 
 _LANES = 4
-"""States that take turns, at most."""
+"""The maximum number of interleaved rANS states in a segment."""
 
 _PER_LANE = 1 << 12
-"""Levels from which on a segment has another state."""
+"""A segment gets one interleaved rANS state per this many levels."""
 
 SEGMENT = _LANES * _PER_LANE
-"""Levels that are coded on their own."""
+"""The number of levels in an independently coded rANS segment."""
 
 READING = 10
-"""Steps of a kernel that it takes to read a level (`kernels.in_parts`)."""
+"""The estimated cost of decoding one level, in the work units (``steps``) of `kernels.in_parts`."""
 
 _LOWEST = 1 << 16
-"""The smallest state, in which every state begins."""
+"""The lower bound of an rANS state, and its initial value."""
 
 _NO_WORD = RANGE
-"""Stands where a segment has ended and others have not; numpy reads all of them at once."""
+"""The padding word for a segment that has ended, since NumPy decodes all segments in lockstep."""
 
 Levels = npt.NDArray[np.int16]
 Ends = npt.NDArray[np.int64]
 
 
 def write_segments(levels: Levels, words: Words) -> tuple[bytes, npt.NDArray[np.int64]]:
-    """Write levels, shape (d,), all of them of the words' model.
+    """Encode levels with rANS; return the concatenated segments and the byte length of each.
 
-    Returns
-    -------
-    bytes
-        Of each segment the last states, 4 bytes each, and the refills, 2 bytes each.
-    numpy.ndarray, shape (segments,), int64
-        The bytes of each segment.
+    Every level must occur in the model ``words``. A segment holds its final states (4 bytes each), then its renormalisation
+    output (2 bytes each).
     """
     levels = np.ascontiguousarray(levels, np.int16)
     sizes = np.zeros(-(-levels.size // SEGMENT), np.int64)
@@ -203,14 +198,9 @@ def write_segments(levels: Levels, words: Words) -> tuple[bytes, npt.NDArray[np.
 
 
 def read_segments(data: npt.NDArray[np.uint8], ends: Ends, d: int, words: Words) -> Levels | None:
-    """Read d levels, or return None if the bytes are not what `write_segments` makes of some levels.
+    """Decode d levels from `write_segments`; return None if the encoding is invalid.
 
-    Parameters
-    ----------
-    data : numpy.ndarray, shape (n,), uint8
-        The bytes.
-    ends : numpy.ndarray, shape (segments,), int64
-        Where those of each segment end: ascending, and n at last.
+    ``ends`` holds the ascending end offset of each segment in ``data``; the last is ``data.size``.
     """
     read = kernels.kernel("read_words")
     if read is None:
@@ -227,7 +217,7 @@ def read_segments(data: npt.NDArray[np.uint8], ends: Ends, d: int, words: Words)
 
 
 def _lanes(n: int) -> int:
-    """Return how many states take turns in a segment of n levels."""
+    """Return the number of interleaved rANS states in a segment of n levels."""
     return max(1, n // _PER_LANE)
 
 
@@ -241,7 +231,7 @@ def _write(levels: Levels, words: Words) -> list[bytes]:
 
 
 def _write_group(levels: npt.NDArray[np.int16], words: Words) -> list[bytes]:
-    """Write segments of one size, as rows."""
+    """Encode each row of ``levels`` as one rANS segment, vectorised over the rows."""
     tables, lanes = words.tables, _lanes(levels.shape[1])
     cut = [_cut(row, words) for row in levels]
     shape = len(cut), -(-max(map(len, cut)) // lanes), lanes  # segments, steps, lanes
@@ -264,7 +254,7 @@ def _write_group(levels: npt.NDArray[np.int16], words: Words) -> list[bytes]:
 
 
 def _cut(levels: Levels, words: Words) -> npt.NDArray[np.int64]:
-    """Return the words of a segment; the last one is filled up with the smallest level where it reaches beyond."""
+    """Split a segment's levels into words and return their indices; the last word is padded with the smallest level."""
     n = levels.size
     symbols = np.zeros(n + 8, np.int64)
     symbols[:n] = levels.astype(np.int64) - words.low
@@ -285,9 +275,9 @@ def _read(data: npt.NDArray[np.uint8], ends: Ends, d: int, words: Words) -> Leve
     whole = d // SEGMENT
     starts = np.concatenate([[0], ends[:-1]])
     parts = []
-    for some, n in ((slice(0, whole), SEGMENT), (slice(whole, None), d % SEGMENT)):
-        if n and ends[some].size:
-            levels = _read_group(data, starts[some], ends[some], n, words)
+    for group, n in ((slice(0, whole), SEGMENT), (slice(whole, None), d % SEGMENT)):
+        if n and ends[group].size:
+            levels = _read_group(data, starts[group], ends[group], n, words)
             if levels is None:
                 return None
             parts += levels
@@ -295,7 +285,7 @@ def _read(data: npt.NDArray[np.uint8], ends: Ends, d: int, words: Words) -> Leve
 
 
 def _read_group(data: npt.NDArray[np.uint8], starts: Ends, ends: Ends, n: int, words: Words) -> list[Levels] | None:
-    """Read segments of n levels each."""
+    """Decode rANS segments of n levels each in lockstep; return None if any is invalid."""
     tables, lanes = words.tables, _lanes(n)
     if ((ends - starts < 4 * lanes) | ((ends - starts) % 2 != 0)).any():
         return None
@@ -304,7 +294,7 @@ def _read_group(data: npt.NDArray[np.uint8], starts: Ends, ends: Ends, n: int, w
         return None
     stream = np.append(data[: data.size - data.size % 2], [0, 0]).astype(np.uint8).view("<u2").astype(np.int64)
     frequencies, offsets = (tables[name].astype(np.int64) for name in ("frequencies", "offsets"))
-    # All words are kept until the end: so they and their lengths are as narrow as they can be.
+    # All words are kept until the end, so they and their lengths use the narrowest dtypes.
     lengths, word_of = np.append(tables["lengths"], np.uint8(0)), tables["words"].astype(np.uint16)
     at, last, done = starts // 2 + 2 * lanes, ends // 2, np.zeros(starts.size, np.int64)
     taken: list[npt.NDArray[np.uint16]] = []
@@ -316,7 +306,7 @@ def _read_group(data: npt.NDArray[np.uint8], starts: Ends, ends: Ends, n: int, w
             slots = states & (1 << BITS) - 1
             word = word_of[slots]
             made = frequencies[slots] * (states >> BITS) + offsets[slots]
-            if not turns:  # near the end some words are not there any more
+            if not turns:  # near the end, some lanes have no word left
                 reached = done[:, None] + np.cumsum(lengths[word], axis=1, dtype=np.int64)
                 live = reached - lengths[word] < n
                 made, word = np.where(live, made, states), np.where(live, word, np.uint16(_NO_WORD))

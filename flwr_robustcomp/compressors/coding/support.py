@@ -1,15 +1,15 @@
-"""The support of an update, in few bytes where its zeros have a pattern.
+"""A compact encoding of an update's support (its non-zero entries) that exploits structured zeros.
 
-Zeros of an update seldom lie anywhere: a frozen array has none but zeros, an embedding has a row of them for each word that was
-not seen, an input that is always dark has a column of them, and a unit that few images reach has many in its row. So each
-array, read as a matrix of its first dimension by all others, is *all*, *none*, or *some*; *some* is given by its rows and its
-columns that are zero throughout, and by the exceptions, entries that are zero although their row and column are not. Exceptions
-of *holed* rows, in which more than one entry in sixteen is an exception, are coded apart. A vector is one row.
+A frozen array is all zeros, an embedding has a zero row for each unseen token, an input that is always zero gives a zero
+column, and a rarely active unit has many zeros in its row. So each array is viewed as a matrix, its first dimension by all
+others; a vector is one row. Its form says whether *all*, *none* or *some* of its entries are non-zero. *Some* is described by
+the all-zero rows and columns, and by the *exceptions*: the zeros outside them. A row is *holed* if more than one entry in
+sixteen is an exception. The layout is:
 
-    forms, 2 bits an array | rows and columns that are zero throughout | holed rows | exceptions of others | of holed rows
+    forms, 2 bits per array | all-zero rows and columns | holed rows | exceptions in other rows | exceptions in holed rows
 
-The last four are there if an array is *some*, each for all such arrays together: a number in as few bytes as it can need, and
-positions in the code of `positions`. Each set of entries has just one code, which is the one that is read.
+The last four fields are present only if an array has the form *some*, and each covers all such arrays. A field is a count of
+minimal width, then indices encoded by `positions`. Each support has exactly one valid encoding.
 """
 
 from __future__ import annotations
@@ -44,19 +44,9 @@ _HOLED = 16
 
 
 def write_support(mask: Mask, shapes: Sequence[Shape]) -> bytes:
-    """Write which entries are not zero.
+    """Encode an update's support in at most `largest_support` bytes.
 
-    Parameters
-    ----------
-    mask : numpy.ndarray of bool, shape (d,)
-        True for entries that are not zero.
-    shapes : sequence of tuple of int
-        The arrays that lie end to end in the d entries, none of them empty.
-
-    Returns
-    -------
-    bytes
-        At most `largest_support` of them.
+    ``mask``, shape (d,), is True at the non-zero entries. It is the concatenation of non-empty arrays of these ``shapes``.
     """
     parts = list(_parts(mask, shapes))
     forms = [_ALL if part.all() else _SOME if part.any() else _NONE for part in parts]
@@ -74,42 +64,33 @@ def write_support(mask: Mask, shapes: Sequence[Shape]) -> bytes:
 
 
 def largest_support(shapes: Sequence[Shape]) -> int:
-    """Return the most bytes that `write_support` makes for arrays of these shapes."""
+    """Return the maximum byte size that `write_support` produces for arrays of these shapes."""
     d = sum(map(math.prod, shapes))
     rows = sum(_matrix(shape)[0] for shape in shapes)
     sides = sum(sum(_matrix(shape)) for shape in shapes if _matrix(shape)[0] > 1)
-    # Exceptions are two sets of d entries in all: the second has two numbers, a code and a byte that is not full of its own.
+    # The two sets of exceptions cover d entries together; the second adds two counts, a form byte and a padding byte.
     return packed_size(len(shapes), _FORM_BITS) + sum(map(_largest_gone, (sides, rows, d))) + 2 * _number(d) + 2
 
 
 def read_support(data: bytes, shapes: tuple[Shape, ...]) -> Mask:
-    """Read which entries are not zero.
+    """Decode an update's support as a read-only mask of its non-zero entries, shape (d,).
 
-    A strategy asks for each payload several times, and many nodes send one and the same set: the last ones are remembered.
-
-    Returns
-    -------
-    numpy.ndarray of bool, shape (d,)
-        Not to be written to.
-
-    Raises
-    ------
-    WireError
-        If the bytes are not those of `write_support` for some mask. Nothing larger than O(d) is allocated.
+    Recent results are cached, since each payload is read several times and many nodes send the same support. Raises `WireError`
+    unless the encoding is canonical. Allocates at most O(d) memory.
     """
     key = (data, shapes)
-    if (known := _MEMORY.get(key)) is None:
-        _MEMORY.put(key, known := _read(data, shapes, read_positions))
-    return known
+    if (mask := _MEMORY.get(key)) is None:
+        _MEMORY.put(key, mask := _read(data, shapes, read_positions))
+    return mask
 
 
 def read_older_support(data: bytes, shapes: tuple[Shape, ...]) -> Mask:
-    """Read a support whose positions have their older code; errors as `read_support`."""
+    """Decode a support mask like `read_support`, but with its indices in the legacy position format."""
     return _read(data, shapes, read_older_positions)
 
 
 class _Memory:
-    """The masks read last, up to a number of bytes."""
+    """A thread-safe LRU cache of decoded support masks, limited to 64 MiB."""
 
     _BYTES = 1 << 26
 
@@ -134,7 +115,7 @@ class _Memory:
 
 
 def _footprint(key: tuple[bytes, tuple[Shape, ...]], mask: Mask) -> int:
-    """Return about how many bytes an entry takes; shapes are shared by all entries of a model."""
+    """Estimate a cache entry's size in bytes; the shapes are not counted, because entries share them."""
     return len(key[0]) + mask.nbytes + 400
 
 
@@ -158,7 +139,7 @@ def _read(data: bytes, shapes: tuple[Shape, ...], positions: Read) -> Mask:
 
 
 def _fill(some: Sequence[Mask], rest: _Reader) -> None:
-    """Write what rows, columns and exceptions say into the arrays that have some zeros."""
+    """Decode the zero rows, zero columns and remaining zeros from ``rest`` into the masks of the partly zero arrays."""
     sides = _split(rest.left(sum(sum(part.shape) for part in some if len(part) > 1)), some)
     if not all(rows.any() and columns.any() for rows, columns in sides):
         raise WireError("an array of form 2 must have entries that are not zero")
@@ -183,7 +164,7 @@ def _fill(some: Sequence[Mask], rest: _Reader) -> None:
 
 
 class _Reader:
-    """Takes bytes from the front."""
+    """A sequential parser of an encoded support."""
 
     def __init__(self, data: bytes, positions: Read) -> None:
         self._data, self._positions = data, positions
@@ -194,7 +175,7 @@ class _Reader:
         return unpack_uints(data, count, width)
 
     def left(self, n: int) -> Mask:
-        """Return which of n are not gone."""
+        """Read the next set of zero positions, and return a mask of n entries that is False at them."""
         left = np.ones(n, np.bool_)
         count = self._whole(n)
         if count > n:
@@ -205,7 +186,7 @@ class _Reader:
         return left
 
     def _whole(self, most: int) -> int:
-        """Return a number from 0 to ``most``, or one that is as long in bytes."""
+        """Read an unsigned integer from as many bytes as ``most`` needs; the value may exceed ``most``."""
         size = _number(most)
         return int(unpack_uints(self._take(size), 1, 8 * size)[0]) if size else 0
 
@@ -221,7 +202,7 @@ class _Reader:
 
 
 def _write_gone(left: Mask) -> bytes:
-    """Write which are gone: how many, in how many bytes their positions are, and these."""
+    """Encode the False entries of a mask: their count, the byte length of their encoded positions, and the positions."""
     gone = np.flatnonzero(~left)
     number = gone.size.to_bytes(_number(left.size), "little")
     if not gone.size:
@@ -231,42 +212,42 @@ def _write_gone(left: Mask) -> bytes:
 
 
 def _largest_gone(n: int) -> int:
-    """Return the most bytes that `_write_gone` makes of n."""
+    """Return the maximum byte size that `_write_gone` produces for a mask of n entries."""
     most = largest_size(n, n, "entropy") if n else 0
     return _number(n) + _number(most) + most
 
 
 def _number(n: int) -> int:
-    """Return the bytes of a number from 0 to n."""
+    """Return the number of bytes needed for an integer in [0, n]."""
     return packed_size(n.bit_length())
 
 
 def _lengths(sides: Sequence[tuple[Mask, Mask]]) -> npt.NDArray[np.intp]:
-    """Return how many entries each row has left, of all arrays, in columns that are not zero throughout."""
+    """Return the length of every remaining row of all matrices, after all-zero rows and columns are removed."""
     return np.concatenate([np.full(int(rows.sum()), int(columns.sum())) for rows, columns in sides])
 
 
 def _holed(left: Mask, lengths: npt.NDArray[np.intp]) -> Mask:
-    """Return which rows have more than one exception in `_HOLED` entries."""
+    """Flag the rows in which more than 1 / `_HOLED` of the mask is False; ``left`` concatenates rows of these ``lengths``."""
     starts = np.cumsum(lengths) - lengths
     return np.asarray(_HOLED * np.add.reduceat(~left, starts, dtype=np.intp) > lengths)
 
 
 def _flags(some: Sequence[Mask], sides: Sequence[tuple[Mask, Mask]]) -> Mask:
-    """Return rows and columns of all matrices as one vector."""
-    of = [flags for part, side in zip(some, sides, strict=True) if len(part) > 1 for flags in side]
-    return np.concatenate(of) if of else np.zeros(0, np.bool_)
+    """Concatenate the non-zero row and column masks of all arrays that have more than one row."""
+    masks = [flags for part, side in zip(some, sides, strict=True) if len(part) > 1 for flags in side]
+    return np.concatenate(masks) if masks else np.zeros(0, np.bool_)
 
 
 def _matrix(shape: Shape) -> tuple[int, int]:
-    """Return rows and columns of an array as it is read here; a vector, or what is as thin, is one row."""
+    """Return the (rows, columns) of an array flattened after its first axis; a vector or single column becomes one row."""
     d = math.prod(shape)
     n = shape[0] if len(shape) > 1 and 1 < shape[0] < d else 1
     return n, d // n
 
 
 def _parts(mask: Mask, shapes: Sequence[Shape]) -> Iterator[Mask]:
-    """Return the arrays as matrices, views of the mask."""
+    """Yield a matrix view of the flat mask for each array."""
     start = 0
     for shape in shapes:
         stop = start + math.prod(shape)
@@ -275,7 +256,7 @@ def _parts(mask: Mask, shapes: Sequence[Shape]) -> Iterator[Mask]:
 
 
 def _sides(part: Mask) -> tuple[Mask, Mask]:
-    """Return the rows and the columns that are not zero throughout; all of them where there is but one row."""
+    """Return masks of the rows and of the columns that contain a non-zero entry; all True for a one-row matrix."""
     n, c = part.shape
     if n == 1:
         return np.ones(1, np.bool_), np.ones(c, np.bool_)
@@ -283,12 +264,12 @@ def _sides(part: Mask) -> tuple[Mask, Mask]:
 
 
 def _block(rows: Mask, columns: Mask) -> tuple[npt.NDArray[np.intp | np.bool_], ...]:
-    """Return the index of these rows and columns. Whole rows are copied at once; `np.ix_` visits each entry."""
+    """Return a NumPy index for these rows and columns, avoiding the slow `np.ix_` if all columns are selected."""
     return (rows,) if columns.all() else np.ix_(rows, columns)
 
 
 def _split(bits: Mask, some: Sequence[Mask]) -> list[tuple[Mask, Mask]]:
-    """Return the rows and columns of each array from all of their bits."""
+    """Split concatenated flags into a (row mask, column mask) pair per array; the inverse of `_flags`."""
     sides, start = [], 0
     for part in some:
         n, c = part.shape

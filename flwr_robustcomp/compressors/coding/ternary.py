@@ -1,4 +1,4 @@
-"""Vectors over {-1, 0, 1} as two bitmaps: of the ones, and of the minus ones."""
+"""Ternary vectors stored as two bitmaps: one marks the +1 entries, the other the -1 entries."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from flwr_robustcomp.errors import WireError
 __all__ = ["Planes", "accumulate_ternary", "check_planes", "non_zeros_of"]
 
 Planes = tuple[bytes, bytes]
-"""Bitmaps of the ones and of the minus ones, ceil(d / 8) bytes each."""
+"""The bitmaps of a ternary vector's +1 entries and -1 entries, ceil(d / 8) bytes each."""
 
 
 def check_planes(planes: Planes, d: int) -> None:
-    """Raise `WireError` unless padding bits are zero and no bit is set in both."""
+    """Raise `WireError` unless the padding bits are zero and no bit is set in both bitmaps."""
     if not all(padding_is_zero(plane, d) for plane in planes):
         raise WireError("padding bits must be zero")
     plus, minus = (np.frombuffer(plane, np.uint8) for plane in planes)
@@ -37,20 +37,10 @@ def non_zeros_of(planes: Planes, d: int, bucket: int | None = None) -> npt.NDArr
 def accumulate_ternary(
     out: npt.NDArray[np.floating], planes: Sequence[Planes], weights: npt.NDArray[np.float64], bucket: int | None = None
 ) -> None:
-    """Add the weighted sum of m ternary vectors, shape (d,), to ``out`` in place, with a weight for each vector and bucket.
+    """Add the weighted sum of m ternary vectors to ``out``, shape (d,), float32 or float64, in place.
 
-    Bitmaps are added as signs are, with w b_plus - w b_minus = (w/2) (2 b_plus - 1) - (w/2) (2 b_minus - 1).
-
-    Parameters
-    ----------
-    out : numpy.ndarray, shape (d,), float32 or float64
-        The accumulator.
-    planes : sequence of pairs of bytes, m of them
-        Their bitmaps.
-    weights : numpy.ndarray, shape (m, n)
-        Of n buckets.
-    bucket : int, optional
-        Size of a bucket; by default there is one.
+    ``weights`` has shape (m, n): one per vector and bucket of ``bucket`` coordinates (by default, a single bucket). The bitmaps
+    are summed as sign vectors, using w b_plus - w b_minus = (w/2) (2 b_plus - 1) - (w/2) (2 b_minus - 1).
     """
     halves = np.stack([weights / 2, -weights / 2], axis=1).reshape(-1, weights.shape[1])  # (2 m, n)
     accumulate_block_signs(out, [plane for pair in planes for plane in pair], halves, bucket_sizes(out.size, bucket).tolist())

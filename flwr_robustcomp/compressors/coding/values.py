@@ -1,4 +1,4 @@
-"""Floating-point entries as little-endian bytes, bfloat16 included, which numpy does not know."""
+"""Conversion of floats between tensors, NumPy arrays and little-endian bytes, including bfloat16, which NumPy lacks."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ __all__ = [
 ]
 
 Values = npt.NDArray[Any]
-"""The entries of an array of any dtype. Those of bfloat16 are widened to float32."""
+"""A NumPy array of any dtype; bfloat16 values are held as float32."""
 
 
 def as_tensor(values: Values) -> Tensor:
-    """Return a tensor in the same memory. If that is read-only, the tensor is never to be written to."""
+    """Wrap an array as a tensor without copying. If the array is read-only, the caller must not write to the tensor."""
     if not values.flags.writeable:  # torch does not know read-only memory, and warns of it
         interface = values.__array_interface__
         writeable = {**interface, "data": (interface["data"][0], False)}
@@ -46,7 +46,7 @@ def as_tensor(values: Values) -> Tensor:
 
 
 def rounded(values: Values, dtype: str) -> Values:
-    """Return real numbers in the dtype of this name, without a copy if they have it."""
+    """Cast values to the named dtype, without a copy if they already have it; bfloat16 is returned as float32."""
     with np.errstate(over="ignore", invalid="ignore"):
         if dtype == "bfloat16":
             return as_numpy(as_tensor(values.astype(np.float32, copy=False)).bfloat16())
@@ -54,7 +54,7 @@ def rounded(values: Values, dtype: str) -> Values:
 
 
 def as_numpy(flat: Tensor) -> npt.NDArray[np.floating]:
-    """Return a vector on the CPU as numpy, in working precision: half types widen to float32, the others share memory."""
+    """Convert a CPU tensor to NumPy; half-precision types are widened to float32, and the others share memory."""
     return (flat.float() if flat.element_size() < 4 else flat).numpy()
 
 
@@ -64,10 +64,10 @@ def is_finite(flat: Tensor) -> bool:
 
 
 def round_to(value: float, dtype: torch.dtype) -> float:
-    """Return the number of a dtype that is nearest to ``value``."""
+    """Round ``value`` to the nearest number representable in ``dtype``."""
     if dtype == torch.float64:
         return value
-    if dtype == torch.float32:  # a tensor would cost more than all else that is asked of a small reply
+    if dtype == torch.float32:  # creating a tensor would dominate the cost of a small reply
         return ctypes.c_float(value).value
     return float(torch.tensor(value, dtype=torch.float64).to(dtype))
 
@@ -78,19 +78,19 @@ def values_to_bytes(flat: Tensor) -> bytes:
 
 
 def values_in_bytes(flat: Tensor) -> memoryview:
-    """Return the same bytes of a vector on the CPU: from two entries on without a copy, in the vector's own memory."""
+    """Return a CPU vector's raw bytes as a memoryview, without copying if it is contiguous and has two or more entries."""
     if flat.numel() < 2:  # torch calls any stride of these contiguous, and cannot view them as bytes
         flat = flat.clone(memory_format=torch.contiguous_format)
     return memoryview(flat.contiguous().view(torch.uint8).numpy())  # type: ignore[arg-type]  # as numpy is typed
 
 
 def values_view(body: bytes, dtype: torch.dtype) -> npt.NDArray[np.floating]:
-    """Return packed float32 or float64 values for reading, without a copy unless they are misaligned."""
+    """View bytes as a float32 or float64 array for reading; copies only if they are misaligned."""
     return np.require(np.frombuffer(body, f"<f{dtype.itemsize}"), requirements=["ALIGNED"])
 
 
 def values_from_bytes(body: bytes, dtype: torch.dtype) -> Tensor:
-    """Return the vector that `values_to_bytes` packed; a copy, so that it can be written to."""
+    """Deserialise bytes from `values_to_bytes` into a new, writable tensor."""
     return torch.frombuffer(bytearray(body), dtype=dtype)
 
 
@@ -103,8 +103,8 @@ def check_finite(values: Tensor) -> None:
 def check_scale(scale: float, dtype: torch.dtype) -> None:
     """Raise `WireError` unless a scale is finite, not negative, not negative zero, and exact in the model's dtype.
 
-    A scale that is exact in the dtype makes the server's sum (in working precision) and the client's Q(x) (in the model's
-    dtype) the same number, so that what the residual counts as sent is what arrives.
+    Then the server (in working precision) and the client (in the model's dtype) decode the same Q(x), so the client's residual
+    matches the update that the server receives.
     """
     if not math.isfinite(scale) or math.copysign(1.0, scale) < 0 or round_to(scale, dtype) != scale:
         raise WireError(f"the scale must be finite, non-negative and exact in {dtype}, got {scale!r}")

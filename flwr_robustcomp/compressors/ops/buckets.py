@@ -45,20 +45,17 @@ __all__ = [
 _LEAST, _MOST = 8, 1 << 20
 
 _SQUARABLE = (2.0**-480, 2.0**480)
-"""Norms whose square a double holds with all its digits, and that of the entries that matter to it."""
+"""The range of norms for which squaring the significant entries neither underflows nor overflows in float64."""
 
 Numbers = npt.NDArray[np.floating]
 Counts = npt.NDArray[np.int64]
 
 
 def check_bucket(bucket: int | None) -> int | None:
-    """Return the size of a bucket, with None for 0, which is how TOML says that the whole vector is one.
+    """Validate a bucket size and return it, mapping 0 (TOML has no null) to None, which means one bucket for the whole vector.
 
-    Raises
-    ------
-    ConfigurationError
-        Unless the size is a power of two in [8, 2**20], 0 or None. Then buckets begin at whole bytes of a bitmap, and five bits
-        of a header name their size.
+    Raises `ConfigurationError` unless the size is 0, None or a power of two in [8, 2**20]. Such buckets start at byte
+    boundaries of a bitmap, and their size fits in five header bits.
     """
     fits = bucket is None or (isinstance(bucket, int) and (bucket == 0 or _LEAST <= bucket <= _MOST))
     wanted = "a power of two in [8, 2**20], or None or 0 for the whole vector"
@@ -67,17 +64,17 @@ def check_bucket(bucket: int | None) -> int | None:
 
 
 def exponent_of_bucket(bucket: int | None) -> int:
-    """Return log2 of the size as it stands in a header, 0 where there are no buckets."""
+    """Return log2 of the bucket size, as stored in a payload header; 0 for None."""
     return bucket.bit_length() - 1 if bucket else 0
 
 
 def bucket_of_exponent(exponent: int) -> int | None:
-    """Return the size that a header names."""
+    """Return the bucket size 2**exponent from a payload header; None (no buckets) for exponent 0."""
     return 1 << exponent if exponent else None
 
 
 def in_bucket(d: int, bucket: int | None) -> int:
-    """Return how many coordinates share a norm at most, out of d."""
+    """Return the size of the largest bucket of a vector with d coordinates."""
     return d if bucket is None else min(d, bucket)
 
 
@@ -88,7 +85,7 @@ def bucket_starts(d: int, bucket: int | None) -> Counts:
 
 @functools.lru_cache(maxsize=8)
 def bucket_sizes(d: int, bucket: int | None) -> Counts:
-    """Return the number of coordinates of each bucket, shape (n,), not to be written to; the last one may be shorter."""
+    """Return the size of each bucket as a read-only array, shape (n,); the last bucket may be shorter."""
     sizes = np.diff(bucket_starts(d, bucket), append=d)
     sizes.flags.writeable = False
     return sizes
@@ -131,17 +128,9 @@ def bucket_peaks(x: Numbers, bucket: int | None) -> npt.NDArray[np.float64]:
 
 
 def spread(values: Numbers, bucket: int | None, start: int, stop: int) -> Numbers:
-    """Return the bucket's value for each of the coordinates start to stop - 1.
+    """Expand per-bucket ``values``, shape (n,), to one value per coordinate in [start, stop).
 
-    Parameters
-    ----------
-    values : numpy.ndarray, shape (n,)
-        One for each bucket.
-
-    Returns
-    -------
-    numpy.ndarray, shape (stop - start,), or () if there is one bucket
-        To be broadcast.
+    With a single bucket the result has shape (), for broadcasting.
     """
     if values.size == 1 or bucket is None:
         return values.reshape(())
@@ -151,17 +140,14 @@ def spread(values: Numbers, bucket: int | None, start: int, stop: int) -> Number
 
 
 def values_size(d: int, bucket: int | None, dtype: torch.dtype) -> int:
-    """Return the bytes of the values of all buckets but the first."""
+    """Return the byte size of the per-bucket scales in a payload's body; the first bucket's scale is in the header."""
     return (-(-d // (bucket or d)) - 1) * dtype.itemsize
 
 
 def bucket_values(payload: Payload, bucket: int | None, dtype: torch.dtype) -> npt.NDArray[np.float64]:
-    """Return the value of each bucket, shape (n,), float64: the last scalar of a payload, and n - 1 numbers of a dtype.
+    """Read a payload's per-bucket scales or norms as float64, shape (n,); raises `WireError` if the body is too short.
 
-    Raises
-    ------
-    WireError
-        If the body is too short for them.
+    The first is the header's last scalar. The other n - 1 start the body, in ``dtype``.
     """
     size = values_size(payload.size, bucket, dtype)
     if len(payload.body) < size:
@@ -174,25 +160,24 @@ def bucket_values(payload: Payload, bucket: int | None, dtype: torch.dtype) -> n
 
 
 _PART = 1 << 16
-"""Levels at a time, which stay in a core's cache; a multiple of all smaller buckets."""
+"""Levels processed per chunk: few enough for a core's cache, and a multiple of every smaller bucket size."""
 
 
 @dataclass(frozen=True, eq=False)
 class Magnitudes:
-    """Numbers of the levels in n buckets.
+    """Per-bucket statistics of the magnitudes of quantisation levels in [-s, s].
 
     Attributes
     ----------
     numbers : numpy.ndarray, shape (n, 5), int64
-        In each bucket: how many levels are not 0, how many have the largest possible magnitude s, the sums of magnitudes and of
-        squares, and the largest magnitude.
+        The columns are: non-zero count, count of magnitude s, sum of magnitudes, sum of squares, largest magnitude.
     """
 
     numbers: Counts
 
     @classmethod
     def of_cells(cls, numbers: Counts, cells: int) -> Magnitudes:
-        """Return those of buckets of so many cells each, given those of cells, shape (k, 5)."""
+        """Merge the statistics of sub-buckets (cells), shape (k, 5), into buckets of ``cells`` consecutive cells each."""
         if cells == 1:
             return cls(numbers)
         starts = np.arange(0, len(numbers), cells)
@@ -201,32 +186,32 @@ class Magnitudes:
 
     @property
     def some(self) -> Counts:
-        """How many levels are not 0, shape (n,)."""
+        """The number of non-zero levels in each bucket, shape (n,)."""
         return self.numbers[:, 0]
 
     @property
     def tops(self) -> Counts:
-        """How many have the magnitude s."""
+        """The number of levels in each bucket that have the maximum possible magnitude s."""
         return self.numbers[:, 1]
 
     @property
     def sums(self) -> Counts:
-        """The sums of magnitudes."""
+        """The sum of the absolute levels in each bucket."""
         return self.numbers[:, 2]
 
     @property
     def squares(self) -> Counts:
-        """The sums of squares."""
+        """The sum of the squared levels in each bucket."""
         return self.numbers[:, 3]
 
     @property
     def peaks(self) -> Counts:
-        """The largest magnitudes."""
+        """The largest absolute level in each bucket."""
         return self.numbers[:, 4]
 
 
 def magnitudes_of(levels: npt.NDArray[np.signedinteger], s: int, bucket: int | None) -> Magnitudes:
-    """Return the numbers of levels in [-s, s], shape (d,), in buckets of a power of two, or in one."""
+    """Compute per-bucket magnitude statistics of levels in [-s, s]; ``bucket`` is a power of two, or None for one bucket."""
     cell = min(bucket or _PART, _PART)
     cells = []
     for start in range(0, levels.size, _PART):
@@ -242,7 +227,7 @@ def magnitudes_of(levels: npt.NDArray[np.signedinteger], s: int, bucket: int | N
 def add_levels(
     out: npt.NDArray[np.floating], levels: npt.NDArray[np.signedinteger], steps: npt.NDArray[np.floating], bucket: int | None
 ) -> None:
-    """Add levels, shape (d,), times the step of their bucket, shape (n,), to ``out`` in place."""
+    """Add levels, shape (d,), scaled by the per-bucket step sizes ``steps``, shape (n,), to ``out`` in place."""
     for start in range(0, out.size, _PART):
         stop = min(start + _PART, out.size)
         out[start:stop] += levels[start:stop].astype(out.dtype) * spread(steps, bucket, start, stop)
@@ -255,32 +240,27 @@ Norms = npt.NDArray[np.float64]
 _STEPS = 1 << 16
 
 _SINGLE, _DOUBLE = 1e-30, 1e-290
-"""Norms from which on their inverses, and the products with entries, keep their digits in single and in double precision."""
+"""The smallest norms whose reciprocals can scale entries without loss of precision, in float32 and in float64."""
 
 
 def coin_flips(
     values: npt.NDArray[np.floating], one: float | npt.NDArray[np.floating], rng: np.random.Generator
 ) -> npt.NDArray[np.bool_]:
-    """Draw one bit with each of the chances values / one.
+    """Draw independent Bernoulli bits, shape (d,), that are True with probability exactly ``values / one``.
 
     Parameters
     ----------
     values : numpy.ndarray, shape (d,), float32 or float64
         In [0, one]; overwritten.
     one : float or numpy.ndarray, shape (d,) or ()
-        Positive; 2**16 / one must be finite in the values' dtype.
+        The value that means probability 1. Positive; 2**16 / one must be finite in the values' dtype.
     rng : numpy.random.Generator
-        Draws 16 bits for each, and a double for each of the few that those bits leave undecided.
-
-    Returns
-    -------
-    numpy.ndarray, shape (d,), bool
-        P(b = 1) is the chance, exactly.
+        Supplies 16 bits per entry, and a double for each of the rare ties.
 
     Notes
     -----
-    16 random bits u stand for a uniform number in [u, u + 1) / 2^16. They decide unless the chance lies in the same one of the
-    2^16 steps; then the place within the step is drawn too. Half as many random bits as a float32 needs make it the faster.
+    16 random bits u locate a uniform number in [u, u + 1) / 2^16. That decides the bit unless the probability lies in the same
+    interval; then the offset within it is drawn too. This is faster than drawing float32, which needs twice the random bits.
     """
     values *= np.asarray(_STEPS / one, values.dtype)
     step = np.minimum(values, values.dtype.type(_STEPS - 1)).astype(np.uint16)
@@ -292,32 +272,27 @@ def coin_flips(
 
 
 def round_at_random(values: npt.NDArray[np.floating], rng: np.random.Generator) -> npt.NDArray[np.int32]:
-    """Round numbers in [0, 2**31), shape (d,), down or up so that the expectation is the number itself."""
+    """Round values in [0, 2**31), shape (d,), to integers by unbiased stochastic rounding."""
     whole = values.astype(np.int32)
     whole += coin_flips(values - whole, 1.0, rng)
     return whole
 
 
 def levels_at_random(x: Floats, norms: Norms, s: int, bucket: int | None, rng: np.random.Generator) -> Levels:
-    """Round s |x_i| / ||x|| to a whole number at random, in each bucket, and give it the sign of x_i.
+    """Quantise x to int16 levels in [-s, s] by stochastic rounding, with expectation s x_i / ||x|| in each bucket.
 
     Parameters
     ----------
     x : numpy.ndarray, shape (d,), float32 or float64
         Finite.
     norms : numpy.ndarray, shape (n,), float64
-        Of each bucket: no entry is larger. Entries of a bucket of norm zero are zero.
+        The norm of each bucket, at least as large as every magnitude in it; may be zero.
     s : int
         The largest level, below 2**15.
     bucket : int or None
         Size of a bucket; None for one bucket.
     rng : numpy.random.Generator
         Draws as `coin_flips` does.
-
-    Returns
-    -------
-    numpy.ndarray, shape (d,), int16
-        Levels in [-s, s], with the expectation s x_i / ||x||.
     """
     least, units = _units(norms)
     if least > _SINGLE and x.dtype == np.float32:
@@ -333,7 +308,7 @@ def levels_at_random(x: Floats, norms: Norms, s: int, bucket: int | None, rng: n
 
 
 def signs_at_random(x: Floats, peaks: Norms, bucket: int | None, rng: np.random.Generator) -> Levels:
-    """Return the sign of x_i with the chance |x_i| / peak, else 0, in each bucket; parameters as for `levels_at_random`."""
+    """Ternarise x: return sign(x_i) with probability |x_i| / (its bucket's peak), and otherwise 0."""
     least, units = _units(peaks)
     if least > _SINGLE and x.dtype == np.float32:
         if (levels := _round(x, (_STEPS / units).astype(np.float32), 0, bucket, rng)) is not None:
@@ -347,7 +322,7 @@ def signs_at_random(x: Floats, peaks: Norms, bucket: int | None, rng: np.random.
 
 
 def _units(norms: Norms) -> tuple[float, Norms]:
-    """Return the smallest norm that is not zero, and the norms with 1 in place of zeros."""
+    """Replace zero norms by 1 to make them safe divisors; return the smallest divisor and all divisors."""
     units = np.where(norms > 0, norms, 1.0)
     return float(units.min()), units
 
@@ -358,7 +333,7 @@ def _signed(levels: npt.NDArray[np.generic], x: Floats) -> Levels:
 
 
 def _round(x: Floats, factors: Floats, s: int, bucket: int | None, rng: np.random.Generator) -> Levels | None:
-    """Round with a kernel, if there is one: the same draws decide the same."""
+    """Round ``x * factors`` stochastically in C, with the same result as NumPy; None if the kernel cannot be used."""
     round_levels = kernels.kernel("round_levels")
     if round_levels is None or not x.flags.c_contiguous:
         return None

@@ -11,15 +11,16 @@ from flwr_robustcomp.compressors.coding.masks import Floats, Mask
 __all__ = ["ClippedSum"]
 
 _TILE, _GROUP = 16, 16
-"""As in kernels/clipping.c."""
+"""Coordinates per tile and vectors per group in the clipping kernel; they must match kernels/clipping.c."""
 
 
 class ClippedSum:
-    """Adds up windows of m vectors, and measures how much of each vector is left.
+    """Compute a coordinate-wise clipped, weighted sum of m vectors, one window of coordinates at a time.
 
-    At each coordinate, the range runs from the (trim + 1)-th smallest value to the (trim + 1)-th largest. It is widened on
-    both sides by ``margin`` - 1 times the larger of their magnitudes, and up to zero, so that no entry grows. There is no
-    range where at least half of the vectors are zero, so that rare features train.
+    It also records how much each vector was clipped. At each coordinate, the range runs from the (trim + 1)-th smallest value
+    to the (trim + 1)-th largest. It is widened on both sides by ``margin`` - 1 times the larger of their magnitudes, and
+    extended to include zero, so no entry grows. Coordinates where at least half of the vectors are zero are not clipped, so
+    rare features still train.
 
     Parameters
     ----------
@@ -32,7 +33,7 @@ class ClippedSum:
     margin : float
         At least 1.
     floor : float
-        A range that lies within +-``floor`` becomes that, before it is widened.
+        A range that lies within +-``floor`` is replaced by that interval before it is widened.
 
     Examples
     --------
@@ -53,22 +54,22 @@ class ClippedSum:
         self._arguments = (*map(kernels.address, (self._sums, self._keys, weights, spared, self._limits)), m, half, trim)
 
     def shares(self) -> npt.NDArray[np.float64]:
-        """Return how much of each vector's l1 norm clipping has left, shape (m,)."""
+        """Return the fraction of each vector's l1 norm that remains after clipping, shape (m,)."""
         before, after, _, _ = self._sums.T
         return np.asarray(np.divide(after, before, out=np.ones_like(before), where=(before > 0) & (before < np.inf)))
 
     def cuts(self) -> npt.NDArray[np.float64]:
-        """Return the l2 norm of what was cut off each vector, as a share of its own, shape (m,)."""
+        """Return each vector's relative clipping error ||x - clip(x)||_2 / ||x||_2, shape (m,)."""
         _, _, squares, cut = self._sums.T
         return np.asarray(np.divide(cut, squares, out=np.zeros_like(cut), where=(squares > 0) & (squares < np.inf)) ** 0.5)
 
     def typical(self) -> npt.NDArray[np.float64]:
-        """Return each vector's ||x||_2^2 / ||x||_1, shape (m,): the size of the entries that carry it, however few they are."""
+        """Return each vector's ||x||_2^2 / ||x||_1, shape (m,): a typical entry magnitude that is unaffected by sparsity."""
         before, _, squares, _ = self._sums.T
         return np.asarray(np.divide(squares, before, out=np.zeros_like(before), where=(before > 0) & (squares < np.inf)))
 
     def write(self, out: Floats, values: Floats, exempt: Mask) -> None:
-        """Write the sum of a window, shape (m, n) and contiguous, to ``out``; ``exempt`` coordinates are not clipped."""
+        """Write the clipped weighted sum of contiguous ``values`` (m, n) to ``out``; ``exempt`` columns are not clipped."""
         m, n = values.shape
         if self._kernel is not None:
             bounds = np.empty((2, n), values.dtype)
@@ -85,7 +86,7 @@ class ClippedSum:
             self._sums += lane
 
     def clipped(self, values: Floats, exempt: Mask) -> Floats:
-        """Return a window, shape (m, n), as `write` adds it up."""
+        """Return ``values``, shape (m, n), after the clipping that `write` applies, without summing them."""
         m, (widening, floor) = len(values), self._limits
         low, high = np.sort(values, axis=0)[[self._trim, m - 1 - self._trim]]
         size = np.maximum(high, -low)

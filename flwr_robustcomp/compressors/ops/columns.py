@@ -1,4 +1,4 @@
-"""Packed vectors as a rule by coordinates sees them: one coordinate of all vectors after the other."""
+"""Column-wise access to compressed vectors in bounded memory, for coordinate-wise aggregation rules."""
 
 from __future__ import annotations
 
@@ -23,28 +23,28 @@ if TYPE_CHECKING:
 
 __all__ = ["Columns", "Reader", "Signs", "aligned", "column_blocks", "decoded_rows", "entries_reader", "fits_a_block"]
 
-_BLOCK_BYTES = 32 << 20  # of a block of columns, of which a rule makes another of the same size
+_BLOCK_BYTES = 32 << 20  # per block of columns; a rule allocates a second block of this size
 
 Bytes = npt.NDArray[np.uint8]
 
 Reader = Callable[[int, int], npt.NDArray[np.floating]]
-"""(start, stop) -> these entries of one vector, in working precision; not to be written to. Threads may share it."""
+"""A thread-safe function (start, stop) -> that slice of one decoded vector, in working precision. Do not modify the slice."""
 
 
 @dataclass(frozen=True)
 class Signs:
-    r"""m vectors whose entries are -c, 0 and c, with a scale c >= 0 for each vector and block of coordinates.
+    r"""A batch of m bit-packed sign or ternary vectors with entries -c, 0 or c, and a scale c >= 0 per vector and block.
 
     Attributes
     ----------
     scales : numpy.ndarray, shape (m, n), float64
-        Of n blocks.
+        The scale of each vector in each of the n blocks.
     sizes : sequence of int, n of them
-        Coordinates of the blocks, which lie end to end.
+        The sizes of the consecutive blocks.
     plus : sequence of bytes, m of them
         Bitmaps of the entries that are c, ceil(d / 8) bytes each.
     minus : sequence of bytes, optional
-        Bitmaps of those that are -c; by default all others are, and the padding bits say nothing.
+        Bitmaps of the entries that are -c. By default all other entries are -c, and padding bits are ignored.
 
     Examples
     --------
@@ -64,7 +64,7 @@ class Signs:
 
 @dataclass(frozen=True)
 class Columns:
-    """m packed vectors, in a basis that all of them share: the model's own, or the rotated one of a round.
+    """A column-wise view of m compressed vectors in a shared basis: the model's basis, or the round's rotated basis.
 
     Attributes
     ----------
@@ -73,15 +73,15 @@ class Columns:
     size : int
         Coordinates in the shared basis, d' <= d.
     rows : callable
-        (k payloads) -> Tensor of shape (k, d'), the vectors in the shared basis, in their own dtype.
+        Decodes k payloads to a tensor of shape (k, d') in the shared basis, in the payloads' dtype.
     to_model : callable, optional
-        (vector, shape (d',)) -> the same in the model's own basis, shape (d,); by default the basis is the model's.
+        Maps a vector of shape (d',) to the model's basis, shape (d,); by default the identity.
     signs : Signs or None
-        The vectors as scaled signs, where they are that.
+        The vectors as scaled signs, if the codec is sign-based.
 
     Notes
     -----
-    A rule by coordinates depends on the basis. In a rotated one an entry is a mixture of a block of the model's weights.
+    A coordinate-wise rule depends on the basis. In a rotated basis, each entry mixes a block of the model's weights.
 
     Examples
     --------
@@ -103,24 +103,21 @@ class Columns:
         return len(self.payloads)
 
     def in_model(self, vector: Tensor) -> Tensor:
-        """Return a vector of the shared basis, shape (d',), in the model's own, shape (d,)."""
+        """Map a vector from the shared basis, shape (d',), to the model's basis, shape (d,)."""
         return vector if self.to_model is None else self.to_model(vector)
 
     def blocks(self) -> Iterator[tuple[int, Tensor]]:
-        """Yield a first coordinate and a block of columns from there, shape (m, c) in working precision, up to the last.
-
-        See `column_blocks`.
-        """
+        """Yield (start coordinate, block of shape (m, c) in working precision) over all columns; see `column_blocks`."""
         return column_blocks(self.rows, self.payloads, self.size)
 
 
 def column_blocks(
     decode: Callable[[Sequence[Payload]], Tensor], payloads: Sequence[Payload], size: int
 ) -> Iterator[tuple[int, Tensor]]:
-    """Yield blocks of columns of m decoded vectors of ``size`` entries, each with its first coordinate, in working precision.
+    """Decode m vectors of ``size`` entries, and yield (start coordinate, block of columns) in working precision.
 
-    Memory is that of one vector and one block of 32 MiB, whatever m. Each vector is decoded once: where all of them do not fit
-    into a block, they wait in a temporary file. Only without room for that file is a vector decoded again for every block.
+    Memory use is one vector plus one 32 MiB block, for any m. Vectors that do not fit in one block are decoded once and spooled
+    to a temporary file. Without disk space for that, they are decoded again for every block.
     """
     m, dtype = len(payloads), working_dtype(payloads[0].dtype)
     width = max(64, _BLOCK_BYTES // (dtype.itemsize * m))
@@ -140,7 +137,7 @@ def column_blocks(
 
 
 def aligned(read: Reader, unit: int, d: int) -> Reader:
-    """Return a reader of any range, given one whose ranges begin at a multiple of ``unit``, and end at one or at d."""
+    """Adapt a reader whose bounds must be multiples of ``unit`` (or d) so that it reads any slice."""
 
     def widened(start: int, stop: int) -> npt.NDArray[np.floating]:
         first = start - start % unit
@@ -150,7 +147,7 @@ def aligned(read: Reader, unit: int, d: int) -> Reader:
 
 
 def entries_reader(positions: npt.NDArray[np.int64], values: npt.NDArray[np.floating]) -> Reader:
-    """Return a reader of the vector with these values at ascending positions, and zeros elsewhere."""
+    """Return a function that reads dense slices of the sparse vector with these ascending positions and values."""
 
     def read(start: int, stop: int) -> npt.NDArray[np.floating]:
         out, inside = np.zeros(stop - start, values.dtype), slice(*positions.searchsorted([start, stop]))
@@ -166,7 +163,7 @@ def fits_a_block(payloads: Sequence[Payload]) -> bool:
 
 
 def decoded_rows(decode: Callable[[Payload], Tensor], payloads: Sequence[Payload]) -> list[npt.NDArray[np.floating]]:
-    """Return m decoded vectors in working precision. Beyond 32 MiB they are views of a temporary file, if it has room."""
+    """Decode m vectors in working precision. Above 32 MiB they are memory-mapped from a temporary file, if space allows."""
     if not fits_a_block(payloads):
         dtype = working_dtype(payloads[0].dtype)
         size = len(payloads) * payloads[0].size * dtype.itemsize
@@ -179,7 +176,7 @@ def decoded_rows(decode: Callable[[Payload], Tensor], payloads: Sequence[Payload
 
 @contextlib.contextmanager
 def _spooled(rows: Iterable[Tensor], size: int) -> Iterator[BufferedRandom | None]:
-    """Write rows of ``size`` bytes in all to a temporary file; None if that fails, or would take half of the free space."""
+    """Spool rows, ``size`` bytes in total, to a temporary file; yield None if that fails or needs half the free space."""
     file, written = None, False
     try:
         with contextlib.suppress(OSError):

@@ -1,4 +1,4 @@
-"""A count sketch: a few numbers of a vector from which its inner products with others can be estimated."""
+"""The count sketch, a random projection that approximately preserves inner products."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ from flwr_robustcomp.randomness import hashed_places
 __all__ = ["CountSketch"]
 
 _BLOCK = 1 << 18
-"""Coordinates at a time: what is made of them beside the map stays small."""
+"""Coordinates sketched per chunk, which keeps temporary arrays small."""
 
 
 @dataclass(frozen=True)
 class CountSketch:
-    """The linear map S from R^d to R^k that adds each coordinate, with a sign of its own, to a bucket of its own.
+    """A count sketch S from R^d to R^k, for estimating inner products: each coordinate gets a random sign and bucket.
 
     Parameters
     ----------
     d : int
-        Coordinates of the vectors, at least 1.
+        The input dimension, at least 1.
     size : int
-        The most numbers to keep of a vector, from 1 to 2^31.
+        The maximum sketch length, from 1 to 2^31.
     seed : int
-        Of the buckets and signs, from 0. Equal seeds give equal maps, on every machine.
+        Non-negative. Equal seeds give equal buckets and signs on every machine.
 
     Notes
     -----
@@ -38,17 +38,17 @@ class CountSketch:
     *Unbiased:* <S x, S y> is the sum of s(i) s(j) x_i y_j over all i, j in one bucket. E[s(i) s(j)] = 0 unless i = j, which
     leaves <x, y>.
 
-    *Variance:* of the products with i != j, each there with probability 1/k, only x_i y_j with itself and with x_j y_i have an
-    expectation. So Var <S x, S y> = (1/k) sum_{i != j} (x_i^2 y_j^2 + x_i x_j y_i y_j) <= (||x||^2 ||y||^2 + <x, y>^2) / k.
-    With k = 4,096 the standard error of a cosine near zero is at most 1/64.
+    *Variance:* each product with i != j is present with probability 1/k, and x_i y_j correlates only with itself and x_j y_i.
+    So Var <S x, S y> = (1/k) sum_{i != j} (x_i^2 y_j^2 + x_i x_j y_i y_j) <= (||x||^2 ||y||^2 + <x, y>^2) / k. With k = 4,096
+    the standard error of a cosine near zero is at most 1/64.
 
-    All of this is over the draw of h and s, for vectors that do not depend on it: who knows the seed can send a vector that S
-    maps to zero, or anywhere.
+    Both assume vectors that are independent of h and s. An attacker who knows the seed can choose a vector with any sketch,
+    including zero.
 
-    *Exact* where ``size`` >= d: nothing is gained by adding coordinates up then, and S is the identity.
+    *Exact* if ``size`` >= d: S is then the identity.
 
     *Cost:* one addition per coordinate, and the map: 2 bytes per coordinate up to a size of 2^15, 4 above. The last two maps
-    that were used are kept.
+    are cached.
 
     Examples
     --------
@@ -70,7 +70,7 @@ class CountSketch:
 
     @property
     def length(self) -> int:
-        """How many numbers it makes of a vector: k."""
+        """The sketch length k = min(size, d)."""
         return min(self.size, self.d)
 
     def __call__(self, x: npt.NDArray[np.floating]) -> npt.NDArray[np.float64]:

@@ -1,12 +1,11 @@
-"""The randomised Hadamard rotation of R^d: orthogonal for every d, a function of (seed, round) alone.
+"""The randomised Hadamard rotation of R^d, which is orthogonal for every d and depends only on (seed, round).
 
-The vector is cut into blocks whose sizes are powers of two, the largest first and none above `MAX_BLOCK`; the rotation of a
-block x of B coordinates is R x = H (s * x) / sqrt(B), with s random signs (`randomness.random_signs`) and H the Sylvester-
-Hadamard matrix H_ij = (-1)^popcount(i & j). No block is padded, so no bit is sent for coordinates that are not there.
+The vector is split into power-of-two blocks, largest first and at most `MAX_BLOCK`. A block x of B coordinates is rotated to R
+x = H (s * x) / sqrt(B), with random signs s (`randomness.random_signs`) and the Sylvester-Hadamard matrix H_ij =
+(-1)^popcount(i & j). Blocks are never padded, so no bits are wasted.
 
-*The order of the additions* is ours, and so are the last bits, on every processor: x is multiplied by a power of two,
-then neighbours x_i and x_(i+1) become their sum and difference, then coordinates at distance 2, then 4, up to B / 2, and a root
-of two that is left comes last. Kernels and numpy both do that, in blocks that stay in a core's cache.
+The order of operations is fixed, so the C kernels and NumPy give the same bits on every processor: scale x by a power of two,
+apply butterflies at distances 1, 2, 4, ..., B / 2, then multiply by any remaining sqrt(2). Both work in cache-sized blocks.
 """
 
 from __future__ import annotations
@@ -42,28 +41,28 @@ __all__ = [
 ]
 
 MAX_BLOCK = 4096
-"""The largest block: its coordinates stay in the first-level cache, and twelve additions are made of each."""
+"""The maximum size of a Hadamard block. It fits in the L1 cache and costs twelve additions per coordinate."""
 
 TOGETHER = 8
-"""Full blocks that numpy works on at a time; more would leave the second-level cache."""
+"""The number of full blocks that NumPy processes at once; more would not fit in the L2 cache."""
 
 Floats = npt.NDArray[np.floating]
 
 
 def largest_block(d: int) -> int:
-    """Return the size of the first block of d coordinates."""
+    """Return the size of the first and largest Hadamard block of a vector with d coordinates."""
     return min(MAX_BLOCK, 1 << (d.bit_length() - 1))
 
 
 @functools.lru_cache(maxsize=256)
 def block_sizes(d: int) -> tuple[int, ...]:
-    """Return the sizes of the blocks of d coordinates: `MAX_BLOCK` as often as it fits, then the binary digits of the rest."""
+    """Split d coordinates into Hadamard block sizes: `MAX_BLOCK` as often as it fits, then descending powers of two."""
     full, rest = divmod(d, MAX_BLOCK)
     return (MAX_BLOCK,) * full + tuple(1 << k for k in range(rest.bit_length() - 1, -1, -1) if rest >> k & 1)
 
 
 def runs_of_blocks(sizes: Sequence[int], most: int = TOGETHER) -> Iterator[tuple[int, slice, int]]:
-    """Yield runs of neighbouring blocks of one size: the number of the first, the coordinates, and how many blocks.
+    """Yield (first block index, coordinate slice, block count) for runs of up to ``most`` consecutive equal-sized blocks.
 
     Examples
     --------
@@ -81,16 +80,9 @@ def runs_of_blocks(sizes: Sequence[int], most: int = TOGETHER) -> Iterator[tuple
 
 
 def rotate(x: Floats, seed: int, round_: int, *, first: int = 0) -> Floats:
-    """Return R x, shape (d,), in the dtype of x.
+    """Apply the randomised Hadamard rotation R of (seed, round) to x, shape (d,), float32 or float64, keeping its dtype.
 
-    Parameters
-    ----------
-    x : numpy.ndarray, shape (d,), float32 or float64
-        A vector, or a part of one that ends with a block.
-    seed, round_ : int
-        As for `random_signs`.
-    first : int
-        The coordinate at which the part begins, a multiple of `MAX_BLOCK`.
+    x may be a slice of a longer vector that ends at a block boundary. ``first`` is then its offset, a multiple of `MAX_BLOCK`.
     """
     x, y = np.ascontiguousarray(x), np.empty(x.size, x.dtype)
     if (kernel := kernels.kernel(f"rotate_f{8 * x.itemsize}")) is not None:
@@ -110,18 +102,16 @@ def unrotate(
     factors: Floats | None = None,
     out: Floats | None = None,
 ) -> Floats:
-    """Return R^T y, the inverse of `rotate`, shape (d,), in the dtype of y; H is symmetric, so only the signs change place.
+    """Apply the inverse Hadamard rotation R^T to y, keeping its dtype; the shared arguments are as for `rotate`.
+
+    H is symmetric, so the inverse just applies the random signs last.
 
     Parameters
     ----------
-    y : numpy.ndarray, shape (d,), float32 or float64
-        As for `rotate`.
-    seed, round_, first : int
-        As for `rotate`.
     factors : numpy.ndarray, shape (blocks,), optional
-        What each block is multiplied by in the end, in the dtype of y.
+        A scale for each block of the result, in the dtype of y.
     out : numpy.ndarray, shape (d,), optional
-        Where the result goes, in the dtype of y; it may be y itself.
+        The output array, in the dtype of y; it may be y itself.
     """
     y = np.ascontiguousarray(y)
     x = np.empty_like(y) if out is None else out
@@ -137,12 +127,10 @@ def unrotate(
 
 
 def hadamard(rows: Floats) -> Floats:
-    """Return H x / sqrt(B) for each row x, shape (n, B), B a power of two, by elementwise additions alone.
+    """Return the normalised Walsh-Hadamard transform H x / sqrt(B) of each row, shape (n, B), B a power of two.
 
-    Notes
-    -----
-    Split the index j = h b + l with b = 2^floor(log2(B) / 2). The levels of the butterfly that mix the low parts l come first,
-    with l as the slowest axis, and then those that mix h: so every addition of numpy runs over long rows, whatever the level.
+    Only elementwise operations are used. The index is split as j = h b + l with b = 2^floor(log2(B) / 2). The butterfly stages
+    over l run first, with l as the slowest axis, then those over h. So every NumPy addition runs over long rows.
     """
     n, size = rows.shape
     low = 1 << (size.bit_length() - 1) // 2
@@ -157,18 +145,16 @@ def hadamard(rows: Floats) -> Floats:
 
 
 def call_by_blocks(kernel: kernels.Kernel, d: int, own: int, first: int, *arrays: tuple[npt.NDArray[Any] | None, int]) -> None:
-    """Call a kernel of `rotation.c` on d coordinates, in several threads where that pays.
+    """Call a kernel of `rotation.c` on d coordinates, splitting the blocks across threads if there is enough work.
 
     Parameters
     ----------
     kernel : callable
-        Takes pointers, the number of coordinates, the first of them, and the seed of the signs.
-    d : int
-        Number of coordinates.
+        Takes the array pointers, the number of coordinates, their offset, and the seed of the random signs.
     own, first : int
-        What `signs_seed` returns; as for `rotate`.
+        The seed from `signs_seed`, and the offset of the first coordinate, as for `rotate`.
     *arrays : tuple of numpy.ndarray and int
-        Contiguous, with the number of entries that belong to a full block; None for no array.
+        Each contiguous array (or None for a null pointer), with its number of entries per full block.
     """
     places = [(0, 0) if array is None else (kernels.address(array), n * array.itemsize) for array, n in arrays]
 
@@ -180,7 +166,7 @@ def call_by_blocks(kernel: kernels.Kernel, d: int, own: int, first: int, *arrays
 
 
 def _parts(d: int) -> Iterator[slice]:
-    """Yield the coordinates that numpy works on at a time."""
+    """Yield the cache-sized slices of d coordinates that the NumPy fallback processes at once."""
     step = TOGETHER * MAX_BLOCK
     return (slice(start, min(start + step, d)) for start in range(0, d, step))
 
@@ -190,7 +176,7 @@ def _signs(seed: int, round_: int, part: slice, first: int) -> npt.NDArray[np.in
 
 
 def _each_block(x: Floats) -> Floats:
-    """Return every block multiplied by its H / sqrt(B)."""
+    """Apply the normalised Hadamard transform to each block of x."""
     out = np.empty_like(x)
     for _, part, count in runs_of_blocks(block_sizes(x.size)):
         out[part] = hadamard(x[part].reshape(count, -1)).reshape(-1)
@@ -198,7 +184,7 @@ def _each_block(x: Floats) -> Floats:
 
 
 def _levels(x: Floats) -> Floats:
-    """Return H x over the first axis of an array, shape (B, ...), which is written over."""
+    """Return the unnormalised Hadamard transform of x, shape (B, ...), along its first axis; overwrites x."""
     size, spare, distance = len(x), np.empty_like(x), 1
     while distance < size:
         old, new = (array.reshape(size // (2 * distance), 2, -1) for array in (x, spare))
@@ -213,20 +199,9 @@ Sums = npt.NDArray[np.float64]
 
 
 def pack_rotated(x: Floats, seed: int, round_: int, *, first: int = 0) -> tuple[Bytes, Sums]:
-    """Return what a sign and a scale for each block are made from.
+    """Rotate x as `rotate` does, and return the packed signs of the result and the l1 norm of each block.
 
-    Parameters
-    ----------
-    x : numpy.ndarray, shape (d,), float32 or float64
-        As for `rotate`.
-    seed, round_, first : int
-        As for `rotate`.
-
-    Returns
-    -------
-    tuple of numpy.ndarray
-        The signs of R x as ceil(d / 8) bytes, 1 where an entry is not negative; and sum_j |(R x)_j| of each block, shape
-        (blocks,), as `magnitudes` adds it up.
+    The signs take ceil(d / 8) bytes, with bit 1 for a non-negative entry. The norms, shape (blocks,), come from `magnitudes`.
     """
     x = np.ascontiguousarray(x)
     if (kernel := kernels.kernel(f"pack_rotated_f{8 * x.itemsize}")) is None:
@@ -238,22 +213,11 @@ def pack_rotated(x: Floats, seed: int, round_: int, *, first: int = 0) -> tuple[
 
 
 def unpack_rotated(out: Floats, bitmap: Bytes, factors: Floats, seed: int, round_: int, *, first: int = 0) -> None:
-    """Write R^T (c s) to ``out``, with s packed signs and c a factor for each block.
+    """Decode scaled signs and undo the rotation: write R^T (c s) to ``out``, shape (d,), contiguous, float32 or float64.
 
-    Parameters
-    ----------
-    out : numpy.ndarray, shape (d,), float32 or float64
-        Contiguous.
-    bitmap : numpy.ndarray, shape (ceil(d / 8),), uint8
-        As `pack_rotated` returns it.
-    factors : numpy.ndarray, shape (blocks,)
-        In the dtype of ``out``.
-    seed, round_, first : int
-        As for `rotate`.
-
-    Notes
-    -----
-    R^T s has no rounding, whatever the order of its additions, but for a root of two in every second size of blocks.
+    s is the sign ``bitmap`` from `pack_rotated`, and c is ``factors``, one per block in the dtype of ``out``. The other
+    arguments are as for `rotate`. R^T s is exact in any order of addition, except for a factor sqrt(2) if log2 of the block
+    size is odd.
     """
     if (kernel := kernels.kernel(f"unpack_rotated_f{8 * out.itemsize}")) is None:
         signs = np.unpackbits(bitmap, count=out.size, bitorder="little").view(np.int8) * np.int8(2) - np.int8(1)
@@ -264,7 +228,7 @@ def unpack_rotated(out: Floats, bitmap: Bytes, factors: Floats, seed: int, round
 
 
 def pack_blocks(rows: Floats, blocks: npt.NDArray[np.int64], seed: int, round_: int) -> tuple[Bytes, Sums]:
-    """Return `pack_rotated` of k full blocks, shape (k, MAX_BLOCK), given their numbers; the signs have a row for each."""
+    """Apply `pack_rotated` to k full blocks, shape (k, MAX_BLOCK), at indices ``blocks``; return k bitmaps and k l1 norms."""
     bitmaps, sums = np.zeros((blocks.size, MAX_BLOCK // 8), np.uint8), np.empty(blocks.size)
     if (kernel := kernels.kernel(f"pack_blocks_f{8 * rows.itemsize}")) is None:
         for i, block in enumerate(blocks.tolist()):
@@ -276,12 +240,12 @@ def pack_blocks(rows: Floats, blocks: npt.NDArray[np.int64], seed: int, round_: 
 
 
 def block_sums(of: Callable[[Floats], Sums], y: Floats, sizes: Sequence[int]) -> Sums:
-    """Return `magnitudes` or `squares` of each block of a vector, shape (blocks,)."""
+    """Apply the row reduction ``of`` (`magnitudes` or `squares`) to each block of y; return shape (blocks,)."""
     return np.concatenate([of(y[part].reshape(count, -1)) for _, part, count in runs_of_blocks(sizes, most=len(sizes))])
 
 
 def set_codes(packed: Bytes, start: int, stop: int, code: int = 1, width: int = 1) -> None:
-    """Set the packed integers of some coordinates, of ``width`` bits each, to one number in place."""
+    """Set the packed ``width``-bit integers at indices [start, stop) to ``code``, in place."""
     touched = packed[start * width // 8 : packed_size(stop, width)]
     bits, skipped = np.unpackbits(touched, bitorder="little"), start * width % 8
     bits[skipped : skipped + (stop - start) * width] = np.tile(code >> np.arange(width) & 1, stop - start)

@@ -1,9 +1,8 @@
 """Sums and norms of long vectors: accurate at any length and scale, bit-identical on every processor.
 
-A library's sum has the order that suits the processor: how many numbers a register holds, how many threads there are. Here the
-order is ours: the upper half of the numbers is added to the lower half, entry by entry, until one is left. An addition of two
-arrays has no order to choose, and IEEE 754 rounds it in one way only. It also is pairwise summation, whose error grows with
-the logarithm of the count.
+A library's summation order depends on the register width and the thread count. Here the order is fixed: the upper half is added
+elementwise to the lower half until one number is left, and IEEE 754 determines each rounding. This is pairwise summation, so
+the error grows with the logarithm of the length.
 """
 
 from __future__ import annotations
@@ -33,30 +32,30 @@ __all__ = [
 ]
 
 _BLOCK = 1 << 16
-"""Columns at a time: what is made of them stays in a core's cache. It decides the order of a sum, so it depends on nothing."""
+"""Columns summed per chunk, sized for a core's cache. It determines the summation order, so it must stay constant."""
 
 _ENTRIES = 1 << 18
-"""Entries of short rows at a time: a call costs as much as a few hundred additions, so that many rows share it."""
+"""Entries per batch of short rows. Batching amortises a NumPy call, which costs as much as a few hundred additions."""
 
 _SHORT = 64
-"""Entries added in single precision before anything is widened: their roundings, 2^-24 each, have no bias."""
+"""Entries summed in float32 before widening to float64; their rounding errors, 2^-24 each, are unbiased."""
 
 _FEW = 512
-"""Columns up to which single precision saves nothing."""
+"""Rows up to this length are summed directly in float64, because float32 would be no faster."""
 
 _TINY = 1e-30
-"""A mean square from which on those that vanish in single precision, below 1e-38 each, do not count."""
+"""Above this mean square, squares that underflow in float32 (below 1e-38 each) are negligible."""
 
 Rows = npt.NDArray[np.floating]
 Sums = npt.NDArray[np.float64]
 
 
 def magnitudes(rows: Rows) -> Sums:
-    """Return sum_j |x_ij| of each row, shape (k,), of a matrix, shape (k, d).
+    """Return the l1 norm of each row of a matrix of shape (k, d), as shape (k,).
 
-    A row's number does not depend on the others. It is finite if and only if all entries are and a double can hold it. Single
-    precision is added up 64 entries at a time before it is widened, at half the cost: 4e-7 off at the very worst, and less by
-    orders of magnitude for long rows.
+    Each result is independent of the other rows. It is finite exactly if all entries are and the sum fits in float64. float32
+    is summed 64 entries at a time before widening, which halves the cost. The relative error is at most 4e-7, and far smaller
+    for long rows.
     """
     if rows.dtype != np.float32 or rows.shape[1] <= _FEW:
         return wide_magnitudes(rows)
@@ -68,9 +67,9 @@ def magnitudes(rows: Rows) -> Sums:
 
 
 def squares(rows: Rows) -> Sums:
-    """Return sum_j x_ij^2 of each row, shape (k,), of a matrix, shape (k, d).
+    """Return the squared l2 norm of each row of a matrix of shape (k, d), as shape (k,).
 
-    As `magnitudes`, whatever the size of the entries: where single precision cannot hold their squares, doubles are added.
+    Accuracy is as for `magnitudes` at any scale: rows whose squares overflow or underflow in float32 are summed in float64.
     """
     if rows.dtype != np.float32 or rows.shape[1] <= _FEW:
         return wide_squares(rows)
@@ -82,19 +81,19 @@ def squares(rows: Rows) -> Sums:
 
 
 def wide_magnitudes(rows: Rows) -> Sums:
-    """Return `magnitudes`, added up in double precision throughout."""
+    """Return the l1 norm of each row, summed entirely in float64."""
     with np.errstate(over="ignore"):
         return _sums(rows, np.abs, np.dtype(np.float64))
 
 
 def wide_squares(rows: Rows) -> Sums:
-    """Return `squares`, added up in double precision throughout; infinite where a double cannot hold a square."""
+    """Return the squared l2 norm of each row, summed entirely in float64; infinite on overflow."""
     with np.errstate(over="ignore", under="ignore"):
         return _sums(rows, np.square, np.dtype(np.float64))
 
 
 def total(values: npt.NDArray[np.float64]) -> Sums:
-    """Return the sums over the first axis of an array, shape (n, ...), float64, as an array of shape (...).
+    """Sum a float64 array over its first axis in a fixed pairwise order, which gives the same bits on every machine.
 
     Examples
     --------
@@ -108,7 +107,7 @@ def total(values: npt.NDArray[np.float64]) -> Sums:
 
 
 def _sums(rows: Rows, of: np.ufunc, dtype: np.dtype[np.floating]) -> Sums:
-    """Return the sums of a function of the entries, 64 of them at a time in a dtype and then in double precision."""
+    """Return the row sums of ``of(rows)``: groups of 64 entries are summed in ``dtype``, and the groups in float64."""
     k, d = rows.shape
     name = f"{'wide_' if dtype == np.float64 else ''}{'magnitudes' if of is np.abs else 'squares'}_f{8 * rows.itemsize}"
     if rows.flags.c_contiguous and (kernel := kernels.kernel(name)) is not None:
@@ -136,7 +135,7 @@ def _sums(rows: Rows, of: np.ufunc, dtype: np.dtype[np.floating]) -> Sums:
 
 
 def _fold(x: npt.NDArray[np.floating]) -> npt.NDArray[np.floating]:
-    """Return the sums over the second axis, shape (k, ...), of an array of shape (k, n, ...), which is written over."""
+    """Sum x, shape (k, n, ...), pairwise over its second axis; overwrites x."""
     n = x.shape[1]
     if not n:
         return np.zeros(x.shape[:1] + x.shape[2:], x.dtype)
@@ -152,39 +151,30 @@ NORM_ORDERS = (1, 2, math.inf)
 """The orders q of ||.||_q that norm thresholding understands."""
 
 _SQUARABLE = (2.0**-480, 2.0**480)
-"""Norms whose square, and that of entries that matter to it, a double holds with all its digits."""
+"""The range of norms for which squaring the significant entries neither underflows nor overflows in float64."""
 
 _SHORT_VECTOR = 256
-"""Entries up to which `math.fsum`, which rounds the exact sum once, is the fastest sum that has no order."""
+"""Up to this length, the exactly rounded `math.fsum` is the fastest reproducible sum."""
 
 _LONG = 4096
-"""Entries above which a vector is widened in parts that stay in the cache; in one piece the short ones take half the time."""
+"""Longer vectors are widened to float64 in cache-sized chunks; shorter ones are twice as fast in one piece."""
 
 
 def vector_norm(x: Tensor, order: float) -> float:
-    """Return ||x||_q as a Python float, summed in double precision.
+    """Return the l1, l2 or max norm (``order`` 1, 2 or inf) of a finite floating tensor of any shape, summed in float64.
 
-    Parameters
-    ----------
-    x : Tensor, any shape, floating
-        Finite.
-    order : {1, 2, inf}
-        q.
+    Squares underflow for entries below 1e-162 and overflow above 1e154, so such vectors are first divided by their largest
+    entry. Otherwise a Byzantine update of norm 1e-170 could pass as zero among honest ones of norm 1e-300.
 
-    Notes
-    -----
-    The squares of entries below 1e-162 are zero, and those above 1e154 infinite: a vector of such entries is measured in units
-    of its largest one. Otherwise a sender could pass a vector of norm 1e-170 for one of norm zero beside honest ones of 1e-300.
-
-    Norms decide who is kept. So they are summed in an order of our own (`sums`), and not in one that depends on the
-    processor and the number of threads: the same replies give the same decision everywhere.
+    Norms decide which updates are kept, so the summation order is fixed: the same replies give the same decision on every
+    processor and with any thread count.
     """
     flat = x.detach().reshape(-1)
     return array_norm(flat.to(working_dtype(flat.dtype)).cpu().numpy(), order)
 
 
 def array_norm(x: npt.NDArray[np.floating], order: float = 2) -> float:
-    """Return ||x||_q of a numpy vector, shape (d,), as `vector_norm` does; for q = inf it is finite where all entries are."""
+    """Return the l1, l2 or max norm of a NumPy vector like `vector_norm`; the max norm is finite if all entries are."""
     if order == math.inf:
         return _largest(x)
     if order == 1:
@@ -197,7 +187,7 @@ def array_norm(x: npt.NDArray[np.floating], order: float = 2) -> float:
 
 
 def _largest(x: npt.NDArray[np.floating]) -> float:
-    """Return max |x_j|, or NaN if there is one."""
+    """Return max |x_j|, or NaN if x contains a NaN."""
     kernel = kernels.kernel(f"largest_f{8 * x.itemsize}") if x.flags.c_contiguous else None
     if kernel is None:
         return max(abs(float(x.max(initial=0.0))), abs(float(x.min(initial=0.0))))
@@ -221,6 +211,6 @@ def _sum(x: npt.NDArray[np.floating], of: np.ufunc) -> float:
 
 
 def in_units(x: Tensor) -> tuple[Tensor, float]:
-    """Return a tensor in units of its largest entry, and that entry: no square vanishes or overflows. Zeros stay."""
+    """Return (x / peak, peak) with peak = max |x|, so that squaring is safe; (x, 1.0) if the peak is zero or not finite."""
     peak = float(x.abs().max()) if x.numel() else 0.0
     return (x / peak, peak) if 0 < peak < math.inf else (x, 1.0)

@@ -30,13 +30,13 @@ __all__ = [
 ]
 
 _DOT_COLUMNS = 1 << 16
-"""Coordinates that are widened to double precision at a time."""
+"""The number of coordinates converted to float64 at a time in a dot product."""
 
 Doubles = npt.NDArray[np.float64]
 
 
 def widened(x: Tensor) -> Doubles:
-    """Return a vector, shape (d,), as float64; shared with the tensor where it is float64 already."""
+    """Flatten a tensor to a float64 array, sharing memory if it is already float64 on the CPU."""
     return as_numpy(x.detach().cpu().reshape(-1)).astype(np.float64, copy=False)
 
 
@@ -55,31 +55,31 @@ def entry_dots(entries: Iterable[tuple[npt.NDArray[np.int64], npt.NDArray[np.flo
 
 
 RUN = 64
-"""Coordinates that a sketch takes or leaves together: a word of packed signs."""
+"""The number of consecutive coordinates that a Gram sketch samples as a unit: one 64-bit word of packed signs."""
 
 _COLUMNS = 1 << 15
 
 
 def runs_of(d: int) -> int:
-    """Return the number of runs of coordinates that a sketch chooses among; the last may be shorter."""
+    """Return ceil(d / `RUN`), the number of coordinate runs from which a Gram sketch samples."""
     return -(-d // RUN)
 
 
 def scale_of(d: int, chosen: npt.NDArray[np.intp] | None) -> float:
-    """Return what the products over the chosen runs are multiplied by, so that they estimate those over all."""
+    """Return the factor that scales inner products over the sampled runs up to all d coordinates; 1 without sampling."""
     return 1.0 if chosen is None else runs_of(d) / chosen.size
 
 
 def energies_of_runs(x: Tensor, chosen: npt.NDArray[np.intp]) -> npt.NDArray[np.float64]:
-    """Return the squared length of each chosen run of a vector, shape (d,), not scaled up."""
+    """Return the squared l2 norm of x on each sampled run of `RUN` coordinates, without rescaling by `scale_of`."""
     padded = torch.nn.functional.pad(x, (0, -x.numel() % RUN)).reshape(-1, RUN)[torch.from_numpy(chosen)]  # (s, 64)
-    return total(np.square(padded.T.double().numpy()))  # what is shown and what is hidden decides who is kept: see `sums`
+    return total(np.square(padded.T.double().numpy()))  # in a fixed order, since this decides which updates are kept
 
 
 def dense_products(
     decode: Callable[[Sequence[Payload]], Tensor], payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None
 ) -> npt.NDArray[np.float64]:
-    """Return the inner products of m payloads, shape (m, m), or a sketch of them from the ``chosen`` runs.
+    """Return the Gram matrix of m payloads, shape (m, m); estimated from the ``chosen`` coordinate runs, if given.
 
     Each payload is decoded once, and memory does not grow with m (`column_blocks`). The products run in BLAS, so two machines
     agree to rounding, and not bit for bit. Symmetry is exact everywhere.
@@ -94,7 +94,7 @@ def dense_products(
 def decoded_products(
     decode: Callable[[Sequence[Payload]], Tensor], payloads: Sequence[Payload], size: int
 ) -> npt.NDArray[np.float64]:
-    """Return the inner products of the rows of ``size`` entries that m >= 1 payloads decode to, in double precision."""
+    """Return the float64 Gram matrix of m >= 1 payloads, each of which decodes to ``size`` entries."""
     gram = torch.zeros(len(payloads), len(payloads), dtype=torch.float64)
     for _, block in column_blocks(decode, payloads, size):
         for columns in torch.split(block, _COLUMNS, dim=1):
@@ -105,7 +105,7 @@ def decoded_products(
 
 
 def _runs(rows: Tensor, chosen: npt.NDArray[np.intp] | None) -> Tensor:
-    """Return the chosen runs of coordinates of rows, shape (k, d)."""
+    """Select the columns of ``rows`` that lie in the ``chosen`` runs of `RUN` coordinates; all columns for None."""
     if chosen is None:
         return rows
     index = (chosen[:, None] * RUN + np.arange(RUN)).reshape(-1)

@@ -1,12 +1,11 @@
 """Counts, weighted sums and inner products of packed signs, bit-identical on every processor.
 
-Of two vectors over {-1, 1}, the product over B coordinates is B less twice the number of bits that differ. Of two over
-{-1, 0, 1}, it is the number of places where neither is zero, less twice the number of those where the signs differ. These are
-whole numbers.
+For vectors over {-1, 1}, the inner product over B coordinates is B minus twice the number of differing bits. Over {-1, 0, 1},
+it is the number of coordinates where both are non-zero, minus twice the number of those with opposite signs.
 
-*The order.* Coordinates are cut into `Pieces`. The number of a piece is multiplied by the scale of the one vector, then by that
-of the other, and pieces are added one after the other. Where a vector has one scale, whole numbers are added, and the scales
-come last.
+The order of operations is fixed. Coordinates are split into `Pieces`. Each piece's integer product is multiplied by the first
+vector's scale, then by the second's, and the pieces are added in order. With one scale per vector, the integers are summed
+first.
 """
 
 from __future__ import annotations
@@ -49,7 +48,7 @@ __all__ = [
 ]
 
 PIECE = 4096
-"""Coordinates at most. It decides the order of some sums, so it depends on nothing."""
+"""The maximum number of coordinates in a piece of a block. It determines summation order, so it must stay constant."""
 
 Integers = npt.NDArray[np.int64]
 Words = npt.NDArray[np.uint64]
@@ -58,14 +57,14 @@ Bytes = npt.NDArray[np.uint8]
 
 @dataclass(frozen=True)
 class Pieces:
-    """Pieces of blocks that lie end to end.
+    """A split of consecutive coordinate blocks into p pieces of at most `PIECE` coordinates.
 
     Attributes
     ----------
     starts : numpy.ndarray, shape (p + 1,), int64
-        Their first coordinates, and the end of the last.
+        The start of each piece, followed by the end of the last.
     blocks : numpy.ndarray, shape (p,), int64
-        The number of the block that each is a part of.
+        The index of the block that contains each piece.
 
     Examples
     --------
@@ -80,7 +79,7 @@ class Pieces:
 
     @classmethod
     def of(cls, sizes: Sequence[int]) -> Pieces:
-        """Cut blocks of these sizes, each above zero."""
+        """Split consecutive blocks of these positive sizes into pieces."""
         lengths = np.asarray(sizes, np.int64)
         counts = -(-lengths // PIECE)
         blocks = np.repeat(np.arange(lengths.size, dtype=np.int64), counts)
@@ -92,15 +91,15 @@ class Pieces:
         return self.blocks.size
 
     def by_block(self, counts: npt.NDArray[np.integer]) -> Integers:
-        """Return the sums of each block's counts, shape (n, ...), given one for each piece, shape (p, ...)."""
+        """Sum per-piece counts, shape (p, ...), into per-block counts, shape (n, ...)."""
         first = np.flatnonzero(np.diff(self.blocks, prepend=-1))
         return np.asarray(np.add.reduceat(counts, first, axis=0, dtype=np.int64))
 
 
 def alike(sizes: Sequence[int], most: int) -> Iterator[tuple[int, int, int, int]]:
-    """Yield the number of a block, how many of its size to take with it, their first coordinate, and their size.
+    """Batch consecutive equal-sized blocks, yielding (first block index, block count, start coordinate, block size).
 
-    Together they have at most ``most`` words; of a larger block the size is that of a part.
+    A batch has at most ``most`` 64-bit words. A larger block is yielded in parts, each with the part's start and size.
     """
     block = start = 0
     while block < len(sizes):
@@ -117,7 +116,7 @@ def alike(sizes: Sequence[int], most: int) -> Iterator[tuple[int, int, int, int]
 
 
 def words_of(bitmaps: Bytes, start: int, size: int, count: int) -> Words:
-    """Return blocks of bitmaps as words, shape (k, count, words), given as rows of bytes; what is beyond a block is zero."""
+    """Return ``count`` blocks of ``size`` bits from ``start`` of k bitmaps, as zero-padded uint64, shape (k, count, words)."""
     rows = bitmaps[:, start // 8 : packed_size(start + size * count)]
     if start % 8:  # only after a block of fewer than eight coordinates
         bits = np.unpackbits(rows, axis=1, bitorder="little")[:, start % 8 :][:, : size * count]
@@ -127,52 +126,49 @@ def words_of(bitmaps: Bytes, start: int, size: int, count: int) -> Words:
 
 
 def clear_beyond(words: Words, size: int) -> Words:
-    """Clear the bits beyond the last coordinate of a block."""
+    """Zero the padding bits in the last 64-bit word of blocks of ``size`` bits, in place, and return ``words``."""
     if size % 64:
         words[..., -1] &= np.uint64((1 << size % 64) - 1)
     return words
 
 
 SignCounts = tuple[int, int, int]
-"""Of negative entries, of zeros of either sign, and of positive ones."""
+"""The numbers of (negative, zero, positive) entries in a vector; -0.0 counts as zero."""
 
 
 def dense_counts(values: Tensor) -> SignCounts:
-    """Return the counts of a vector, shape (d,), of finite numbers."""
-    positive, some = int((values > 0).sum()), int(torch.count_nonzero(values))
-    return some - positive, values.numel() - some, positive
+    """Count the negative, zero and positive entries of a finite vector."""
+    positive, non_zero = int((values > 0).sum()), int(torch.count_nonzero(values))
+    return non_zero - positive, values.numel() - non_zero, positive
 
 
 def bitmap_counts(bitmap: bytes, d: int) -> SignCounts:
-    """Return the counts of d packed signs, bit 1 for +1 and 0 for -1, with zero padding."""
+    """Return the (negative, zero, positive) counts of d packed signs: bit 1 is +1, bit 0 is -1, and padding is zero."""
     positive = count_bits(bitmap)
     return d - positive, 0, positive
 
 
 def among_zeros(counts: SignCounts, d: int) -> SignCounts:
-    """Return the counts of d entries of which these are some and the others are zero."""
+    """Extend the sign counts of a sparse vector's stored values to all d entries, counting the rest as zeros."""
     negative, _, positive = counts
     return negative, d - negative - positive, positive
 
 
 # Weighted sums of packed signs, without unpacking a vector: the same bits on every processor.
 #
-# *The order.* Vectors are taken in groups of eight. At a coordinate the signs of a group make one byte, and only 256 sums of
-# eight weights with signs exist: ((+-w_1 +- w_2 +- w_3) + (+-w_4 +- w_5 +- w_6)) + (+-w_7 +- w_8). Each coordinate looks its
-# own up. The sums of the groups are added to the accumulator one after the other. So one addition serves eight vectors, and the
-# order of the additions depends on the order of the vectors alone.
-#
-# Three signs have only eight sums, and a wide register holds them all. So a processor that has such registers looks up eight
-# coordinates at once.
+# Vectors are taken in groups of eight. At each coordinate a group's signs form one byte, which indexes a table of the 256 sums
+# ((+-w_1 +- w_2 +- w_3) + (+-w_4 +- w_5 +- w_6)) + (+-w_7 +- w_8). The groups are added to the accumulator in order. So one
+# addition serves eight vectors, and the summation order depends only on the order of the vectors. The eight sums of three
+# weights fit in one SIMD register, which lets a kernel look up eight coordinates at once.
 
 GROUP = 8
-"""Vectors whose bits at a coordinate make one byte."""
+"""The number of sign vectors summed per table lookup; their bits at one coordinate form a byte."""
 
 _THIRD = 3
-"""Weights that are added one after the other."""
+"""The number of weights per partial sum: a group of eight is added as 3 + 3 + 2, as in the C kernel."""
 
 _COORDINATES = 1 << 17
-"""Looked up at a time where numpy does it: fewer cost calls, and more leave the cache."""
+"""Coordinates per table lookup in the NumPy fallback; it balances call overhead against cache size."""
 
 _STEPS = ((7, 0x00AA00AA00AA00AA), (14, 0x0000CCCC0000CCCC), (28, 0x00000000F0F0F0F0))
 """Shifts and masks that transpose 8 x 8 bits in a word (Warren, Hacker's Delight, section 7-3)."""
@@ -181,37 +177,18 @@ Floats = npt.NDArray[np.floating]
 
 
 def accumulate_signs(out: Floats, bitmaps: Sequence[bytes], weights: Floats) -> None:
-    """Add the weighted sum of packed sign vectors to ``out`` in place.
+    """Add the weighted sum of m packed sign vectors to ``out``, shape (d,), float32 or float64, in place.
 
-    Parameters
-    ----------
-    out : numpy.ndarray, shape (d,), float32 or float64
-        The accumulator.
-    bitmaps : sequence of bytes, m of them
-        Each ceil(d / 8) bytes; bit 1 stands for +1, bit 0 for -1.
-    weights : numpy.ndarray, shape (m,)
-        One weight for each bitmap.
-
-    Notes
-    -----
-    Off by at most (m / 8 + 8) eps sum_i |w_i|, eps that of ``out``.
+    Each bitmap has ceil(d / 8) bytes, with bit 1 for +1 and bit 0 for -1. ``weights`` has shape (m,). The rounding error is at
+    most (m / 8 + 8) eps sum_i |w_i|, where eps is the machine epsilon of ``out``.
     """
     accumulate_block_signs(out, bitmaps, weights[:, None], [out.size])
 
 
 def accumulate_block_signs(out: Floats, bitmaps: Sequence[bytes], weights: Floats, sizes: Sequence[int]) -> None:
-    """Add sums of packed sign vectors to ``out`` in place, with a weight for each vector and block of coordinates.
+    """Add m packed sign vectors to ``out`` like `accumulate_signs`, but with one weight per vector and block.
 
-    Parameters
-    ----------
-    out : numpy.ndarray, shape (d,), float32 or float64
-        The accumulator.
-    bitmaps : sequence of bytes, m of them
-        As in `accumulate_signs`.
-    weights : numpy.ndarray, shape (m, n)
-        One weight for each bitmap and block.
-    sizes : sequence of int, n of them
-        The blocks' sizes, which add up to d.
+    ``sizes`` gives the n consecutive blocks and sums to d. ``weights`` has shape (m, n).
     """
     if not len(bitmaps):
         return
@@ -232,7 +209,7 @@ def accumulate_block_signs(out: Floats, bitmaps: Sequence[bytes], weights: Float
 
 
 def _add(out: Floats, bitmaps: Sequence[bytes], weights: Floats, ends: npt.NDArray[np.int64]) -> None:
-    """Do the same with numpy."""
+    """Add block-weighted sign vectors to ``out``; the NumPy fallback of `accumulate_block_signs`."""
     for first in range(0, len(bitmaps), GROUP):
         group = bitmap_rows(bitmaps[first : first + GROUP])
         sums = signed_sums(weights[:, first : first + GROUP])  # (n, 256)
@@ -247,17 +224,17 @@ def _add(out: Floats, bitmaps: Sequence[bytes], weights: Floats, ends: npt.NDArr
 
 
 def signed_sums(weights: Floats) -> Floats:
-    """Return the sums of k <= 8 weights for all signs, shape (n, 2**k); bit i of a place is the sign of weight i."""
+    """Tabulate all signed sums of k <= 8 weights per row, (n, k) -> (n, 2**k); index bit i set means +w_i, else -w_i."""
     return _sums(weights, -weights)
 
 
 def subset_sums(weights: Floats) -> Floats:
-    """Return the sums of some of k <= 8 weights, shape (n, 2**k), given (n, k); bit i of a place is for weight i."""
+    """Tabulate all subset sums of k <= 8 weights per row, (n, k) -> (n, 2**k); index bit i set includes w_i."""
     return _sums(weights, np.zeros_like(weights))
 
 
 def _sums(if_set: Floats, if_clear: Floats) -> Floats:
-    """Return the sums for all bytes of k bits, each of which chooses between two terms, shapes (n, k)."""
+    """Tabulate sums for all k-bit indices, (n, k) -> (n, 2**k); bit i selects term i from ``if_set`` or ``if_clear``."""
     partial_sums, *others = [
         _in_order(if_set[:, k : k + _THIRD], if_clear[:, k : k + _THIRD]) for k in range(0, if_set.shape[1], _THIRD)
     ]
@@ -267,7 +244,7 @@ def _sums(if_set: Floats, if_clear: Floats) -> Floats:
 
 
 def _in_order(if_set: Floats, if_clear: Floats) -> Floats:
-    """Return the same, added one after the other."""
+    """Tabulate the sums for all bit patterns like `_sums`, but add the terms strictly from left to right."""
     sums = np.stack([if_clear[:, 0], if_set[:, 0]], axis=1)
     for with_bit, without in zip(if_set.T[1:], if_clear.T[1:], strict=True):
         sums = np.concatenate([sums + without[:, None], sums + with_bit[:, None]], axis=1)
@@ -275,7 +252,7 @@ def _in_order(if_set: Floats, if_clear: Floats) -> Floats:
 
 
 def codes_of(group: npt.NDArray[np.uint8]) -> npt.NDArray[np.uint8]:
-    """Return for each coordinate the byte whose bit i is that of bitmap i, given k <= 8 bitmaps, shape (k, ...) of bytes."""
+    """Transpose k <= 8 bitmaps, shape (k, ...), to one byte per coordinate, whose bit i comes from bitmap i."""
     group = group.reshape(len(group), -1)
     columns = np.zeros((group.shape[1], GROUP), np.uint8)
     columns[:, : len(group)] = group.T
@@ -288,12 +265,11 @@ def codes_of(group: npt.NDArray[np.uint8]) -> npt.NDArray[np.uint8]:
 
 # Inner products of packed signs with one dense vector, without unpacking a vector: the same bits on every processor.
 #
-# *The order.* Only 16 sums of four coordinates with signs exist: ((+-x_1 +- x_2) +- x_3) +- x_4. Each is computed once, and
-# every vector looks its own up. The 16 sums of a word of 64 coordinates are added in halves, the upper to the lower. Words are
-# added one after the other within a piece of coordinates, and pieces as `sums.total` does.
+# The 16 signed sums ((+-x_1 +- x_2) +- x_3) +- x_4 of every four coordinates are tabulated once for all vectors. The 16 terms
+# of a 64-bit word are added pairwise, upper half to lower half. A piece's words are added in order, and pieces by `total`.
 
 _QUARTETS = 16
-"""Groups of four coordinates in a word."""
+"""The number of four-coordinate groups in a 64-bit word."""
 
 _SHIFTS = np.arange(0, 64, 4, dtype=np.uint64)
 
@@ -301,21 +277,10 @@ Doubles = npt.NDArray[np.float64]
 
 
 def sign_dots(bitmaps: Sequence[bytes], x: Doubles, sizes: Sequence[int]) -> Doubles:
-    """Return the inner products of m packed sign vectors with x, block by block of coordinates.
+    """Return the per-block inner products of m packed sign vectors with the dense vector x, shape (m, n).
 
-    Parameters
-    ----------
-    bitmaps : sequence of bytes, m of them
-        Each ceil(d / 8) bytes; bit 1 stands for +1, bit 0 for -1.
-    x : numpy.ndarray, shape (d,), float64
-        The dense vector.
-    sizes : sequence of int, n of them
-        The blocks' sizes, which add up to d; as for `sign_sums.accumulate_block_signs`.
-
-    Returns
-    -------
-    numpy.ndarray, shape (m, n), float64
-        One number for each vector and block, off by at most (70 + log2 d) 2^-53 sum_j |x_j|.
+    Each bitmap has ceil(d / 8) bytes, with bit 1 for +1 and bit 0 for -1. ``sizes`` gives the n consecutive blocks and sums to
+    d. The rounding error is at most (70 + log2 d) 2^-53 sum_j |x_j|.
 
     Examples
     --------
@@ -344,7 +309,7 @@ def sign_dots(bitmaps: Sequence[bytes], x: Doubles, sizes: Sequence[int]) -> Dou
 
 
 def _dot_with_numpy(out: Doubles, bitmaps: Sequence[bytes], x: Doubles, pieces: Pieces) -> None:
-    """Do the same with numpy, a piece at a time."""
+    """Add each piece's inner products with x to ``out``, shape (pieces, m); the NumPy fallback of `sign_dots`."""
     rows = bitmap_rows(bitmaps)
     for out_row, start, stop in zip(out, pieces.starts[:-1].tolist(), pieces.starts[1:].tolist(), strict=True):
         words = words_of(rows, start, stop - start, 1)[:, 0]  # (m, words)
@@ -361,26 +326,24 @@ def _dot_with_numpy(out: Doubles, bitmaps: Sequence[bytes], x: Doubles, pieces: 
 
 
 _TILE = 3
-"""Vectors that the kernel compares with as many others at a time."""
+"""The Gram kernel works on tiles of this many vectors by this many vectors."""
 
 _ROOM = 4 * PIECE // 64
-"""Words of each vector that the kernel lays side by side."""
+"""The Gram kernel's scratch space per vector, in 64-bit words."""
 
 _WORDS = 512
-"""Words of each vector that numpy compares at a time: 0.8 MB for 200 vectors."""
+"""The 64-bit words per vector that the NumPy fallback compares at once: 0.8 MB for 200 vectors."""
 
 
 def sign_products(signs: Signs, chosen: npt.NDArray[np.intp] | None = None, *, rows: int | None = None) -> Doubles:
-    """Return the inner products of m vectors, shape (m, m), float64, symmetric.
+    """Return the symmetric float64 Gram matrix of m scaled sign vectors, shape (m, m).
 
     Parameters
     ----------
-    signs : Signs
-        The vectors.
     chosen : numpy.ndarray of int, optional
-        Estimate them from these runs of `products.RUN` coordinates.
+        Estimate the matrix from these runs of `products.RUN` coordinates.
     rows : int, optional
-        Compute only the products with the first so many vectors; the rest of the matrix is not to be used.
+        Compute only the first ``rows`` rows and columns; the other entries are undefined.
 
     Examples
     --------
@@ -403,9 +366,9 @@ def sign_products(signs: Signs, chosen: npt.NDArray[np.intp] | None = None, *, r
 
 
 def _at_runs(signs: Signs, chosen: npt.NDArray[np.intp]) -> Signs:
-    """Return signs at some coordinates only: the chosen runs of `RUN`, end to end, in ascending order."""
+    """Restrict sign vectors to the ``chosen`` runs of `RUN` coordinates, concatenated in ascending order."""
     d, begins, runs = sum(signs.sizes), np.cumsum([0, *signs.sizes[:-1]]), np.sort(chosen)
-    edges = np.union1d(runs * RUN, begins[np.isin(begins // RUN, runs)])  # where parts of blocks begin that are seen
+    edges = np.union1d(runs * RUN, begins[np.isin(begins // RUN, runs)])  # starts of the sampled parts of blocks
     stops = np.minimum(np.append(edges[1:], d), (edges // RUN + 1) * RUN)
     blocks = np.searchsorted(begins, edges, side="right") - 1
     first = np.flatnonzero(np.diff(blocks, prepend=-1))
@@ -414,7 +377,7 @@ def _at_runs(signs: Signs, chosen: npt.NDArray[np.intp]) -> Signs:
 
 
 def _add_pairs(products: Doubles, signs: Signs, scales: Doubles, pieces: Pieces, wanted: int) -> None:
-    """Add the first rows of the products over all pieces, on the diagonal and above it; what is below is not to be used."""
+    """Add the first ``wanted`` rows of the Gram matrix's upper triangle to ``products``; the lower triangle is undefined."""
     add = kernels.kernel("multiply_signs")
     if add is None:
         _add_with_numpy(products, signs, scales, pieces, wanted)
@@ -433,7 +396,7 @@ def _add_pairs(products: Doubles, signs: Signs, scales: Doubles, pieces: Pieces,
 
 
 def _add_with_numpy(products: Doubles, signs: Signs, scales: Doubles, pieces: Pieces, wanted: int) -> None:
-    """Do the same with numpy."""
+    """Add the upper triangle of the sign vectors' Gram matrix to ``products``; the NumPy fallback of `_add_pairs`."""
     rows, below = bitmap_rows(signs.plus), None if signs.minus is None else bitmap_rows(signs.minus)
     one_scale = len(scales) == 1  # then whole numbers are added, in any order
     for first, count, start, size in alike(signs.sizes if one_scale else np.diff(pieces.starts).tolist(), _WORDS):
@@ -453,7 +416,7 @@ def _add_with_numpy(products: Doubles, signs: Signs, scales: Doubles, pieces: Pi
 
 
 def _counts(words: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint16]:
-    """Return how many bits are set in blocks of at most `_WORDS` words, shape (k, count)."""
+    """Count the set bits of each block, (k, count, words) -> (k, count); a block has at most `_WORDS` words."""
     k, count, n = words.shape
     counts = np.bitwise_count(words)
     sums = counts.reshape(k, n).sum(axis=1, dtype=np.uint16)[:, None] if count == 1 else counts.sum(axis=2, dtype=np.uint16)

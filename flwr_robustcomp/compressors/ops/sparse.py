@@ -22,19 +22,16 @@ __all__ = ["DENSE", "Entries", "accumulate_entries", "sparse_products"]
 Entries = tuple[npt.NDArray[np.int64], npt.NDArray[np.floating]]
 """Ascending positions of a vector and the values there, each of shape (k,)."""
 
-_GROUP_ENTRIES = 8 << 20  # of the vectors that are read at a time, twice: 64 MB each, 96 MB of float64
-_BLOCK_BYTES = 8 << 20  # of the columns that are written out at a time, twice
+_GROUP_ENTRIES = 8 << 20  # per group of vectors; two groups are in memory, 64 MB each (96 MB for float64)
+_BLOCK_BYTES = 8 << 20  # per densified block of columns; two are in memory
 
 DENSE = 1 / 16
-"""Share of entries above which a block of columns is multiplied as dense.
-
-A sparse product costs in proportion to the entries, a dense one the same whatever they are.
-"""
+"""The density above which a block of columns is multiplied as a dense matrix, whose cost does not grow with density."""
 
 
 @dataclass(frozen=True)
 class _Group:
-    """Some vectors: all their positions and values, one vector after the other, and where each begins."""
+    """A batch of sparse vectors in CSR layout: concatenated positions and values, and each vector's start offset."""
 
     positions: npt.NDArray[np.uint32]
     values: npt.NDArray[np.floating]
@@ -44,14 +41,14 @@ class _Group:
         return self.starts.size - 1
 
     def cuts(self, edges: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
-        """Return where each vector reaches n edges of blocks of columns, shape (m, n)."""
+        """Return the offset of each vector's first entry at or after each of n column boundaries, shape (m, n)."""
         bounds = zip(self.starts, self.starts[1:], strict=False)
         return np.stack([a + np.searchsorted(self.positions[a:b], edges) for a, b in bounds])
 
     def entries(
         self, first: npt.NDArray[np.int64], last: npt.NDArray[np.int64], start: int
     ) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64], npt.NDArray[np.float64]]:
-        """Return the rows, columns from ``start``, and values of each vector's entries between two cuts, row by row."""
+        """Return COO (rows, columns - start, values) of each vector's entries between its offsets ``first`` and ``last``."""
         slices = [slice(a, b) for a, b in zip(first.tolist(), last.tolist(), strict=True)]
         rows = np.repeat(np.arange(len(self)), last - first)
         columns = np.concatenate([self.positions[piece] for piece in slices]).astype(np.int64) - start
@@ -66,28 +63,24 @@ def sparse_products(
     *,
     dense: float = DENSE,
 ) -> npt.NDArray[np.float64]:
-    """Return the inner products of m sparse vectors, shape (m, m).
+    """Return the Gram matrix of m sparse vectors of equal dimension, shape (m, m).
 
     Parameters
     ----------
     read : callable
-        Returns the entries of a payload.
-    payloads : sequence of Payload, m of them
-        All of d coordinates.
+        Returns the positions and values of a payload.
     counts : sequence of int, m of them
-        How many entries each has.
+        The number of stored entries in each payload.
     chosen : numpy.ndarray of int, optional
-        Runs of `RUN` coordinates, for a sketch.
+        Estimate the matrix from these runs of `RUN` coordinates.
     dense : float
-        Share of entries above which a block of columns is written out.
+        The density above which a block of columns is multiplied as a dense matrix.
 
     Notes
     -----
-    Columns are taken a block at a time: its entries times the block written out, shape (columns, m), a product that costs
-    m multiplications an entry; where a block is full, the product of two dense ones. Vectors are read in groups of so many
-    entries, each group once for every one before it: memory is that of two groups and two blocks, whatever m. Merging
-    the sorted positions of all vectors was tried: it is faster below one entry in a thousand, and many times slower where the
-    vectors have their large entries in the same places, as updates do.
+    Each block of columns is a sparse-by-dense product, at m multiplications per entry. Vectors are read in groups of bounded
+    size, and each group is read again for every later one. So memory holds two groups and two blocks, for any m. Merging sorted
+    positions is faster only below a density of 1/1000, and much slower if the supports overlap, as they do for updates.
     """
     m = len(payloads)
     gram = np.zeros((m, m))
@@ -107,7 +100,7 @@ def sparse_products(
 
 
 def _groups(counts: Sequence[int]) -> Iterator[slice]:
-    """Cut vectors into runs of at most `_GROUP_ENTRIES` entries, or of one vector."""
+    """Yield slices of consecutive vectors with at most `_GROUP_ENTRIES` entries in total; a larger vector stands alone."""
     start = total = 0
     for i, count in enumerate(counts):
         if i > start and total + count > _GROUP_ENTRIES:
@@ -134,20 +127,20 @@ def _chosen(positions: npt.NDArray[np.int64], values: npt.NDArray[np.floating], 
 
 
 def _products(a: _Group, b: _Group, d: int, dense: float) -> npt.NDArray[np.float64]:
-    """Return the inner products of the vectors of two groups, in double precision; symmetric where they are the same."""
+    """Return the float64 inner products between the vectors of two groups; exactly symmetric if ``a`` is ``b``."""
     width = min(d, max(RUN, _BLOCK_BYTES // (8 * max(len(a), len(b)))))
     edges = np.arange(0, d + width, width)
     cuts = a.cuts(edges)
-    others = cuts if a is b else b.cuts(edges)
+    b_cuts = cuts if a is b else b.cuts(edges)
     out = torch.zeros(len(a), len(b), dtype=torch.float64)
     right = torch.zeros(width, len(b), dtype=torch.float64)
     for i, start in enumerate(edges[:-1].tolist()):
         rows, columns, values = left = a.entries(cuts[:, i], cuts[:, i + 1], start)
-        theirs = left if a is b else b.entries(others[:, i], others[:, i + 1], start)
-        if not rows.size or not theirs[0].size:
+        b_entries = left if a is b else b.entries(b_cuts[:, i], b_cuts[:, i + 1], start)
+        if not rows.size or not b_entries[0].size:
             continue
-        place = theirs[1], theirs[0]
-        right.numpy()[place] = theirs[2]
+        place = b_entries[1], b_entries[0]
+        right.numpy()[place] = b_entries[2]
         if rows.size <= dense * len(a) * width:
             index = torch.from_numpy(np.stack([rows, columns]))
             shape = (len(a), width)
@@ -165,23 +158,12 @@ def _products(a: _Group, b: _Group, d: int, dense: float) -> npt.NDArray[np.floa
     return (gram + gram.T) / 2 if a is b else gram
 
 
-# Weighted sums of sparse vectors: the same bits on every processor.
-#
-# *The order.* One vector after the other is added, in the accumulator's precision: the product of weight and value is rounded,
-# then the sum. An entry costs about a nanosecond, less than reading its position does: there is nothing here for threads.
-
-
 def accumulate_entries(out: Tensor, entries: Iterable[Entries], weights: Sequence[float]) -> None:
-    """Add the weighted sum of m sparse vectors to ``out`` in place; one vector is read at a time.
+    """Add the weighted sum of m sparse vectors to ``out`` in place, reading one vector at a time.
 
-    Parameters
-    ----------
-    out : Tensor, shape (d,), float32 or float64, contiguous, on the CPU
-        The accumulator.
-    entries : iterable of pairs of numpy.ndarray, m of them
-        Distinct positions below d, and the values there, each of shape (k,).
-    weights : sequence of float, m of them
-        One weight for each vector.
+    ``out`` is a contiguous float32 or float64 CPU tensor, shape (d,). Each vector's positions must be distinct and below d.
+    Vectors are added in order, and each product and sum is rounded to the dtype of ``out``, so every processor gives the same
+    bits. Threads would not help: an entry takes about a nanosecond, less than decoding its position.
     """
     target: npt.NDArray[np.floating] = out.numpy()
     add = kernels.kernel(f"add_entries_f{8 * target.itemsize}") if target.flags.c_contiguous else None
