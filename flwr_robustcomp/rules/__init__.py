@@ -1,7 +1,4 @@
-"""Aggregation rules for the packed vectors that filters leave: mathematics, free of flwr.
-
-`RULES` is the closed registry that strategies, scenarios and the contract tests walk.
-"""
+"""Aggregation rules for filtered, packed updates: mean, trimmed mean and median. This package does not import flwr."""
 
 from __future__ import annotations
 
@@ -24,4 +21,4 @@ RULES: dict[str, type[Rule]] = Registry.of(
         "trimmed-mean": "rules.trimmed_mean:TrimmedMean",
     }
 )
-"""Every rule by the name that strategies and scenarios use."""
+"""The closed registry of aggregation rules, by the names that strategies and scenarios use."""

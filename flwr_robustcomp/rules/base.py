@@ -1,4 +1,4 @@
-"""`Rule`, which aggregates the packed vectors that the filters leave, and the default `Mean`."""
+"""`Rule`, the interface for aggregating filtered, packed updates, and the default rule `Mean`."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ __all__ = ["Mass", "Mean", "Rule", "surviving_shares"]
 
 @dataclass(frozen=True)
 class Mass:
-    """How much of k vectors a rule left in the aggregate.
+    """The l1 mass of k vectors before and after a rule's trimming.
 
     Attributes
     ----------
     total, survived : numpy.ndarray, shape (k,), float64
-        The l1 norm of each vector, and of what was not cut of it; in one unit for all parts of a model.
+        The l1 norm of each vector, and of its untrimmed entries. Masses of different parts of a model can be added.
 
     Examples
     --------
@@ -44,26 +44,25 @@ class Mass:
 
     @property
     def shares(self) -> Matrix:
-        """What survived, out of 1, shape (k,); 1 of a zero vector."""
+        """The fraction of each vector's l1 norm that survived trimming, shape (k,); 1 for a zero vector."""
         return np.divide(self.survived, self.total, out=np.ones_like(self.total), where=self.total > 0)
 
 
 def surviving_shares(coefficients: Matrix, uncut: Matrix) -> Matrix:
-    """Return which share of each of m vectors went into the aggregate, shape (m,).
+    """Return the fraction of each of m updates that entered the aggregate, after the filters and the rule; shape (m,).
 
     Parameters
     ----------
     coefficients : numpy.ndarray, shape (k, m), float64
-        What filters made of the vectors, none negative.
+        The filters' output: k non-negative combinations of the updates.
     uncut : numpy.ndarray, shape (k,), float64
-        What a rule left of each of these k (`Mass.shares`).
+        The fraction of each combination that the rule kept (`Mass.shares`).
 
     Notes
     -----
-    A filter that picks vectors gives each a row of its own: what survives of a vector is the coefficient, times what the rule
-    left. In mixtures a weight says nothing by itself: a single mean of n vectors gives each about 1/n, and bucketing leaves
-    half as many rows as it was given, although nothing is lost. So a column that sums to k/n counts as the whole vector, n
-    being how many vectors were used: the shares of vectors that count alike are 1, whatever k is.
+    If each row selects one update, its share is the coefficient times ``uncut``. If rows mix updates, as in a mean or in
+    bucketing, coefficients are small even though nothing is lost. Shares are then multiplied by n/k, where n is the number of
+    updates used, so that equally weighted updates get 1 for any k.
 
     Examples
     --------
@@ -83,14 +82,14 @@ def surviving_shares(coefficients: Matrix, uncut: Matrix) -> Matrix:
 @renamed_method("reach", "norm_bound")
 @dataclass(frozen=True)
 class Rule(ABC):
-    """How the vectors that filters leave become one; immutable, and free of any state.
+    """Base class of aggregation rules, which reduce the filtered updates to one vector. Rules are immutable and stateless.
 
     Attributes
     ----------
     name : str
         The name in the registry and in scenarios.
     by_coordinate : bool
-        Whether it compares the values that the vectors have at a coordinate.
+        Whether the rule compares values coordinate by coordinate, as a median does.
 
     Examples
     --------
@@ -104,25 +103,17 @@ class Rule(ABC):
 
     @abstractmethod
     def cut(self, k: int, trim: int) -> int:
-        """Return how many of k values it cuts on each side of a coordinate, if ``trim`` Byzantine ones are expected."""
+        """Return how many of a coordinate's k values the rule trims from each end, if ``trim`` of them may be Byzantine."""
 
     def norm_bound(self, bounds: Bounds, trim: int) -> float:
-        """Return C such that the outcome is at most C R long, R being the largest honest norm.
+        """Return C such that the aggregate's norm is at most C times the largest honest norm.
 
-        Parameters
-        ----------
-        bounds : Bounds
-            What the filters promise of the vectors that they leave.
-        trim : int
-            How many of these may be Byzantine.
+        ``bounds`` are the filters' guarantees for their k output vectors, of which ``trim`` may be Byzantine.
 
-        Notes
-        -----
-        The default is for rules that cut b of k values on each side of every coordinate, with b >= ``trim``. A cut takes length
-        away, so that the sum of what is left is at most k times as long as the longest vector, and their mean k / (k - 2b)
-        times. Every entry lies between the smallest and the largest honest value at its coordinate: the squares add up to at
-        most those of all k - trim honest vectors. How many there are, filters decide by what they see: the largest bound of all
-        k that they can leave holds.
+        The default suits rules that trim b >= ``trim`` values from each end of every coordinate, and takes the smaller of two
+        bounds. Trimming only shortens vectors, so the mean is at most k / (k - 2b) times the longest. Every entry also lies in
+        the honest range, so the squared norm is at most the sum over the k - trim honest vectors. Since k depends on the data,
+        the result is the maximum over all possible k.
         """
         return max(self._norm_bound(k, bounds, trim) for k in range(bounds.count, bounds.most + 1))
 
@@ -134,18 +125,18 @@ class Rule(ABC):
     def combine(
         self, out: Tensor, compressor: Compressor, payloads: Sequence[Payload], coefficients: Matrix, trim: int
     ) -> Mass:
-        """Add the outcome to a vector, and return what survived.
+        """Aggregate the packed updates, add the result to ``out``, and return the l1 mass that survived trimming.
 
         Parameters
         ----------
         out : Tensor, shape (d,), float32 or float64, contiguous, on the CPU
-            What the outcome is added to.
+            The accumulator.
         compressor : Compressor
             Reads the payloads.
         payloads : sequence of Payload, m of them
-            All of d coordinates.
+            The updates, each of d coordinates.
         coefficients : numpy.ndarray, shape (k, m), float64
-            What filters made of the vectors: each of k rows is a combination of them, and none is negative.
+            The filters' output: k non-negative combinations of the updates.
         trim : int
             How many of the k may be Byzantine.
         """
@@ -153,11 +144,9 @@ class Rule(ABC):
 
 @dataclass(frozen=True)
 class Mean(Rule):
-    """Add what filters leave with equal weights: one weighted sum, straight from the packed form.
+    """The mean of the filtered updates, computed as one weighted sum on the packed form.
 
-    Notes
-    -----
-    It cuts nothing, so that it loses nothing where nodes are non-IID, and what it withstands is what the filters do.
+    It trims nothing, so it loses no signal on non-IID data, and all robustness comes from the filters.
 
     Examples
     --------
@@ -175,17 +164,17 @@ class Mean(Rule):
     by_coordinate: ClassVar[bool] = False
 
     def cut(self, k: int, trim: int) -> int:
-        """Return 0."""
+        """Return 0: the mean trims no values."""
         return 0
 
     def norm_bound(self, bounds: Bounds, trim: int) -> float:
-        """Return the smaller of what the filters promise of their mean and of single vectors."""
+        """Return the smaller of the filters' two norm bounds: for single vectors, and for their mean."""
         return min(bounds.longest, bounds.mean)
 
     def combine(
         self, out: Tensor, compressor: Compressor, payloads: Sequence[Payload], coefficients: Matrix, trim: int
     ) -> Mass:
-        """Add one weighted sum; a payload of weight zero is not touched."""
+        """Add the mean of the filtered updates to ``out``. Payloads of weight zero are not decoded."""
         weights = coefficients.mean(axis=0)
         used = np.flatnonzero(weights).tolist()
         compressor.accumulate(out, [payloads[i] for i in used], weights[used].tolist())

@@ -1,20 +1,15 @@
-"""The trimmed mean of scaled signs without sorting a single coordinate: from running counts, 64 coordinates a word.
+"""The coordinate-wise trimmed mean of scaled sign vectors, computed with bit-sliced counters instead of sorting.
 
-At a coordinate let k vectors have the values s_i e_i with e_i in {-1, 0, 1} and scales s_i >= 0. In ascending order come the
-negatives, that of the largest scale first; then the zeros; then the positives, that of the smallest scale first. Number the
-vectors by falling scale. Let vector i be positive there, and let it be the r-th positive. Then r - 1 values lie above it and
-k - r below. It is among the b values that are cut above if r <= b, and among the b that are cut below if r > k - b. So it
-survives if b < r <= k - b. A negative vector survives by the same rule among the negatives. Zeros add nothing, cut or not.
+At one coordinate, k vectors have the values s_i e_i, with signs e_i in {-1, 0, 1} and scales s_i >= 0. Number the vectors by
+decreasing scale. If vector i is the r-th positive, r - 1 values lie above it and k - r below. So with b values trimmed from
+each end, it survives if b < r <= k - b. The same rule holds among the negatives. Zeros add nothing, and ties are equal values,
+so their order does not affect the sum.
 
-Ties are values that are equal, so that the order among them does not change the sum.
+Counters can saturate at b + 1. That suffices to test r > b. For r > k - b, write r = i - q, where q counts the non-positive
+vectors up to i. The test becomes q < i - (k - b), which can hold only for the last b vectors, and compares q with at most b.
+The counters are bit-sliced: a word holds one binary digit of 64 counters, so an increment takes one XOR per digit.
 
-*The counts.* r > b asks a count that may stop at b + 1. For the other side write r = i - q, with q the number of vectors up to
-i that are not positive. Then r > k - b is q < i - (k - b). That cannot be unless i is one of the last b vectors, and it asks
-of q no more than numbers up to b. So all counters may stop at b + 1. They are bit-sliced: a word holds one binary digit of 64
-counters, and one is added to any subset of them by an exclusive or for each digit.
-
-Once more than b positives and more than b negatives were seen at a coordinate, all that follow survive: then r > b for each of
-them, and q > b >= i - (k - b).
+Once a coordinate has more than b positives and more than b negatives, all later values survive: r > b and q > b >= i - (k - b).
 """
 
 from __future__ import annotations
@@ -35,7 +30,7 @@ from flwr_robustcomp.rules.base import Mass
 __all__ = ["add_uncut_signs"]
 
 _WORDS = 1 << 11
-"""Words of a bitmap that numpy works on together: counters and bitmaps of a few hundred vectors stay in a core's cache."""
+"""Bitmap words per NumPy batch, chosen so that the counters and bitmaps of a few hundred vectors fit in a core's cache."""
 
 Words = npt.NDArray[np.uint64]
 Floats = npt.NDArray[np.floating]
@@ -44,25 +39,25 @@ _ALL = np.uint64(0xFFFF_FFFF_FFFF_FFFF)
 
 
 def add_uncut_signs(out: Floats, signs: Signs, chosen: npt.NDArray[np.intp], factors: Matrix, cut: int) -> Mass:
-    """Add the sum of what a trimmed mean does not cut to ``out``, shape (d,).
+    """Trim each coordinate of k scaled sign vectors, add the sum of the remaining values to ``out``, and return their mass.
 
     Parameters
     ----------
     out : numpy.ndarray, shape (d,), float32 or float64, contiguous
         The accumulator.
     signs : Signs
-        m vectors.
+        The m sign vectors, with their scales.
     chosen : numpy.ndarray of int, shape (k,)
-        Which of them.
+        The indices of the k vectors to use.
     factors : numpy.ndarray, shape (k,), float64
-        What each is multiplied by, not negative.
+        A non-negative multiplier for each chosen vector.
     cut : int
-        b < k / 2, how many values go on each side of a coordinate.
+        The number of values to trim from each end of a coordinate; below k / 2.
 
     Notes
     -----
-    The same bits on every processor. In order of rank, eight vectors at a time, the scales of the surviving positives are
-    added, and those of the surviving negatives; the difference goes to ``out``. As in `sign_sums`, these sums are looked up.
+    The result is bit-identical on every processor. Vectors are processed by rank, eight at a time. The scales of the surviving
+    positives and negatives are summed by table lookup, as in `sign_sums`, and their difference is added to ``out``.
     """
     scales = signs.scales[chosen] * factors[:, None]  # (k, n)
     order = np.ascontiguousarray(np.argsort(-scales, axis=0, kind="stable").T, np.int64)  # (n, k): by falling scale
@@ -82,7 +77,7 @@ def _add(
     weights: Floats,
     cut: int,
 ) -> tuple[Integers, Integers]:
-    """Add what is not cut; return how many entries are not zero, and how many survive, by block and vector, shapes (n, k)."""
+    """Add the trimmed sum to ``out``; return the counts of non-zero and of surviving entries, each shape (blocks, k)."""
     add = kernels.kernel(f"add_uncut_f{8 * out.itemsize}")
     if add is None:
         return _add_with_numpy(out, plus, minus, sizes, order, weights, cut)
@@ -109,7 +104,7 @@ def _add_with_numpy(
     weights: Floats,
     cut: int,
 ) -> tuple[Integers, Integers]:
-    """Do the same with numpy."""
+    """Compute `_add` in NumPy, as the fallback when the C kernel is unavailable."""
     above, below = bitmap_rows(plus), None if minus is None else bitmap_rows(minus)
     counts = np.zeros((2, *order.shape), np.int64)
     for block, count, start, size in alike(sizes, _WORDS):
@@ -127,12 +122,12 @@ def _add_with_numpy(
 
 
 def _ranked(words: Words, order: npt.NDArray[np.intp]) -> Words:
-    """Return words, shape (k, count, words), in each block's order of the vectors."""
+    """Reorder the k vectors' bitmap words, shape (k, count, words), by each block's ranking in ``order``."""
     return np.asarray(np.take_along_axis(words, order[:, :, None], axis=0))
 
 
 class _Counters:
-    """64 counters a word, which stop at b + 1."""
+    """Bit-sliced counters, 64 per word, that saturate at b + 1. ``full`` marks the saturated ones."""
 
     def __init__(self, b: int, shape: tuple[int, ...]) -> None:
         self._first = (1 << (b + 1).bit_length()) - (b + 1)  # from here b + 1 steps overflow
@@ -141,7 +136,7 @@ class _Counters:
         self.full = np.zeros(shape, np.uint64)
 
     def add(self, bits: Words) -> None:
-        """Add one where a bit is set."""
+        """Increment the counters whose bit is set in ``bits``."""
         self._carry[:] = bits
         for digit in self._digits:
             np.bitwise_and(digit, self._carry, out=self._both)
@@ -150,7 +145,7 @@ class _Counters:
         self.full |= self._carry
 
     def below(self, count: int) -> Words:
-        """Return where fewer than ``count`` <= b were counted."""
+        """Return a bitmap of the counters whose value is below ``count``, which must be at most b."""
         wanted, less, equal = self._first + count, np.zeros_like(self.full), ~self.full
         for k in reversed(range(len(self._digits))):
             if wanted >> k & 1:
@@ -162,7 +157,7 @@ class _Counters:
 
 
 def _uncut(positive: Words, negative: Words, cut: int, *, zeros: bool) -> tuple[Words, Words]:
-    """Return which positives and which negatives of ranked vectors survive; see the top of this file."""
+    """Return bitmaps of the positive and negative entries that survive trimming. Vectors are sorted by decreasing scale."""
     if not cut:
         return positive, negative
     k, shape = len(positive), positive.shape[1:]
@@ -185,7 +180,7 @@ def _uncut(positive: Words, negative: Words, cut: int, *, zeros: bool) -> tuple[
 
 
 def _add_scales(out: Floats, weights: Floats, positive: Words, negative: Words) -> None:
-    """Add scaled bits, of k ranked vectors, to blocks, shape (count, size), given their scales, shape (count, k)."""
+    """Add k sign vectors, given as bitmaps with block scales ``weights``, shape (count, k), to ``out``, (count, size)."""
     count, size = out.shape
     for first in range(0, len(positive), GROUP):
         sums = subset_sums(weights[:, first : first + GROUP])  # (count, 256)

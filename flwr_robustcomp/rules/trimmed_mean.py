@@ -23,24 +23,16 @@ Floats = npt.NDArray[np.floating]
 
 
 def used_columns(compressor: Compressor, payloads: Sequence[Payload], coefficients: Matrix) -> tuple[Columns, Matrix]:
-    """Return the columns and coefficients of the vectors that count: one that was dropped decides neither basis nor mask."""
+    """Return the `Columns` and coefficients of the kept updates only, so that dropped ones affect neither basis nor mask."""
     used = np.flatnonzero(coefficients.any(axis=0)).tolist() or [0]
     return compressor.columns([payloads[i] for i in used]), coefficients[:, used]
 
 
 def add_trimmed_mean(out: Tensor, columns: Columns, coefficients: Matrix, cut: int) -> Mass:
-    """Add the trimmed mean of combinations of packed vectors to ``out``, shape (d,).
+    """Add the coordinate-wise trimmed mean of k combinations of m packed vectors to ``out``; return the surviving l1 mass.
 
-    Parameters
-    ----------
-    out : Tensor, shape (d,), float32 or float64
-        In the model's basis; the trimming is done in the one that the vectors share.
-    columns : Columns
-        m vectors.
-    coefficients : numpy.ndarray, shape (k, m), float64
-        The combinations, none negative.
-    cut : int
-        Below k / 2: how many values go on each side.
+    ``coefficients`` has shape (k, m) and is non-negative. ``cut`` < k / 2 values are trimmed from each end. Trimming happens in
+    the vectors' shared basis, but ``out``, shape (d,), float32 or float64, is in the model's basis.
     """
     k = len(coefficients)
     total = np.zeros(columns.size, out.numpy().dtype)
@@ -59,9 +51,9 @@ def add_trimmed_mean(out: Tensor, columns: Columns, coefficients: Matrix, cut: i
 
 
 def trimmed_columns(values: Floats, cut: int) -> tuple[Floats, Mass]:
-    """Return the trimmed means of the columns of a matrix, shape (k, c), and what survived of its rows.
+    """Return the trimmed mean of each column of a matrix, shape (k, c), and the l1 mass of each row that survived.
 
-    Of values that are equal where the cut falls, all count as surviving.
+    Values that tie at the trimming boundary all count as surviving.
     """
     k, double = len(values), np.float64
     ordered = np.partition(values, sorted({cut, k - cut - 1}), axis=0) if cut else values
@@ -73,7 +65,7 @@ def trimmed_columns(values: Floats, cut: int) -> tuple[Floats, Mass]:
 
 
 def _picked(coefficients: Matrix) -> tuple[npt.NDArray[np.intp], Matrix] | None:
-    """Return which vector each row scales, and by how much, both of shape (k,); None where a row mixes several."""
+    """Return the index and value of each row's only non-zero coefficient, each shape (k,); None if any row has several."""
     if (np.count_nonzero(coefficients, axis=1) > 1).any():
         return None
     chosen = np.asarray(coefficients.argmax(axis=1))
@@ -81,7 +73,7 @@ def _picked(coefficients: Matrix) -> tuple[npt.NDArray[np.intp], Matrix] | None:
 
 
 def _combined(coefficients: Matrix, chosen: tuple[npt.NDArray[np.intp], Matrix] | None, block: Floats) -> Floats:
-    """Return the combinations of a block of columns, shape (k, c)."""
+    """Return ``coefficients @ block``, shape (k, c), by indexing if each row selects a single vector (``chosen``)."""
     if chosen is None:
         return np.asarray(coefficients.astype(block.dtype) @ block)
     return np.asarray(block[chosen[0]] * chosen[1][:, None].astype(block.dtype))
@@ -89,27 +81,24 @@ def _combined(coefficients: Matrix, chosen: tuple[npt.NDArray[np.intp], Matrix] 
 
 @dataclass(frozen=True)
 class TrimmedMean(Rule):
-    """At each coordinate cut the b smallest and the b largest values, and take the mean of the others.
+    """The coordinate-wise trimmed mean: drop the b smallest and b largest values of each coordinate, and average the rest.
 
-    Yin, Chen, Ramchandran and Bartlett 2018, Definition 2, with b the number of Byzantine vectors that are expected, or
-    (k - 1) // 2 of k vectors where that is less.
+    Yin, Chen, Ramchandran and Bartlett 2018, Definition 2. For k vectors, b = min(trim, (k - 1) // 2). A strategy does not
+    lower b for updates that its filters have dropped.
 
     Notes
     -----
-    *Guarantee.* With at most b Byzantine vectors every entry lies between the smallest and the largest honest value at its
-    coordinate. So the outcome is at most sqrt(h) R long for h honest vectors of at most R; and at most k / (k - 2b) times as
-    long as the longest vector that it is given, for a cut takes length away from every vector.
+    *Guarantee.* With at most b Byzantine vectors, every entry lies within its coordinate's honest range. So for h honest
+    vectors of norm at most R, the result's norm is at most sqrt(h) R. It is also at most k / (k - 2b) times the largest input
+    norm.
 
-    *Cost.* Where nodes are non-IID, a value that few nodes have is cut although all are honest: where at most b nodes train a
-    weight, it does not move. Signs with scales suffer least from that; sparse updates are refused, for most of their
-    values are zero, and so is what is left. Estimates that the server makes of them are not sparse for long.
+    *Non-IID data.* Rare honest values are trimmed too: a weight that at most b nodes train does not move. Scaled signs suffer
+    least. Sparse updates are refused, because their trimmed mean is mostly zero, except under ``byz-ef21``, whose estimates
+    soon become dense, and under ``node-momentum`` with a shared mask.
 
-    *The basis* is the one that the payloads of a round share (`Columns`): with `Drive`, the rotated one.
-
-    *In a strategy* b is ``trim``, whatever the filters have dropped. With `Drive` one node can still move a single weight,
-    because the cut is of rotated coordinates. With `Arraywise`, `L1Sign` or `Identity` it is of the model's own, and it is
-    worth trying with `L1Sign` without error feedback. Sparse compressors are allowed under ``byz-ef21``, and under
-    ``node-momentum`` with a shared mask.
+    *Basis.* Trimming uses the basis that the round's payloads share (`Columns`). With `Drive` that is the rotated basis, so one
+    node can still move a single weight. With `Arraywise`, `L1Sign` or `Identity` it is the model's basis. The rule is worth
+    trying with `L1Sign` without error feedback.
 
     Examples
     --------
@@ -126,22 +115,22 @@ class TrimmedMean(Rule):
     name: ClassVar[str] = "trimmed-mean"
 
     def cut(self, k: int, trim: int) -> int:
-        """Return ``trim``, and no more than leaves one value or two."""
+        """Return ``trim``, limited so that at least one of the k values remains."""
         return min(trim, (k - 1) // 2)
 
     def combine(
         self, out: Tensor, compressor: Compressor, payloads: Sequence[Payload], coefficients: Matrix, trim: int
     ) -> Mass:
-        """Add the trimmed mean."""
+        """Add the coordinate-wise trimmed mean of the filtered updates to ``out``."""
         return add_trimmed_mean(out, *used_columns(compressor, payloads, coefficients), self.cut(len(coefficients), trim))
 
 
 @dataclass(frozen=True)
 class Median(Rule):
-    """At each coordinate the middle value, or the mean of the two in the middle.
+    """The coordinate-wise median; for an even number of vectors, the mean of the two middle values.
 
-    Yin, Chen, Ramchandran and Bartlett 2018, Definition 1. It is the trimmed mean that cuts all it can, and has its guarantee
-    with any number of Byzantine vectors below half; its cost where nodes are non-IID is the largest, too.
+    Yin, Chen, Ramchandran and Bartlett 2018, Definition 1. It is `TrimmedMean` with maximal trimming, so that guarantee holds
+    for any Byzantine minority. It also loses the most signal on non-IID data.
 
     Examples
     --------
@@ -164,5 +153,5 @@ class Median(Rule):
     def combine(
         self, out: Tensor, compressor: Compressor, payloads: Sequence[Payload], coefficients: Matrix, trim: int
     ) -> Mass:
-        """Add the median."""
+        """Add the coordinate-wise median of the filtered updates to ``out``."""
         return add_trimmed_mean(out, *used_columns(compressor, payloads, coefficients), self.cut(len(coefficients), trim))

@@ -1,4 +1,4 @@
-"""Server strategies over compressed updates. `RobustCompressed` is the default; `server` has the round that all share."""
+"""Server strategies for compressed updates. `RobustCompressed` is the default; `server` implements their common round."""
 
 from __future__ import annotations
 

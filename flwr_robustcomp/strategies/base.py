@@ -46,7 +46,7 @@ from flwr_robustcomp.strategies.transport import Transport
 __all__ = ["CompressedStrategy", "FedAvgOptions", "RoundOptions", "SharedOptions"]
 
 MetricsFunction = Callable[[list[RecordDict], str], MetricRecord]
-"""Sums up the metrics of replies; the name is that of the metric which counts examples."""
+"""Aggregates the replies' metrics. The second argument names the metric that holds the example count."""
 
 
 class FedAvgOptions(TypedDict, total=False):
@@ -65,7 +65,7 @@ class FedAvgOptions(TypedDict, total=False):
 
 
 class RoundOptions(FedAvgOptions, total=False):
-    """The options of `CompressedStrategy` but the compressor."""
+    """The constructor options of `CompressedStrategy`, except the compressor."""
 
     granularity: Granularity | None
     uncompressed: Sequence[str] | None
@@ -77,13 +77,13 @@ class RoundOptions(FedAvgOptions, total=False):
 
 
 class SharedOptions(RoundOptions, total=False):
-    """The options of `CompressedStrategy`, which its descendants pass on."""
+    """The constructor options of `CompressedStrategy`, which subclasses forward to it."""
 
     compressor: Required[Compressor | Choice | Packing]
 
 
 def _check_options(strategy: type, options: Iterable[str]) -> None:
-    """Refuse the options that no constructor of ours has taken, unless `FedAvg` has them; name the nearest one."""
+    """Raise `ConfigurationError` for a leftover option that `FedAvg` does not accept, and suggest the closest name."""
     for name in options:
         if name not in inspect.signature(FedAvg).parameters:
             specs = (inspect.getfullargspec(vars(cls)["__init__"]) for cls in strategy.__mro__ if "__init__" in vars(cls))
@@ -93,9 +93,9 @@ def _check_options(strategy: type, options: Iterable[str]) -> None:
 
 
 def _tracking(configure: Callable[..., Iterable[Message]], *, training: bool) -> Callable[..., Iterable[Message]]:
-    """Wrap a subclass's ``configure_*``, so that replies are held against the messages that it returns.
+    """Wrap a subclass's ``configure_*``, so that replies are validated against the messages that it returns.
 
-    It may change those of ``super()``, or build its own. So the model is packed for the downlink only afterwards.
+    The subclass may edit or replace the messages of ``super()``, so the model is packed for the downlink only afterwards.
     """
 
     @functools.wraps(configure)
@@ -127,54 +127,49 @@ def _tracking(configure: Callable[..., Iterable[Message]], *, training: bool) ->
 
 @strategy_aliases
 class CompressedStrategy(PackedStrategy, FedAvg):
-    """Base of the strategies that aggregate packed updates; sampling, evaluation and callbacks are `FedAvg`'s.
+    """Base class of the strategies that aggregate packed updates. Sampling, evaluation and callbacks work as in `FedAvg`.
 
-    A strategy of one's own is one method, `aggregate`: from a `Round` to an `Outcome`. Screening, the quorum, the check that
-    the new model is finite, the report, the metrics and what a checkpoint keeps are the same for all of them.
+    To write a strategy, implement `aggregate`, which maps a `Round` to an `Outcome`. This class screens the replies, checks the
+    quorum and that the new model is finite, and provides reports, metrics and checkpoint state.
 
     Parameters
     ----------
     compressor, granularity, uncompressed
-        Those of `Packing`, equal to the clients'; or a `Packing` as ``compressor``.
+        As for `Packing`; they must match the clients'. ``compressor`` may also be a `Packing`.
     radius : float, optional
         Project new models onto the l2 ball of this radius about the origin, the paper's W.
     on_round : callable, optional
-        Called with the `RoundReport` of every training round as it ends. One of `flwr_robustcomp.observers` also gets the
-        metrics of evaluations.
+        Called with the `RoundReport` of each training round. An `Observer` also receives the evaluation metrics.
     policy : Policy, optional
-        What follows from rejected replies.
+        The quorum, and the handling of rejected replies.
     norm_order, weight_required : float, bool
-        Of the norm that clients must report, and whether a reply must count its examples; a strategy's to set.
+        For subclasses: the order of the norm that clients must report, and whether replies need an example count.
     downlink : Downlink, optional
-        How the model travels to the nodes; by default dense, as Flower sends it.
+        How the model is sent to the nodes; by default dense, as in Flower.
     arrivals : Arrivals, optional
         How long a round waits; by default for all replies, as Flower does.
     **fedavg_options
-        Passed to `FedAvg`. Where no function of your own is given, the clients' metrics are summed up by `median_metrics`.
+        Passed to `FedAvg`. The metrics aggregation functions default to `median_metrics`.
 
     Attributes
     ----------
     packing : Packing
-        How updates travel.
-    arrivals : Arrivals
-        How long a round waits for them.
+        How updates are compressed.
     ledger : Ledger
         The rejections so far, by node and reason.
     reports : list of RoundReport
         One for each round so far.
-    policy : Policy
-        What follows from rejected replies.
     carried : mapping of str to Tensor
-        What the last `Outcome` left for the next round: vectors of shape (d,).
+        The `Outcome.state` of the last successful round: vectors of shape (d,).
     trim : int or float
-        How many Byzantine nodes the strategy is for; 0 where it trims nobody.
+        The number or fraction of Byzantine nodes to tolerate; 0 if the strategy trims nothing.
     seed : int or None
-        Of what the strategy draws; None where it draws nothing. Checkpoints keep it.
+        The strategy's random seed, saved in checkpoints; None if it uses no randomness.
 
     Raises
     ------
     ConfigurationError
-        For an option that there is not, with the nearest one that there is, or a value out of range.
+        For an unknown option, or a value out of range.
 
     Examples
     --------
@@ -186,10 +181,10 @@ class CompressedStrategy(PackedStrategy, FedAvg):
     """
 
     state_record: ClassVar[str] = "robustcomp.state"
-    """Name of the record in a checkpoint that has `carried`."""
+    """Name of the checkpoint record that stores `carried`."""
 
     seed_record: ClassVar[str] = "robustcomp.draws"
-    """Name of the record in a checkpoint that has `seed`."""
+    """Name of the checkpoint record that stores `seed`."""
 
     carried: Mapping[str, Tensor] = {}
     seed: int | None = None
@@ -198,7 +193,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
     _sampled = False  # whether a subclass's configure_train has called this class's
 
     def __init_subclass__(cls, **options: Any) -> None:
-        """Let a subclass build or change its messages, as one of `FedAvg` may."""
+        """Wrap overridden ``configure_*`` methods, so that a subclass can build or edit messages as with `FedAvg`."""
         super().__init_subclass__(**options)
         adapt_aggregate_train(cls)
         for name in ("configure_train", "configure_evaluate"):
@@ -238,41 +233,27 @@ class CompressedStrategy(PackedStrategy, FedAvg):
 
     @abstractmethod
     def aggregate(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
-        """Decide what a round makes of the model.
+        """Aggregate a round's accepted updates into a step for the model, and return it with each update's weight.
 
-        Parameters
-        ----------
-        round_ : Round
-            What was accepted.
-        state : mapping of str to Tensor
-            The last round's `Outcome.state`; empty at the start.
-
-        Returns
-        -------
-        Outcome
-            The step, and what each update counted.
-
-        Raises
-        ------
-        SkippedRound
-            If nothing can be decided; so does a `ConfigurationError`, with its own words as the reason.
+        ``state`` is the previous round's `Outcome.state`, and is empty at first. Raise `SkippedRound` to leave the model
+        unchanged. A `ConfigurationError` also skips the round, with its message as the reason.
         """
 
     def summary(self) -> None:
-        """Log the sampling and the keys, unless they are those of the app's strategy, which logs them."""
+        """Log the sampling options and record keys, unless a wrapped app strategy logs them itself."""
         if self._server.host is None:
             super().summary()
 
     def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> tuple[ArrayRecord | None, MetricRecord | None]:
-        """Screen, ask for the quorum, `aggregate`, step, project; give account of it.
+        """Screen the replies, check the quorum, call `aggregate`, apply and project the step, and publish the report.
 
-        Return the new model, or None where the round leaves it as it is, and the metrics of the replies and of the report.
+        Returns the new model (None if the round is skipped), and the metrics of the clients and of the report.
         """
         result = self._server.aggregate_train(server_round, replies, self._defence())
         report, screened = result.report, result.screened
         if result.arrays is None or result.outcome is None:
             return self._skip(report, screened, report.skipped or "", quorum=report.quorum)
-        self.carried = result.outcome.state  # a step that was not made leaves nothing behind
+        self.carried = result.outcome.state  # a skipped round keeps the previous state
         if result.metrics is not None:
             return result.arrays, MetricRecord({**result.metrics, **self.history.publish(report, screened)})
         if (conclude := own_ending(self, "conclude")) is not None:
@@ -284,7 +265,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         return Defence(type(self).__name__, lambda round_: self.aggregate(round_, self.handed()), self.trim, radius=self.radius)
 
     def _publish(self, report: RoundReport, screened: Screened) -> MetricRecord:
-        """Publish the report of a round that moved the model; return the metrics of its clients and its own."""
+        """Publish the report of a successful round; return the aggregated client metrics plus the report's metrics."""
         round_metrics = self.history.publish(report, screened)
         if self.train_metrics_aggr_fn is median_metrics:
             metrics = medians([update.metrics for update in screened.accepted], self.weighted_by_key)
@@ -295,24 +276,24 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         return metrics
 
     def _skip(self, report: RoundReport, screened: Screened, why: str, *, quorum: bool = True) -> tuple[None, MetricRecord]:
-        """Publish the report of a round that leaves the model as it is; return what `aggregate_train` returns."""
+        """Publish the report of a skipped round; return no model, and the report's metrics."""
         if (skip := own_ending(self, "skip")) is not None:
             return skip(report, screened, why, quorum=quorum)
         return None, self.history.publish(replace(report, kept=(), skipped=why, quorum=quorum), screened)
 
     def draw_from(self, seed: int) -> None:
-        """Set the seed, unless nothing is drawn."""
+        """Set the random seed. Does nothing if the strategy uses no randomness."""
         self.seed = None if self.seed is None else seed
 
     def configure_train(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> Iterable[Message]:
-        """Sample as `FedAvg` does, from the nodes that are not left out; remember w_t and who was asked.
+        """Sample from the nodes that are not in quarantine, as `FedAvg` does; record the model and the sampled nodes.
 
         Raises
         ------
         ConfigurationError
             In the first round, if the nodes that are sampled are too few for any round to succeed.
         QuorumError
-            If the policy's patience is at its end.
+            After ``policy.patience`` consecutive rounds without a quorum.
         """
         config.update(self._train_config)
         host, need, self._sampled = self._server.host, self._need(), True
@@ -344,11 +325,11 @@ class CompressedStrategy(PackedStrategy, FedAvg):
             )
 
     def told(self, messages: Iterable[Message]) -> Iterable[Message]:
-        """Return the messages of a training round with what else the strategy has to tell its nodes; by default nothing."""
+        """Return a round's training messages. Subclasses override this hook to add data for the nodes."""
         return messages
 
     def _need(self) -> Need:
-        """Return what the strategy needs of a round's nodes, also of those replies alone that a round waits for."""
+        """Return the check that a round has enough nodes for the trim, even if it waits only for the first replies."""
 
         def check(strategy: CompressedStrategy, nodes: int) -> None:
             strategy.check_nodes(nodes)
@@ -369,17 +350,17 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         return Need(subject + waited, lambda nodes: check(self, nodes), largest_trim)
 
     def with_trim(self, trim: int) -> Self:
-        """Return this strategy for another number of Byzantine nodes; to be asked what it needs, and not to be run."""
+        """Return a shallow copy with another ``trim``. Use it only to check node requirements, not to run rounds."""
         (other := copy.copy(self)).trim = trim
         return other
 
     def configure_evaluate(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> Iterable[Message]:
-        """Sample as `FedAvg` does; remember who was asked.
+        """Sample nodes for evaluation as `FedAvg` does, and record which were sampled.
 
         Raises
         ------
         ConfigurationError
-            If all nodes that were to train failed for one and the same reason, and no reply was ever accepted.
+            If all training nodes failed for the same reason, and no reply was ever accepted.
         """
         configure = super().configure_evaluate if self._server.host is None else self._server.host.evaluate_messages
         return self._server.transport.ask_to_evaluate(arrays, grid, lambda: configure(server_round, arrays, config, grid))
@@ -393,45 +374,38 @@ class CompressedStrategy(PackedStrategy, FedAvg):
     # -- checkpoints -------------------------------------------------------------------------------------------------------
 
     def handed(self) -> dict[str, Tensor]:
-        """Return `carried` for a round: copies, as a rule that writes to them must not change what a skipped round leaves."""
+        """Return a copy of the `carried` state for `aggregate`, so that in-place edits in a skipped round do not persist."""
         return {name: vector.clone() for name, vector in self.carried.items()}
 
     def state(self) -> RecordDict:
-        """Return what a checkpoint keeps: the ledger, what is carried from round to round, and the seed of what is drawn."""
+        """Return the checkpoint state: the rejection ledger, the vectors in `carried`, and the random seed."""
         state = RecordDict({**self._server.transport.state(), self.state_record: wire.to_arrays(dict(self.carried))})
         if self.seed is not None:
             state[self.seed_record] = ConfigRecord({"seed": self.seed})
         return state
 
     def restore(self, state: RecordDict) -> None:
-        """Go on from what `state` returned; `ConfigurationError`, and nothing is changed, for what it cannot have."""
+        """Resume from a checkpoint made by `state`. An invalid state raises `ConfigurationError` and changes nothing."""
         carried, seed = tensors_in(state, self.state_record), self._seed_in(state)
         self.check_carried(carried)
         self._server.transport.restore(state)
         self.carried, self.seed = carried, seed
 
     def check_state(self, state: RecordDict, model: ArrayRecord) -> None:
-        """Raise `ConfigurationError` unless this is the state of a run of this model."""
+        """Raise `ConfigurationError` unless the checkpoint state is valid for this strategy and model."""
         layout = self.packing.layout(wire.from_arrays(model))
         self.check_carried(tensors_in(state, self.state_record), layout.dim, layout.working_dtype)
         self._seed_in(state)
 
     def check_carried(self, state: Mapping[str, Tensor], d: int | None = None, dtype: torch.dtype | None = None) -> None:
-        """Refuse what no `Outcome` of this strategy leaves for the next round; by default anything but finite vectors.
+        """Validate an `Outcome.state` loaded from a checkpoint; by default it must hold finite vectors of one length.
 
-        Parameters
-        ----------
-        state : mapping of str to Tensor
-            From a checkpoint.
-        d : int, optional
-            Length of its vectors, where the model is known.
-        dtype : torch.dtype, optional
-            In which the model is computed, where it is known.
+        ``d`` and ``dtype`` are the model's dimension and working dtype, if known. Raises `ConfigurationError`.
         """
         check_vectors("the strategy's", state, d)
 
     def _seed_in(self, state: RecordDict) -> int | None:
-        """Return a checkpoint's seed; the strategy's own if it draws nothing, or the checkpoint is of 0.1.0 and has none."""
+        """Return the checkpoint's seed, or the current one if the strategy has no seed or the checkpoint (0.1.0) lacks it."""
         if self.seed is None or not isinstance(record := state.get(self.seed_record), ConfigRecord):
             return self.seed
         if type(seed := record.get("seed")) is not int or not 0 <= seed < 2**64:

@@ -1,4 +1,4 @@
-"""Any robust aggregation rule of ByzFL behind screening; an optional extra."""
+"""A strategy that applies ByzFL's robust aggregation rules to screened updates. ByzFL is an optional dependency."""
 
 from __future__ import annotations
 
@@ -34,27 +34,26 @@ Rule = str | Mapping[str, Any]
 """The name of one of ByzFL's classes, or a table of ``name`` and its parameters other than f."""
 
 _LONGEST = 2.0**60
-"""The largest norm that reaches ByzFL, which computes in float32: sums of squared distances beyond it overflow, and some rules
-then return NaN, or nothing, for everybody."""
+"""The largest update norm passed to ByzFL. Beyond it, squared distances overflow float32 and some rules fail or return NaN."""
 
 _SUBSETS = 100_000
 _EXHAUSTIVE = ("MDA", "SMEA")
-"""Rules that look at every choice of m - f out of m vectors, and how many choices are let through."""
+"""Rules that enumerate all subsets of m - f of the m updates. `_SUBSETS` limits the number of subsets."""
 
 _CENTRED = "CenteredClipping"
-"""The one rule with a memory."""
+"""The only ByzFL rule that keeps state between rounds."""
 
 
 @dataclass(frozen=True)
 class _Part:
-    """A rule to be made anew for every round, because f may follow from the number of replies."""
+    """The specification of a ByzFL rule. The rule is rebuilt in each round, because f can depend on the number of replies."""
 
     component: Component
     registry: Mapping[str, Callable[..., Any]]
     field: str
 
     def make(self, f: int) -> Any:
-        """Build ByzFL's object."""
+        """Instantiate the ByzFL rule for f Byzantine clients."""
         factory = self.registry.get(self.component.name)
         takes_f = factory is not None and "f" in inspect.signature(factory).parameters
         given: dict[str, Any] = {"f": f} if takes_f else {}
@@ -63,7 +62,7 @@ class _Part:
 
 @byzfl_aliases
 class ByzFL(CompressedStrategy):
-    """Make updates dense, and let aggregators of ByzFL (Gonzalez et al. 2025) make one of them.
+    """Decompress the updates and aggregate them with a robust rule of the ByzFL library (Gonzalez et al. 2025).
 
     Parameters
     ----------
@@ -77,12 +76,12 @@ class ByzFL(CompressedStrategy):
     step_size : float
         The server learning rate.
     length_screen : float or None
-        Before any rule, drop what is longer than this many times the median norm (`filters.Length`). 0 or None switches it off.
+        First drop updates whose norm exceeds this multiple of the median (`filters.Length`). 0 or None disables it.
     seed : int, optional
         Seeds randomised rules. Secret and checkpointed by default.
     **options
-        Those of `CompressedStrategy`, ``compressor`` among them. In reports ``kept`` are all that reached ByzFL, which does not
-        tell whom it left out.
+        Passed to `CompressedStrategy`; ``compressor`` is required. Reports list every update given to ByzFL as ``kept``,
+        because ByzFL does not say which it discards.
 
     Raises
     ------
@@ -91,18 +90,17 @@ class ByzFL(CompressedStrategy):
 
     Notes
     -----
-    Memory: all updates as a float32 matrix, 4 m d bytes, and the copies that a rule makes of it (Krum: two more). Rules
-    compute in float32, for models of float64 as well. A rule that raises, or returns anything but d finite numbers, leaves the
-    model as it is, with the reason in the round's report. An update too long for float32 is dropped before, and counts as one
-    of ``trim``. MDA and SMEA look at all choices of m - f vectors, and are refused where there are more than 100,000.
+    The updates are held as a float32 matrix of 4 m d bytes, which rules may copy (Krum twice). Rules compute in float32, even
+    for float64 models; an update that would overflow is dropped first and counts against ``trim``. If a rule raises, or does
+    not return d finite numbers, the round is skipped and the report says why. MDA and SMEA enumerate all subsets of m - f
+    updates, and are refused above 100,000 subsets.
 
-    The centre that CenteredClipping starts from is the last round's, as its authors have it, and is kept in checkpoints.
+    CenteredClipping starts from the previous round's centre, as its authors specify; checkpoints store that centre. MoNNA
+    trusts one node, chosen by its position among the node ids. Some rules differ from this package's versions: ByzFL's Krum
+    sums one more distance, its geometric median starts from zero, and its CAF approximates the eigenvector.
 
-    MoNNA trusts one node by its position among the ids. Rules that this package also has differ in details: ByzFL's Krum sums
-    one more distance, its geometric median starts from zero, and its CAF approximates the eigenvector. Only ByzFL's aggregators
-    are imported, because the whole package pulls in torchvision.
-
-    torch's global generator is seeded while a rule runs, and restored afterwards.
+    Only ByzFL's aggregators are imported, because the whole package pulls in torchvision. torch's global generator is seeded
+    while a rule runs, and restored afterwards.
 
     Examples
     --------
@@ -143,7 +141,7 @@ class ByzFL(CompressedStrategy):
         self.seed = secret_seed() if seed is None else seed
 
     def check_nodes(self, nodes: int) -> None:
-        """Raise `ConfigurationError` if the rules cannot work on the replies of so many nodes."""
+        """Raise `ConfigurationError` if the configured rules cannot aggregate this number of replies."""
         super().check_nodes(nodes)
         try:
             self._apply(torch.eye(nodes), trim_of(self.trim, nodes), 0, None)
@@ -151,7 +149,7 @@ class ByzFL(CompressedStrategy):
             raise ConfigurationError(f"{self._names()} of {nodes} nodes with trim {self.trim}: {error}") from error
 
     def check_carried(self, state: Mapping[str, Tensor], d: int | None = None, dtype: torch.dtype | None = None) -> None:
-        """Refuse anything but the centre of CenteredClipping, which is float32 whatever the model is."""
+        """Validate checkpoint state: it may hold only CenteredClipping's centre, which is always float32."""
         require(not state or list(state) == ["centre"], "what ByzFL's rules carry", sorted(state), "['centre']")
         check_vectors("ByzFL's", state, d, torch.float32)
 
@@ -164,7 +162,7 @@ class ByzFL(CompressedStrategy):
         super().summary()
 
     def aggregate(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
-        """Set aside what is too long, decompress, let the rules aggregate."""
+        """Drop the updates that fail the length screen, decompress the rest, and apply ByzFL's rules."""
         norms = dict(zip(round_.nodes, round_.norms(), strict=True))
         trim = round_.to_trim(self.trim)
         stopped = stopped_by_length(norms, trim, self.length_screen, _LONGEST)
@@ -180,7 +178,7 @@ class ByzFL(CompressedStrategy):
         return Outcome(mean.mul(self.step_size), weights, norms=norms, threshold=longest_left(norms, stopped), state=state)
 
     def _apply(self, rows: Tensor, f: int, server_round: int, centre: Tensor | None) -> tuple[Tensor, Tensor | None]:
-        """Return what the rules make of rows, shape (m, d), which they may overwrite, and the centre to go on from."""
+        """Apply the rules to ``rows``, shape (m, d), which they may overwrite; return the aggregate and the clipping centre."""
         d = rows.shape[1]
         with seeded_torch(self.seed, "byzfl", round_=server_round):
             for part in self.parts:
@@ -193,7 +191,7 @@ class ByzFL(CompressedStrategy):
                 if part.component.name != _CENTRED:
                     rows = rule(rows)
                     continue
-                rule.m = centre  # its constructor refuses any
+                rule.m = centre  # its constructor rejects an initial centre
                 centre = rows = rule(rows)
         require(isinstance(rows, Tensor) and rows.shape == (d,), "result", type(rows).__name__, f"a vector of {d} coordinates")
         require(bool(torch.isfinite(rows).all()), "result", "NaN or inf", "finite")
@@ -211,7 +209,7 @@ def _component(field: str, rule: object) -> Component:
 
 @functools.cache
 def classes_of(module: str) -> dict[str, Callable[..., Any]]:
-    """Return ByzFL's classes by their names: its own documentation is their reference."""
+    """Return the classes of the module ``byzfl.aggregators.<module>`` by name. ByzFL's documentation describes them."""
     imported = _library(f"byzfl.aggregators.{module}")
     return {
         name: member
@@ -221,17 +219,17 @@ def classes_of(module: str) -> dict[str, Callable[..., Any]]:
 
 
 def _library(module: str) -> ModuleType:
-    """Import a module of ByzFL without what `import byzfl` brings: its benchmark, with torchvision, matplotlib and seaborn.
+    """Import a ByzFL submodule without running the package's ``__init__``, unless ByzFL is already imported.
 
-    The rules need none of these, a server has no use for them, and torchvision cannot be imported at all beside a torch that
-    was built for other hardware. A package that is already imported is used as it is.
+    That would load torchvision, matplotlib and seaborn, which the rules do not need. torchvision also fails to import if torch
+    was built for other hardware.
     """
     spec = importlib.util.find_spec("byzfl")
     if spec is None:
         raise ConfigurationError("ByzFL must be installed for this strategy: pip install 'byzfl>=0.0.11,<0.1'")
     loaded = "byzfl" in sys.modules
     if not loaded:
-        sys.modules["byzfl"] = importlib.util.module_from_spec(spec)  # made, and not run
+        sys.modules["byzfl"] = importlib.util.module_from_spec(spec)  # created, but not executed
     try:
         return importlib.import_module(module)
     except Exception as error:

@@ -1,4 +1,4 @@
-"""Any Flower strategy over compressed updates."""
+"""`Decompressed`, a wrapper that lets any Flower strategy receive compressed updates."""
 
 from __future__ import annotations
 
@@ -37,10 +37,10 @@ __all__ = ["Decompressed"]
 
 @decompressed_aliases
 class Decompressed(StandsFor, PackedStrategy):
-    """Put screening and decompression before any of Flower's strategies.
+    """Wrap a Flower strategy so that it works with compressed updates, which are screened and decompressed for it.
 
-    The inner strategy sees ordinary dense replies, w_t - gamma Q(x) for each client, and only those that passed screening.
-    It may build its own messages: w_t is the model that it sent to that client.
+    The inner strategy receives an ordinary dense reply, w_t - gamma Q(x), for each client that passed screening. It may build
+    its own messages; w_t is then the model that it sent to that client.
 
     Parameters
     ----------
@@ -48,13 +48,13 @@ class Decompressed(StandsFor, PackedStrategy):
         FedAvg or one of its descendants (FedMedian, FedTrimmedAvg, Krum, MultiKrum, Bulyan, FedAdam, one of your own), or a
         wrapper of one that keeps it as ``strategy``, such as Flower's for differential privacy.
     compressor, granularity, uncompressed
-        Those of `Packing`, equal to the clients'; or a `Packing` as ``compressor``.
+        As for `Packing`; they must match the clients'. ``compressor`` may also be a `Packing`.
     step_size : float
-        gamma; 1 where clients reply with weights.
+        The server learning rate gamma; 1 if clients reply with weights.
     on_round, policy : callable, Policy, optional
         As for `CompressedStrategy`. ``kept`` of a `RoundReport` are the replies handed to the inner strategy.
     downlink, arrivals : Downlink, Arrivals, optional
-        How the model travels to the nodes, and how long a round waits; by default as Flower does both.
+        How the model is sent to the nodes, and how long a round waits; by default as in Flower.
     reply : {"weights", "update"}
         What the inner strategy receives. With "update" it is gamma Q(x) itself, for strategies that read deltas or gradients
         (SCAFFOLD, FedNova); the clients' mod then needs ``reply="update"``, too.
@@ -67,20 +67,17 @@ class Decompressed(StandsFor, PackedStrategy):
     Raises
     ------
     ConfigurationError
-        At construction for a strategy that cannot work on dense replies, or a parameter out of range. In the first round for
-        a model that Flower's clipping cannot read, and where a wrapper for differential privacy stands outside.
+        At construction, for a strategy that cannot work on dense replies or a parameter out of range. In the first round, for a
+        model that Flower's clipping cannot read, or if a differential privacy wrapper encloses this object.
 
     Notes
     -----
-    Memory is the inner strategy's: a reply is decoded when it is read. The inner strategy weights clients as it
-    always does, by the number of examples that they claim. Metrics are summed up by `medians`, unless the inner strategy
-    has a function of its own for them, or its own ``aggregate_evaluate``.
+    A reply is decoded when it is read, so memory use depends on the inner strategy. That strategy weights clients as usual, by
+    their reported example counts. Metrics are aggregated by `medians`, unless it has a custom metrics function or overrides
+    ``aggregate_evaluate``. Additional records in a reply reach it unchanged. If it raises, the replies whose records differ
+    from the majority's are rejected, and it is called again (`Host.combine`).
 
-    A reply's further records reach the inner strategy as they were sent. If it raises, the replies whose records differ from
-    most are rejected, and it runs again (`Host.combine`).
-
-    *Attributes and methods* that this class does not have are the inner strategy's. If it has a `start` of its own, that one
-    runs, with the rounds of this class inside.
+    Unknown attributes are delegated to the inner strategy. If it overrides `start`, that runs with this class's round methods.
 
     Examples
     --------
@@ -117,8 +114,8 @@ class Decompressed(StandsFor, PackedStrategy):
         packing = Packing.of(compressor, granularity, uncompressed)
         receiver = UpdateReceiver(packing, weight_key=core.weighted_by_key, arrays_key=core.arrayrecord_key)
         transport = Transport(receiver, on_round=on_round, policy=policy, downlink=downlink, arrivals=arrivals)
-        own_way = any(is_overridden(layer, "aggregate_evaluate") for layer in layers_of(strategy))
-        transport.evaluation.weight_required = own_way or core.evaluate_metrics_aggr_fn is not FLOWERS_MEAN
+        custom_evaluation = any(is_overridden(layer, "aggregate_evaluate") for layer in layers_of(strategy))
+        transport.evaluation.weight_required = custom_evaluation or core.evaluate_metrics_aggr_fn is not FLOWERS_MEAN
         self._host_in(transport, Host(strategy, transport.history.ledger, wrapper="Decompressed"), step_size, reply)
 
     def _host_in(self, transport: Transport, host: Host, step_size: float, reply: str) -> None:
@@ -130,22 +127,22 @@ class Decompressed(StandsFor, PackedStrategy):
         self._server.host = self._host = host  # last: from now on, other attributes are the strategy's
 
     def start(self, grid: Grid, initial_arrays: ArrayRecord, *args: Any, **kwargs: Any) -> Result:
-        """Run the rounds by the inner strategy's own ``start`` if it has one, else as Flower's strategies do."""
+        """Run the training, through the inner strategy's ``start`` if it overrides that method."""
         if type(self.strategy).start is Strategy.start and "start" not in vars(self.strategy):
             return super().start(grid, initial_arrays, *args, **kwargs)
         return start_inside(self, self, self.strategy, grid, initial_arrays, *args, **kwargs)
 
     def state(self) -> RecordDict:
-        """Return what a checkpoint keeps: the records of the strategy inside, and the ledger."""
+        """Return the checkpoint state: the inner strategy's records and the rejection ledger."""
         return RecordDict({**stateful(self.strategy).state(), **self._server.transport.state()})
 
     def restore(self, state: RecordDict) -> None:
-        """Go on from what `state` returned; `ConfigurationError` where the ledger is missing or another."""
+        """Resume from a checkpoint made by `state`; raise `ConfigurationError` if its ledger is missing or invalid."""
         stateful(self.strategy).restore(state)
         self._server.transport.restore(state)
 
     def check_state(self, state: RecordDict, model: ArrayRecord) -> None:
-        """Raise `ConfigurationError` unless the strategy inside can have this state in a run of this model."""
+        """Raise `ConfigurationError` unless the checkpoint state is valid for the inner strategy and this model."""
         check_state(self.strategy, state, model)
 
     def summary(self) -> None:
@@ -155,7 +152,7 @@ class Decompressed(StandsFor, PackedStrategy):
         self.strategy.summary()
 
     def configure_train(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> Iterable[Message]:
-        """Ask as the inner strategy does, of the nodes that are not left out; remember w_t and who was asked."""
+        """Let the inner strategy sample from the nodes that are not in quarantine; record the model and the sampled nodes."""
         check_wrapped(self)
         config.update(self._train_config)
         transport, host = self._server.transport, self._host
@@ -172,6 +169,6 @@ class Decompressed(StandsFor, PackedStrategy):
         return result.arrays, MetricRecord({**(result.metrics or {}), **self.history.publish(result.report, result.screened)})
 
     def configure_evaluate(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> Iterable[Message]:
-        """Ask as the inner strategy does; remember who was asked."""
+        """Let the inner strategy build the evaluation messages, and record which nodes it sampled."""
         sample = functools.partial(self._host.evaluate_messages, server_round, arrays, config, grid)
         return self._server.transport.ask_to_evaluate(arrays, grid, sample)

@@ -1,4 +1,4 @@
-"""A round's updates on their way to be combined: as they were sent, or as the defence left them."""
+"""Lazy decoding of a round's updates for aggregation, either as sent (`Decoded`) or after the defence (`Defended`)."""
 
 from __future__ import annotations
 
@@ -33,17 +33,18 @@ _NO_SUM = (
 
 
 def sizes_of(updates: Sequence[Update], counted: Mapping[int, float]) -> dict[int, int]:
-    """Return the example count that stands for each node's weight; where none ``counted``, the median of the claims."""
+    """Return an integer example count for each node id: its entry in ``counted``, or else the median reported count."""
     median = statistics.median_low(update.weight for update in updates)
     return {update.node_id: max(1, round(counted.get(update.node_id, median))) for update in updates}
 
 
 @dataclass
 class Decoded:
-    """The accepted updates without a defence. Each is decoded when it is first read, and only once.
+    """A round's accepted updates when no defence runs. Each is decoded on first access and cached.
 
-    ``sizes`` are the example counts by node id. ``changed`` collects the arrays in which a decoded reply differs from w_t.
-    With ``differences`` a reply holds the node's step in place of its model. ``clipped`` says that Flower's clipping reads it.
+    ``sizes`` are the example counts by node id. ``changed`` collects the arrays in which a decoded reply differs from w_t. With
+    ``differences``, a reply holds the node's update instead of its model. ``clipped`` is set if Flower's DP clipping will read
+    the replies.
     """
 
     screened: Screened
@@ -60,7 +61,7 @@ class Decoded:
 
     @property
     def updates(self) -> list[Update]:
-        """Those that count, in the order in which they are combined."""
+        """The updates to aggregate, in aggregation order."""
         return self.screened.accepted
 
     def mean(self) -> NextModel:
@@ -68,7 +69,7 @@ class Decoded:
         raise NotImplementedError("without a defence the app's strategy combines the updates")
 
     def model_of(self, node: int, update: Update | None) -> dict[str, Tensor]:
-        """Return a node's reply in dtypes that NumPy has. Without an update it has changed nothing."""
+        """Return a node's decoded model in dtypes that NumPy supports. If ``update`` is None, the model is unchanged."""
         if node not in self.models:
             request = self.expected.of(node)
             model = self._decode(update) if update else self._unchanged(request)
@@ -90,10 +91,10 @@ class Decoded:
 
 @dataclass
 class Defended(Decoded):
-    """The updates that the defence kept, as it clipped them. Their mean, weighted by ``sizes``, is `mean`.
+    """The updates that the defence kept, with its clipping applied. `mean` is their mean, weighted by ``sizes``.
 
-    Every reply gets the ``buffers`` and the ties of the majority. Under differential privacy a node keeps its own buffers,
-    because a median has another sensitivity than the mean; they then count into the norm that it was judged by.
+    Every decoded reply gets the aggregated ``buffers`` and the majority's weight ties. Under differential privacy each node
+    keeps its buffers, because a median's sensitivity differs from the mean's; they then count towards its update's norm.
     """
 
     outcome: Outcome
@@ -106,16 +107,16 @@ class Defended(Decoded):
 
     @property
     def updates(self) -> list[Update]:
-        """Those that were kept, in an order that does not depend on node ids."""
+        """The kept updates, in an order that does not depend on node ids."""
         return by_content([update for update in self.screened.accepted if update.node_id in self._kept])
 
     @property
     def is_whole(self) -> bool:
-        """Whether none of them has been rejected since."""
+        """Whether all updates that the defence kept are still accepted; the host can reject some afterwards."""
         return self._kept <= {update.node_id for update in self.screened.accepted}
 
     def mean(self) -> NextModel:
-        """Return the next model as the defence alone makes it; `SkippedRound` if that overflows."""
+        """Return the next model, by applying the defence's step; raise `SkippedRound` if it overflows."""
         round_ = self.finish.round_
         arrays = stepped(self.finish.start, round_.layout, round_.spans, self.outcome.step, self.step_size)
         if (model := self.finish(arrays, self.buffers)) is None:
@@ -123,7 +124,7 @@ class Defended(Decoded):
         return model
 
     def unfinished_mean(self) -> ArrayRecord:
-        """Return that mean in single precision at least, for an optimiser: a small step would be lost in float16."""
+        """Return the mean model before `Finish`, for a server optimiser. It is at least float32: float16 loses small steps."""
         round_, start = self.finish.round_, self.finish.start
         arrays = stepped(start, round_.layout, round_.spans, self.outcome.step, self.step_size)
         moved = {name: array.clone() for name, array in arrays if name not in self.buffers}
@@ -138,7 +139,7 @@ class Defended(Decoded):
         return local_model(self.expected.of(update.node_id), step, buffers, self._ties, differences=self.differences)
 
     def _term(self, node: int) -> Tensor:
-        """Return a node's part of the step, shape (d,)."""
+        """Return a node's contribution to the aggregated step, shape (d,)."""
         if not isinstance(step := self.outcome.step, PackedSum):
             return self._terms[node]
         weights = [weight * (update.node_id == node) for update, weight in zip(step.updates, step.weights, strict=True)]

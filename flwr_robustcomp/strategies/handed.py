@@ -1,4 +1,4 @@
-"""`Handed`: a round's updates as the dense replies that the app's strategy gets in one call."""
+"""`Handed`, which presents a round's updates to the app's strategy as dense Flower replies."""
 
 from __future__ import annotations
 
@@ -25,17 +25,17 @@ __all__ = ["Handed"]
 
 
 class Handed:
-    """The replies, whose arrays are decoded when they are read, and what the strategy's inherited code made of them.
+    """The lazily decoded replies for one call of the app's strategy, and the result of its inherited Flower aggregation.
 
-    Under differential privacy every node that was asked has a reply, because the noise is meant for a fixed number of them. A
-    node whose update is trimmed, rejected or missing returns the model unchanged. Medians stand in for missing metrics.
+    Under differential privacy every sampled node gets a reply, because the noise is calibrated to a fixed number of them. A
+    trimmed, rejected or missing update becomes the unchanged model, and missing metrics are filled with medians.
 
     Attributes
     ----------
     untouched : bool
-        Whether Flower's own method got exactly these replies.
+        Whether the inherited Flower method received exactly these replies, unmodified.
     finished : NextModel or None
-        What that method returned, if it was finished already.
+        That method's result, if it has already passed through `Finish`.
     """
 
     def __init__(self, decoded: Decoded) -> None:
@@ -47,7 +47,7 @@ class Handed:
 
     @functools.cached_property
     def replies(self) -> dict[int, Message]:
-        """By node id, in the order in which they are combined."""
+        """The dense replies by node id, in aggregation order."""
         decoded, expected = self.decoded, self.decoded.expected
         replies = {update.node_id: self._reply(update.node_id, update.message, update) for update in decoded.updates}
         if decoded.finish.round_.private:
@@ -72,7 +72,7 @@ class Handed:
         self._arrays[node] = {name: wire.LazyArray(array, functools.partial(read, name)) for name, array in model.items()}
         (record := ArrayRecord()).update(self._arrays[node])
         content = reply_content(message.content, self.key, record, alone=self.decoded.finish.round_.private)
-        if self.decoded.finish.round_.private:  # there is no second attempt without a reply that lacks a metric
+        if self.decoded.finish.round_.private:  # a private round is never retried, so fill in missing metrics
             (key, typical), sent = self._typical, _metrics(content)
             content.metric_records.clear()
             content[key] = MetricRecord({**typical, **sent})
@@ -83,7 +83,7 @@ class Handed:
 
     @functools.cached_property
     def _typical(self) -> tuple[str, dict[str, Any]]:
-        """The usual key of the metrics, and their medians."""
+        """The most common name of the replies' metric record, and the median of each metric."""
         expected, accepted = self.decoded.expected, self.decoded.screened.accepted
         typical = medians([update.metrics for update in accepted], expected.weight_key)
         metrics = {name: 0 if name == NORM_BIT else value for name, value in typical.items() if not name.startswith(RESERVED)}
@@ -101,7 +101,7 @@ class Handed:
         ]
 
     def correct(self, outliers: Iterable[Outlier]) -> None:
-        """Put the bounded values in the place of outliers, whose indices are those of the accepted updates."""
+        """Replace each outlier in the replies with its clipped value, or remove it. Indices refer to the accepted updates."""
         accepted = self.decoded.screened.accepted
         for outlier in outliers:
             node = accepted[outlier.index].node_id
@@ -115,7 +115,7 @@ class Handed:
             self._metrics[node] = dict(_metrics(self.replies[node].content))
 
     def are_unchanged(self, replies: Sequence[Message]) -> bool:
-        """Whether some replies are all of these, with their arrays and weights."""
+        """Whether ``replies`` are exactly this object's replies, with unmodified arrays and example counts."""
         nodes, weight_key = [reply.metadata.src_node_id for reply in replies], self.decoded.expected.weight_key
         if sorted(nodes) != sorted(self.replies):
             return False
@@ -128,10 +128,10 @@ class Handed:
         return True
 
     def as_sent(self, contents: Sequence[RecordDict] | None = None, *, bare: bool = False) -> list[RecordDict]:
-        """Return what a metrics function gets for some contents, by default for all: the records as the nodes sent them.
+        """Return the input for a metrics function: the original records behind ``contents``, by default of all replies.
 
-        Those of trimmed and abstaining nodes join them, unless the strategy has chosen among the replies. Metrics that it has
-        changed stay as it left them. ``bare`` leaves out the models, for a function that is known not to read them.
+        Abstaining nodes are included, and so are trimmed nodes unless the strategy selected a subset. Metrics that the strategy
+        edited keep its edits. ``bare`` omits the models, for a function that does not read them.
         """
         screened, expected = self.decoded.screened, self.decoded.expected
         updates: Sequence[Update] = screened.accepted
@@ -144,11 +144,11 @@ class Handed:
         return contents_as_sent([*updates, *screened.abstentions], expected, bare=bare)
 
     def note_result(self, arrays: ArrayRecord, finished: NextModel | None) -> None:
-        """Remember what Flower's own method returned, and the finished model if it is that."""
+        """Record the arrays that the inherited Flower method returned, and the matching finished model, if any."""
         self._result, self.finished = stored_bytes(arrays), finished
 
     def is_inherited(self, arrays: ArrayRecord) -> bool:
-        """Whether a strategy's result is the very one of Flower's method."""
+        """Whether ``arrays`` are the unmodified result of the inherited Flower method, compared by identity."""
         stored = stored_bytes(arrays)
         return stored.keys() == self._result.keys() and all(data is self._result[name] for name, data in stored.items())
 

@@ -1,4 +1,4 @@
-"""`Host`: runs the app's own strategy inside a `Server`, so that no client's reply ends the run."""
+"""`Host`, which runs the app's strategy inside a `Server` and keeps faulty client replies from crashing the run."""
 
 from __future__ import annotations
 
@@ -42,17 +42,17 @@ from flwr_robustcomp.strategies.report import Reason, Rejection, RoundReport, li
 __all__ = ["Aggregate", "Combined", "Host"]
 
 Aggregate = tuple[ArrayRecord | None, Any]
-"""What a strategy returns for a training round: arrays and metrics."""
+"""The return value of a strategy's ``aggregate_train``: arrays and metrics."""
 
 _RETRIES = 2
-"""One without the replies that lack something usual, and one without those that have more."""
+"""Retries of a failed aggregation: one without the replies that lack usual entries, one without those with extra entries."""
 
 
 @dataclass(frozen=True)
 class Combined:
-    """The next model, or the reason why the round is skipped.
+    """The result of aggregation: the next model, or the reason why the round is skipped.
 
-    ``quorum`` says whether the policy counts the round as working, and ``counted`` whether the updates were of any use.
+    With ``quorum``, `Policy.patience` counts the round as a success. With ``counted``, its updates are reported as kept.
     """
 
     model: NextModel | None = None
@@ -64,7 +64,7 @@ class Combined:
 
 @dataclass(frozen=True)
 class _Attempt:
-    """One call of the strategy. Another may succeed without the ``odd`` replies, or with the ``unbounded`` numbers bounded."""
+    """The result of one call of the app's strategy. A retry rejects the ``odd`` replies and clips the ``unbounded`` values."""
 
     combined: Combined
     error: Exception | None = None
@@ -73,22 +73,21 @@ class _Attempt:
 
 
 class Host:
-    """Lets a strategy of the new API sample, build the messages, combine the updates and sum up the metrics.
+    """Runs the app's strategy (Message API), which samples, builds the messages, and aggregates updates and metrics.
 
-    Its ``aggregate_train`` gets `Handed` replies. Where they reach Flower's mean unchanged, that is the defence's packed mean.
+    Its ``aggregate_train`` receives lazily decoded replies (`Handed`). If it passes them unchanged to Flower's averaging, the
+    defence's mean of the packed updates is used instead.
 
     Attributes
     ----------
-    strategy : Strategy
-        The app's.
     wrapper : str or None
-        The name of the class that runs it without a defence; None behind one.
+        The name of the wrapper class if the strategy runs without a defence; otherwise None.
     differences : bool
-        Whether the nodes reply with updates, and not with weights.
+        Whether the nodes reply with updates instead of weights.
     replaced : bool
-        Whether the defence's own rule or step takes the place of Flower's aggregation.
+        Whether the defence's rule or server step replaces Flower's aggregation.
     call : dict
-        What the adapter knows about the current call, such as further arguments from the strategy's own ``start``.
+        Context of the current call, such as extra arguments passed by the strategy's ``start``.
     """
 
     method: ClassVar[str] = "aggregate_train"
@@ -100,7 +99,7 @@ class Host:
         self._ledger = ledger
         self._evaluated = False  # whether its aggregate_evaluate has ever worked
         self._weighs = True  # whether it may use metrics as weights; false while it leaves the model to Flower's code
-        self._nodes = 0  # the most that were ever connected
+        self._nodes = 0  # the largest number of connected nodes so far
         self._warned: set[str] = set()
         self._dense: bool | None = None  # whether it read the arrays in the last round
         if self.private:  # the noise and the accountant count on a fixed number of sampled nodes
@@ -112,7 +111,7 @@ class Host:
 
     @property
     def core(self) -> Any:
-        """The innermost of the strategy's wrappers."""
+        """The innermost strategy, with all wrappers removed."""
         return layers_of(self.strategy)[-1]
 
     @property
@@ -122,12 +121,12 @@ class Host:
 
     @property
     def has_own_code(self) -> bool:
-        """Whether code of the app's own gets the replies to training."""
+        """Whether the app overrides the training aggregation method, in the strategy or in one of its wrappers."""
         return any(is_overridden(layer, self.method) for layer in layers_of(self.strategy))
 
     @property
     def may_sum(self) -> bool:
-        """Whether such code may add up the replies' arrays over the rounds."""
+        """Whether the app's aggregation code might accumulate the replies' arrays across rounds."""
         return self.has_own_code and not (self.differences or self.replaced or self.private)
 
     def sampling(self) -> dict[str, Any]:
@@ -138,29 +137,29 @@ class Host:
         return getattr(strategy, method)(*args, *self.call.get("args", ()), **self.call.get("options", {}))
 
     def train_messages(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> list[Message]:
-        """Return the strategy's requests to train."""
+        """Return the training messages that the app's strategy builds."""
         messages = self._configure_train(server_round, arrays, config, grid)
         if self.has_own_code:
             self._nodes = max(self._nodes, len(list(grid.get_node_ids())))
         return messages
 
     def _configure_train(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> list[Message]:
-        """Give the strategy a model that NumPy can read, and the nodes the model itself."""
+        """Call ``configure_train`` with a NumPy-readable model, then put the original model back into the messages."""
         check_model(self.strategy, wire.shared_tensors(arrays))
         given = readable(arrays)
         if is_optimiser(self.core) and isinstance(self.core.current_arrays, ArrayRecord):
-            self.core.current_arrays = given  # FedAvgM would go on from its own last result, which was not finished
+            self.core.current_arrays = given  # or FedAvgM would continue from its last result, before `Finish`
         messages = list(self._run(self.strategy, "configure_train", server_round, given, config, grid))
         for message in messages if given is not arrays else ():
             message.content.update({key: arrays for key, record in message.content.items() if record is given})
         return messages
 
     def evaluate_messages(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> list[Message]:
-        """Return the strategy's requests to evaluate."""
+        """Return the evaluation messages that the app's strategy builds."""
         return list(self._run(self.strategy, "configure_evaluate", server_round, arrays, config, grid))
 
     def screen(self, screened: Screened, expected: RoundRequest, trim: int, *, warn: bool) -> None:
-        """Reject, in place, the replies that the strategy cannot compute with, and defend their further arrays."""
+        """Reject, in place, the replies that would break the app's strategy, and clip any arrays sent besides the model."""
         leave_out(screened, self.strategy, None if self.wrapper is None else expected.weight_key)
         if warn and not self.differences and (self.wrapper or self.has_own_code):
             warn_of_updates(screened.accepted, expected, self.wrapper)
@@ -175,11 +174,12 @@ class Host:
             self._warn_once("further records", changed)
 
     def combine(self, decoded: Decoded, trim: int, reports: Sequence[RoundReport]) -> Combined:
-        """Let the strategy aggregate, and finish its model.
+        """Aggregate with the app's strategy, and apply `Finish` to its model.
 
-        If that fails, the replies whose records differ from most are rejected, all numbers are bounded, and it runs again; but
-        not a wrapper for differential privacy, whose noise is drawn once. If it still fails, the round is skipped. Only if no
-        round has succeeded and no reply was rejected, nothing suggests a client's fault, and an exception is passed on.
+        On failure, reject the replies whose records differ from the majority's, clip outlying metrics, and retry. A
+        differential privacy wrapper is never retried, because its noise must be drawn once. If all attempts fail, the round is
+        skipped. The exception propagates only if it is a `ConfigurationError`, or if no client is suspect: no round has
+        succeeded yet, and no reply was rejected or differs from the majority.
         """
         decoded.differences, decoded.clipped = self._hands_differences(), is_clipped(self.strategy)
         screened = decoded.screened
@@ -205,19 +205,19 @@ class Host:
         return attempt.combined
 
     def _attempt(self, decoded: Decoded, trim: int, *, labels: bool) -> _Attempt:
-        """Call the strategy once. Unless that works, its attributes stay as they were.
+        """Call the app's strategy once, and roll back its attributes if the call fails.
 
-        Outlying numbers are bounded unless the strategy left the last model to Flower's code: one that only logs metrics sees
-        them as they were sent. Outlying ``labels`` are bounded only if it fails with all other numbers bounded.
+        Outlying metrics are clipped first, unless the strategy last returned Flower's aggregate unchanged: a strategy that only
+        logs metrics sees them as sent. Outliers that may be ids or flags are clipped only with ``labels``, the last resort.
         """
         before = [(layer, _attributes(layer)) for layer in layers_of(self.strategy)]
-        handed, found = Handed(decoded), self._outliers(decoded, trim)
-        bounded = [outlier for outlier in found if labels or (self._weighs and not outlier.label)]
-        unbounded = [outlier for outlier in found if not labels and (outlier.label or not self._weighs)]
+        handed, all_outliers = Handed(decoded), self._outliers(decoded, trim)
+        bounded = [outlier for outlier in all_outliers if labels or (self._weighs and not outlier.label)]
+        unbounded = [outlier for outlier in all_outliers if not labels and (outlier.label or not self._weighs)]
         handed.correct(bounded)
         self._warn_once("metrics", {outlier.name for outlier in bounded})
         try:
-            with np.errstate(over="ignore", invalid="ignore"):  # what overflows is found afterwards
+            with np.errstate(over="ignore", invalid="ignore"):  # overflow is detected afterwards
                 arrays, metrics = self._aggregate(decoded.finish.round_.number, handed)
             combined = self._finished(handed, arrays, metrics or {})
         except SkippedRound as skipped:
@@ -242,9 +242,9 @@ class Host:
         return attempt
 
     def _odd_ones(self, decoded: Decoded, trim: int = 0) -> dict[int, str]:
-        """Return how the replies that differ from most do so, by node id: those that lack something, if there are any.
+        """Describe, by node id, how replies differ from the majority in structure. Missing entries take priority over extra.
 
-        Where all have one form, up to ``trim`` replies are odd for a text that so few send.
+        If all replies have the same structure, flag up to ``trim`` replies that hold a rare non-numeric value.
         """
         replies = Handed(decoded).replies
         nodes, contents = list(replies), [reply.content for reply in replies.values()]
@@ -253,23 +253,23 @@ class Host:
         return {nodes[index]: how for index, how in odd.items()} if len(odd) < len(nodes) else {}
 
     def _hands_differences(self) -> bool:
-        """Whether the strategy gets the updates themselves. Flower's own code compares replies with the model."""
+        """Whether the strategy receives updates instead of weights. Flower's optimisers, QFedAvg and clipping need weights."""
         if not self.differences or self.wrapper is not None:
             return self.differences
         compares = is_optimiser(self.core) or flower_class(type(self.core)).__name__ == "QFedAvg" or is_clipped(self.strategy)
         return self.has_own_code and not compares
 
     def _outliers(self, decoded: Decoded, trim: int) -> list[Outlier]:
-        """Return the numbers to bound, if the strategy can use any as weights."""
+        """Return the outlying numbers in the replies' records, if the strategy might use any as aggregation weights."""
         core, accepted = self.core, decoded.screened.accepted
         # QFedAvg weights by the power q of the loss, and divides by the power q - 1. This factor changes either by 2 at most.
         weights = {core.train_loss_key: 2 ** (1 / max(1, core.q))} if isinstance(core, QFedAvg) else {}
         if not trim or not (weights or self.has_own_code):
             return []
         contents = [update.message.content for update in accepted]
-        found = outliers(contents, min(trim, (len(accepted) - 1) // 2), self._nodes, weights)
-        theirs = [o for o in found if o.name != decoded.expected.weight_key and not o.name.startswith(RESERVED)]
-        return [outlier for outlier in theirs if self.has_own_code or outlier.name in weights]
+        detected = outliers(contents, min(trim, (len(accepted) - 1) // 2), self._nodes, weights)
+        app_outliers = [o for o in detected if o.name != decoded.expected.weight_key and not o.name.startswith(RESERVED)]
+        return [outlier for outlier in app_outliers if self.has_own_code or outlier.name in weights]
 
     def _aggregate(self, server_round: int, handed: Handed) -> Aggregate:
         """Call the strategy's ``aggregate_train``."""
@@ -306,7 +306,7 @@ class Host:
         return result
 
     def _twin(self, attributes: Mapping[str, Any], inherited: Inherited) -> Any:
-        """Return a `twin` of the strategy, whose core has these replacements if it derives from Flower's FedAvg."""
+        """Return a `twin` of the strategy with these attributes and inherited methods replaced, if it derives from FedAvg."""
         *wrappers, core = layers_of(self.strategy)
         if not isinstance(core, self.base):
             return self.strategy
@@ -316,7 +316,7 @@ class Host:
         return strategy
 
     def _check_leniently(self, replies: Iterable[Message], is_train: bool, validate: bool = True) -> Any:
-        """Stand in for FedAvg's check, which ends the run unless all replies have the same metrics under the same names."""
+        """Replace FedAvg's reply check, which would end the run unless all replies have the same metric names."""
         valid, errors = self.core._check_and_log_replies(replies, is_train, validate=False)
         key = self.core.arrayrecord_key
         return [without_further_arrays(reply, key) for reply in valid] if is_train and validate else valid, errors
@@ -324,7 +324,10 @@ class Host:
     def _inherited(
         self, handed: Handed, run: Callable[[ArrayRecord | None], Aggregate], sum_up: Callable[[], Any]
     ) -> Aggregate:
-        """Stand in for Flower's own aggregation. ``run`` calls that: on the replies, or on one reply that holds their mean."""
+        """Replace the inherited Flower aggregation, and use the mean of the packed updates where possible.
+
+        ``run`` calls Flower's original method: on the replies if given None, and otherwise on a precomputed mean.
+        """
         decoded, ancestors = cast("Defended", handed.decoded), type(self.core).__mro__
         flowers, defended = flower_class(ancestors[0]), decoded.defended and not self.private
         mixed_in = any(is_user_code(cls) and self.method in vars(cls) for cls in ancestors[ancestors.index(flowers) :])
@@ -345,7 +348,7 @@ class Host:
         return arrays, metrics
 
     def _finished(self, handed: Handed, arrays: ArrayRecord | None, metrics: Mapping[str, Any]) -> Combined:
-        """Judge what the strategy returned."""
+        """Validate and finish the strategy's result; skip the round if it is empty, or it or the state is not finite."""
         expected, counted = handed.decoded.expected, self.wrapper is not None
         if not arrays:  # a strategy with a model for each group of nodes need not return a global one
             return Combined(None, metrics, "the inner strategy gave no result", bool(expected.personal), counted)
@@ -357,7 +360,7 @@ class Host:
         return Combined(model, metrics)
 
     def _finish(self, handed: Handed, arrays: ArrayRecord, buffers: Mapping[str, Any] | None = None) -> NextModel | None:
-        """Apply the round's `Finish`. A model of another form is the strategy's decision, and is taken as it is."""
+        """Apply the round's `Finish`, unless the strategy changed array names or shapes. Return None for a non-finite model."""
         decoded, tensors = handed.decoded, {name: wire.view_dense(array) for name, array in arrays.items()}
         start, layout = decoded.finish.start, decoded.expected.layout
         if tensors.keys() != start.keys() or any(tensors[name].shape != start[name].shape for name in start):
@@ -372,9 +375,9 @@ class Host:
         return decoded.finish(copies, buffers or {}, moved if buffers is None or decoded.models else None)
 
     def sum_up(self, server_round: int, accepted: Sequence[Evaluation]) -> MetricRecord:
-        """Call the strategy's ``aggregate_evaluate``, and if it raises, again without the replies that differ from most.
+        """Call the strategy's ``aggregate_evaluate``; if it raises, retry without the replies that differ from the majority.
 
-        If that does not help, medians stand in, unless it has never worked and all replies are alike.
+        If that fails too, return the metrics' medians. Re-raise if the method has never succeeded and no reply differs.
         """
         odd = odd_ones([reply.message.content for reply in accepted])
         usual = [reply for index, reply in enumerate(accepted) if index not in odd]
@@ -409,7 +412,7 @@ class Host:
             LOG.warning("\t> outliers in these %s are clipped or removed for %s: %s", what, type(self.strategy).__name__, shown)
 
     def _log_way(self, decoded: Decoded) -> None:
-        """Say whether rounds stay packed: in the first one, and whenever that changes."""
+        """Log whether the strategy causes updates to be decompressed, in the first round and whenever that changes."""
         name, dense = type(self.strategy).__name__, bool(decoded.models)
         if self._dense == dense:
             return

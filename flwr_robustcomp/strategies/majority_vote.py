@@ -19,20 +19,20 @@ __all__ = ["SignMajorityVote"]
 
 
 class SignMajorityVote(CompressedStrategy):
-    """Every client votes with a sign on every coordinate; the majority's sign times gamma is the step.
+    """signSGD with majority vote: each coordinate moves by ``step_size`` in the direction that most clients vote for.
 
     Parameters
     ----------
     compressor : Sign or Packing
-        The one compressor whose payload is a vote.
+        Must be `Sign`, or a `Packing` that uses it.
     step_size : float
         The step of each coordinate.
     **options
-        Those of `CompressedStrategy`.
+        Passed to `CompressedStrategy`.
 
     Notes
     -----
-    A tied coordinate does not move. No norm is computed and nobody is trimmed.
+    A tied coordinate does not move. No norm is computed and no update is trimmed.
 
     Examples
     --------

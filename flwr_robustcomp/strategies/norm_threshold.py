@@ -56,7 +56,7 @@ class NormThreshold(CompressedStrategy):
     weighting : {"equal", "examples"}
         How kept updates are weighted. "examples" lets clients choose their own weight; see docs/threat-model.md.
     **options
-        Those of `CompressedStrategy`, ``compressor`` and ``radius`` among them.
+        Passed to `CompressedStrategy`, such as ``compressor`` and ``radius``.
 
     Raises
     ------
@@ -65,9 +65,8 @@ class NormThreshold(CompressedStrategy):
 
     Notes
     -----
-    A reply that fails screening is dropped and does not count towards ``trim``. If the replies that are left do not outnumber
-    twice the trim, the round leaves the model as it is. Guarantees: Theorems 1 to 3 of Ghosh et al. 2020; with nodes that
-    train by Newton steps this is COMRADE, and `theory.TrimmedNewton` has the guarantee.
+    Replies that fail screening do not count towards ``trim``. The round is skipped unless more than 2 * trim replies remain.
+    Guarantees: Theorems 1 to 3 of Ghosh et al. 2020. If clients take Newton steps, this is COMRADE (`theory.TrimmedNewton`).
 
     Examples
     --------
@@ -113,16 +112,16 @@ class NormThreshold(CompressedStrategy):
         return replace(super()._defence(), believes_sizes=self.weighting == "examples")
 
     def check_nodes(self, nodes: int) -> None:
-        """Raise `ConfigurationError` unless so many replies outnumber twice the trim."""
+        """Raise `ConfigurationError` unless ``nodes`` exceeds twice the trim."""
         super().check_nodes(nodes)
         require(2 * trim_of(self.trim, nodes) < nodes, "trim", self.trim, f"less than half of {nodes} replies")
 
     def trimmed_by_norm(self, nodes: int) -> tuple[int, float]:
-        """Return how many of so many replies are trimmed, and the order of the norm that they are sorted by."""
+        """Return how many updates are trimmed in a round of ``nodes`` replies, and the order of the norm that ranks them."""
         return trim_of(self.trim, nodes), self.norm_order
 
     def outside_theory(self, layout: Layout, nodes: int, adversary: Adversary = "arbitrary") -> tuple[int, str] | None:
-        """Return `guarantee_line` for the algorithm that this is."""
+        """Return a log level and a message if the paper's theorem does not cover this run, else None (`guarantee_line`)."""
         return guarantee_line(
             self.packing,
             layout,
@@ -135,7 +134,7 @@ class NormThreshold(CompressedStrategy):
 
     @property
     def theorem(self) -> Theorem:
-        """The theorem of the algorithm that this is: 1 for reported norms, 2 for compressed ones."""
+        """The number of the paper's theorem that applies: 1 for reported norms, 2 for norms of compressed updates."""
         return 1 if self.norm == "reported" else 2
 
     def summary(self) -> None:
@@ -147,7 +146,7 @@ class NormThreshold(CompressedStrategy):
         super().summary()
 
     def configure_train(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> Iterable[Message]:
-        """Sample as `FedAvg` does; say once, where that is so, that no theorem covers this run."""
+        """Sample as `FedAvg` does, and log once if no theorem covers this run."""
         messages = list(super().configure_train(server_round, arrays, config, grid))
         if messages and not self._said:
             self._said = True
@@ -157,7 +156,7 @@ class NormThreshold(CompressedStrategy):
 
     @in_content_order
     def aggregate(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
-        """Sort by norm, keep the smallest, average straight from the bits (line 6)."""
+        """Drop the ``trim`` updates of largest norm, and average the rest in packed form (line 6 of the paper's algorithm)."""
         trim, m = round_.to_trim(self.trim), len(round_)
         if 2 * trim >= m:
             raise SkippedRound(f"trimming {trim} needs more than {2 * trim} accepted replies, got {m}")
@@ -186,4 +185,4 @@ class NormThreshold(CompressedStrategy):
         if self.weighting == "equal":
             return [1.0 / len(kept)] * len(kept)
         total = math.fsum(update.weight for update in kept)
-        return [max(update.weight / total, sys.float_info.min) for update in kept]  # one that underflows was kept all the same
+        return [max(update.weight / total, sys.float_info.min) for update in kept]  # a weight of 0 would mean "trimmed"

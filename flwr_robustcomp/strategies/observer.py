@@ -1,4 +1,4 @@
-"""`Observer`: the events from which records, metrics and logs are made."""
+"""`Observer`, the callback interface for round reports and evaluation metrics."""
 
 from __future__ import annotations
 
@@ -52,10 +52,10 @@ class MetricNames:
 
 
 class Observer:
-    """Base of what can be given to a strategy as ``on_round`` and wants to hear of evaluations, too.
+    """Base class for ``on_round`` callbacks that also receive evaluation metrics.
 
-    A training round is one call with its `RoundReport`. Each evaluation of the model is one call of `evaluated`. An observer
-    that raises costs the run nothing: the error is logged, and the round goes on.
+    The observer is called with the `RoundReport` of each training round, and `evaluated` is called after each evaluation. An
+    exception in an observer is logged, and the run continues.
 
     Examples
     --------
@@ -70,31 +70,24 @@ class Observer:
     """
 
     def __call__(self, report: RoundReport) -> None:
-        """Take the account of a training round."""
+        """Receive the report of a training round."""
 
     def evaluated(self, server_round: int, metrics: Metrics, seconds: float | None) -> None:
-        """Take the metrics of the model after a round.
+        """Receive the evaluation metrics of the model after a round; round 0 is the initial model.
 
-        Parameters
-        ----------
-        server_round : int
-            The round; 0 for the initial model.
-        metrics : mapping of str to number or list of numbers
-            From the evaluation at the server or from the sum of the nodes' evaluations. A round can have both, one call each.
-            ``metrics.source`` is ``"server"`` or ``"nodes"``. If both report a name, the one that began later has a prefix, as
-            in ``nodes/accuracy``.
-        seconds : float or None
-            Since the aggregation of the round ended, or the evaluation before this one; None for the initial model.
+        ``metrics.source`` is ``"server"``, or ``"nodes"`` for the nodes' aggregated metrics. A round can have one call for
+        each. If both use a metric name, the later source gets a prefix, as in ``nodes/accuracy``. ``seconds`` is the time since
+        the round's aggregation or the previous evaluation ended; None for the initial model.
         """
 
     def close(self) -> None:
-        """Let go of files and ports, where the process goes on after the run."""
+        """Release files and ports. Call this if the process continues after the run."""
 
 
 @contextmanager
 def harmless(observer: Observer) -> Iterator[None]:
-    """Log what an observer raises instead of passing it on: a full disk of metrics must not end a run."""
+    """Log and suppress an observer's exceptions, so that a failure such as a full disk does not end the run."""
     try:
         yield
-    except Exception as error:  # noqa: BLE001 (whatever a sink does, it costs that sink only)
+    except Exception as error:  # noqa: BLE001 (a failing observer must affect nothing else)
         LOG.warning("%s failed, and the run goes on: %s", type(observer).__name__, printable(repr(error)))

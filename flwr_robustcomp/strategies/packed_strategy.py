@@ -35,7 +35,7 @@ _OF_A_ROUND = ("configure_train", "aggregate_train", "configure_evaluate", "aggr
 
 
 def of_transport(name: str) -> Any:
-    """Return a property that is an attribute of a strategy's `Transport`."""
+    """Return a property that reads and writes the attribute ``name`` of a strategy's `Transport`."""
 
     def write(strategy: Any, value: object) -> None:
         if "_server" in vars(strategy):  # the constructor overwrites what a subclass has set before it
@@ -47,7 +47,7 @@ def of_transport(name: str) -> Any:
 def _begun_arguments(
     server: PackedStrategy, start: Callable[..., Any], args: Sequence[Any], options: Mapping[str, Any], whole: bool | None
 ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Return the arguments of a user's ``start`` with the Grid from `PackedStrategy.begin`, and ``evaluate_fn`` observed."""
+    """Return the arguments for a user's ``start``, with the Grid wrapped by `begin` and ``evaluate_fn`` by `observed`."""
     named = start_arguments(start, args, options)
     for name, value in named.items():
         if name == "evaluate_fn" and callable(value):
@@ -70,7 +70,7 @@ def _begun(start: Callable[..., Result]) -> Callable[..., Result]:
 
 
 def start_inside(outer: Strategy, server: PackedStrategy, inner: Strategy, *args: Any, **options: Any) -> Result:
-    """Call the ``start`` of the app's strategy, in which the methods of a round are those of the ``outer`` one."""
+    """Call the ``inner`` strategy's ``start``, with its configure, aggregate and summary methods taken from ``outer``."""
     start = twin(inner, {name: getattr(outer, name) for name in _OF_A_ROUND}).start
     whole = is_overridden(inner, "start") or is_overridden(outer, "aggregate_train", "aggregate_evaluate")
     args, options = _begun_arguments(server, start, args, options, whole)
@@ -81,7 +81,7 @@ def start_inside(outer: Strategy, server: PackedStrategy, inner: Strategy, *args
 
 
 def _with_final_model(result: Result, initial: ArrayRecord) -> Result:
-    """Put the initial model into a result without one, in place: Flower leaves it out until a round gives a model."""
+    """Fill in the initial model, in place, if the result has none. Flower leaves it empty if every round was skipped."""
     if not result.arrays and initial:
         LOG.warning("No round moved the model: the run returns the initial one")
         result.arrays = initial
@@ -89,19 +89,19 @@ def _with_final_model(result: Result, initial: ArrayRecord) -> Result:
 
 
 class StandsFor:
-    """Once it has a host, the attributes that it lacks are those of the app's strategy, to read and to set."""
+    """Mixin for wrappers: once ``_host`` is set, reads and writes of unknown attributes go to the app's strategy."""
 
     strategy: Any
     _host: Host
 
     def __getattr__(self, name: str) -> Any:
-        """Return an attribute that this object does not have."""
-        if name.startswith("__") or "_host" not in vars(self):  # copying and unpickling ask an object that has nothing yet
+        """Delegate the lookup of an unknown attribute to the wrapped strategy."""
+        if name.startswith("__") or "_host" not in vars(self):  # copying and unpickling query an uninitialised object
             raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
         return getattr(self._owner(name), name)
 
     def __setattr__(self, name: str, value: Any) -> None:
-        """Set an attribute where it is read."""
+        """Set an attribute on this object if it is defined here, and otherwise on the wrapped strategy."""
         if "_host" not in vars(self) or name in vars(self) or hasattr(type(self), name):
             object.__setattr__(self, name, value)
         else:
@@ -112,10 +112,7 @@ class StandsFor:
 
 
 class PackedStrategy(Strategy):
-    """Base of `CompressedStrategy`, which describes the attributes, and of `Decompressed`.
-
-    Whoever runs one need not know which of them it is.
-    """
+    """Common interface of the strategies that receive packed updates: `CompressedStrategy` and `Decompressed`."""
 
     packing: Packing = of_transport("packing")
     arrivals: Arrivals = of_transport("arrivals")
@@ -125,7 +122,7 @@ class PackedStrategy(Strategy):
     _train_config: Mapping[str, float] = {}  # joins the config of every training round
 
     def __init_subclass__(cls, **options: Any) -> None:
-        """Let a user's own ``start`` run on the Grid from `begin`, whether or not it calls ours."""
+        """Wrap a subclass's ``start`` so that it runs on the Grid from `begin`, even if it never calls ``super()``."""
         super().__init_subclass__(**options)
         if is_user_code(cls.start):
             cls.start = _begun(cls.start)  # type: ignore[method-assign]
@@ -135,20 +132,13 @@ class PackedStrategy(Strategy):
         self.ledger, self.reports = transport.history.ledger, transport.history.reports
 
     def begin(self, grid: Grid, timeout: float | None = 3600, *, whole: bool | None = None) -> Grid:
-        """Begin a run, as `start` does; return a Grid that applies `Arrivals` and the download limits.
+        """Prepare a run, as `start` does, and return a Grid that enforces `Arrivals` and the download limits.
 
-        Call it where a wrapper or your own loop runs the rounds: ``wrapper.start(strategy.begin(grid), ...)``. To wrap the
-        Grid, wrap the result: ``strategy.start(MyGrid(strategy.begin(grid)), ...)``.
+        Call this if a wrapper or your own loop runs the rounds: ``wrapper.start(strategy.begin(grid), ...)``. To wrap the Grid,
+        wrap the result: ``strategy.start(MyGrid(strategy.begin(grid)), ...)``. ``timeout`` is in seconds per round.
 
-        Parameters
-        ----------
-        grid : Grid
-            The run's.
-        timeout : float or None
-            Seconds that a round may take.
-        whole : bool, optional
-            Whether replies come as a list, as in Flower, or as a stream that only the strategy may read. By default a list,
-            unless ``arrivals.memory_limit`` is set. A subclass that overrides ``aggregate_train`` always gets a list.
+        With ``whole``, replies come as a list, as in Flower; otherwise as a stream that only the strategy may read. The default
+        is a list, unless ``arrivals.memory_limit`` is set. A subclass that overrides ``aggregate_train`` always gets a list.
         """
 
         def reader(kind: str) -> str | None:
@@ -168,7 +158,7 @@ class PackedStrategy(Strategy):
         evaluate_fn: EvaluateFn | None = None,
         **later_options: Any,
     ) -> Result:
-        """Run as Flower's `start` does, with later versions' options; the initial model stays where no round moves it."""
+        """Run like Flower's `start`, and forward extra options. If all rounds are skipped, return the initial model."""
         streaming, evaluate_fn = self.begin(grid, timeout, whole=False), self.observed(evaluate_fn)
         result = super().start(
             streaming, initial_arrays, num_rounds, timeout, train_config, evaluate_config, evaluate_fn, **later_options
@@ -176,7 +166,7 @@ class PackedStrategy(Strategy):
         return _with_final_model(result, initial_arrays)
 
     def observed(self, evaluate_fn: EvaluateFn | None) -> EvaluateFn | None:
-        """Return the function with which a run evaluates the model at the server, so that an `Observer` hears of it."""
+        """Wrap the server-side ``evaluate_fn`` so that its metrics also reach the strategy's `Observer`."""
         if evaluate_fn is None or getattr(evaluate_fn, "observed_by", None) is self:
             return evaluate_fn
 
@@ -190,46 +180,40 @@ class PackedStrategy(Strategy):
         return evaluate
 
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> MetricRecord | None:
-        """Sum up the metrics of the replies that pass screening; count accepted and rejected ones."""
+        """Aggregate the metrics of the replies that pass screening, and add the numbers of accepted and rejected replies."""
         return self._server.aggregate_evaluate(server_round, replies, self._summed_up)
 
     def _summed_up(self, server_round: int, accepted: Sequence[Evaluation]) -> MetricRecord:
-        """Return the metrics of a round of evaluation, where no strategy of the app's does that."""
+        """Aggregate the evaluation metrics. Used only if no app strategy is wrapped."""
         return MetricRecord()
 
-    # -- what it can be asked beside its rounds, and the answers of one that has nothing to say -----------------------------
+    # -- optional hooks, with their defaults ---------------------------------------------------------------------------------
 
     def check_nodes(self, nodes: int) -> None:
-        """Raise `ConfigurationError` if a round of so many nodes cannot move the model, even if every one of them replies.
+        """Raise `ConfigurationError` if ``nodes`` nodes are too few for a round to succeed, even if all reply.
 
-        It is asked before the first round. A strategy that needs more than one reply overrides it.
+        Called before the first round. Override it in a strategy that needs more than one reply.
         """
         check_nodes(layers_of(self)[-1], nodes)
 
     def draw_from(self, seed: int) -> None:
-        """Draw from this seed whatever the strategy draws, if it draws anything: for runs that are to be repeated."""
+        """Seed the strategy's randomness, if it has any, to make a run reproducible."""
 
     def trimmed_by_norm(self, nodes: int) -> tuple[int, float] | None:
-        """Return how many of so many replies are set aside for their norm, and the order q of that norm.
+        """Return how many of ``nodes`` replies are trimmed by norm, and the norm's order; None if norms trim nothing.
 
-        An adversary who stays under the threshold has to know both. None where no reply is set aside for its norm.
+        Simulated attacks need both values to stay below the threshold.
         """
         return None
 
     def estimate_of(self, node_id: int) -> Tensor | None:
-        """Return what the next reply of a node is added to, shape (d,); None where replies count by themselves."""
+        """Return the running estimate, shape (d,), to which a node's next reply is added; None if the server keeps none."""
         return None
 
     def outside_theory(self, layout: Layout, nodes: int, adversary: Adversary = "arbitrary") -> tuple[int, str] | None:
-        """Return a logging level and the line that says why no theorem covers a run; None where one does, or none applies.
+        """Return a log level and a message that explains why no theorem covers the run; None if there is nothing to report.
 
-        Parameters
-        ----------
-        layout : Layout
-            Of the model.
-        nodes : int
-            m, the nodes asked in the first round.
-        adversary : {"restricted", "arbitrary"}
-            What Byzantine nodes may do; a deployed server cannot know that they compress honestly.
+        ``layout`` describes the model, and ``nodes`` is the number sampled in the first round. A "restricted" ``adversary``
+        compresses honestly, which a deployed server cannot assume.
         """
         return None

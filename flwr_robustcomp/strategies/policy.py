@@ -18,7 +18,7 @@ __all__ = ["Policy"]
 @grown_method("left_to_trim", "left_out", "short")
 @dataclass(frozen=True, kw_only=True)
 class Policy:
-    """The rules for rounds in which replies were rejected.
+    """The handling of rejected replies: the quorum, when to abort the run, and when to quarantine a node.
 
     Parameters
     ----------
@@ -37,12 +37,12 @@ class Policy:
 
     Notes
     -----
-    *The trim budget.* The Byzantine node that sent a faulty reply is no longer among the accepted, b - r of which then are.
-    Error replies take nothing off: honest nodes fail too. A trim that is a fraction is always one of the accepted replies.
-    Where the filters of `RobustCompressed` would be left with too few replies to do anything, faulty ones are taken off in
-    any case: senders of garbage cannot hold up the run.
+    If r of b Byzantine nodes send malformed replies, at most b - r accepted replies are Byzantine; ``rejected_spend_trim`` uses
+    this. Error replies never lower the trim, because honest nodes fail too, and a fractional trim is never lowered. If the
+    filters of `RobustCompressed` would have too few replies, malformed replies lower the trim regardless of the setting, so
+    that their senders cannot stall the run.
 
-    Quarantine is suspended in a round that would otherwise have too few nodes for sampling or for the whole trim.
+    Quarantine is suspended in a round that would otherwise have too few nodes for sampling or for the full trim.
 
     Examples
     --------
@@ -68,20 +68,20 @@ class Policy:
         require(_is_count(self.quarantine_rounds), "policy.quarantine_rounds", self.quarantine_rounds, "a count from 1")
 
     def needed(self, asked: int) -> int:
-        """Return how many of the replies of ``asked`` nodes must be accepted."""
+        """Return the quorum as a number of accepted replies, for a round that sampled ``asked`` nodes."""
         return math.ceil(self.quorum * asked) if isinstance(self.quorum, float) else self.quorum
 
     def shortfall(self, accepted: int, asked: int) -> str | None:
-        """Say why a round has no quorum; None where it has one."""
+        """Return a message that explains why a round misses the quorum; None if it is met."""
         if accepted == 0:
             return "no reply was accepted"
         needed = self.needed(asked)
         return None if accepted >= needed else f"the quorum is {needed} of {asked} nodes, and {accepted} replies were accepted"
 
     def to_trim(self, trim: int | float, rejected: Sequence[Rejection], accepted: int, left_out: int = 0) -> int:
-        """Return how many of the accepted replies to trim; faulty replies are taken off where more than half would go.
+        """Return how many of the accepted replies to trim.
 
-        Senders of garbage cannot hold up a run: they are among those that were to be trimmed.
+        If that would be half or more, malformed replies are deducted from an integer trim, so that they cannot stall the run.
         """
         count = trim_of(self.left_to_trim(trim, rejected, left_out=left_out), accepted)
         short = 2 * count >= accepted
@@ -90,9 +90,9 @@ class Policy:
     def left_to_trim(
         self, trim: int | float, rejected: Sequence[Rejection], left_out: int = 0, *, short: bool = False
     ) -> int | float:
-        """Return what rejected replies leave of a trim; they spend it in any case where a filter is ``short`` of replies.
+        """Return an integer ``trim`` minus the senders of malformed replies, and minus ``left_out`` further faulty nodes.
 
-        A fraction is not spent. ``left_out`` further nodes count as faulty.
+        This applies only with ``rejected_spend_trim``, or if a filter is ``short`` of replies. A fraction is never reduced.
         """
         if not (self.rejected_spend_trim or short) or isinstance(trim, float):
             return trim

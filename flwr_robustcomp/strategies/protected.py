@@ -23,15 +23,15 @@ T = TypeVar("T")
 
 
 class Facade(StandsFor):
-    """Stands for the app's strategy. Attributes are that strategy's, and else those of its defence."""
+    """Proxy for the app's strategy. Attributes are looked up on that strategy first, and then on its defence."""
 
     defence: CompressedStrategy
 
     def _stand_for(self, host: Host, defence: CompressedStrategy) -> None:
-        """Let the host combine what the defence leaves. Only Flower's own evaluation is known to need the example counts."""
+        """Attach the host to the defence. Evaluation replies need example counts only if Flower's code weights by them."""
         function = getattr(host.core, "evaluate_metrics_aggr_fn", None)
-        own_way = any(is_overridden(layer, "aggregate_evaluate") for layer in layers_of(host.strategy))
-        defence._server.transport.evaluation.weight_required = not own_way and function is not median_metrics
+        custom_evaluation = any(is_overridden(layer, "aggregate_evaluate") for layer in layers_of(host.strategy))
+        defence._server.transport.evaluation.weight_required = not custom_evaluation and function is not median_metrics
         defence._server.host = host
         vars(self).update(strategy=host.strategy, defence=defence, _host=host)
 
@@ -40,20 +40,20 @@ class Facade(StandsFor):
 
 
 class Protected(Facade, Strategy):
-    """Run a strategy's own code on what a defence leaves of the replies.
+    """Wrap the app's strategy in a Byzantine defence, so that it aggregates only filtered and clipped updates.
 
-    The defence receives, screens and filters a round. Then ``aggregate_train`` gets the replies that were kept, with the
-    defence's weights as their example counts, and an error for each rejected one. Their arrays are decoded and clipped when
-    they are read. If they reach Flower's mean unchanged, that is the defence's packed mean.
+    The defence receives, screens and filters the replies. The strategy's ``aggregate_train`` then gets the kept replies, with
+    the defence's weights as example counts, and an error reply for each rejected one. Arrays are decoded and clipped when they
+    are read. If the replies reach Flower's averaging unchanged, the defence's mean of the packed updates is used instead.
 
     Parameters
     ----------
     strategy : Strategy
-        Of the new API. It samples, builds the messages, aggregates and runs the rounds.
+        A Message API strategy. It samples, builds the messages, aggregates and runs the rounds.
     defence : CompressedStrategy
-        With the same keys and sampling options. It belongs to this object from now on.
+        Must have the same record keys and sampling options. This object takes ownership of it.
     differences : bool
-        Whether the nodes reply with updates, and not with weights.
+        Whether the nodes reply with updates instead of weights.
     """
 
     def __init__(self, strategy: Strategy, defence: CompressedStrategy, *, differences: bool = False) -> None:
@@ -61,23 +61,23 @@ class Protected(Facade, Strategy):
 
     @property  # type: ignore[misc]
     def __class__(self) -> type:
-        """The defence's class, so that ``isinstance`` finds it beside this one: all its attributes are here."""
+        """The defence's class, so that ``isinstance`` also matches it. This object proxies the defence's attributes."""
         return type(vars(self).get("defence", self))
 
     def __reduce__(self) -> tuple[Any, ...]:
         return object.__new__, (type(self),), vars(self)
 
     def start(self, *args: Any, **options: Any) -> Result:
-        """Call the strategy's ``start``, with the rounds of this object inside."""
+        """Run the app strategy's ``start``, with this object's configure and aggregate methods."""
         return start_inside(self, self.defence, self.strategy, *args, **options)
 
     def summary(self) -> None:
-        """Log the settings of both."""
+        """Log the settings of the app's strategy and of the defence."""
         self.strategy.summary()
         self.defence.summary()
 
     def _through(self, method: Callable[..., T], arguments: tuple[Any, ...], args: Any, options: Any) -> T:
-        """Call a method of the defence. A strategy's own ``start`` may pass further arguments, which are for its own."""
+        """Call a method of the defence, and forward the extra ``args`` and ``options`` to the app strategy's method."""
         self._host.call = {"args": args, "options": options}
         try:
             return method(*arguments)
@@ -87,29 +87,29 @@ class Protected(Facade, Strategy):
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid, *args: Any, **options: Any
     ) -> Iterable[Message]:
-        """Return the strategy's messages, packed."""
+        """Return the app strategy's training messages, with the model packed for the downlink."""
         return self._through(self.defence.configure_train, (server_round, arrays, config, grid), args, options)
 
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message], *args: Any, **options: Any
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
-        """Defend, and let the strategy aggregate."""
+        """Run the defence on the replies, and let the app's strategy aggregate the kept updates."""
         return self._through(self.defence.aggregate_train, (server_round, replies), args, options)
 
     def configure_evaluate(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid, *args: Any, **options: Any
     ) -> Iterable[Message]:
-        """Return the strategy's messages, packed."""
+        """Return the app strategy's evaluation messages, with the model packed for the downlink."""
         return self._through(self.defence.configure_evaluate, (server_round, arrays, config, grid), args, options)
 
     def aggregate_evaluate(
         self, server_round: int, replies: Iterable[Message], *args: Any, **options: Any
     ) -> MetricRecord | None:
-        """Screen, and let the strategy aggregate."""
+        """Screen the evaluation replies, and let the app's strategy aggregate their metrics."""
         return self._through(self.defence.aggregate_evaluate, (server_round, replies), args, options)
 
     def state(self) -> RecordDict:
-        """Return what a checkpoint keeps of both."""
+        """Return the checkpoint state of the app's strategy and of the defence."""
         return RecordDict({**stateful(self.strategy).state(), **self.defence.state(), **combining_record(self)})
 
     def restore(self, state: RecordDict) -> None:
@@ -119,12 +119,12 @@ class Protected(Facade, Strategy):
             self.defence.restore(state)
 
     def check_state(self, state: RecordDict, model: ArrayRecord) -> None:
-        """Raise `ConfigurationError` unless this is the state of a run of this model."""
+        """Raise `ConfigurationError` unless the checkpoint state is valid for the strategy, the defence and this model."""
         with as_released(self, state, keep=False):
             check_state(self.strategy, state, model)
             self.defence.check_state(state, model)
 
 
 def server_of(strategy: Strategy) -> Strategy:
-    """Return the strategy that sends and receives for this one: its defence, or itself."""
+    """Return the strategy that handles the messages: the defence of a `Protected`, or else ``strategy`` itself."""
     return strategy.defence if isinstance(strategy, Protected) else strategy

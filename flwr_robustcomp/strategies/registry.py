@@ -1,4 +1,4 @@
-"""Every strategy by its name, and how one is built from its name and parameters."""
+"""The registry of strategies, and their construction from a name and parameters."""
 
 from __future__ import annotations
 
@@ -48,24 +48,23 @@ OURS: dict[str, type[CompressedStrategy]] = Registry.of(
 )
 
 STRATEGIES: tuple[str, ...] = tuple(sorted([*OURS, *FLOWER_STRATEGIES]))
-"""Every strategy by the name that run configs and scenarios use; Flower's own run behind `Decompressed`.
+"""The strategy names that run configs and scenarios accept. Flower's strategies are wrapped in `Decompressed`.
 
-Ours give every client the same weight, unless they have a roster or ``weighting = "examples"``. Flower's that average weight by
-the number of examples that clients claim, as without compression.
+Flower's averaging strategies weight clients by their reported example counts, as they do without compression.
 """
 
-# What is the app's to settle: sampling, keys and callbacks of the strategy.
+# Parameters that a strategy's table cannot set: they come from other settings, or from the app (sampling, keys, callbacks).
 _OURS_ALONE = {"arrivals", "compressor", "downlink", "granularity", "on_round", "policy", "root", "step", "uncompressed"}
 _OURS_ALONE |= {"weight_required"}
 _RESERVED = {*_OURS_ALONE, *inspect.signature(FedAvg.__init__).parameters}
 
 
 STEPS: dict[str, type[ServerStep]] = {"adam": Adam, "damped-newton": DampedNewton, "momentum": Momentum, "plain": Plain}
-"""What the server can do with the aggregate, by the name that run configs use."""
+"""The server optimisers, by their names in run configs."""
 
 
 def find_strategy(field: str, name: str) -> Callable[..., FedAvg]:
-    """Return the class that a name or an import path stands for; `ConfigurationError` if it stands for none."""
+    """Return the strategy class for a name or an import path; raise `ConfigurationError` if there is none."""
     if name in TREE_NAMES:
         raise ConfigurationError(f"{field} must average arrays, got {name!r}: {TREES_REFUSED}")
     return resolve(field, ChainMap[str, Any](OURS, FLOWER_STRATEGIES), name, base=FedAvg)
@@ -102,7 +101,7 @@ def build_strategy(
         parameters; for Flower's also ``step_size``, which is `Decompressed`'s. ``fed-prox`` needs ``proximal_mu``, and
         ``q-fed-avg`` needs ``client_learning_rate`` and a training loss from the clients.
     packing : Packing
-        Equal to the clients'.
+        Must match the clients'.
     on_round, policy, downlink, arrivals
         As for `CompressedStrategy`.
     **fedavg_options
@@ -133,17 +132,16 @@ def build_strategy(
 
 @functools.cache
 def _reserved(factory: Callable[..., FedAvg]) -> set[str]:
-    """Return the parameters that no table can set.
+    """Return the constructor parameters that a config table may not set.
 
-    Which norm clients report is among them, unless it is a parameter of the strategy itself: elsewhere every reply would be
-    rejected for the lack of one.
+    They include ``norm_order`` unless the subclass declares it: otherwise every reply would be rejected for lacking a norm.
     """
     owners = [cls for cls in factory.__mro__ if "norm_order" in inspect.signature(cls.__init__).parameters]  # type: ignore[attr-defined]
     return {*_RESERVED, "norm_order"} if owners[:1] == [CompressedStrategy] else _RESERVED
 
 
 def _check_root(name: str, factory: Callable[..., FedAvg], options: Mapping[str, Any]) -> None:
-    """Refuse a root where the strategy has no such parameter."""
+    """Raise `ConfigurationError` if a trusted ``root`` is given to a strategy that does not accept one."""
     if "root" in options:
         allowed = f"left out with the strategy {name!r} (robust-compressed has filters that look at one)"
         require("root" in inspect.signature(factory).parameters, "root", options["root"], allowed)

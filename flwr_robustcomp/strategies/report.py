@@ -36,18 +36,18 @@ def node_label(node: int, names: Mapping[int, str] | None) -> str:
 
 
 def drops_in_words(dropped: Mapping[str, int]) -> str:
-    """Return one line on the metrics that were dropped, those of the most replies first."""
+    """Format a log line that lists the metrics dropped as non-finite, the most frequent first."""
     names = [f"{name[:64]} (of {count} replies)" for name, count in _largest_first(dropped)]
     return f"metrics dropped, not finite: {listed(names)}"
 
 
 def late_in_words(late: Sequence[int], names: Mapping[int, str] | None = None) -> str:
-    """Return one line on the nodes that a round went on without."""
+    """Format a log line that lists the nodes that replied too late for a round."""
     return f"late, the round went on without them: {listed([node_label(node, names) for node in late])}"
 
 
 def listed(items: Sequence[str], most: int = 8) -> str:
-    """Return the first few of a list, and how many more there are."""
+    """Join the first ``most`` items with commas, and append the number of omitted items."""
     return ", ".join(items[:most]) + (f", and {len(items) - most} more" if len(items) > most else "")
 
 
@@ -56,17 +56,17 @@ def _largest_first(values: Mapping[_Key, float]) -> list[tuple[_Key, float]]:
 
 
 STRANGERS = 0
-"""The node id that stands for all senders that were not asked: their number is theirs to choose, so they share one."""
+"""The placeholder node id of all senders that were not sampled. They share one, because an attacker can invent any number."""
 
 _MOST_DETAIL = 500
-"""Characters of a rejection's detail: it can quote a reply, and a log line has no room for more."""
+"""Maximum length of a rejection's detail, in characters. It can quote a reply, and must fit in a log line."""
 
 _HEAD, _TAIL = 160, 280
-"""Characters that are kept of a longer text, from its beginning and from its end."""
+"""Numbers of characters kept from the start and from the end when a rejection's detail is shortened."""
 
 
 class Reason(StrEnum):
-    """Why a reply was rejected; a closed list.
+    """The reasons for which screening rejects a reply.
 
     Examples
     --------
@@ -88,25 +88,25 @@ class Reason(StrEnum):
 
 
 NO_GARBAGE = frozenset({Reason.ERROR_REPLY, Reason.NOT_ASKED})
-"""Reasons that say nothing of the sender: honest nodes fail too, and a stranger can name any node."""
+"""Rejection reasons that do not incriminate the node: honest nodes fail too, and an unsampled sender can forge its id."""
 
 
 UNAVAILABLE = frozenset({3, 4, 5})
-"""Flower's codes of errors that say nothing of the app: the message, its reply, or the node is not there."""
+"""Flower's error codes for an unavailable message, reply or node. They do not indicate a fault in the client app."""
 
 
 @dataclass(frozen=True, slots=True)
 class Rejection:
-    r"""One reply that was dropped before anything else looked at it.
+    r"""A reply that failed screening, with its sender and the reason.
 
     Attributes
     ----------
     node_id : int
-        Its sender; `STRANGERS` where nothing says who sent it.
+        The sender, or `STRANGERS` if it is unknown.
     reason : Reason
-        The test that it failed.
+        The check that failed.
     detail : str
-        More in words. It can quote the reply, so it is made `printable` and short here, for the log and whoever reads a report.
+        An explanation. It can quote the reply, so it is made `printable` and truncated.
     code : int or None
         Flower's code of an error reply; None for other reasons.
 
@@ -127,26 +127,26 @@ class Rejection:
 
 
 def _shortened(text: str) -> str:
-    """Leave out the middle of a long text: a traceback says at its end what happened."""
+    """Cut out the middle of a long text. The end is kept because a traceback names the error there."""
     return text if len(text) <= _MOST_DETAIL else f"{text[:_HEAD]} ... {text[-_TAIL:]}"
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """Which filter dropped or clipped an update, and by how much.
+    """The record of which filter dropped or clipped an update, and by how much.
 
     Attributes
     ----------
     filter : str
         The stage: a filter's name, ``"length-screen"``, ``"sketch"``, ``"array-clipping"`` or ``"coordinate-clipping"``.
     share : float
-        How much of the update counts: 0 if it was dropped.
+        The fraction of the update that was kept: 0 if it was dropped.
     length : float or None
-        Its length over the round's median, after what its node's size explains. None if the median is zero.
+        The update's norm over the round's median, adjusted for the node's data size. None if the median is zero.
     distance : float or None
-        Its distance from the mean of what was kept, over the median of such distances. None without inner products.
+        Its distance from the mean of the kept updates, over the median distance. None without a Gram matrix.
     array : str or None
-        The array that the stage acted on most, if it works by array.
+        For a per-array stage, the array that was affected most.
 
     Examples
     --------
@@ -171,7 +171,7 @@ class Verdict:
 
 @dataclass(frozen=True, slots=True)
 class RoundReport:
-    """The account of one training round.
+    """The summary of one training round: the kept, trimmed and rejected nodes, traffic, timing and warnings.
 
     Attributes
     ----------
@@ -180,59 +180,57 @@ class RoundReport:
     kept : tuple of int
         Node ids whose updates went into the model.
     trimmed : dict of int to float
-        Node ids that the filter dropped, with the norm that each was dropped for.
+        The norms of the updates that filters dropped, by node id.
     rejected : tuple of Rejection
         Replies that failed screening.
     threshold : float or None
-        The largest kept norm, where norms decided who is kept; otherwise None.
+        The largest kept norm, if updates were selected by norm; otherwise None.
     bytes_received : int
         Bytes of Array data in all replies, the rejected ones included.
     skipped : str or None
-        Why the model was left as it is, if it was.
+        Why the model was left unchanged; None if the round succeeded.
     quorum : bool
-        Whether enough replies were accepted, as the `Policy` and the filter ask.
+        Whether enough replies were accepted for the `Policy` and the filters.
     delta : float or None
-        Median of 1 - ||Q(p) - p||^2 / ||p||^2 over the accepted replies that tell it (``CompressionMod(report_delta=True)``).
+        Median of 1 - ||Q(p) - p||^2 / ||p||^2, as reported by accepted replies (``CompressionMod(report_delta=True)``).
     norms : dict of int to float
-        The norm that each accepted update was judged by; empty where no norm was computed.
+        The norm of each accepted update, as the filters saw it; empty if no norms were computed.
     step : float or None
-        ||w_t - w_{t+1}|| over the arrays that are compressed; None where the model was left as it is.
+        ||w_t - w_{t+1}|| over the compressed arrays; None if the round was skipped.
     alarm : str or None
-        What is wrong with the step: it is zero, or a thousand times as long as the last ones (`StepWatch`).
+        A warning that the step is zero, or a thousand times as long as recent steps (`StepWatch`).
     weakened : str or None
-        The reduced trims of the filters, in words, where too few replies came for the full ones.
+        A description of the filters' reduced trims, if too few replies came for the configured ones.
     survived : dict of int to float
-        Which share of each accepted update went into the step, by the l1 norm: 0 for one that was dropped, less than 1 for one
-        that a filter shortened or a rule cut at some coordinates. Where filters mix updates, 1 is what each of those that were
-        mixed would have if all of them counted alike (`surviving_shares`); above 1 is what counts for more, or was lengthened.
-        Empty where the strategy does not say.
+        The fraction of each accepted update that entered the step, by l1 norm: 0 if dropped, below 1 if clipped or partly
+        trimmed. If filters mix updates, 1 is an equal share (`surviving_shares`), and above 1 is upweighted or scaled up. Empty
+        if the strategy does not report it.
     spread : VectorSpread or None
-        How heterogeneous the accepted updates were, as the filters saw them; None where no filter looked at inner products.
+        The heterogeneity of the accepted updates; None if no filter used inner products.
     minority_warning : str or None
-        Once in a run: that the filters drop nodes, and no node more often than chance would have it.
+        A warning, once per run, that the filters drop nodes but none more often than by chance.
     bytes_sent : int
-        Bytes of Array data in all messages of the round, those that were sent again included.
+        Bytes of Array data in all messages of the round, including resent ones.
     bytes_dense : int
-        What these messages would have had with the dense model.
+        The bytes that these messages would have taken with the dense model.
     forms : dict of str to int
-        How many nodes were sent the model in which `Form`; empty without a `Downlink`.
+        The number of nodes that received the model in each `Form`; empty without a `Downlink`.
     resent : dict of int to str
         The nodes that were sent the model again because they could not read it, and why.
     dropped_metrics : dict of str to int
-        Metrics that accepted replies lost because they were not finite, with the number of these replies.
+        For each metric removed as non-finite, the number of accepted replies affected.
     waited : float or None
-        Seconds from the last message to the decision to go on; None where `Arrivals` has neither a deadline nor a surplus.
+        Seconds that the round waited after its last message; None if `Arrivals` has neither a deadline nor a surplus.
     late : tuple of int
-        The nodes that had not replied when the round went on.
+        The nodes that had not replied when the round stopped waiting.
     stand_ins : tuple of int
-        Those of them for which an update of an earlier round stood in.
+        The late nodes whose update from an earlier round was used instead.
     overdue : dict of int to float
-        The nodes whose reply to an earlier round came meanwhile, and how many seconds after that round had gone on.
+        The nodes whose reply to an earlier round arrived during this one, with the delay in seconds.
     arrived : dict of int to float
         Seconds from the last message to the first reply of each node that was asked.
     seconds : dict of str to float
-        How long the stations of the round took: ``replies``, from the last message until all replies were read, and
-        ``aggregation``, from there to this report.
+        Durations: ``replies``, from the last message until all replies were read, and ``aggregation``, until this report.
     filtered : dict of int to Verdict
         For each update that was dropped or clipped: by which filter, and by how much.
     abstained : tuple of int
@@ -242,11 +240,11 @@ class RoundReport:
     names : dict of int to str
         The roster's names of the round's nodes.
     roster_warning : str or None
-        Once in a run: the nodes that the defence keeps holding back, their share of the data, and the setting that helps.
+        A warning, once per run, that names persistently filtered nodes, their share of the data, and the setting to change.
     weights : mapping of int to float
         Each update's normalised weight before clipping; empty where all are equal.
     staleness : dict of int to int
-        For each of the ``stand_ins``, how many rounds ago its node got the model. All other updates are of this round's.
+        For each of the ``stand_ins``, how many rounds ago its node received the model.
 
     Examples
     --------
@@ -283,7 +281,7 @@ class RoundReport:
     late: tuple[int, ...] = ()
     stand_ins: tuple[int, ...] = ()
     overdue: dict[int, float] = field(default_factory=dict)
-    # What the clock said makes no round another one.
+    # Timings are ignored when reports are compared.
     arrived: dict[int, float] = field(default_factory=dict, compare=False)
     seconds: dict[str, float] = field(default_factory=dict, compare=False)
     filtered: dict[int, Verdict] = field(default_factory=dict)
@@ -296,7 +294,7 @@ class RoundReport:
 
     @property
     def missed(self) -> list[int]:
-        """The late nodes for which nothing stood in."""
+        """The late nodes for which no earlier update was substituted."""
         return [node for node in self.late if node not in self.stand_ins]
 
     def metrics(self) -> MetricRecord:
@@ -336,9 +334,9 @@ class RoundReport:
         )
 
     def log(self, before: RoundReport | None = None) -> None:
-        """Write the report to Flower's log: one line, and one for each rejection, an alarm, and a skipped round.
+        """Write the report to Flower's log: a summary line, then details such as rejections, alarms and a skipped round.
 
-        Weakened filters are a warning once, and then what they were in the round ``before``.
+        Reduced trims are logged as a warning, or as info if they equal those in the previous report, ``before``.
         """
         label = functools.partial(node_label, names=self.names)
         threshold = "" if self.threshold is None else f" (norm threshold {self.threshold:.4g})"

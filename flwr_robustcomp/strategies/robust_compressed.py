@@ -79,19 +79,19 @@ from flwr_robustcomp.strategies.trusted_root import RootFunction, TrustedRoot, c
 __all__ = ["DEFENCE", "FORMER", "RECIPE", "RobustCompressed", "default_filters"]
 
 RECIPE = "loose-clipping+directions+spectral"
-"""The default filters where the rule is not the mean, and of the strategies that see dense vectors."""
+"""The default filter chain for rules other than the mean, and for strategies that filter dense vectors."""
 
 DEFENCE = "+".join(stage.name for stage in default_defence())
-"""The names of the default filters and stages."""
+"""The default chain of filters and stages, as names joined by "+"."""
 
 FORMER = "loose-clipping+profile+opposition+groups+array-clipping+coordinate-clipping"
-"""The default of 0.3.0, with which its checkpoints and records go on."""
+"""The default chain of release 0.3.0. Runs resumed from its checkpoints and records keep using it."""
 
 _MOST_NODES = 30_000
-"""Their Gram matrix takes 7 GB."""
+"""The maximum number of nodes in a round. Their Gram matrix takes 7 GB."""
 
 _WANTED_NODES = 5
-"""The first round waits briefly for this many: Byzantine nodes can be the first to connect."""
+"""The first round waits briefly for this many nodes, because Byzantine nodes can be the first to connect."""
 
 _UNDEFENDED = (
     f"none, because it takes {FEWEST_DEFENDED} nodes to outvote a Byzantine one. Updates are still compressed and screened. "
@@ -99,36 +99,36 @@ _UNDEFENDED = (
 )
 
 _MANY = 1000
-"""So many vectors tell whether a filter with a share for a trim drops any: one that shortens takes nothing off the others."""
+"""A large round size, used to test whether a filter with a fractional trim drops updates or only clips them."""
 
 
 def default_filters(compressors: Iterable[Compressor]) -> str:
-    """Return the defence of a mean of updates that went through these compressors. Sparse ones give coordinates no range."""
+    """Return the default chain for these compressors. It omits coordinate clipping if all of them are too sparse for it."""
     return DEFENCE if any(map(has_ranges, compressors)) else DEFENCE.replace(f"+{CoordinateClipping.name}", "")
 
 
 @renamed_method("reach", "norm_bound")
 @robust_aliases
 class RobustCompressed(CompressedStrategy):
-    """Filter packed updates by their norms and inner products, clip and aggregate what is left, and step.
+    """The default Byzantine-robust strategy: it filters, clips and aggregates compressed updates, then takes a server step.
 
-    No update becomes dense: the m x m Gram matrix comes from the packed form, and the sum decodes a few blocks at a time.
+    Updates are never fully decompressed. Filters use norms and the m x m Gram matrix, computed from the packed form, and the
+    sum decodes a few blocks at a time.
 
     Parameters
     ----------
     trim : int or float
-        How many Byzantine nodes to expect: a count, or a fraction in [0, 0.5) of the nodes that a round asks. That is rounded
-        up, but under the default stages down where it would reach a third. With declared sizes, t of m replies stand for t/m
-        of the connected nodes' weight.
+        Byzantine nodes to expect: a count, or a fraction in [0, 0.5) of the sampled nodes, rounded up. The default stages round
+        down if that would reach a third. With declared sizes, t of m replies stand for t/m of the connected nodes' weight.
     roster : mapping or str or Path, optional
         ``{node: {"name": ..., "examples": ..., "trusted": ...}}``, each field optional; that as a TOML table in a string;
         or the path of a TOML or CSV file. A node is its id, its public key, ``@account/name`` or ``partition-N``.
         Updates are weighted by ``examples``; a node without gets the smallest declared size. Trusted nodes are never dropped
         or clipped.
     weighting : {"vouched", "equal", "examples"}, optional
-        How the sizes that nodes report count, unless the roster declares sizes. "vouched" counts them as far as t + 1 nodes
-        report as much. It is the default with the stage "length-clipping", and "equal" is without it. "examples" counts them
-        in full, also beside declared ones; a Byzantine node that the filters keep can then take all the weight.
+        How reported example counts are used, unless the roster declares sizes. "vouched" caps them at the (t + 1)-th largest.
+        It is the default with the stage "length-clipping"; otherwise "equal" is. "examples" uses them in full, even beside
+        declared sizes; a Byzantine node that passes the filters can then take all the weight.
     filters : str or Filter or Stage or sequence of them
         Names or import paths joined by "+", or objects, applied in order. They inherit ``trim`` unless they set it.
         Stages, such as "length-clipping" and "array-clipping", end the chain. Empty for none. The default is
@@ -137,15 +137,15 @@ class RobustCompressed(CompressedStrategy):
     rule : str or Rule
         How the kept updates are combined: "mean", "trimmed-mean", "median", an import path or a `Rule`.
     root : callable or TrustedRoot, optional
-        ``root(server_round, arrays)`` trains on a small clean sample of the server's, and returns the new model, as clients do.
-        For filters that look at it (``"fl-trust"``, ``"zeno"``): they withstand any number of Byzantine clients.
+        ``root(server_round, arrays)`` trains on a small clean server dataset and returns the new model, as clients do. The
+        filters that use it (``"fl-trust"``, ``"zeno"``) withstand any number of Byzantine clients.
     step : ServerStep, optional
-        What to do with the aggregate: `Plain` by default; `Momentum` and `Adam` have the semantics of FedAvgM and FedAdam.
+        The server optimiser: `Plain` by default; `Momentum` and `Adam` have the semantics of FedAvgM and FedAdam.
     step_size : float
         The server learning rate; 1 if clients reply with weights. Excludes ``step``.
     length_screen : float or None or "auto"
-        Before any filter, drop what is longer than this many times the median norm (`filters.Length`). None or 0 for no screen.
-        "auto" is 5, or 100 for two nodes, and no screen with ``trim`` 0. The default stages go by the largest median so far.
+        First drop updates whose norm exceeds this multiple of the median (`filters.Length`). None or 0 disables it. "auto" is
+        5, or 100 for two nodes, and off with ``trim`` 0. The default stages use the largest median so far.
     sketch : int, optional
         Estimate inner products from about this many coordinates, drawn anew each round, where the model has more.
     memory : float or None
@@ -153,31 +153,31 @@ class RobustCompressed(CompressedStrategy):
     seed : int, optional
         Seeds the sketches. Secret and checkpointed by default; set it only for reproducible simulations.
     **options
-        Those of `CompressedStrategy`, ``compressor`` among them.
+        Passed to `CompressedStrategy`; ``compressor`` is required.
 
     Raises
     ------
     ConfigurationError
-        For a value out of range, an unknown filter or rule, filters that drop half of the replies or more, or a rule by
-        coordinates with a compressor that sends few of them.
+        For a value out of range, an unknown filter or rule, filters that drop half of the replies or more, or a coordinate-wise
+        rule with a sparse compressor.
 
     Notes
     -----
-    Cost beyond the sum: m (m - 1) / 2 inner products of packed vectors, and eigenvectors of an m x m matrix. What each filter
-    guarantees stands in its docstring and in docs/aggregation.md.
+    Beyond the sum, a round costs m (m - 1) / 2 inner products of packed vectors, and eigenvectors of an m x m matrix. Each
+    filter's guarantee is in its docstring and in docs/aggregation.md.
 
-    *Too few replies.* A round with fewer replies than a filter needs for its count leaves the model as it is. Where ``trim`` is
-    a share, filters work for as many Byzantine clients as they can with the replies that came, as long as one of them works
-    against somebody, and the report says so (`RoundReport.weakened`). So they do, with a count too, where enough replies came
-    and a filter such as `SignGuard` has left too few of them for the next. With a share, two nodes train behind the length
-    screen alone.
+    *Too few replies.* With an integer ``trim``, a round with fewer replies than a filter needs is skipped. A fractional
+    ``trim`` is reduced instead, as long as some filter keeps a non-zero trim (`RoundReport.weakened`). An integer ``trim`` is
+    reduced only if enough replies came but a filter such as `SignGuard` left too few for the next. With a fractional ``trim``,
+    two nodes train with the length screen alone.
 
-    *Dropped before the filters*, and taken off what they may trim: updates that the length screen stops, and under a sketch
-    those whose length it does not show (`sketch.misleading`). A sketch that shows the typical update wrongly is not used in
-    that round. While fewer than half of the accepted replies are Byzantine, the aggregate is at most ``length_screen`` times as
-    long as the longest honest update, whatever the filters are; while the screen stops no honest one, at most `norm_bound`
-    times. Where a filter trusts the root there is no length screen, arrays that travel uncompressed come from the root, and
-    what is promised is that filter's own, in which the root counts as honest.
+    *Screens.* The length screen, and the sketch's norm check (`sketch.misleading`), drop updates before the filters and lower
+    their trim. A sketch that misrepresents the median update is not used in that round.
+
+    *Norm bound.* If fewer than half of the accepted replies are Byzantine, the aggregate's norm is at most ``length_screen``
+    times the largest honest norm, with any filters. If the screen drops no honest update, the factor is `norm_bound`. If a
+    filter trusts the root, there is no length screen, the root supplies the uncompressed arrays, and that filter's guarantee
+    applies, with the root counted as honest.
 
     Examples
     --------
@@ -197,7 +197,7 @@ class RobustCompressed(CompressedStrategy):
     seed_record: ClassVar[str] = "robustcomp.sketch"
     memory_record: ClassVar[str] = "robustcomp.memory"
     sees_dense: ClassVar[bool] = False
-    """Whether filters and rule see dense vectors, however sparse the updates are."""
+    """Whether the filters and the rule work on dense vectors, even if the updates are sparse."""
 
     def __init__(
         self,
@@ -234,7 +234,7 @@ class RobustCompressed(CompressedStrategy):
         self.memory = checked_memory(memory, self.filters)
         check_served(self.rule, self.packing, trim, dense=self.sees_dense)
         for stage in self.filters:
-            missing = [what for what in stage.looks_at if what not in (*self.shows(), "array_norms", "agreement")]
+            missing = [name for name in stage.looks_at if name not in (*self.shows(), "array_norms", "agreement")]
             require(not missing, "filters", stage.name, f"one that works without {' and '.join(missing)}, which is not set up")
         dropping = [stage for stage in own_budgets(self.filters) if stage.left(_MANY, trim_of(stage.trim, _MANY)) < _MANY]
         share = sum(stage.trim for stage in dropping if isinstance(stage.trim, float))
@@ -253,7 +253,7 @@ class RobustCompressed(CompressedStrategy):
         screen = checked_length_screen(
             (LengthScreen.factor if self._trims else None) if length_screen == "auto" else length_screen
         )
-        # The median of the lengths says nothing where most may lie, and a root says it better.
+        # The median norm is meaningless if most nodes may be Byzantine; the root is the reference then.
         self.length_screen = None if any(stage.trusts_root for stage in self.filters) else screen
         self._auto_screen = length_screen == "auto"
         self.sketch = sketch
@@ -266,7 +266,7 @@ class RobustCompressed(CompressedStrategy):
         return [stage for stage in default_defence() if stage.name in names]
 
     def _use(self, chain: Chain) -> None:
-        """Set the filters, and the stages that end their chain."""
+        """Parse a chain, and set the filters and the clipping stages that follow them."""
         self.filters, self.clipping = parse_chain(chain, self.trim)
         names = "+".join(stage.name for stage in self.clipping)
         require(not names or type(self.rule) is Mean, "rule", self.rule.name, f"mean with the filters {names}")
@@ -278,7 +278,7 @@ class RobustCompressed(CompressedStrategy):
         return next((stage for stage in self.clipping if isinstance(stage, LengthClipping)), None)
 
     def _stages(self, trim: int = 0) -> list[Stage]:
-        """Return the whole defence of a round with so many Byzantine updates."""
+        """Return all stages of the defence in order, for a round with ``trim`` Byzantine updates."""
         faithful = all(isinstance(compressor, Arraywise | Identity) for compressor in self.packing.compressors)
         chain = FilterChain(trim, self.filters, self.root, self.remember, Agreement if faithful else Probation)
         sizes = Sizes(trim, self.weighting, self.roster, self._connected, explains_lengths=self.root is None)
@@ -296,49 +296,43 @@ class RobustCompressed(CompressedStrategy):
 
     @property
     def _trims(self) -> list[int | float]:
-        """The strategy's trim and those of its filters, where they are not zero."""
+        """The non-zero trims of the strategy and of its filters."""
         return [trim for trim in (self.trim, *(filter_.trim for filter_ in self.filters)) if trim]
 
     def shows(self) -> tuple[str, ...]:
-        """Return what filters may ask for beside norms and inner products: fields of `Beside`."""
+        """Return the names of the optional filter inputs (fields of `Beside`) that this configuration provides."""
         return ("signs", *(() if self.memory is None else ("history",)), *(() if self.root is None else self.root.shows))
 
     def check_nodes(self, nodes: int) -> None:
-        """Raise `ConfigurationError` if the filters cannot work on the replies of so many nodes."""
+        """Raise `ConfigurationError` if the filters or the rule cannot work with this number of nodes."""
         super().check_nodes(nodes)
         require(nodes <= _MOST_NODES, "nodes", nodes, f"at most {_MOST_NODES:,} in a round, for the Gram matrix: sample fewer")
         fit = fitted(self.filters, nodes)
-        some = [
-            fitting if fitting.trim else stage for fitting, stage in zip(fit, self.filters, strict=True)
-        ]  # a share of nobody is no defence
-        rows = chain_rows(fit if nodes < FEWEST_DEFENDED else some, specimen(nodes))
+        # A fraction that was fitted down to zero defends nothing, so check the configured filter instead.
+        defending = [fitting if fitting.trim else stage for fitting, stage in zip(fit, self.filters, strict=True)]
+        rows = chain_rows(fit if nodes < FEWEST_DEFENDED else defending, specimen(nodes))
         check_leaves(self.rule, trim_of(self.trim, nodes), nodes)
         idle = self.rule.by_coordinate and len(rows) == 1 < nodes
         require(not idle, "rule", self.rule.name, "mean behind filters that leave a single vector")
 
     def trimmed_by_norm(self, nodes: int) -> tuple[int, float]:
-        """Return how many of so many replies may be set aside; the filters measure by l2 norms."""
+        """Return how many of ``nodes`` replies may be trimmed, and the order of the norm, which is always 2."""
         return trim_of(self.trim, nodes), 2
 
     def with_trim(self, trim: int) -> Self:
-        """Return this strategy, and all of its filters, for another number of Byzantine nodes."""
+        """Return a copy in which the strategy, its filters and its stages all have this ``trim``."""
         other = super().with_trim(trim)
         other.filters = tuple(replace(stage, trim=trim) for stage in self.filters)
         other.clipping = tuple(replace(stage, trim=trim) for stage in self.clipping)
         return other
 
     def norm_bound(self, nodes: int) -> float:
-        """Return how many times as long as the longest honest update the aggregate of so many replies can be, at most.
+        """Return the worst-case ratio of the aggregate's norm to the largest honest norm, in a round of ``nodes`` replies.
 
-        It holds with at most as many Byzantine nodes as the filters trim, none where that is zero, and if the length screen
-        stops no honest update. With a sketch only the screen's bound is promised: inner products are then estimates.
-        It is the bound for equal and for vouched weights; docs/threat-model.md has the one for declared sizes. With
-        "length-clipping", the longest honest update may be one of an earlier round.
-
-        Raises
-        ------
-        ConfigurationError
-            If the filters cannot work on so few replies.
+        The bound assumes that the Byzantine nodes do not exceed the filters' trim, and that the length screen drops no honest
+        update. It covers equal and vouched weights; see docs/threat-model.md for declared sizes. With a sketch, inner products
+        are estimates, and only the screen's bound holds. With "length-clipping", the largest honest norm may be from an earlier
+        round. Raises `ConfigurationError` if the filters need more replies.
         """
         self.check_nodes(nodes)
         trim = trim_of(self.trim, nodes)
@@ -352,7 +346,7 @@ class RobustCompressed(CompressedStrategy):
         )
 
     def outside_theory(self, layout: Layout, nodes: int, adversary: Adversary = "arbitrary") -> tuple[int, str] | None:
-        """Return a logging level and a line on what is proved; None for the filter `Norm` and a mean, which are Algorithm 2."""
+        """Return a log level and a message on the run's guarantees; None for `Norm` with a mean, the paper's Algorithm 2."""
         if self.roster.smallest or self.weighting == "examples":
             return INFO, "no theorem covers unequal weights: the default filters bound lengths only (docs/threat-model.md)"
         if len(self.filters) == 1 and type(self.filters[0]) is FILTERS["norm"] and isinstance(self.rule, Mean):
@@ -408,7 +402,7 @@ class RobustCompressed(CompressedStrategy):
 
     @in_content_order
     def aggregate(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
-        """Take the updates through the stages, combine what survives, and step."""
+        """Run the defence stages on the updates, aggregate the survivors, and compute the server step."""
         budget = replace(round_.budget, rounds_down=self._length_clipping is not None)
         trim = max(map(budget.expected, self._trims), default=0)
         if round_.number == 1:
@@ -440,7 +434,7 @@ class RobustCompressed(CompressedStrategy):
         return survivors
 
     def _outcome(self, survivors: Survivors, lengths: dict[int, float], trim: int, state: StepState) -> Outcome:
-        """Combine the survivors, step, and account for every node."""
+        """Aggregate the survivors, apply the server optimiser, and record each node's weight and verdict."""
         left, root, rows = survivors.round_, survivors.root, survivors.combinations
         total: Tensor | None = None
         terms = None
@@ -453,7 +447,7 @@ class RobustCompressed(CompressedStrategy):
         elif type(self.rule) is not Mean or type(self.step) is not Plain or root is not None:
             total, uncut = left.combine(self.rule, rows, survivors.budget.left(self.trim))
         step: Tensor | PackedSum
-        if total is None:  # one sum, which nobody needs as a whole
+        if total is None:  # a plain weighted sum, which can be computed part by part
             step = left.packed_sum(survivors.weights.tolist(), self.step.step_size)
         elif type(self.step) is Plain and root is None:
             step = total.mul_(self.step.step_size)
@@ -484,7 +478,7 @@ class RobustCompressed(CompressedStrategy):
         return {node: term.mul_(self.step.step_size) for node, term in clipped_terms(survivors).items()}
 
     def remember(self, round_: Round) -> Callable[[], Matrix] | None:
-        """Add the screened updates to the memory, if any; return the lazy Gram matrix of their nodes' histories."""
+        """Add the updates to the node histories; return a function for their Gram matrix, or None without a `Memory`."""
         if self.memory is None:
             return None
         memory = self.memory = self.memory.after_round(round_, self.seed)
@@ -493,7 +487,7 @@ class RobustCompressed(CompressedStrategy):
     # -- checkpoints -------------------------------------------------------------------------------------------------------
 
     def state(self) -> RecordDict:
-        """Return the state for a checkpoint, that of the stages and the memory included."""
+        """Return the checkpoint state, including that of the stages and the node histories."""
         state = super().state()
         if self.memory is not None:
             state[self.memory_record] = wire.to_arrays(self.memory.state())
@@ -502,10 +496,10 @@ class RobustCompressed(CompressedStrategy):
         return state
 
     def restore(self, state: RecordDict) -> None:
-        """Resume from `state`; a checkpoint without a memory gives an empty one. A run keeps the default that it began with."""
+        """Resume from a checkpoint. Missing node histories start empty, and the run keeps its original default filters."""
         memory = memory_in(state, self.memory_record, self.seed_record, self.memory)
         for stage in self._stages():
-            stage.load(state)  # a damaged one must change nothing
+            stage.load(state)  # validate first: a damaged checkpoint must change nothing
         super().restore(state)  # this can change the compressor, and with it the stages
         if self._default_filters:
             names, former = self._chain, FORMER if AGREEMENT_RECORD in state else RECIPE
@@ -519,12 +513,12 @@ class RobustCompressed(CompressedStrategy):
         return "+".join([stage.name for stage in self.filters] + [stage.name for stage in self.clipping])
 
     def check_state(self, state: RecordDict, model: ArrayRecord) -> None:
-        """Raise `ConfigurationError` unless this is the state of a run of this model."""
+        """Raise `ConfigurationError` unless the checkpoint state is valid for this strategy and model."""
         super().check_state(state, model)
         for stage in self._stages():
             stage.load(state)
         memory_in(state, self.memory_record, self.seed_record, self.memory, self.packing.layout(wire.from_arrays(model)).dim)
 
     def check_carried(self, state: Mapping[str, Tensor], d: int | None = None, dtype: torch.dtype | None = None) -> None:
-        """Refuse what the step cannot have left: momentum, or the moments of Adam."""
+        """Validate the server optimiser's state from a checkpoint, such as momentum or Adam's moments."""
         self.step.check_state(dict(state), d, dtype)

@@ -1,4 +1,4 @@
-"""`Server`, the one round behind every strategy: receive, defend, combine, finish. It is not a Flower strategy."""
+"""`Server`, the round logic that all strategies share: receive, defend, combine, finish. It is not a Flower strategy."""
 
 from __future__ import annotations
 
@@ -27,20 +27,20 @@ __all__ = ["Defence", "RoundResult", "Server"]
 
 @dataclass(frozen=True)
 class Defence:
-    """What a strategy asks of a round.
+    """The aggregation settings that a strategy passes to `Server` for a round.
 
     Attributes
     ----------
     name : str
-        Of the strategy's class.
+        The strategy's class name.
     aggregate : callable or None
-        Runs its stages. Without it the app's strategy gets every accepted update, times ``step_size``.
+        Runs the defence stages. If None, the app's strategy gets every accepted update, times ``step_size``.
     trim, trims
-        The strategy's trim, and all trims of its stages that are not zero.
+        The strategy's trim, and the non-zero trims of its stages.
     radius : float or None
-        Of the ball that the model is projected onto.
+        The radius of the l2 ball that the model is projected onto.
     believes_sizes : bool
-        Whether the example counts that nodes report are their weights, if there is no trim.
+        Whether reported example counts serve as weights when there is no trim.
     """
 
     name: str
@@ -54,7 +54,7 @@ class Defence:
 
 @dataclass(frozen=True)
 class RoundResult:
-    """A round before its report is published. There are no ``arrays`` if it is skipped, and ``metrics`` only from a host."""
+    """The result of a training round. ``arrays`` is None if it was skipped; ``metrics`` come only from the app's strategy."""
 
     report: RoundReport
     screened: Screened
@@ -65,7 +65,7 @@ class RoundResult:
 
 @dataclass(eq=False)
 class Server:
-    """Runs rounds over a transport. With a ``host`` the app's own strategy combines the updates, and else the defence does."""
+    """Runs rounds over a transport. The app's strategy aggregates if there is a ``host``; otherwise the defence does."""
 
     transport: Transport
     host: Host | None = None
@@ -76,7 +76,7 @@ class Server:
         return self.host is not None and self.host.private
 
     def aggregate_train(self, server_round: int, replies: Iterable[Message], defence: Defence) -> RoundResult:
-        """Make the next model of a round's replies. Nothing that a client sends raises."""
+        """Compute the next model from a round's replies. No client reply can cause an exception."""
         screened = self.transport.receive(replies)
         trim = max(0, min(trim_of(defence.trim, screened.voters), (len(screened.accepted) - 1) // 2))
         if self.host is not None:
@@ -136,7 +136,7 @@ class Server:
         )
 
     def _decoded(self, round_: Round, screened: Screened, defence: Defence, outcome: Outcome | None) -> Decoded:
-        """Return the updates as the defence left them, with the rules that finish the model."""
+        """Wrap the updates for lazy decoding, with the defence's outcome, if any, and the round's `Finish`."""
         expected, start = self.transport.receiver.expected, round_.model
         ranged = not (expected.personal or round_.private or self.transport.outgoing.private)
         trim = round_.to_trim(defence.trim) if ranged else None
@@ -147,7 +147,7 @@ class Server:
         if expected.personal.keys() & kept:  # the step starts from the mean of the models that the nodes were sent
             models = [expected.of(node).model for node in kept]
             start = {name: weighted_mean([model[name] for model in models], list(kept.values())) for name in start}
-        if (buffers := outcome.buffers) is None:  # FedAvg's means only where every node is believed, its size included
+        if (buffers := outcome.buffers) is None:  # weighted means only without any trim; otherwise medians
             believed = defence.believes_sizes and kept and not defence.trim and not defence.trims
             buffers = new_buffers(round_.updates, round_.layout, start, outcome.weights if believed else None)
         sizes = sizes_of(round_.updates, outcome.sizes)
@@ -165,7 +165,7 @@ class Server:
     def aggregate_evaluate(
         self, server_round: int, replies: Iterable[Message], sum_up: Callable[[int, Sequence[Evaluation]], MetricRecord]
     ) -> MetricRecord | None:
-        """Sum up the metrics of the replies that pass screening, by the host if there is one; count the rejected ones."""
+        """Screen the evaluation replies, aggregate their metrics by the host or else ``sum_up``, and add reply counts."""
         accepted, evaluation = self.transport.receive_evaluations(replies), self.transport.evaluation
         if not accepted and not evaluation.rejected:
             return None
@@ -179,7 +179,7 @@ class Server:
 def _defend(
     defence: Defence, aggregate: Callable[[Round], Outcome], round_: Round, report: RoundReport
 ) -> tuple[Outcome | None, RoundReport]:
-    """Run the stages; return their outcome, None if they skip the round, and the report with what they found."""
+    """Run the defence; return its outcome (None if the round is skipped) and the report updated with its results."""
     try:
         outcome = aggregate(round_)
     except SkippedRound as skipped:
@@ -208,5 +208,5 @@ def _defend(
 
 
 def _moved(arrays: Mapping[str, Tensor], model: Mapping[str, Tensor]) -> float:
-    """Return the l2 distance of some arrays from the model's."""
+    """Return the l2 distance between ``arrays`` and the model's arrays of the same names."""
     return math.hypot(*(finite_norm((array.double() - model[name].double()).reshape(-1)) for name, array in arrays.items()))

@@ -30,10 +30,9 @@ __all__ = [
 
 
 def check_vectors(what: str, vectors: Mapping[str, Tensor], d: int | None = None, dtype: torch.dtype | None = None) -> None:
-    """Raise `ConfigurationError` unless a checkpoint's vectors are finite, and have one length and a floating dtype.
+    """Raise `ConfigurationError` unless a checkpoint's vectors are finite, floating-point and of equal length.
 
-    ``d`` and ``dtype`` are given where the model is known. A sum with another vector would fail in the middle of a round, be
-    broadcast to other lengths, or leave all later rounds without a step.
+    Pass ``d`` and ``dtype`` if the model is known. A bad vector would fail mid-round, broadcast, or block all later steps.
     """
     for name, vector in vectors.items():
         length = next(iter(vectors.values())).numel() if d is None else d
@@ -44,21 +43,21 @@ def check_vectors(what: str, vectors: Mapping[str, Tensor], d: int | None = None
 
 
 StepState = dict[str, Tensor]
-"""What a step carries to the next round: vectors of shape (d,), by name; empty at the start."""
+"""A server optimiser's state between rounds: named vectors of shape (d,). It starts empty."""
 
 
 LARGEST_STEP = torch.finfo(torch.float32).max
-"""A larger gamma cannot multiply a float32 vector: torch refuses it, in the middle of a round."""
+"""The largest valid step size. torch raises if a float32 vector is multiplied by a larger scalar."""
 
 
 def check_step_size(step_size: float) -> None:
-    """Raise `ConfigurationError` unless gamma is a positive number that a float32 vector can be multiplied by."""
+    """Raise `ConfigurationError` unless the step size is positive and fits in float32."""
     require(0 < step_size <= LARGEST_STEP, "step_size", step_size, f"positive and at most {LARGEST_STEP:.2g}")
 
 
 @dataclass(frozen=True)
 class ServerStep(ABC):
-    """From the aggregated update to what is subtracted from w_t; state comes in and goes out.
+    """Base class of server optimisers, which turn the aggregated update into the step that is subtracted from the model.
 
     Parameters
     ----------
@@ -68,7 +67,7 @@ class ServerStep(ABC):
     Attributes
     ----------
     carries : tuple of str, or None
-        Names of the vectors that it carries; None for a step of your own whose state nothing is known of.
+        The names of the state vectors; None disables the validation of checkpoint state.
 
     Examples
     --------
@@ -90,34 +89,16 @@ class ServerStep(ABC):
 
     @abstractmethod
     def apply(self, update: Tensor, state: StepState, round_: int) -> tuple[Tensor, StepState]:
-        """Return what to subtract from w_t, shape (d,), and the state for the next round.
+        """Return the step to subtract from the model, shape (d,), and the optimiser state for the next round.
 
-        Parameters
-        ----------
-        update : Tensor, shape (d,)
-            The aggregate of x = w_t - w_local; may be written to.
-        state : dict of str to Tensor
-            What the last call returned.
-        round_ : int
-            The server round, from 1.
+        ``update`` is the aggregate of x = w_t - w_local, shape (d,), and may be overwritten. ``state`` comes from the previous
+        call. ``round_`` counts from 1.
         """
 
     def check_state(self, state: StepState, d: int | None = None, dtype: torch.dtype | None = None) -> None:
-        """Refuse a state from a checkpoint that `apply` cannot have returned; the empty one is the start's.
+        """Raise `ConfigurationError` unless a checkpoint's optimiser state is empty, or has exactly the vectors in `carries`.
 
-        Parameters
-        ----------
-        state : dict of str to Tensor
-            As it was read.
-        d : int, optional
-            Length of its vectors, where the model is known.
-        dtype : torch.dtype, optional
-            Of its vectors, where the model is known.
-
-        Raises
-        ------
-        ConfigurationError
-            If a vector is missing or one too many, or is no finite vector of this length and dtype.
+        The vectors must be finite, and match the model's length ``d`` and ``dtype`` if these are given.
         """
         if self.carries is None or not state:
             return
@@ -127,7 +108,7 @@ class ServerStep(ABC):
 
 @dataclass(frozen=True)
 class Plain(ServerStep):
-    """w_{t+1} = w_t - gamma x.
+    """Server SGD without momentum: w_{t+1} = w_t - gamma x.
 
     Examples
     --------
@@ -140,22 +121,20 @@ class Plain(ServerStep):
     carries: ClassVar[tuple[str, ...] | None] = ()
 
     def apply(self, update: Tensor, state: StepState, round_: int) -> tuple[Tensor, StepState]:
-        """Scale."""
+        """Return the update times the step size, and the unchanged state."""
         return update.mul_(self.step_size), state
 
 
 @dataclass(frozen=True)
 class Momentum(ServerStep):
-    """u <- beta u + x, w_{t+1} = w_t - gamma u: the semantics of Flower's FedAvgM.
+    """Server momentum, as in Flower's FedAvgM (Hsu et al. 2019).
+
+    u <- beta u + x, and w_{t+1} = w_t - gamma u. u starts as the first round's x.
 
     Parameters
     ----------
     beta : float
         In [0, 1).
-
-    Notes
-    -----
-    Hsu et al. 2019. u starts as the first round's x.
 
     Examples
     --------
@@ -173,14 +152,16 @@ class Momentum(ServerStep):
         require(0 <= self.beta < 1, "beta", self.beta, "in [0, 1)")
 
     def apply(self, update: Tensor, state: StepState, round_: int) -> tuple[Tensor, StepState]:
-        """Accumulate, then scale."""
+        """Add the update to the decayed momentum; return that times the step size, and the new state."""
         momentum = update if "momentum" not in state else update.add_(state["momentum"], alpha=self.beta)
         return momentum * self.step_size, {"momentum": momentum}
 
 
 @dataclass(frozen=True)
 class Adam(ServerStep):
-    """m <- b1 m + (1 - b1) x, v <- b2 v + (1 - b2) x^2, w_{t+1} = w_t - gamma_t m / (sqrt(v) + tau): Flower's FedAdam.
+    """Server Adam, as in Flower's FedAdam (Reddi et al. 2021, Algorithm 2).
+
+    m <- b1 m + (1 - b1) x, v <- b2 v + (1 - b2) x^2, and w_{t+1} = w_t - gamma_t m / (sqrt(v) + tau).
 
     Parameters
     ----------
@@ -190,10 +171,6 @@ class Adam(ServerStep):
         In [0, 1).
     tau : float
         Positive; bounds the step where v is small.
-
-    Notes
-    -----
-    Reddi et al. 2021, Algorithm 2.
 
     Examples
     --------
@@ -216,7 +193,7 @@ class Adam(ServerStep):
         require(self.tau > 0 and math.isfinite(self.tau), "tau", self.tau, "positive and finite")
 
     def apply(self, update: Tensor, state: StepState, round_: int) -> tuple[Tensor, StepState]:
-        """Update both moments, then divide."""
+        """Update both moments; return the bias-corrected Adam step and the new state."""
         first = state["first"] if state else torch.zeros_like(update)
         second = state["second"] if state else torch.zeros_like(update)
         first = self.beta_1 * first + (1 - self.beta_1) * update
@@ -225,7 +202,7 @@ class Adam(ServerStep):
         return first / (second.sqrt() + self.tau) * (self.step_size * correction), {"first": first, "second": second}
 
     def check_state(self, state: StepState, d: int | None = None, dtype: torch.dtype | None = None) -> None:
-        """Ask also for a second moment that has a root."""
+        """Validate the checkpoint state, and also require a non-negative second moment."""
         super().check_state(state, d, dtype)
         require(not state or bool((state["second"] >= 0).all()), "the step's 'second'", "a negative entry", "at least 0")
 
@@ -235,7 +212,7 @@ class Adagrad(Adam):
     """Flower's FedAdagrad (Reddi et al. 2021, Algorithm 2): v sums the squares, and there is no bias correction."""
 
     def apply(self, update: Tensor, state: StepState, round_: int) -> tuple[Tensor, StepState]:
-        """Update both moments, then divide."""
+        """Update both moments; return the step, without bias correction, and the new state."""
         first = self.beta_1 * state.get("first", 0.0) + (1 - self.beta_1) * update
         second = self._second_moment(state.get("second", 0.0), update.square())
         return self.step_size * first / (second.sqrt() + self.tau), {"first": first, "second": second}
@@ -245,7 +222,7 @@ class Adagrad(Adam):
 
 
 class Yogi(Adagrad):
-    """Flower's FedYogi: v moves towards x^2 by (1 - b2) x^2."""
+    """Flower's FedYogi: the second moment v moves towards x^2 by (1 - b2) x^2 in each round."""
 
     def _second_moment(self, previous: Tensor | float, square: Tensor) -> Tensor:
         return (1 - self.beta_2) * square * (square - previous).sign() + previous
@@ -253,7 +230,9 @@ class Yogi(Adagrad):
 
 @dataclass(frozen=True)
 class DampedNewton(ServerStep):
-    """w_{t+1} = w_t - gamma ln(1 + r) / r p with r = M ||p||_2: a full step near the minimum, a short one far from it.
+    """A damped step along the aggregated Newton direction p: full near the minimum, and shorter far from it.
+
+    w_{t+1} = w_t - gamma ln(1 + r) / r p, with r = M ||p||_2.
 
     Parameters
     ----------
@@ -268,9 +247,8 @@ class DampedNewton(ServerStep):
     from any start (Sun and Tran-Dinh 2019, Theorem 2 with nu = 2). It follows from f(w - s p) <= f(w) + <g, p> (-s + (e^(s r) -
     s r - 1) / r^2), which is least at this s. A plain Newton step can diverge.
 
-    *No Byzantine client can stall it.* Backtracking asks for losses, and who reports a false one can shrink every step. This
-    step looks at the aggregate alone, which a norm filter keeps as short as the longest honest direction. So the factor is at
-    least the one for that direction.
+    *Robustness.* A client could stall a backtracking search by reporting false losses. This step uses only the aggregate, which
+    a norm filter bounds by the longest honest direction. So it is damped no more than that direction would be.
 
     Examples
     --------
@@ -289,6 +267,6 @@ class DampedNewton(ServerStep):
         require(0 < self.smoothness < math.inf, "smoothness", self.smoothness, "positive and finite")
 
     def apply(self, update: Tensor, state: StepState, round_: int) -> tuple[Tensor, StepState]:
-        """Shorten, then scale."""
-        reach = self.smoothness * vector_norm(update, 2)
-        return update.mul_(self.step_size * (math.log1p(reach) / reach if reach > 0 else 1.0)), state
+        """Return the update times the step size and the damping factor ln(1 + r) / r, and the unchanged state."""
+        r = self.smoothness * vector_norm(update, 2)
+        return update.mul_(self.step_size * (math.log1p(r) / r if r > 0 else 1.0)), state

@@ -42,18 +42,18 @@ if TYPE_CHECKING:
 __all__ = ["Transport"]
 
 _OFFERS = "robustcomp.offers"
-"""Name of the record in the checkpoint of a run that offers `Arraywise`."""
+"""Name of the checkpoint record which marks that the server offered clients the `Arraywise` compressor."""
 
 _PRIVATE = "under a wrapper for differential privacy, whose noise is meant for an update that counts once"
 
 Reader = Callable[[str], str | None]
-"""Given a kind of message, names the user's class that reads its replies before they are screened, if there is one."""
+"""Maps a message kind ("train" or "evaluate") to the name of the user class that reads its unscreened replies, or None."""
 
 
 class Transport:
-    """All that a server does before it aggregates: it samples, packs the model, waits, and screens each reply."""
+    """The server's communication: it samples nodes, packs the model, waits for the replies, and screens them."""
 
-    _configured: tuple[Packing, Outgoing] | None = None  # while the forms of a checkpoint stand in their place
+    _configured: tuple[Packing, Outgoing] | None = None  # the original pair, while a checkpoint overrides it
     _overdue: Overdue | None = None
     _stand_ins: StandIns | None = None
     _asking: str | None = None  # the kind of the messages that are about to be sent
@@ -83,7 +83,7 @@ class Transport:
         self.outgoing = Outgoing(downlink, receiver.arrays_key, self.history)
 
     def __getstate__(self) -> dict[str, Any]:
-        """Leave out what belongs to the Grid of a run."""
+        """Exclude the attributes that are tied to the current run's Grid from pickling."""
         of_the_run = ("_overdue", "_stand_ins", "_asking", "_stream", "_listed")
         return {name: value for name, value in vars(self).items() if name not in of_the_run}
 
@@ -110,7 +110,7 @@ class Transport:
         return streaming
 
     def _deliver(self, stream: GridStream, *, whole: bool, reader: Reader) -> Iterable[Message]:
-        """Return a stream where only this class reads the replies, and otherwise a list, as Flower does."""
+        """Return the replies as a stream if only this class reads them, and otherwise as a list, as Flower does."""
         if (kind := self._asking) is None or kind not in stream.kinds:  # the user's own messages
             return list(stream)
         self._asking, self._stream = None, stream
@@ -123,7 +123,7 @@ class Transport:
         missing = self.arrivals.fewer(stream.asked)
         for reply in self.outgoing.collect(stream):
             replies.append(reply)
-            if missing is not None:  # quick garbage must not end a round
+            if missing is not None:  # fast invalid replies must not end a round
                 missing -= len(self.receiver.screen([reply]).accepted) if kind == "train" else reply.has_content()
                 if missing <= 0:
                     stream.stop()
@@ -132,7 +132,7 @@ class Transport:
         return replies
 
     def _expect_late(self, stream: GridStream, kind: str, stand_ins: StandIns) -> None:
-        """Tell a stream which nodes it need not wait for, and where their replies go."""
+        """Configure the stream for late replies: how long to wait for each node, and the callback that receives them."""
         round_ = self.receiver.round_
 
         def on_late(request: Metadata, reply: Message) -> bool:
@@ -146,7 +146,7 @@ class Transport:
             stream.patience, stream.on_late = lambda node: GRACE, on_late
 
     def check_begun(self, grid: Grid, strategy: str, *, private: bool) -> None:
-        """Say, in the first round, what is off because `begin` was not called. ``private`` is for a DP wrapper inside."""
+        """Warn or raise if `Arrivals` cannot apply: `begin` was not called, or a ``private`` (DP) run is asynchronous."""
         self._refuse_asynchronous(private, _PRIVATE)
         self._refuse_asynchronous(self._overdue is None, "unless the rounds run on strategy.begin(grid), in the new API")
         if self._overdue is not None or self.history.reports or not isinstance(grid, Grid):
@@ -172,7 +172,7 @@ class Transport:
         sample: Callable[[Grid], Iterable[Message]],
         need: Need,
     ) -> list[Message]:
-        """Sample (`RunHistory.ask`); remember w_t and who was asked; pack the model."""
+        """Return the training messages with the model packed, and record the model and the sampled nodes."""
         asked = self.history.ask(server_round, grid, sampling, sample, need)
         if self.packing.may_be_unbiased:
             mark_rare_sampling(asked, len(list(grid.get_node_ids())), sampling.configrecord_key)
@@ -187,9 +187,9 @@ class Transport:
         return self.outgoing.pack(arrays, asked, grid)
 
     def ask_to_evaluate(self, arrays: ArrayRecord, grid: Grid, sample: Callable[[], Iterable[Message]]) -> list[Message]:
-        """Sample and pack, unless no reply to training can ever be accepted (`RunHistory.check`).
+        """Return the evaluation messages with the model packed. Raise if training can never succeed (`RunHistory.check`).
 
-        An asynchronous run leaves out the nodes that were late for the round: evaluating would keep them from training.
+        An asynchronous run skips the nodes that were late in this round, because evaluation would delay their training.
         """
         self.history.check()
         training_on(grid).model = arrays
@@ -214,7 +214,10 @@ class Transport:
         return screened
 
     def rebase(self, screened: Screened) -> None:
-        """Apply `UpdateReceiver.rebase`. It needs the model that a node got, so no such update can stand in later."""
+        """Apply `UpdateReceiver.rebase` to the updates. If it changes them, stop reusing stale updates for late nodes.
+
+        Rebasing needs the model that each node received.
+        """
         if self.receiver.rebase(screened, self.outgoing.model_of) and self._stand_ins is not None:
             self._stand_ins.suspend("the nodes replace some of the model's arrays")
 
@@ -225,11 +228,11 @@ class Transport:
         return accepted
 
     def _collect(self, replies: Iterable[Message]) -> Iterable[Message]:
-        """Serve the nodes that ask for the model again, unless `_deliver` has."""
+        """Return the replies, and resend the model to nodes that request it, unless `_deliver` has already done so."""
         return replies if self._listed else self.outgoing.collect(replies)
 
     def close_stream(self) -> dict[int, float]:
-        """Take unsent messages out of the traffic; return when each node replied."""
+        """Close the reply stream, deduct unsent messages from the traffic counts, and return each node's arrival time."""
         stream, self._stream, self._listed = self._stream, None, False
         if stream is None:
             return {}
@@ -244,14 +247,14 @@ class Transport:
         return stream.arrived
 
     def state(self) -> RecordDict:
-        """Return what a checkpoint keeps: the ledger, and how arrays travel."""
+        """Return the checkpoint state: the rejection ledger, the downlink's state, and the offered compressor formats."""
         state = RecordDict({LEDGER_RECORD: self.history.state(), **self.outgoing.state()})
         if reads := self.receiver.offer.get(wire.offer.READS):
             state[_OFFERS] = ConfigRecord({"reads": reads})
         return state
 
     def restore(self, state: RecordDict) -> None:
-        """Resume that. A run that began without `Arraywise` goes on with `Drive`, and does not begin a negotiated downlink."""
+        """Resume from a checkpoint. A run that began without `Arraywise` continues with `Drive` and no negotiated downlink."""
         packing, outgoing = configured = self._configured or (self.packing, self.outgoing)
         if packing.fallback is not packing and _OFFERS not in state:
             LOG.warning("The checkpoint's run began without the compressor arraywise, so it goes on with drive")
@@ -265,5 +268,5 @@ class Transport:
 
 
 def _header(message: Message) -> Header:
-    """Return what one of our messages says of the model in it."""
+    """Return the downlink header of an outgoing message; without one, the model is dense."""
     return Header.read(message.content[HEADER]) if HEADER in message.content else Header(form=Form.DENSE, key="")

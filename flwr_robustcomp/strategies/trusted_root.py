@@ -1,4 +1,4 @@
-"""The server's own update from a small clean sample: a callable of the user's, asked once a round, and checked."""
+"""`TrustedRoot`: a reference update that the server computes on a small clean dataset, as in FLTrust and Zeno."""
 
 from __future__ import annotations
 
@@ -28,47 +28,47 @@ RootFunction = Callable[[int, ArrayRecord], ArrayRecord | Mapping[str, Any]]
 
 
 _HALVINGS = 4
-"""A step that still raises the loss is made at a sixteenth of its length: training must go on, and a small loss is noisy."""
+"""How often a step that raises the root's loss is halved at most. It is then taken anyway, because that loss is noisy."""
 
 
 @dataclass(frozen=True)
 class TrustedRoot:
-    """What `RobustCompressed` calls to see for itself; a function alone stands for ``TrustedRoot(function)``.
+    """Server-side training on a small clean dataset, which gives `RobustCompressed` a trusted reference update.
+
+    Passing a plain function as ``root`` is the same as passing ``TrustedRoot(function)``.
 
     Parameters
     ----------
     train : callable
-        ``train(server_round, arrays)`` trains the model in ``arrays`` on the server's clean sample, as clients do. It returns
-        what a client replies with: all arrays of the model, as an ArrayRecord or a mapping of names to arrays.
+        ``train(server_round, arrays)`` trains the model on the clean dataset, as clients do. It returns all of the model's
+        arrays, as an ArrayRecord or a mapping of names to arrays.
     loss : callable, optional
-        ``loss(server_round, arrays)`` returns the model's loss on that sample, a number. Filters such as `Zeno` ask for it, and
-        a step that raises it is halved.
+        ``loss(server_round, arrays)`` returns the model's loss on that dataset. Filters such as `Zeno` need it.
     reply : {"weights", "update"}
         Whether ``train`` returns new weights, or the update that the server subtracts (a gradient, say).
     share : float
-        lambda in [0, 1), how much of the aggregate is the root's own update where a filter looks at it.
+        lambda in [0, 1): the weight of the root's update in the aggregate, if a filter uses that update.
 
     Raises
     ------
     ConfigurationError
-        At construction for what cannot be called.
+        If ``train`` or ``loss`` is not callable, or a value is out of range.
 
     Notes
     -----
-    The arguments are those of Flower's ``evaluate_fn``. The update has the sign of the clients': x = w_t - w. What goes wrong
-    in ``train`` skips the round, with a reason that names the fault: an exception, other arrays or shapes, NaN, a zero update.
-    So does ``loss`` where it fails at the model itself; where it fails at the model less one update, that update has an
-    infinite loss.
+    The callables take the arguments of Flower's ``evaluate_fn``. The root's update is x_0 = w_t - w, with the clients' sign.
+    The round is skipped, with the reason, if ``train`` raises or gives wrong arrays or shapes, NaN or a zero update, or if
+    ``loss`` fails on the current model. If ``loss`` fails only after a client's update is applied, that update's loss is
+    infinite.
 
-    *The share.* The aggregate is (1 - lambda) g + lambda x_0 with g what the filters make of the updates. With `FLTrust` g is
-    at most ||x_0|| long, and <g, x_0> > 0. So the aggregate is at most ||x_0|| long, and its product with x_0 is at least
-    lambda ||x_0||^2, whatever the clients send, before it is halved. Cao et al. 2021 have lambda = 0. Then Byzantine clients
-    who copy one honest node can fill the mean with it, and what only nodes without trust had seen is not learnt.
+    *Mixing.* The aggregate is (1 - lambda) g + lambda x_0, where g is the filters' output. `FLTrust` gives ||g|| <= ||x_0|| and
+    <g, x_0> > 0. So before any halving, the aggregate's norm is at most ||x_0|| and its inner product with x_0 is at least
+    lambda ||x_0||^2, whatever the clients send. Cao et al. 2021 use lambda = 0. Byzantine clients that copy one honest node can
+    then dominate the mean, and data held only by nodes with zero trust is never learnt.
 
-    *The length.* The root is one trainer, and every step has about its length: where its training goes astray in a round, so
-    does the model. With a ``loss`` the step is halved while it raises the loss on the sample, four times at most: the loss is
-    no higher after the step than before, or the step is a sixteenth of itself, and the four longer ones raised the loss. It
-    looks at nothing that a client sent but the step itself, so that no client can hold it up by more than that.
+    *Backtracking.* Each step has about the norm of x_0, so a bad round of root training harms the model. With a ``loss``, the
+    step is halved while it raises that loss, at most four times. The test uses only the step itself, so clients cannot shrink
+    the step below a sixteenth in this way.
 
     Examples
     --------
@@ -94,36 +94,24 @@ class TrustedRoot:
 
     @classmethod
     def of(cls, root: RootFunction | TrustedRoot | None) -> TrustedRoot | None:
-        """Return a root as one of these, None for none."""
+        """Wrap a plain function in a `TrustedRoot`; return a `TrustedRoot` or None unchanged."""
         return root if root is None or isinstance(root, cls) else cls(root)  # type: ignore[arg-type]
 
     @property
     def shows(self) -> tuple[str, ...]:
-        """Fields of `Beside` that it can fill."""
+        """The names of the filter inputs (fields of `Beside`) that this root provides."""
         return ("root",) if self.loss is None else ("root", "losses")
 
     def asked(self, round_: Round, filters: Sequence[Filter], longest: float) -> AskedRoot:
-        """Return what it says in a round, as far as the filters trust it.
+        """Compute and validate the root's update and buffers for a round, as far as the ``filters`` need them.
 
-        Parameters
-        ----------
-        round_ : Round
-            With the updates that filters see.
-        filters : sequence of Filter
-            Those of the strategy.
-        longest : float
-            The largest norm that what follows can compute with.
-
-        Raises
-        ------
-        ConfigurationError
-            Naming the fault.
+        ``longest`` is the largest allowed norm of that update. Raises `ConfigurationError` if training or the loss fails.
         """
-        wanted = {what for stage in filters for what in stage.looks_at}
+        wanted = {name for stage in filters for name in stage.looks_at}
         trusted = any(stage.trusts_root for stage in filters)
-        x = aside = None
+        x = buffers = None
         if "root" in wanted or (trusted and (round_.layout.uncompressed or self._statistics(round_))):
-            x, aside = self._update(round_)
+            x, buffers = self._update(round_)
         if "root" not in wanted:
             x = None  # trained for the uncompressed buffers alone
         if x is not None:
@@ -132,37 +120,39 @@ class TrustedRoot:
         if "losses" in wanted:
             base_loss = self._loss(round_, round_.model)
             require(math.isfinite(base_loss), "loss of the root at the model", base_loss, "finite")
-        return AskedRoot(self, round_, x, aside if trusted else None)
+        return AskedRoot(self, round_, x, buffers if trusted else None)
 
     def _statistics(self, round_: Round) -> set[str]:
-        """Return the compressed arrays that clients send exactly, and leave out of their update."""
+        """Return the names of the running statistics among the compressed arrays, which clients send exactly instead."""
         return statistics_of(round_.model) if self.reply == "weights" and round_.packing.uncompressed else set()
 
     def _update(self, round_: Round) -> tuple[Tensor, dict[str, Tensor]]:
-        """Return x, shape (d,), and the uncompressed buffers."""
+        """Train the root; return its update, shape (d,), and its uncompressed buffers."""
         layout = round_.layout
         try:
             trained = self.train(round_.number, wire.to_arrays(round_.model))
-            theirs = _tensors(trained)
+            root_arrays = _tensors(trained)
         except ConfigurationError:
             raise
         except Exception as error:  # the user's function may raise anything, and a round is to be skipped, not the run ended
             raise ConfigurationError(f"the root raised {_told(error)}") from error
-        if theirs.keys() != layout.names:
-            raise ConfigurationError(f"the root must return the model's arrays {sorted(layout.order)}, got {sorted(theirs)}")
+        if root_arrays.keys() != layout.names:
+            raise ConfigurationError(
+                f"the root must return the model's arrays {sorted(layout.order)}, got {sorted(root_arrays)}"
+            )
         for slot in (*layout.compressed, *layout.uncompressed):
-            shape, dtype = theirs[slot.name].shape, theirs[slot.name].dtype
+            shape, dtype = root_arrays[slot.name].shape, root_arrays[slot.name].dtype
             require(shape == slot.shape, f"shape of the root's {slot.name!r}", tuple(shape), f"{tuple(slot.shape)}")
             require(not dtype.is_complex, f"dtype of the root's {slot.name!r}", dtype, f"{slot.dtype}")
-        require(is_finite_model(theirs, round_.model), "arrays of the root", "NaN or inf", "finite")
+        require(is_finite_model(root_arrays, round_.model), "arrays of the root", "NaN or inf", "finite")
         buffers = self._statistics(round_).union(slot.name for slot in layout.uncompressed)
-        x = layout.flatten(theirs | {name: round_.model[name] for name in buffers})
+        x = layout.flatten(root_arrays | {name: round_.model[name] for name in buffers})
         if self.reply == "weights":
             x = layout.flatten(round_.model).sub_(x).nan_to_num_(0.0, math.inf, -math.inf)  # inf - inf of a constant mask
-        return x, {name: theirs[name].to(round_.model[name].dtype) for name in buffers}
+        return x, {name: root_arrays[name].to(round_.model[name].dtype) for name in buffers}
 
     def _loss(self, round_: Round, model: Mapping[str, Tensor]) -> float:
-        if self.loss is None:  # `shows` has said so
+        if self.loss is None:  # the strategy has checked this against `shows`
             raise ConfigurationError("loss of the root must be given where a filter asks for losses, got None")
         try:
             return float(self.loss(round_.number, wire.to_arrays(model)))
@@ -171,9 +161,9 @@ class TrustedRoot:
 
 
 def checked_root(root: RootFunction | TrustedRoot | None, filters: Sequence[Filter]) -> TrustedRoot | None:
-    """Return the root of a strategy, if it has one; `ConfigurationError` if it cannot be called or no filter looks at it."""
+    """Return ``root`` as a `TrustedRoot` or None; raise `ConfigurationError` if it is not callable or no filter uses it."""
     trusted = TrustedRoot.of(root)
-    looked = any(what in ("root", "losses") for stage in filters for what in stage.looks_at)
+    looked = any(name in ("root", "losses") for stage in filters for name in stage.looks_at)
     if trusted is not None and not looked:
         looking = " and ".join(name for name, stage in FILTERS.items() if stage.trusts_root)
         require(False, "root", root, f"left out where no filter looks at it, as {looking} do")
@@ -182,7 +172,7 @@ def checked_root(root: RootFunction | TrustedRoot | None, filters: Sequence[Filt
 
 @dataclass(frozen=True)
 class AskedRoot:
-    """What a root said in one round."""
+    """The trusted root's update and buffers for one round."""
 
     root: TrustedRoot
     round_: Round  # with the updates that filters see
@@ -190,13 +180,13 @@ class AskedRoot:
     aside: Mapping[str, Tensor] | None  # its values of the uncompressed buffers, where a filter trusts it
 
     def beside(self, other: Beside) -> Beside:
-        """Return what filters may ask for, with the root in it."""
+        """Return the filter inputs ``other``, extended by the root's update and loss function."""
         x = self.x
         root_view = None if x is None else (lambda: Root(vector_norm(x, 2), self.round_.dot(x)))
         return replace(other, root=root_view, losses=None if self.root.loss is None else self._losses)
 
     def joined(self, aggregate: Tensor) -> Tensor:
-        """Return the aggregate, shape (d,), with the root's share in it, halved while it raises the loss on the sample."""
+        """Mix the root's update into the aggregate, shape (d,), and halve the result while it raises the root's loss."""
         if self.x is None:
             return aggregate
         share = self.root.share
@@ -211,15 +201,15 @@ class AskedRoot:
         return joined
 
     def _losses(self, mixing: Matrix) -> Matrix:
-        """Return the losses of the model less mixtures of the updates, shape (k,); one mixture is in memory at a time."""
+        """Return the root's loss after each of k steps, shape (k,). Each row of ``mixing`` weights the updates of one step."""
         return np.array([self._loss_less(row) for row in mixing])
 
     def _loss_less(self, weights: Matrix) -> float:
-        with np.errstate(over="ignore", invalid="ignore"):  # what overflows is not finite, and is told so
+        with np.errstate(over="ignore", invalid="ignore"):  # overflow gives an infinite loss
             return self._loss_at(self.round_.sum(weights.tolist()))
 
     def _loss_at(self, step: Tensor) -> float:
-        """Return the loss of the model less a step, shape (d,); infinite where it cannot be computed."""
+        """Return the root's loss after subtracting ``step``, shape (d,), from the model; infinity if it cannot be computed."""
         round_ = self.round_
         flat = round_.layout.flatten(round_.model).sub_(step)
         model = {**round_.model, **round_.layout.split(flat)}
@@ -232,7 +222,7 @@ class AskedRoot:
 
 
 def _tensors(returned: object) -> dict[str, Tensor]:
-    """Read what a root returned."""
+    """Convert the return value of the root's ``train`` to CPU tensors by name."""
     if isinstance(returned, ArrayRecord):
         try:
             return wire.from_arrays(returned)

@@ -13,12 +13,12 @@ from flwr_robustcomp.strategies.report import Rejection
 __all__ = ["FEWEST_DEFENDED", "Budget"]
 
 FEWEST_DEFENDED = 3
-"""The fewest nodes among which the honest ones outnumber a Byzantine one."""
+"""The smallest number of nodes in which honest nodes can outnumber one Byzantine node."""
 
 
 @dataclass(frozen=True)
 class Budget:
-    """Turns a configured trim into this round's count. Every stage and strategy takes its count from here.
+    """Converts a configured ``trim`` into the number of Byzantine updates to assume in a round, for all stages and rules.
 
     Attributes
     ----------
@@ -27,7 +27,7 @@ class Budget:
     missing, absent, rejected, policy
         As in `Round`.
     spent : int
-        The updates that a screen has dropped, which count as Byzantine.
+        The number of updates that stages have already dropped; they count as Byzantine.
     rounds_down : bool
         Whether a fraction is rounded down, though not to zero, where rounding it up would reach a third of the nodes.
     """
@@ -42,7 +42,7 @@ class Budget:
 
     @property
     def nodes(self) -> int:
-        """The number of nodes that a fraction applies to: all but those that sent garbage."""
+        """The number of nodes that a fractional trim applies to: all except the senders of malformed replies."""
         return self.accepted + self.missing + self.absent
 
     def _rounded(self, trim: int | float) -> int | float:
@@ -50,9 +50,9 @@ class Budget:
         return down / self.nodes if down and 3 * trim_of(trim, self.nodes) >= self.nodes else trim
 
     def counted(self, trim: int | float) -> int | float:
-        """Return a trim. Attackers never stay away, so a fraction also applies to the nodes that sent no update.
+        """Return ``trim`` adjusted for nodes that sent no update, on the assumption that all attackers did reply.
 
-        Absent nodes raise it only as far as the updates can outvote it; see `wanted`.
+        A fraction applies to those nodes too. ``absent`` nodes raise the result only while it stays below half of the updates.
         """
         trim = self._rounded(trim)
         if not self.missing and not self.absent:
@@ -60,23 +60,23 @@ class Budget:
         return max(trim_of(trim, self.accepted + self.missing), min(self.wanted(trim), (self.accepted - 1) // 2))
 
     def wanted(self, trim: int | float) -> int:
-        """Return how many of the `nodes` a trim stands for."""
+        """Return ``trim`` as a count out of all `nodes`, including those that sent no update."""
         return trim_of(self._rounded(trim), self.nodes)
 
     def expected(self, trim: int | float) -> int:
-        """Return how many Byzantine updates to expect before any screen or rejection counts."""
+        """Return the number of Byzantine updates to expect, before dropped and rejected replies are deducted."""
         return trim_of(self.counted(trim), self.accepted)
 
     def left(self, trim: int | float, *, scarce: bool = False) -> int:
-        """Return how many of the remaining updates may be Byzantine. If updates are scarce, rejections count against it."""
+        """Return how many remaining updates may be Byzantine. ``scarce`` deducts malformed replies under any policy."""
         charged = trim_of(self.policy.left_to_trim(self.counted(trim), self.rejected, short=scarce), self.accepted)
         return max(0, charged - self.spent)
 
     def shortfall(self, trim: int | float) -> str | None:
-        """Say so if too many nodes are absent for the whole trim."""
+        """Return a message if absent nodes force a smaller trim than configured; otherwise None."""
         expected, wanted = self.expected(trim), self.wanted(trim)
         return f"trim {expected} of {wanted}, because {self.absent} nodes sent no update" if expected < wanted else None
 
     def charged(self, count: int) -> Budget:
-        """Return the budget after a screen has dropped so many updates."""
+        """Return the budget after ``count`` more updates have been dropped as Byzantine."""
         return replace(self, spent=self.spent + count)

@@ -1,4 +1,4 @@
-"""What the stages are built from: weights, lengths, the walk through the filters, and the rule's preconditions."""
+"""Helpers for the defence stages: update weights, length screening, running a filter chain, and validating the rule."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ __all__ = [
 
 
 def checked_length_screen(factor: float | None) -> float | None:
-    """Return a checked factor of `filters.Length`, or None for no screen, which 0 stands for too: TOML has no None."""
+    """Validate and return the factor for `filters.Length`. None and 0 (TOML has no None) disable the screen and give None."""
     number = isinstance(factor, int | float) and not isinstance(factor, bool)
     ok = factor is None or (number and (factor == 0 or 1 < factor < math.inf))
     require(ok, "length_screen", factor, "above 1 and finite, or 0 for none")
@@ -52,18 +52,10 @@ def checked_length_screen(factor: float | None) -> float | None:
 
 
 def stopped_by_length(norms: dict[int, float], trim: int, factor: float | None, longest: float) -> dict[int, float]:
-    """Return the norms of the updates that go no further, by node id.
+    """Return the l2 norms, by node id, of the updates that the length screen drops.
 
-    Parameters
-    ----------
-    norms : dict of int to float
-        l2 norms by node id.
-    trim : int
-        How many Byzantine updates to expect.
-    factor : float or None
-        `filters.Length`'s; None for no screen.
-    longest : float
-        The largest norm that what follows can compute with.
+    A norm fails if it exceeds the overflow limit ``longest``, or ``factor`` times the median (`filters.Length`, with ``trim``
+    Byzantine updates expected). With a ``factor`` of None only the first test applies.
     """
     lengths = np.array(list(norms.values()))
     stopped = lengths > longest
@@ -73,7 +65,7 @@ def stopped_by_length(norms: dict[int, float], trim: int, factor: float | None, 
 
 
 def longest_left(norms: Mapping[int, float], stopped: Collection[int]) -> float | None:
-    """Return the largest norm that was let pass; None where nothing was stopped, and norms decided nothing.
+    """Return the largest norm among the nodes that were not dropped (``stopped``); None if no node was dropped.
 
     Examples
     --------
@@ -84,14 +76,14 @@ def longest_left(norms: Mapping[int, float], stopped: Collection[int]) -> float 
 
 
 Weighting = Literal["vouched", "equal", "examples"]
-"""How far the example counts that clients report are believed."""
+"""The modes for weighting updates by reported example counts: capped ("vouched"), ignored ("equal") or in full."""
 
 LONGEST = 2.0**480
-"""The largest norm that filters see: sums of products of longer vectors overflow."""
+"""The largest update norm passed to the filters. Inner products of longer vectors would overflow float64."""
 
 
 def federation_sizes(connected: Iterable[int], roster: Roster) -> dict[int, float]:
-    """Return each node's declared size, or else the smallest one."""
+    """Return each connected node's example count from the roster. Nodes without one get the smallest declared count."""
     return {node: roster.weight(node) for node in sorted(set(connected))}
 
 
@@ -102,13 +94,13 @@ class WeightedUpdates:
     Attributes
     ----------
     nodes : list of int
-        Their senders.
+        The senders' node ids.
     norms, scales : numpy.ndarray, shape (m,), float64
-        Their l2 norms, and the factor of each that its node's size explains.
+        The l2 norms, and each norm's expected ratio to that of a node with the median data size.
     sizes : numpy.ndarray, shape (m,), float64
-        The numbers of examples that count.
+        The example counts used for weighting.
     believed : numpy.ndarray, shape (m,), bool
-        The sizes that the operator has declared, or has said to believe.
+        Which sizes the operator has declared, or has configured to be trusted.
     weights : Weights or None
         None if all weigh the same and none is trusted.
     """
@@ -122,57 +114,43 @@ class WeightedUpdates:
 
     @classmethod
     def equal(cls, nodes: list[int], norms: Sequence[float]) -> WeightedUpdates:
-        """Return updates of one weight."""
+        """Return an instance in which all updates have equal weight."""
         return cls(nodes, np.array(norms), np.ones(len(nodes)), np.ones(len(nodes)), np.zeros(len(nodes), np.bool_))
 
     @property
     def lengths(self) -> Matrix:
-        """The norms as if every node had the median size, shape (m,)."""
+        """The norms, rescaled as if every node had the median data size, shape (m,)."""
         with np.errstate(over="ignore"):
             return np.minimum(self.norms / self.scales, np.finfo(float).max)
 
     def without(self, nodes: Container[int]) -> WeightedUpdates:
-        """Return the other updates; the weight of these is charged to the budget."""
+        """Return a copy without the updates of ``nodes``, whose weight is deducted from the Byzantine budget."""
         kept = np.flatnonzero([node not in nodes for node in self.nodes])
         weights = self.weights and self.weights.subset(kept)
         nodes = [self.nodes[i] for i in kept]
         return WeightedUpdates(nodes, self.norms[kept], self.scales[kept], self.sizes[kept], self.believed[kept], weights)
 
     def evened(self, belief: float) -> WeightedUpdates:
-        """Return the updates with the sizes that are only claimed moved to their mean: not at all for a ``belief`` of 1."""
+        """Return a copy with unverified sizes shrunk towards their mean: fully for a ``belief`` of 0, not at all for 1."""
         if self.weights is None or self.believed.all() or belief == 1:
             return self
         sizes = np.where(self.believed, self.sizes, belief * self.sizes + (1 - belief) * self.sizes[~self.believed].mean())
         return replace(self, sizes=sizes, weights=replace(self.weights, shares=sizes / sizes.sum() * self.weights.shares.sum()))
 
     def rescaled(self, vectors: Vectors) -> Vectors:
-        """Return the updates as filters see them."""
+        """Return the vectors divided by ``scales``, so that filters do not penalise a node for its data size."""
         return vectors if self.weights is None else vectors.scaled(1 / self.scales)
 
 
 def run_filters(filters: Sequence[Filter], vectors: Vectors, budget: Budget, asked: int) -> tuple[Walk, str | None]:
-    """Walk the chain once; return what it leaves, and a description of any trims that had to be reduced.
+    """Apply a filter chain to the updates; return the result, and a description of any trims that had to be reduced.
 
-    A filter that is left with too few updates works for a smaller trim. Faulty replies pay for that first. Beyond them, a
-    fractional trim is reduced as long as one filter still works against somebody, or against everybody if nodes are late.
-    An integer trim is reduced only if enough updates came and an earlier filter left too few. Otherwise whoever can make that
-    filter drop many could hold up the run. A round of at most three nodes has no reply to spare, and goes on undefended.
+    If a filter has too few updates, its trim is reduced, first by the number of malformed replies. A fractional trim is reduced
+    further as long as some filter keeps a non-zero trim, or its full trim if nodes are late. An integer trim is reduced further
+    only if enough updates came and an earlier filter left too few; otherwise an attacker could stall the run through that
+    filter. A round of at most three nodes has no reply to spare, and continues undefended.
 
-    Parameters
-    ----------
-    filters : sequence of Filter
-        With the trims of the configuration.
-    vectors : Vectors
-        m of them.
-    budget : Budget
-        What the screens have left.
-    asked : int
-        How many nodes were asked and did not abstain.
-
-    Raises
-    ------
-    ConfigurationError
-        If the filters need more updates than came.
+    ``asked`` counts the sampled nodes that did not abstain. Raises `ConfigurationError` if the filters need more updates.
     """
     full, charged = ([replace(stage, trim=budget.left(stage.trim, scarce=s)) for stage in filters] for s in (False, True))
     wanted = full if full == charged or _are_enough(len(vectors), full) else charged
@@ -189,12 +167,12 @@ def run_filters(filters: Sequence[Filter], vectors: Vectors, budget: Budget, ask
 
 
 def _are_enough(m: int, filters: Sequence[Filter]) -> bool:
-    """Whether filters can work on m updates of which none stands out."""
+    """Whether m updates without outliers are enough for the filters at their full trims."""
     return not walk(filters, specimen(m), [True] * len(filters)).needs
 
 
 def distances(vectors: Vectors, survived: Matrix) -> Matrix | None:
-    """Return each vector's distance from the mean of what survived, over the median distance; None without a Gram matrix."""
+    """Return each update's distance from the survivors' mean, over the median distance; None without a Gram matrix."""
     if not vectors.has_gram or not survived.any():
         return None
     apart = np.sqrt(np.maximum(np.diag(centred(vectors.gram, survived / np.count_nonzero(survived))), 0.0))
@@ -205,7 +183,7 @@ def distances(vectors: Vectors, survived: Matrix) -> Matrix | None:
 def verdicts(
     causes: Mapping[int, str], lengths: Mapping[int, float], survived: Mapping[int, float], apart: Mapping[int, float]
 ) -> dict[int, Verdict]:
-    """Return a verdict on each node that has a cause and did not survive whole; all arguments are by node id."""
+    """Return a `Verdict` for each node in ``causes`` whose update was dropped or clipped. All arguments are by node id."""
     median = statistics.median_low(lengths.values())
     return {
         node: Verdict(cause, survived.get(node, 0.0), lengths[node] / median if median else None, apart.get(node))
@@ -215,14 +193,14 @@ def verdicts(
 
 
 _MANY = 1000
-"""Of so many updates a share of them is at least one."""
+"""A round size large enough that a fractional trim amounts to at least one update."""
 
 
 def check_served(rule: Rule, packing: Packing, trim: int | float, *, dense: bool = False) -> None:
-    """Raise `ConfigurationError` if a compressor cannot serve the rule; warn if the rule cuts nothing.
+    """Raise `ConfigurationError` for a coordinate-wise rule with a sparse compressor; warn if such a rule trims nothing.
 
-    ``dense`` says that the rule sees dense vectors, whatever is sent. The warning is no error: a run without Byzantine clients
-    is compared with the same run under attack, where ``trim`` is their number.
+    With ``dense``, the rule sees dense vectors, so any compressor is allowed. A zero ``trim`` is only a warning, because
+    experiments set it to the number of attackers and include a baseline without any.
     """
     sparse = [compressor.name for compressor in packing.compressors if compressor.sparse and not dense]
     allowed = f"mean with {', '.join(sparse)}, whose updates are mostly zeros (drive and l1-sign serve every rule)"
@@ -232,7 +210,7 @@ def check_served(rule: Rule, packing: Packing, trim: int | float, *, dense: bool
 
 
 def check_leaves(rule: Rule, trim: int, nodes: int) -> None:
-    """Raise `ConfigurationError` if so many updates are too few for the rule."""
+    """Raise `ConfigurationError` if a coordinate-wise rule gets fewer than 2 * trim + 1 updates."""
     if rule.by_coordinate and nodes < 2 * trim + 1:
         raise ConfigurationError(f"{rule.name!r} with trim {trim} needs at least {2 * trim + 1} updates, got {nodes}")
 

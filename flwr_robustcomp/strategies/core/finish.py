@@ -1,4 +1,4 @@
-"""The rules that every next model passes, however the updates were combined: precision, frozen arrays, ranges and ties."""
+"""Post-processing of every aggregated model: dtypes, frozen arrays, non-negative arrays and tied weights."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from flwr_robustcomp.strategies.core.round import Round
 __all__ = ["Finish", "NextModel"]
 
 _ROUNDINGS = 16
-"""Units in the last place by which a mean of equal numbers may miss them."""
+"""The tolerance, in units in the last place, for the rounding error in a mean of identical values."""
 
 
 @dataclass(frozen=True)
 class NextModel:
-    """w_{t+1}, and its l2 distance from w_t. That leaves out the buffers, because batch statistics always move."""
+    """The next global model, and its l2 distance from the last one. The distance excludes buffers, which always change."""
 
     arrays: ArrayRecord
     step: float | None
@@ -36,19 +36,19 @@ class NextModel:
 
 @dataclass(frozen=True)
 class Finish:
-    """Turns combined arrays into the next model of a round.
+    """Post-processes aggregated arrays into the next model: projection, dtypes, frozen arrays, non-negativity and ties.
 
     Attributes
     ----------
     round_ : Round
-        With all accepted updates.
+        The round, with all accepted updates.
     start : mapping of str to Tensor
         w_t, or the mean of the models that the nodes were sent.
     trim : int or None
-        How many nodes may disagree about an array's range. None leaves ranges alone: with a model for each node there is no
-        common one, and under differential privacy a median has another sensitivity than the mean.
+        How many nodes may disagree that an array is non-negative. None disables that repair: personalised models have no common
+        range, and under differential privacy a median's sensitivity differs from the mean's.
     radius : float or None
-        Of the l2 ball about the origin that the model is projected onto.
+        The radius of the l2 ball about the origin that the model is projected onto.
     """
 
     round_: Round
@@ -68,7 +68,7 @@ class Finish:
         buffers : mapping of str to Tensor
             Arrays that take the place of the combined ones.
         moved : container of str, optional
-            Where dense replies were combined, the arrays that some reply changed. The others lose their rounding errors.
+            If dense replies were averaged, the arrays that some reply changed. Rounding errors in the others are undone.
         """
         layout, distances = self.round_.layout, []
         compressed = {slot.name: number for number, slot in enumerate(layout.compressed)}
@@ -100,11 +100,11 @@ class Finish:
         return (model | layout.split(project(layout.flatten(model), self.radius))).items()
 
     def _in_range(self, name: str, number: int | None, after: Tensor, trim: int, *, strict: bool) -> Tensor:
-        """Keep an array non-negative where the nodes do: rounding, an optimiser or an attacker could take it below zero.
+        """Keep a non-negative array, such as a variance, from turning negative through rounding, an optimiser or an attack.
 
-        An array counts if it was non-negative, and all but ``trim`` of the nodes that move it sent it exactly and keep it so.
-        An entry that fell to zero or below gets the median of these nodes' values, or stays if that is larger. So no step
-        grows. With ``strict`` a zero stays, because a strategy that combines the replies itself may prune.
+        This applies if all but ``trim`` of the nodes that changed the array sent it exactly and kept it non-negative. An entry
+        that fell to zero or below becomes the smaller of its old value and those nodes' median, so the step never grows. With
+        ``strict``, zeros are kept, because a strategy that aggregates the replies itself may prune.
         """
         if not is_non_negative(before := as_numpy(self.start[name]).ravel()):
             return after
@@ -112,8 +112,8 @@ class Finish:
         if not (fallen := np.flatnonzero((values < 0) if strict else (values <= 0) & (values < before))).size:
             return after
         sent = [self._exact_values(index, name, number, before) for index in range(len(self.round_))]
-        voters = [own for own in sent if own is None or not np.array_equal(own, before)]
-        kept = [own[fallen] for own in voters if own is not None and (own >= 0).all()]
+        voters = [entries for entries in sent if entries is None or not np.array_equal(entries, before)]
+        kept = [entries[fallen] for entries in voters if entries is not None and (entries >= 0).all()]
         if len(kept) < len(voters) - trim or 2 * len(kept) <= len(voters):
             return after
         repaired = values.copy()
@@ -121,7 +121,7 @@ class Finish:
         return torch.from_numpy(repaired).reshape(after.shape).to(after.dtype)
 
     def _exact_values(self, index: int, name: str, number: int | None, before: np.ndarray) -> np.ndarray | None:
-        """Return a node's values of an array, flat; None unless it sent them exactly."""
+        """Return a node's flattened values of an array, or None unless the node sent that array losslessly."""
         round_, update = self.round_, self.round_.updates[index]
         if number is None or name in update.exact:
             return as_numpy((update.buffers | update.exact)[name]).ravel()
@@ -139,7 +139,7 @@ def _in_dtype_of(before: Tensor, after: Tensor) -> Tensor:
 
 
 def _is_rounding_of(after: Tensor, before: Tensor) -> bool:
-    """Whether an aggregate of equal arrays differs from them by arithmetic alone, and not by noise or a strategy's decision."""
+    """Whether ``after``, a mean of copies of ``before``, differs from it only by rounding error."""
     if not after.is_floating_point():
         return not after.numpy().any()  # the old API's FedAvg casts each weight to the array's dtype, which makes it 0
     info, before = torch.finfo(after.dtype), before.to(after.dtype)

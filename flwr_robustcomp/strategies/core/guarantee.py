@@ -1,4 +1,4 @@
-"""One line at the start of a run that Theorems 1 and 2 do not cover."""
+"""Start-up log messages that say which theoretical guarantees apply to a run."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _USUAL = "outside the proven range, as most deployments are"
 
 
 def delta_of_spans(spans: Sequence[Span]) -> float | None:
-    """Return what is guaranteed for a model: the smallest delta over the vectors that it is compressed as.
+    """Return the model's guaranteed compression quality delta: the minimum over its spans, or None if any is unknown.
 
     sum_a ||Q(x_a) - x_a||^2 <= sum_a (1 - delta_a) ||x_a||^2 <= (1 - min_a delta_a) ||x||^2.
     """
@@ -40,37 +40,20 @@ def guarantee_line(
     norm_order: float = 2,
     adversary: Adversary = "arbitrary",
 ) -> tuple[int, str] | None:
-    """Say in one line why a configuration is outside the theory.
+    """Return a log level and a message that explains why the paper's theorem does not cover a run; None if it does.
 
-    Parameters
-    ----------
-    packing : Packing
-        How updates travel. Each of its compressors is held against the theorem with the smallest delta of all vectors.
-    layout : Layout
-        Of the model.
-    nodes : int
-        m, the nodes asked in the first round.
-    trim : int or float
-        As configured. How many nodes are Byzantine a server does not know: as many as the trim is for, alpha = beta.
-    theorem : {1, 2}
-        1 where replies are sorted by the reported norm, 2 by the compressed one.
-    norm_order : float
-        q.
-    adversary : {"restricted", "arbitrary"}
-        What Byzantine nodes may do. A deployed server cannot know that they compress honestly; a simulation does.
+    ``theorem`` is 1 if updates are ranked by reported norm, and 2 if by compressed norm. The check assumes that ``trim`` of the
+    first round's ``nodes`` are Byzantine (alpha = beta), and tests each compressor with the smallest delta of all spans. A
+    "restricted" ``adversary`` compresses honestly, which only a simulation can know.
 
-    Returns
-    -------
-    (int, str) or None
-        A logging level and the line; None where a theorem covers the run. The level is WARNING where no vector could put the
-        run inside the theorem, and INFO where the compressor merely does not guarantee the delta, which most vectors may have:
-        the scaled sign guarantees 1/d, and has 2/pi on Gaussian vectors.
+    The level is WARNING if no delta would satisfy the theorem. It is INFO if only the worst-case delta is too small, as typical
+    vectors may do better: the scaled sign guarantees 1/d, but achieves 2/pi on Gaussian vectors.
     """
     from flwr_robustcomp.theory import cover, shortfall  # noqa: PLC0415 - the default strategy needs `length_line` alone
 
     trimmed = trim_of(trim, nodes)
     if 2 * trimmed >= nodes:
-        return None  # the round says so itself
+        return None  # the round is skipped, and reports why
     delta = delta_of_spans(packing.spans(layout))
     lines: list[tuple[int, str]] = []
     for compressor in packing.compressors:
@@ -86,32 +69,26 @@ def guarantee_line(
         )
         if (why := shortfall(coverage, compressor)) is not None:
             usual = coverage.would_be(1.0)
-            said = (
+            message = (
                 f"Theorem {theorem} does not cover {trimmed} Byzantine of {nodes} nodes, the worst that trim={trim} is for: "
                 f"{why} (docs/theory.md#outside-the-proven-range)"
             )
-            lines.append((INFO, f"{_USUAL}: {said}") if usual else (WARNING, said))
+            lines.append((INFO, f"{_USUAL}: {message}") if usual else (WARNING, message))
     return max(lines, key=lambda line: line[0], default=None)
 
 
 def length_line(filters: Sequence[Filter], rule: Rule, nodes: int, trim: int, reach: float) -> str:
-    """Say in one line what is proved of filters and a rule that no theorem of the paper is about, and what is not.
+    """Return a log message that states the norm bound for filters and a rule that the paper's theorems do not cover.
 
-    Parameters
-    ----------
-    filters, rule
-        Of the strategy.
-    nodes, trim : int
-        m, and how many Byzantine nodes among them are expected.
-    reach : float
-        How many times as long as the longest honest update the aggregate can be; infinite where nothing is promised.
+    ``reach`` bounds the ratio of the aggregate's norm to the largest honest norm when at most ``trim`` of the ``nodes`` are
+    Byzantine. It is infinite if no bound is proved.
     """
     named = f"the filters {', '.join(stage.name for stage in filters)}" if filters else "no filters"
-    head, who = (
+    head, condition = (
         f"{_USUAL}: no theorem covers {named} with the rule {rule.name}",
         f"with at most {trim} Byzantine of {nodes} nodes",
     )
     if not math.isfinite(reach):
-        return f"{head}: nothing is proved {who}, not even a bound on the length of the aggregate (docs/threat-model.md)"
+        return f"{head}: nothing is proved {condition}, not even a bound on the length of the aggregate (docs/threat-model.md)"
     bound = f"the aggregate is at most {reach:.3g} times as long as the longest honest update"
-    return f"{head}: proved is only that {bound}, {who}; its error and the rate of the run are not (docs/threat-model.md)"
+    return f"{head}: proved is only that {bound}, {condition}; its error and the rate of the run are not (docs/threat-model.md)"

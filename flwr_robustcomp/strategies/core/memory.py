@@ -1,4 +1,4 @@
-"""Node histories for the filters: a fading mean of the count sketches of each node's updates."""
+"""Node histories for the filters: an exponential moving average of the count sketches of each node's updates."""
 
 from __future__ import annotations
 
@@ -22,27 +22,25 @@ from flwr_robustcomp.strategies.flower.stateful import tensors_in
 __all__ = ["MOST_NODES", "Memory", "checked_memory", "memory_in"]
 
 MOST_NODES = 1024
-"""How many nodes are remembered. With 4,096 numbers of 8 bytes for each that is 32 MB, here and in a checkpoint."""
+"""The maximum number of node histories. At 4,096 float64 values each, they take 32 MB in memory and in a checkpoint."""
 
 _NEGLIGIBLE = 0.01
-"""Of the weight of one new update: below, a node's past is forgotten."""
+"""A node's history is discarded when its weight decays below this. A new update has weight 1."""
 
 
 @dataclass(frozen=True)
 class Memory:
-    """A sum s_i, shape (k,), and a weight c_i for each node that is remembered; who took part last stands last.
+    """The history of each node: an exponential moving average of count sketches of its updates, each of shape (k,).
 
-    A round sets s_i <- keep s_i + x_i and c_i <- keep c_i + 1 for the nodes that took part, x_i being the sketch of the update;
-    s_i <- keep s_i and c_i <- keep c_i for all others. The history of a node is s_i / c_i, the mean of its updates, recent ones
-    counting more: a mean, so that nodes which are sampled more often do not stand out by their lengths. For independent noise
-    of variance sigma^2 and a node that always took part its variance is near sigma^2 (1 - keep) / (1 + keep).
+    Each round multiplies every node's sum s_i and weight c_i by ``keep``. A participant then adds its sketch to s_i and 1 to
+    c_i. The history is the mean s_i / c_i, so frequently sampled nodes do not have larger norms. For a node that always takes
+    part, independent noise of variance sigma^2 falls to about sigma^2 (1 - keep) / (1 + keep).
 
-    *Bounds.* A node whose weight is below 0.01 is forgotten, which is 44 rounds of absence with keep = 0.9 after having taken
-    part once. So are those that have been absent longest where there are more than 1,024 nodes; never one of the round. A node
-    that nothing is known of, or that was forgotten, has its update of the round as its history.
+    A node is forgotten when c_i < 0.01: with keep = 0.9, 44 rounds after a single update. Above 1,024 nodes the longest absent
+    are evicted, but never a current participant. The history of a new or forgotten node is its current update.
 
-    *Why it is off by default.* Honest non-IID nodes repeat themselves just as colluders do, colluders can change direction in
-    each round, and every update must be decompressed for its sketch of 4,096 numbers. `Opposition` does not need it.
+    Histories are off by default. Honest non-IID nodes repeat themselves just as colluders do, colluders can change direction in
+    each round, and every update must be decompressed for its sketch of 4,096 numbers. `Opposition` does not need them.
 
     ``"over-time:directions"`` applies a filter to the histories, and can expose a slow drift. ``"fools-gold"`` downweights
     Sybils with similar histories, and therefore also honest IID nodes. Neither bounds the current update.
@@ -58,7 +56,7 @@ class Memory:
            [0., 4.]])
     """
 
-    keep: float  # in (0, 1): what a round leaves of the rounds before
+    keep: float  # the decay factor per round, in (0, 1)
     sums: Mapping[int, Matrix] = field(default_factory=dict)
     weights: Mapping[int, float] = field(default_factory=dict)
 
@@ -69,7 +67,7 @@ class Memory:
         return len(self.sums)
 
     def after(self, sketches: Mapping[int, Matrix]) -> Self:
-        """Return a new memory with the sketches of a round; sums of another length are of another model, and are forgotten."""
+        """Return a new memory with a round's sketches added. Histories of another length, from another model, are dropped."""
         size = next(iter(sketches.values())).size if sketches else None
         sums, weights = {}, {}
         for node, weight in self.weights.items():
@@ -77,14 +75,14 @@ class Memory:
             if fits and (node in sketches or weight * self.keep >= _NEGLIGIBLE):
                 sums[node], weights[node] = self.keep * self.sums[node], self.keep * weight
         for node, sketch in sketches.items():
-            # Taken out and put back: at the end.
+            # Reinsert, so that the dicts stay ordered by last participation.
             sums[node], weights[node] = sums.pop(node, 0.0) + sketch, weights.pop(node, 0.0) + 1.0
         for node in [node for node in sums if node not in sketches][: max(0, len(sums) - MOST_NODES)]:
             del sums[node], weights[node]
         return replace(self, sums=sums, weights=weights)
 
     def after_round(self, round_: Round, seed: int) -> Self:
-        """Return the memory with a round's updates in it.
+        """Sketch a round's updates, and return a new memory that includes them.
 
         Updates are decoded one at a time, because rotations differ between rounds. A client that knows ``seed`` can hide
         from the sketch.
@@ -94,25 +92,25 @@ class Memory:
         return self.after(dict(zip(round_.nodes, map(sketch, decoded), strict=True)))
 
     def gram(self, nodes: Sequence[int]) -> Matrix:
-        """Return the inner products of the histories of nodes, shape (m, m); all of them must be remembered."""
+        """Return the Gram matrix of the nodes' histories, shape (m, m). Every node must have a history."""
         rows = np.stack([self.sums[node] / self.weights[node] for node in nodes])  # (m, k)
         gram = rows @ rows.T
         return np.asarray((gram + gram.T) / 2)
 
     def state(self) -> dict[str, Tensor]:
-        """Return what a checkpoint keeps: for each node its weight and then its sum, shape (1 + k,)."""
+        """Return the checkpoint state: for each node, its weight followed by its sum, shape (1 + k,)."""
         return {str(node): torch.from_numpy(np.append(weight, self.sums[node])) for node, weight in self.weights.items()}
 
     def restored(self, state: Mapping[str, Tensor], size: int | None = None) -> Self:
-        """Return the memory of which `state` returned this, or raise `ConfigurationError`; ``size`` is k, if known."""
+        """Rebuild a memory from `state`'s output, or raise `ConfigurationError`. ``size`` is the sketch length, if known."""
         nodes = [_node(name) for name in state]
         length = next((row.numel() for row in state.values()), 1) - 1 if size is None else size
         most = 1 / (1 - self.keep) * (1 + 1e-9)  # the sum of a geometric series, with room for its rounding
         for name, row in state.items():
-            what = f"what is remembered of node {name}"
+            subject = f"what is remembered of node {name}"
             fits = row.dtype == torch.float64 and tuple(row.shape) == (length + 1,) and length > 0
-            require(fits, what, f"{row.dtype} {tuple(row.shape)}", f"torch.float64 {(length + 1,)}")
-            require(bool(torch.isfinite(row).all()), what, "NaN or inf", "finite")
+            require(fits, subject, f"{row.dtype} {tuple(row.shape)}", f"torch.float64 {(length + 1,)}")
+            require(bool(torch.isfinite(row).all()), subject, "NaN or inf", "finite")
             require(0 < float(row[0]) <= most, f"the weight of node {name}", float(row[0]), f"in (0, {most:.3g}]")
         rows = dict(zip(nodes, state.values(), strict=True))
         sums = {node: row[1:].numpy().copy() for node, row in rows.items()}
@@ -127,11 +125,11 @@ def _node(name: str) -> int:
 
 
 _SIZE = 4096
-"""Numbers that are kept of an update. The standard error of a cosine is then at most 1/64 where that is near zero."""
+"""The length of an update's count sketch. A cosine near zero then has a standard error of at most 1/64."""
 
 
 def checked_memory(memory: float | None, filters: Sequence[Filter]) -> Memory | None:
-    """Return the memory to begin with, if any; `ConfigurationError` for a bad share, or if no filter looks at it."""
+    """Return an empty `Memory` with this decay, or None for 0 or None. Raise if the decay is invalid or no filter uses it."""
     require(memory is None or (is_number(memory) and 0 <= memory < 1), "memory", memory, "in (0, 1), or None or 0 for none")
     if not memory:
         return None
@@ -142,7 +140,7 @@ def checked_memory(memory: float | None, filters: Sequence[Filter]) -> Memory | 
 
 
 def memory_in(state: RecordDict, name: str, seed_name: str, configured: Memory | None, d: int | None = None) -> Memory | None:
-    """Return the memory in a checkpoint's record ``name``, or an empty one; `ConfigurationError` if it does not fit."""
+    """Load the node histories from the checkpoint record ``name``, if present; raise `ConfigurationError` on a mismatch."""
     if name not in state:
         return None if configured is None else Memory(configured.keep)
     if configured is None:

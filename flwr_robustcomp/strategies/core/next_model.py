@@ -34,20 +34,9 @@ __all__ = [
 
 @dataclass(frozen=True)
 class PackedSum:
-    """scale * sum_i weights[i] Q(x_i), a vector of shape (d,) that need never be in memory as a whole.
+    """The lazy sum scale * sum_i weights[i] Q(x_i) of m packed updates, shape (d,), which can be computed part by part.
 
-    Parameters
-    ----------
-    updates : sequence of Update, m of them
-        Packed.
-    weights : sequence of float, m of them
-        An update of weight 0 is not touched.
-    layout : Layout
-        Of the model.
-    spans : sequence of Span
-        The vectors that are compressed.
-    scale : float
-        What the sum is multiplied by.
+    Updates of weight 0 are not decoded. ``layout`` describes the model, and ``spans`` the separately compressed vectors.
     """
 
     updates: Sequence[Update]
@@ -57,7 +46,7 @@ class PackedSum:
     scale: float = 1.0
 
     def part(self, part: Part, out: Tensor | None = None) -> Tensor:
-        """Return the coordinates of a part, from the packed payloads, in working precision: a new vector, or ``out``."""
+        """Compute the sum over one part's coordinates, in the working dtype; write it to ``out`` or to a new vector."""
         size, dtype = part.stop - part.start, self.layout.working_dtype
         total = torch.zeros(size, dtype=dtype) if out is None else out.zero_()
         used = [i for i, weight in enumerate(self.weights) if weight != 0]
@@ -67,7 +56,7 @@ class PackedSum:
         return total if self.scale == 1.0 else total.mul_(self.scale)
 
     def dense(self) -> Tensor:
-        """Return the vector as a whole."""
+        """Compute the whole sum as a dense vector, shape (d,)."""
         (whole,) = parts_of(self.spans, self.layout.compressed, whole=True)
         return self.part(whole)
 
@@ -75,11 +64,11 @@ class PackedSum:
 def new_buffers(
     updates: Sequence[Update], layout: Layout, model: Mapping[str, Tensor], weights: Sequence[float] | None = None
 ) -> dict[str, Tensor]:
-    """Return the new values of the uncompressed arrays, and of those that most nodes sent exactly.
+    """Aggregate the uncompressed buffers, and the arrays that most nodes sent losslessly.
 
-    They are lower medians, or with ``weights`` FedAvg's means. A median keeps the dtype, and lies within the honest range. It
-    is taken over all accepted updates: where a filter spends its trim on honest ones, Byzantine clients can be most of the
-    kept. A node that did not send an array exactly counts as having left it unchanged, for the same reason.
+    The result is the element-wise lower median, which keeps the dtype and lies in the honest range; with ``weights`` it is the
+    weighted mean. Pass all accepted updates: if a filter drops honest ones, Byzantine clients can be a majority of the rest.
+    For the same reason, a node that did not send an array losslessly counts as leaving it unchanged.
     """
     columns = {slot.name: [update.buffers[slot.name] for update in updates] for slot in layout.uncompressed}
     for name, senders in Counter(name for update in updates for name in update.exact).items():
@@ -89,7 +78,7 @@ def new_buffers(
 
 
 def agreed_ties(updates: Sequence[Update]) -> dict[str, str]:
-    """Return the ties that most nodes report: for each tied array, the one that it copies."""
+    """Return the weight ties that most nodes report, as a map from each tied array's name to its source array's name."""
     return dict(common_to_most([update.tied.items() for update in updates]))
 
 
@@ -110,16 +99,16 @@ def weighted_mean(values: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
 
 
 def median_delta(updates: Sequence[Update]) -> float | None:
-    """Return the lower median of the deltas that clients told, None if none did.
+    """Return the lower median of the compression quality (delta) that clients report; None if none reports it.
 
-    Told, not checked: a minority can move it within the range of the others, and nothing is decided by it.
+    The values are unverified and purely diagnostic. A minority can move the median only within the others' range.
     """
     deltas = [update.delta for update in updates if update.delta is not None]
     return statistics.median_low(deltas) if deltas else None
 
 
 def is_finite_model(model: Mapping[str, Tensor], before: Mapping[str, Tensor] | None = None) -> bool:
-    """Whether no floating array of a model has NaN or infinity, other than where the model ``before`` it had the same."""
+    """Whether a model's floating arrays are finite, apart from non-finite entries that ``before`` already had."""
     before = before or {}
     return all(
         is_finite(tensor.reshape(-1))
@@ -150,7 +139,7 @@ def project(w: Tensor, radius: float | None) -> Tensor:
 def stepped(
     model: Mapping[str, Tensor], layout: Layout, spans: Sequence[Span], step: Tensor | PackedSum, step_size: float
 ) -> Iterator[tuple[str, Tensor]]:
-    """Yield the compressed arrays of w_t - gamma step in working precision. Each is valid until the next is read."""
+    """Yield the name and value of each compressed array of w_t - step_size * step. Each is valid until the next is read."""
     parts = parts_of(spans, layout.compressed, whole=False)
     if not isinstance(step, PackedSum):  # no need for a second whole vector
         parts = [Part(0, slot.start, slot.stop, (), (slot,)) for slot in layout.compressed]

@@ -1,4 +1,4 @@
-"""An order of a round's updates that follows from their bytes alone.
+"""A deterministic order for a round's updates, based on hashes of their payloads.
 
 Flower draws node ids at random. Sums in the order of the ids would round differently in each deployment, and training
 magnifies that.
@@ -23,14 +23,14 @@ __all__ = ["by_content", "in_content_order"]
 S = TypeVar("S")
 
 _SAMPLE = 256
-"""Bytes of a payload that are hashed. The rest is read only to tell updates apart that agree in these."""
+"""The approximate number of bytes hashed per payload. The whole payload is hashed only if two samples collide."""
 
 
 def by_content(updates: Sequence[Update], *, private: bool = False) -> list[Update]:
-    """Return the updates in an order that does not depend on their senders.
+    """Sort the updates by payload hash, so that their order does not depend on node ids.
 
-    Each place depends on all updates. So a client cannot choose its place, and win the ties of a filter, by trying out replies.
-    In a ``private`` round each place depends on its update alone, or one client would decide the ties among all others.
+    The hash is salted with all updates, so a client cannot craft its reply to win a filter's tie-breaks. With ``private``
+    (differential privacy) there is no salt, because one client would otherwise influence the tie-breaks among all others.
     """
     if private:
         return sorted(updates, key=functools.partial(_digest, sampled=False))
@@ -52,7 +52,7 @@ def _digest(update: Update, *, sampled: bool) -> bytes:
 def in_content_order(
     aggregate: Callable[[S, Round, Mapping[str, Tensor]], Outcome],
 ) -> Callable[[S, Round, Mapping[str, Tensor]], Outcome]:
-    """Let a strategy's ``aggregate`` see the updates `by_content`. Its callers keep the order of the node ids."""
+    """Decorate ``aggregate`` to receive the updates sorted `by_content`. The outcome is returned in node id order."""
 
     @functools.wraps(aggregate)
     def reordered(self: S, round_: Round, state: Mapping[str, Tensor]) -> Outcome:

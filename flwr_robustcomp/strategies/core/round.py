@@ -34,36 +34,38 @@ __all__ = ["Outcome", "Round", "SkippedRound", "check_outcome"]
 
 @dataclass(frozen=True)
 class Round:
-    """The accepted replies of a training round: screened, at least one, and as many as the quorum asks.
+    """The input of `CompressedStrategy.aggregate`: a round's accepted updates, with norms, inner products and sums over them.
+
+    The updates have passed screening and meet the quorum, so there is at least one.
 
     Attributes
     ----------
     number : int
         The server round, from 1.
     packing : Packing
-        How updates travel.
+        How updates are compressed.
     layout : Layout
-        Of w_t.
+        The names, shapes and dtypes of the model's arrays.
     spans : sequence of Span
-        The vectors that are compressed, each with the compressor that reads its payloads.
+        The separately compressed vectors, each with its compressor.
     model : mapping of str to Tensor
-        w_t; not to be written to.
+        The current global model w_t; read-only.
     updates : sequence of Update
-        m of them, in the order of their node ids.
+        The m accepted updates, sorted by node id.
     rejected : sequence of Rejection
         The replies that failed screening.
     policy : Policy
-        The strategy's.
+        The strategy's handling of rejected replies.
     left_out : int
-        How many nodes were not asked because they had sent garbage before.
+        The number of further nodes to count as faulty. The server leaves it at 0.
     missing : int
-        How many nodes were asked and not waited for (`Arrivals`).
+        The number of sampled nodes that the round did not wait for (`Arrivals`).
     known_norms : mapping of float to mapping of int to float
-        Norms that were computed as the updates came: by order, then by node id.
+        Norms cached during screening, by norm order and then by node id.
     absent : int
-        How many other nodes sent no update and no garbage: they abstained, failed, or were given up on.
+        The number of other nodes without an update or a malformed reply: abstaining, failed, lost or quarantined.
     asked : int
-        How many nodes were asked and did not abstain.
+        The number of sampled nodes that did not abstain.
     private : bool
         Whether a wrapper for differential privacy adds noise to the mean.
 
@@ -108,33 +110,25 @@ class Round:
 
     @property
     def budget(self) -> Budget:
-        """How many of the updates may be Byzantine."""
+        """The `Budget`, which converts a trim into this round's number of Byzantine updates."""
         return Budget(len(self), self.missing, self.absent, self.rejected, self.policy)
 
     def counted(self, trim: int | float) -> int | float:
-        """Return a trim; a fraction also applies to the nodes that sent no update (`Budget.counted`)."""
+        """Return ``trim`` adjusted so that a fraction also covers the nodes that sent no update (`Budget.counted`)."""
         return self.budget.counted(trim)
 
     def to_trim(self, trim: int | float) -> int:
-        """Return how many updates a trim stands for, as the policy counts (`Policy.to_trim`)."""
+        """Return how many of this round's updates to trim, given a configured count or fraction (`Policy.to_trim`)."""
         return self.policy.to_trim(self.counted(trim), self.rejected, len(self), self.left_out)
 
     def left_to_trim(self, trim: int | float, *, short: bool = False) -> int | float:
-        """Return what rejected replies leave of a trim, as the policy counts (`Policy.left_to_trim`)."""
+        """Return ``trim`` minus the malformed replies, if the policy deducts them (`Policy.left_to_trim`)."""
         return self.policy.left_to_trim(self.counted(trim), self.rejected, left_out=self.left_out, short=short)
 
     def norms(self, order: float = 2) -> list[float]:
-        """Return the norm by which each update is sorted, m of them.
+        """Return the norm ||Q(x)||_q of each update, for the ``order`` q = 1, 2 or inf.
 
-        Parameters
-        ----------
-        order : float
-            q, one of 1, 2 and inf; where clients report norms, the order of these.
-
-        Returns
-        -------
-        list of float
-            ||Q(x)||_q; where clients report ||x||_q, what `sort_norm` makes of both.
+        If clients report ||x||_q, ``order`` must match theirs, and `sort_norm` combines both norms.
         """
         compressors = [span.compressor for span in self.spans]
         known = self.known_norms.get(order, {})
@@ -147,7 +141,7 @@ class Round:
 
     @property
     def arrays_by_span(self) -> list[slice]:
-        """The places of each span's arrays in ``layout.compressed``."""
+        """For each span, the slice of ``layout.compressed`` that holds its arrays."""
         whole = self.spans[0].name is None
         return [slice(None)] if whole else [slice(i, i + 1) for i in range(len(self.spans))]
 
@@ -170,12 +164,9 @@ class Round:
         )
 
     def gram(self, runs: Sequence[Runs | None] | None = None) -> Matrix:
-        """Return the inner products of the updates, shape (m, m), float64, from the packed form.
+        """Return the Gram matrix of the updates, shape (m, m), float64, computed from the packed form.
 
-        Parameters
-        ----------
-        runs : sequence, optional
-            For each span the runs of coordinates that the products come from, None for all of them (`sketch.choose_runs`).
+        ``runs`` estimates it from sampled coordinates: one entry per span, None for the whole span (`sketch.choose_runs`).
         """
         chosen = [None] * len(self.spans) if runs is None else runs
         parts = [
@@ -185,7 +176,7 @@ class Round:
         return np.asarray(np.sum(parts, axis=0))
 
     def signs(self) -> Matrix:
-        """Return the shares of coordinates that are negative, zero and positive, shape (m, 3), from the packed form."""
+        """Return each update's fractions of negative, zero and positive coordinates, shape (m, 3), from the packed form."""
         counts = [
             [span.compressor.sign_counts(payload) for span, payload in zip(self.spans, update.payloads, strict=True)]
             for update in self.updates
@@ -205,30 +196,19 @@ class Round:
         return self.packed_sum(weights).dense()
 
     def packed_sum(self, weights: Sequence[float], scale: float = 1.0) -> PackedSum:
-        """Return ``scale`` times that sum as the step of an `Outcome`, made part by part: for models that do not fit twice.
+        """Return scale * sum_i weights[i] Q(x_i) as a lazy `Outcome.step`, which avoids a second model-sized vector.
 
-        Raises `SkippedRound` for a weight that no float32 vector can be multiplied by, as a division by a client's norm makes.
+        Raises `SkippedRound` if a weight overflows float32, as can happen after dividing by a client's tiny norm.
         """
         if not all(abs(weight) <= LARGEST_STEP for weight in weights):
             raise SkippedRound("a weight overflows")
         return PackedSum(self.updates, weights, self.layout, self.spans, scale)
 
     def combine(self, rule: Rule, coefficients: Matrix, trim: int) -> tuple[Tensor, Matrix]:
-        """Return what a rule makes of k combinations of the updates, from the packed form.
+        """Aggregate k linear combinations of the packed updates with a rule; up to ``trim`` of them may be Byzantine.
 
-        Parameters
-        ----------
-        rule : Rule
-            The mean, or one by coordinates.
-        coefficients : numpy.ndarray, shape (k, m), float64
-            What filters left (`chain_rows`).
-        trim : int
-            How many of the k may be Byzantine.
-
-        Returns
-        -------
-        (Tensor, shape (d,), numpy.ndarray, shape (k,))
-            The aggregate, and which share of each combination is in it, by the l1 norm.
+        ``coefficients`` is the filters' output (`chain_rows`), shape (k, m), float64. Returns the aggregate, shape (d,), and
+        the fraction of each combination's l1 norm that the rule kept, shape (k,).
         """
         total = torch.zeros(self.layout.dim, dtype=self.layout.working_dtype)
         parts = [
@@ -238,7 +218,7 @@ class Round:
         return total, functools.reduce(operator.add, parts).shares
 
     def rows(self, dtype: torch.dtype = torch.float32) -> Tensor:
-        """Return the updates as rows, shape (m, d); beyond them one vector at a time is in memory."""
+        """Decompress the updates, one at a time, into the rows of a dense matrix of shape (m, d)."""
         rows = torch.empty(len(self), self.layout.dim, dtype=dtype)
         for row, update in zip(rows, self.updates, strict=True):
             row.copy_(decompress_spans(update.payloads, self.spans, dtype))
@@ -248,36 +228,36 @@ class Round:
 @renamed_field("aside", "buffers")
 @dataclass(frozen=True)
 class Outcome:
-    """What a rule makes of a round: w_{t+1} = w_t - step_size * step.
+    """The result of `CompressedStrategy.aggregate`. The next model is w_{t+1} = w_t - step_size * step.
 
     Attributes
     ----------
     step : Tensor, shape (d,), or PackedSum
-        What moves the model.
+        The aggregated update.
     weights : sequence of float, m of them
-        What each update of the round counted; 0 for one that was trimmed.
+        The weight of each of the round's updates; 0 if it was trimmed.
     step_size : float
-        gamma.
+        The server learning rate.
     norms : mapping of int to float
-        The norm that each update was judged by, by node id; empty where none was computed.
+        The norm of each update, by node id; empty if none was computed.
     threshold : float or None
-        The largest kept norm, where norms decided.
+        The largest kept norm, if updates were selected by norm.
     state : mapping of str to Tensor
-        Vectors of shape (d,) for the next round. The base class keeps them, and checkpoints have them.
+        Vectors of shape (d,) that are passed to the next round and saved in checkpoints.
     weakened : str or None
-        The reduced trim, in words, where too few updates came for the full one.
+        A description of the reduced trim, if too few updates came for the configured one.
     survived : mapping of int to float
-        Which share of each update went into the step, by node id, as in `RoundReport`. Empty where the rule does not say.
+        The fraction of each update that entered the step, by node id, as in `RoundReport`; may be empty.
     spread : VectorSpread or None
-        How heterogeneous the updates were, as filters on inner products saw them; None where none looked at these.
+        The heterogeneity of the updates; None if no filter used inner products.
     buffers : mapping of str to Tensor, optional
-        The new values of the arrays that travel uncompressed; by default medians of what the nodes sent.
+        The new values of the uncompressed arrays; by default the medians of the nodes' values.
     filtered : mapping of int to Verdict
         Why updates were dropped or clipped, by node id.
     terms : callable, optional
-        Where ``step`` is a sum of clipped updates, returns these by node id, each of shape (d,) and times its weight.
+        If ``step`` is a sum of clipped updates, returns its weighted terms by node id, each of shape (d,).
     sizes : mapping of int to float
-        The number of examples that each update counted for, by node id; empty where they are not weighted.
+        The example counts used as weights, by node id; empty if the updates are not weighted.
 
     Examples
     --------
@@ -304,18 +284,18 @@ class Outcome:
 
 
 class SkippedRound(Exception):
-    """To be raised by a rule that cannot decide: the round leaves the model as it is.
+    """Raise this from ``aggregate`` to skip the round and leave the model unchanged.
 
     Parameters
     ----------
     why : str
-        For the report and the log.
+        The reason, for the report and the log.
     norms : mapping of int to float, optional
         As in `Outcome`.
     trimmed : mapping of int to float, optional
-        The norms of the updates that were set aside until then, by node id.
+        The norms of the updates dropped so far, by node id.
     filtered : mapping of int to Verdict, optional
-        Why they were.
+        Why those updates were dropped.
 
     Examples
     --------
@@ -343,12 +323,9 @@ class SkippedRound(Exception):
 
 
 def check_outcome(outcome: object, round_: Round, rule: str) -> str | None:
-    """Return why a round cannot be concluded with what a rule returned; None if it can.
+    """Validate the result of ``aggregate``; return a reason to skip the round (a weight or step size overflows), or None.
 
-    Raises
-    ------
-    ConfigurationError
-        Where no reply has a part in it: for another type, shape or number, or a negative weight.
+    Raises `ConfigurationError` for bugs that no client can cause: a wrong type, shape or count, or a negative weight.
     """
     if not isinstance(outcome, Outcome):
         raise ConfigurationError(f"{rule}.aggregate must return an Outcome, got {type(outcome).__name__}")

@@ -17,26 +17,26 @@ from flwr_robustcomp.randomness import generator
 __all__ = ["Runs", "Shown", "choose_runs", "misleading", "shown"]
 
 Runs = npt.NDArray[np.intp]
-"""The runs of coordinates that a sketch takes from one span."""
+"""The indices of the runs (blocks of consecutive coordinates) that a sketch samples from one span."""
 
 _DEVIATIONS = 5.0
-"""Standard errors within which chance explains a difference: beyond, once in a million and a half vectors for a normal one."""
+"""The sampling error tolerated in a sketched norm, in standard errors. A normal error exceeds it once in 1.5 million."""
 _HIDDEN = 8.0
-"""Beyond chance, how many times the squared length that a sketch shows the true one may be, or the other way round."""
+"""The largest tolerated ratio, in either direction, of an update's true and sketched squared norms, beyond sampling error."""
 _TYPICAL = 2.0
-"""The same for the median over the vectors; beyond it the sketch shows nobody as they are."""
+"""The largest tolerated median ratio of sketched and true squared norms, in either direction; beyond it no sketch is used."""
 
 
 @dataclass(frozen=True)
 class Shown:
-    """Unbiased estimates of m squared lengths, and their standard errors from the same coordinates; shape (m,) each."""
+    """A sketch's unbiased estimates of m squared norms, and their standard errors; each of shape (m,)."""
 
     squares: Matrix
     errors: Matrix
 
 
 def choose_runs(sizes: Sequence[int], size: int | None, seed: int, server_round: int) -> list[Runs] | None:
-    """Return the runs that a round's sketch of about ``size`` coordinates takes from spans of ``sizes``; None for all."""
+    """Sample runs of about ``size`` coordinates in total from spans of these ``sizes``; return None to use all coordinates."""
     share = 1.0 if size is None else size / sum(sizes)
     if share >= 1:
         return None
@@ -46,7 +46,7 @@ def choose_runs(sizes: Sequence[int], size: int | None, seed: int, server_round:
 
 
 def shown(compressors: Sequence[Compressor], vectors: Sequence[Sequence[Payload]], runs: Sequence[Runs]) -> Shown:
-    """Return what runs of coordinates show of vectors, each given as one payload for each span."""
+    """Estimate the updates' squared norms from the sampled ``runs``. Each update is given as one payload per span."""
     squares, variances = np.zeros(len(vectors)), np.zeros(len(vectors))
     for i, payloads in enumerate(vectors):
         for compressor, payload, chosen in zip(compressors, payloads, runs, strict=True):
@@ -59,19 +59,18 @@ def shown(compressors: Sequence[Compressor], vectors: Sequence[Sequence[Payload]
 
 
 def misleading(norms: Matrix, seen: Shown) -> npt.NDArray[np.bool_] | None:
-    """Return which vectors a sketch does not show with their exact l2 ``norms``, shape (m,); None where it shows nobody so.
+    """Flag the updates whose sketched norm contradicts their exact l2 norm, shape (m,); None if the sketch is unusable.
 
-    Length that lies in coordinates that nobody looks at has no inner products: a filter cannot judge it. A vector is misleading
-    where its squared length and the one that the sketch shows differ by more than a factor of 8 beyond what chance explains, 5
-    standard errors of the estimate. The errors come from the coordinates that were looked at, so that energy in a few others
-    does not excuse itself. The factor leaves room for honest vectors of uneven arrays. What hides within it is, chance apart,
-    less than three times as long as it looks.
+    Filters cannot see energy in unsampled coordinates. An update is flagged if its true and sketched squared norms differ by
+    more than a factor of 8, after allowing 5 standard errors. The errors come from the sampled coordinates only, so hidden
+    energy cannot widen them. The factor leaves room for honest updates with uneven arrays. Up to sampling error, an unflagged
+    update is less than three times as long as it appears. The sketch is unusable if the median ratio is outside [1/2, 2].
     """
     squares = np.square(norms)
-    there = squares > 0
-    if not there.any():
+    nonzero = squares > 0
+    if not nonzero.any():
         return np.zeros(norms.size, np.bool_)
-    typical = float(np.median(seen.squares[there] / squares[there]))
+    typical = float(np.median(seen.squares[nonzero] / squares[nonzero]))
     if not 1 / _TYPICAL <= typical <= _TYPICAL or not math.isfinite(typical):
         return None
     room = _DEVIATIONS * seen.errors

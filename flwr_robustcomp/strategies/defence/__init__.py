@@ -1,4 +1,4 @@
-"""The stages that `RobustCompressed` takes the updates of a round through."""
+"""The stages of the Byzantine defence in `RobustCompressed`."""
 
 from __future__ import annotations
 

@@ -17,33 +17,36 @@ from flwr_robustcomp.filters.vectors import agreement_of
 __all__ = ["RECORD", "SUDDEN", "Agreement"]
 
 RECORD = "robustcomp.agreement"
-"""Name of the record in a checkpoint."""
+"""Name of the checkpoint record that stores the `Agreement` history."""
 
 _KEEP = 0.9
-"""Of the past, in each round."""
+"""The decay factor per round of a node's agreement history."""
 
 _DISCOUNT = 1 / 3
-"""Of the opposition of a node that once agreed. An unusual site agrees at first, and opposes the others near the optimum."""
+"""Scales the negative agreement of a node that once agreed: an honest non-IID node opposes the others near the optimum."""
 
 SUDDEN = 5.0
-"""Standard deviations by which a single round must stand out."""
+"""The threshold, in standard deviations, above which a node's opposition in a single round resets its history."""
 
 _UNKNOWN = (0.0, 0.0, False)
 
 _NEGLIGIBLE = 0.1
-"""A node whose rounds weigh less is forgotten, so the history does not grow with the federation."""
+"""A node's history is dropped when its weight decays to this, so that memory does not grow with the federation."""
 
 
 class Agreement(BaseModel, frozen=True):
-    """By node id, the fading mean of its cosines, the total weight of the rounds in it, and whether it was ever positive."""
+    """Each node's agreement: a moving average of the cosine similarity between its updates and the majority's.
+
+    ``nodes`` maps a node id to that average, its total weight, and whether it was ever positive.
+    """
 
     last_round: int = 0
     nodes: dict[int, tuple[Annotated[float, Field(ge=-2, le=2)], Annotated[float, Field(gt=0, le=11)], bool]] = {}
 
     def after(self, round_: int, nodes: Sequence[int], vectors: Vectors, trim: int, dimension: int) -> Self:
-        """Return the history with a round's updates. A round that does not follow the last begins anew.
+        """Return the history with a round's updates added. It restarts unless ``round_`` is later than the last round.
 
-        A node that agreed like the others, and suddenly opposes them, loses its past: that would only shield it.
+        A node that used to agree and suddenly opposes the majority has its history reset, because that would mask the attack.
         """
         past = self.nodes if round_ > self.last_round else {}
         faded = {node: (mean, _KEEP * weight, agreed) for node, (mean, weight, agreed) in past.items() if weight > _NEGLIGIBLE}
@@ -59,17 +62,16 @@ class Agreement(BaseModel, frozen=True):
         return self.model_construct(last_round=round_, nodes=faded)
 
     def of(self, nodes: Sequence[int]) -> Matrix:
-        """Return the discounted means of remembered nodes, shape (m,).
+        """Return the agreement scores of known nodes, shape (m,). Negative scores are discounted if the node once agreed.
 
-        Where updates cancel, every honest node opposes the others, and a long update does so most. So twice the median
-        opposition is taken off.
+        When updates cancel, all honest nodes score below zero, and long updates most. So a negative median is subtracted twice.
         """
         means, _, agreed = np.array([self.nodes[node] for node in nodes]).T
         means -= 2 * min(0.0, float(np.median(means)))
         return np.asarray(np.where((agreed > 0) & (means < 0), _DISCOUNT * means, means))
 
     def record(self) -> ConfigRecord:
-        """Return what a checkpoint keeps."""
+        """Serialise the history for a checkpoint."""
         return ConfigRecord({"json": self.model_dump_json()})
 
     @classmethod

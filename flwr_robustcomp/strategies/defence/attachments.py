@@ -1,6 +1,7 @@
-"""The defence of what a reply holds beside the model: further arrays, and numbers that a strategy may use as weights.
+"""Byzantine defence for a reply's contents other than the model: extra arrays, and numbers that may serve as weights.
 
-Of any t + 1 nodes one is honest. So what fewer nodes send is removed, and the rest is held near what t + 1 nodes vouch for.
+Any t + 1 nodes include an honest one. So entries that at most t nodes send are removed, and the others are clipped to a
+multiple of the (t + 1)-th most extreme value.
 """
 
 from __future__ import annotations
@@ -23,20 +24,17 @@ from flwr_robustcomp.strategies.replies.common import are_finite
 __all__ = ["FACTOR", "Outlier", "clip_further_arrays", "outliers", "rare_texts"]
 
 FACTOR = 5.0
-"""How far beyond the majority's range a value may lie. It is the factor of the default length screen."""
+"""The factor by which a value may exceed the majority's range before it is clipped; equal to the default length screen."""
 
 
 def clip_further_arrays(contents: Sequence[RecordDict], trim: int) -> tuple[set[str], dict[int, str]]:
-    """Remove the arrays that at most ``trim`` replies hold, clip the others and put them in the usual order, in place.
+    """Clip the replies' extra arrays in place, remove those in at most ``trim`` replies, and use the majority's array order.
 
-    An array's root mean square is clipped to `FACTOR` times the (t + 1)-th largest. Unlike a norm, that also bounds what a
-    smaller array does when it is broadcast. Arrays that more than ``trim`` nodes send unreadable are not numbers, and stay.
-    An array that at most ``trim`` nodes send with negative entries may hold weights, and loses those entries.
+    An array's root mean square is clipped to `FACTOR` times the (t + 1)-th largest. Unlike a norm, that also bounds a smaller
+    array after broadcasting. An array that is unreadable in more than ``trim`` replies is taken as non-numeric, and kept. If at
+    most ``trim`` replies have negative entries in an array, it may hold weights, so those entries are set to zero.
 
-    Returns
-    -------
-    (set of str, dict of int to str)
-        The names of the changed records; and by the place of a reply, the name of an array that it alone sent unreadable.
+    Returns the names of the changed records, and an error message by reply index for unreadable or non-finite arrays.
     """
     holders: defaultdict[tuple[str, str], list[int]] = defaultdict(list)
     for index, content in enumerate(contents):
@@ -78,7 +76,7 @@ def clip_further_arrays(contents: Sequence[RecordDict], trim: int) -> tuple[set[
 
 
 def _measure(array: Array) -> tuple[float, int, bool]:
-    """Return the norm, which is infinite for what is not finite numbers; the size; and whether an entry is negative."""
+    """Return an array's l2 norm (infinite if unreadable or not finite), its size, and whether it has a negative entry."""
     try:
         values = wire.view_dense(array).reshape(-1)
     except WireError:
@@ -89,9 +87,9 @@ def _measure(array: Array) -> tuple[float, int, bool]:
 
 @dataclass(frozen=True)
 class Outlier:
-    """The entry ``name`` in the record ``key`` of the reply at ``index``, and the ``value`` to put there; None removes it.
+    """An outlying entry ``name`` in record ``key`` of reply ``index``, with its replacement ``value``; None removes it.
 
-    It is a ``label`` if it may be an id or a flag: an integer from 0 that is no larger than the number of nodes.
+    ``label`` is set if the entry may be an id or a flag: an integer between 0 and the number of nodes.
     """
 
     index: int
@@ -102,22 +100,22 @@ class Outlier:
 
 
 def outliers(contents: Sequence[RecordDict], trim: int, nodes: int, weights: Mapping[str, float]) -> list[Outlier]:
-    """Return the numbers that lie over `FACTOR` times outside the range from the (t + 1)-th smallest to the (t + 1)-th largest.
+    """Find the outlying numbers in the replies' metric and config records, and return them with replacement values.
 
-    Lists count by their extremes. What is not finite, or no number where the others are, gets the median. ``weights`` names the
-    metrics that are known to be weights, with their own factors.
+    The allowed range runs from the (t + 1)-th smallest to the (t + 1)-th largest value, widened by `FACTOR`; lists count by
+    their extremes. Non-finite and non-numeric values get the median. ``weights`` overrides the factor for known weight metrics.
     """
     entries: defaultdict[str, list[tuple[int, str, Any]]] = defaultdict(list)
     for index, content in enumerate(contents):
         for key, record in content.items():
             for name, value in () if isinstance(record, ArrayRecord) else record.items():
                 entries[name].append((index, key, value))
-    found = []
+    detected = []
     for name, sent in entries.items():
         numeric = [(index, key, value) for index, key, value in sent if _numbers(value)]
         finite = {index: value for index, _, value in numeric if are_finite(_numbers(value))}
         if len({index for index, _, _ in numeric}) <= trim:
-            found += [Outlier(index, key, name, None) for index, key, _ in numeric]
+            detected += [Outlier(index, key, name, None) for index, key, _ in numeric]
         if len(finite) <= trim:
             continue
         factor, lists = weights.get(name, FACTOR), [_numbers(value) for value in finite.values()]
@@ -127,31 +125,31 @@ def outliers(contents: Sequence[RecordDict], trim: int, nodes: int, weights: Map
         median = sorted(finite.values(), key=lambda value: max(_numbers(value)))[(len(finite) - 1) // 2]
         for index, key, value in sent:
             if not (numbers := _numbers(value)) or not are_finite(numbers):
-                found.append(Outlier(index, key, name, median))
+                detected.append(Outlier(index, key, name, median))
             elif min(numbers) < low or max(numbers) > high:
                 clipped = [min(max(float(number), low), high) for number in numbers]
                 limited = [math.ceil(number) for number in clipped] if integers else clipped
                 label = integers and all(isinstance(number, int) and 0 <= number <= max(high, nodes) for number in numbers)
-                found.append(Outlier(index, key, name, limited if isinstance(value, list) else limited[0], label))
-    return found
+                detected.append(Outlier(index, key, name, limited if isinstance(value, list) else limited[0], label))
+    return detected
 
 
 def rare_texts(contents: Sequence[RecordDict], trim: int) -> dict[int, str]:
-    """Return, by place, the replies with a text that few send, where all but ``trim`` replies have a common one there."""
+    """Flag, by index, the replies with a rare non-numeric config value, if at most ``trim`` replies have one in that entry."""
     entries: defaultdict[tuple[str, str], dict[int, str]] = defaultdict(dict)
     for index, content in enumerate(contents):
         for key, record in content.config_records.items():
             for name, value in record.items():
                 entries[key, name] |= {} if _numbers(value) else {index: repr(value)}
-    found: dict[int, str] = {}
+    flagged: dict[int, str] = {}
     for (_, name), texts in entries.items():
         counts = Counter(texts.values())
         if len(rare := [index for index, text in texts.items() if counts[text] <= trim]) <= trim:
-            found |= dict.fromkeys(rare, f"has a rare value of {printable(name, 64)!r}")
-    return found
+            flagged |= dict.fromkeys(rare, f"has a rare value of {printable(name, 64)!r}")
+    return flagged
 
 
 def _numbers(value: object) -> list[Any]:
-    """Return the numbers of an entry; none for text, bytes and truth values."""
+    """Return a record entry as a list of numbers; empty for strings, bytes and booleans."""
     values = value if isinstance(value, list) else [value]
     return values if all(isinstance(number, int | float) and not isinstance(number, bool) for number in values) else []

@@ -23,19 +23,19 @@ from flwr_robustcomp.strategies.defence.survivors import Cause, Clipped, Survivo
 __all__ = ["REPORTED", "ArrayClipping", "CoordinateClipping", "Excess", "clipped_sum", "clipped_terms", "silenced_arrays"]
 
 REPORTED = 0.5
-"""Clipping touches most honest updates a little. It gets a verdict where it leaves less than this of an array."""
+"""Clipping is reported only if it keeps less than this fraction of an array. Most honest updates are clipped slightly."""
 
 
 @dataclass(frozen=True)
 class ArrayClipping(Stage):
-    """Clip each array to a margin over its (t + 1)-th largest norm, which an honest update reaches.
+    """Clip each array of each update to a multiple of that array's (t + 1)-th largest norm, which is at most an honest norm.
 
-    So no node spends the length of a whole model on one sensitive array, and t nodes cannot move an array by themselves.
-    The margin follows the honest spread: it is the squared ratio of that norm to the median, within ``margins``. If at most t
-    nodes still move the model at all, the last radii stay.
+    So an attacker cannot concentrate a whole update's norm in one sensitive array, and t nodes alone cannot move an array. The
+    multiple adapts to the honest spread: it is the squared ratio of that norm to the median, limited to ``margins``. If at most
+    t updates are non-zero, the previous round's radii are reused.
 
-    A small model gets ``small_model_margin``. It is often linear, with coefficients of raw features that an intercept must
-    cancel, and that balance is lost when one of them is clipped.
+    A small model uses ``small_model_margin``. It is often linear, with coefficients of raw features that an intercept must
+    cancel, and clipping either one breaks that balance.
     """
 
     margins: tuple[float, float] = (1.1, 2.0)
@@ -44,7 +44,7 @@ class ArrayClipping(Stage):
     name: ClassVar[str] = "array-clipping"
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
-        """Find the factors. The state holds the radii."""
+        """Compute and apply the clipping factor of each array. The state holds the clipping radii."""
         m = len(survivors.round_)
         if not (most := survivors.expected(self.trim)):
             return survivors, state
@@ -60,21 +60,21 @@ class ArrayClipping(Stage):
         return survivors.scaled(shortening(norms, radii), self.name), {"radii": radii}
 
     def load(self, records: RecordDict) -> Any:
-        """Return the state in a checkpoint."""
+        """Load and validate the clipping radii from a checkpoint."""
         return self.checked(state := super().load(records), radii=(np.size(state.get("radii")),))
 
 
 @dataclass(frozen=True)
 class CoordinateClipping(Stage):
-    """Clip each of the model's own coordinates to the range of the majority (`ClippedSum`).
+    """Clip each unrotated coordinate of the updates to the range of the majority's values (`ClippedSum`).
 
-    An attacker can copy every norm and inner product, and spend the rest of its length uphill. Only the coordinates show that.
-    Among IID nodes the range is that of a trimmed mean, whose extremes are noise. The more the nodes differ, the more their
-    extremes are signal, and the wider is the margin, up to ``widest``. A small model is left alone, for the reason that
-    `ArrayClipping` gives. Dropped updates have no say in the range: they would narrow it on one side.
+    An attacker can match every norm and inner product and still push the loss uphill; only the coordinates reveal that. For IID
+    nodes the range is that of a trimmed mean, because the extremes are noise. For non-IID nodes the extremes carry signal, so
+    the range widens, by a factor of up to ``widest``. Dropped updates are excluded, because they would narrow it on one side.
+    Small models are not clipped; see `ArrayClipping`.
 
-    The sum is then shortened to the length of the plain mean, by a factor of at least ``shortest``: where honest updates
-    cancel, their mean is no measure for the length of a step.
+    The sum is then scaled down to the norm of the plain mean, but by a factor no smaller than ``shortest``: when honest updates
+    cancel, their mean is no guide to the step's norm.
     """
 
     widest: float = 4.0
@@ -83,7 +83,7 @@ class CoordinateClipping(Stage):
     name: ClassVar[str] = "coordinate-clipping"
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
-        """Have the sum clip."""
+        """Choose the trim and the margin for coordinate clipping; `clipped_sum` applies them later."""
         kept = np.flatnonzero(survivors.weights)
         if not (trim := survivors.attackers(self.trim, kept.size)) or _is_small(survivors):
             return survivors, state
@@ -94,11 +94,11 @@ class CoordinateClipping(Stage):
 
 @dataclass(frozen=True)
 class Excess(Stage):
-    """Drop the updates of which clipping by array and by coordinate cuts off far more than of the others.
+    """Drop the updates that lose far more than the others to array and coordinate clipping.
 
-    Honest updates lose about the same share of their squared length. One that loses ``share`` more than the (t + 1)-th has put
-    its length where the others have none: on a sensitive array, on few weights, or on a backdoor's trigger. Clipped, it would
-    still push these weights the same way in every round. Together with the filters, the stage drops at most t updates.
+    Honest updates lose similar fractions of their squared norm. An update is dropped if its fraction exceeds the (t + 1)-th
+    largest by ``share``. Such an update concentrates on a sensitive array, a few weights or a backdoor trigger, and even when
+    clipped would push those weights the same way in every round. This stage and the filters together drop at most t updates.
     """
 
     share: float = 0.15
@@ -106,7 +106,7 @@ class Excess(Stage):
     name: ClassVar[str] = "excess"
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
-        """Sum the updates to see what they lose. If none is dropped, that sum is the round's."""
+        """Measure each update's loss in the clipped sum, and drop the outliers. If none is dropped, that sum is reused."""
         kept, trim = np.flatnonzero(survivors.weights), survivors.attackers(self.trim)
         if (left := trim - (len(survivors.round_) - kept.size)) <= 0 or not survivors.is_clipped:
             return survivors, state
@@ -126,9 +126,10 @@ def _is_small(survivors: Survivors) -> bool:
 
 
 def _widening(cosines: Matrix, trim: int) -> float:
-    """Return 0 for IID nodes, and 3 or more for very non-IID ones.
+    """Return how much to widen the clipping range for heterogeneity: 0 for IID nodes, 3 or more for very non-IID ones.
 
-    The cosines of non-IID pairs vary, by 0.3 against 0.01. Or each node has classes of its own, and the updates cancel.
+    It grows with the spread of the pairwise cosines (0.3 for non-IID against 0.01 for IID), and with the cancellation of the
+    updates, which occurs when nodes hold disjoint classes.
     """
     pairs = cosines[np.triu_indices(len(cosines), 1)]
     deviation = 1.48 * float(np.median(abs(pairs - np.median(pairs))))  # as a standard deviation
@@ -137,7 +138,7 @@ def _widening(cosines: Matrix, trim: int) -> float:
 
 
 def _unmasked(survivors: Survivors) -> Matrix:
-    """Return the `unmasked_norms` of the updates, as the filters left them; shape (m, arrays)."""
+    """Return each update's per-array norms without its row mask (`unmasked_norms`), after filtering; shape (m, arrays)."""
     round_ = survivors.round_
     by_span = [
         [unmasked_norms(span.compressor, update.payloads[i], round_.layout.shapes[arrays]) for update in round_.updates]
@@ -155,14 +156,14 @@ def clipped_terms(survivors: Survivors) -> dict[int, Tensor]:
 
 
 def clipped_sum(survivors: Survivors) -> Clipped:
-    """Return the mean of the survivors under the clipping that the stages chose. It is computed once."""
+    """Return the weighted mean of the surviving updates, with array and coordinate clipping applied. The result is cached."""
     if not survivors.summed:
         survivors.summed.append(_summed(survivors, None))
     return survivors.summed[0]
 
 
 def _summed(survivors: Survivors, terms: Tensor | None) -> Clipped:
-    """Compute that mean, and write its terms over the zeros given."""
+    """Compute `clipped_sum`. If ``terms`` is given, write each kept update's contribution into its zeroed row."""
     round_, kept = survivors.round_, np.flatnonzero(survivors.weights)
     norms, weights, judged = round_.array_norms(), survivors.weights[kept], survivors.length_factors[kept]
     by_array, by_coordinate, cut = survivors.factors, np.ones_like(norms), np.zeros_like(norms)
@@ -200,11 +201,11 @@ def _summed(survivors: Survivors, terms: Tensor | None) -> Clipped:
 
 
 def _shortening(survivors: Survivors, length: float, trim: int) -> float:
-    """Return the factor that takes a sum with clipped coordinates back to the length of the plain mean.
+    """Return the factor, at most 1, that scales the coordinate-clipped sum down to the norm of the unclipped mean.
 
-    Adam moves most weights by about its full rate, so clipping a minority's sign to zero lengthens their mean by a tenth.
-    BatchNorm's statistics then lag behind the weights. The ``trim`` updates that agree least count as agreeing like the next,
-    so attackers who cancel the mean shorten the step less.
+    Adam moves most weights by about its full learning rate, so clipping a minority's sign to zero lengthens the mean by a
+    tenth. BatchNorm's statistics then lag behind the weights. The ``trim`` lowest agreements are raised to the next lowest, so
+    that attackers who cancel the mean shorten the step less.
     """
     kept = np.flatnonzero(survivors.weights)
     weights, gram = (survivors.weights * survivors.updates.scales)[kept], cast("Vectors", survivors.vectors).gram
@@ -216,7 +217,7 @@ def _shortening(survivors: Survivors, length: float, trim: int) -> float:
 
 
 def silenced_arrays(survivors: Survivors) -> dict[str, list[int]]:
-    """Return the arrays that stay as they are because too few nodes moved them, each with these nodes."""
+    """Map each array that clipping zeroed, because too few nodes changed it, to the ids of the nodes that did."""
     round_, factors = survivors.round_, survivors.array_factors.get(ArrayClipping.name)
     silenced = np.zeros((0, 0), np.bool_) if factors is None else factors == 0
     return {

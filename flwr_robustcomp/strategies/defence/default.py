@@ -1,4 +1,4 @@
-"""The default defence, and how a configured chain becomes filters and stages."""
+"""The default defence, and the parser for configured chains of filters and stages."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from flwr_robustcomp.strategies.defence.stage import Stage
 __all__ = ["Chain", "default_defence", "parse_chain"]
 
 Chain = str | Filter | Stage | Sequence[Filter | Stage | str]
-"""Filters and then stages: objects, names or import paths, the latter two also joined by ``+``."""
+"""A defence specification: filters followed by stages, as objects, names or import paths. Strings may be joined by ``+``."""
 
 
 def default_defence() -> tuple[Filter | Stage, ...]:
-    """Return the default filters and stages of `RobustCompressed`, which follow its length screen of five median norms.
+    """Return the default filters and stages of `RobustCompressed`. They run after its length screen (5 x the median norm).
 
     Examples
     --------
@@ -43,7 +43,7 @@ _STAGES = {stage.name: stage for stage in (LengthClipping, ArrayClipping, Coordi
 
 
 def parse_chain(chain: Chain, trim: int | float) -> tuple[tuple[Filter, ...], tuple[Stage, ...]]:
-    """Return the filters of a chain, and the stages that end it. Those without a trim of their own get this one."""
+    """Build a chain, and return its filters and its trailing stages. Members without a trim inherit ``trim``."""
     if isinstance(chain, str):
         members: Sequence[Filter | Stage | str] = [name.strip() for name in chain.split("+")] if chain else []
     else:

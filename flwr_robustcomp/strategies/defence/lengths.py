@@ -1,4 +1,4 @@
-"""The two stages that bound the length of an update: the screen, which drops it, and the clipping."""
+"""The stages that bound an update's norm: `LengthScreen` drops long updates, and `LengthClipping` scales them down."""
 
 from __future__ import annotations
 
@@ -23,13 +23,12 @@ __all__ = ["LengthClipping", "LengthScreen"]
 
 @dataclass(frozen=True)
 class LengthScreen(Stage):
-    """Drop what is longer than ``factor`` times the median norm; without a factor, only what would overflow.
+    """Drop updates whose norm exceeds ``factor`` times the median; without a factor, only those that would overflow.
 
-    Neither of two nodes outvotes the other. Between them ``factor_of_two``, if given, only stops an update that has blown up.
+    Two nodes have no honest majority, so ``factor_of_two``, if given, applies instead and catches only a diverged update.
 
-    Before `LengthClipping` the screen is ``lenient``. It goes by the largest median so far, because nodes that train on are not
-    at fault when the others stop. It also passes an update that is long because its node claims to be large, and leaves it to
-    be clipped to the limit.
+    The screen is ``lenient`` if `LengthClipping` follows. It then uses the largest median so far, so nodes that keep training
+    are not dropped when others stop. An update whose norm is explained by its node's reported size passes, to be clipped.
     """
 
     factor: float | None = 5.0
@@ -39,11 +38,11 @@ class LengthScreen(Stage):
     name: ClassVar[str] = "length-screen"
 
     def factor_for(self, nodes: int) -> float | None:
-        """Return the factor in a round of so many nodes."""
+        """Return the screening factor for a round with this number of nodes; None if the screen is off."""
         return self.factor_of_two if self.factor and self.factor_of_two and nodes < FEWEST_DEFENDED else self.factor
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
-        """Drop them."""
+        """Drop the updates above the norm limit. If ``lenient``, the state holds the largest limit so far."""
         updates, factor = survivors.updates, self.factor_for(survivors.asked)
         lengths, weights = updates.lengths, updates.weights
         limit = math.inf if factor is None else length_limit(lengths, survivors.budget.expected(self.trim), factor)
@@ -60,28 +59,25 @@ class LengthScreen(Stage):
         return replace(survivors, limit=limit).without([updates.nodes[i] for i in np.flatnonzero(stopped)], self.name), state
 
     def load(self, records: RecordDict) -> Any:
-        """Return the state in a checkpoint."""
+        """Load and validate the norm limit from a checkpoint."""
         return self.checked(super().load(records), limit=())
 
 
 @dataclass(frozen=True)
 class LengthClipping(Stage):
-    """Clip updates to ``margin`` times the (t + 1)-th largest norm, and limit the pull of any t nodes.
+    """Clip updates to ``margin`` times the (t + 1)-th largest norm, and limit the joint influence of any t nodes.
 
-    An update's pull is its weight times its length. The largest pulls are `capped`, and the other updates make up for that, so
-    that the step keeps its length. Later stages see no update longer than the median, and judge a large node by its direction.
+    An update's influence, or pull, is its weight times its norm. The largest pulls are `capped`, and the others are scaled up
+    to preserve their sum. Later stages see each update clipped to the median norm, so they judge a large node by its direction.
 
-    Nodes may keep their own schedules. An update that would have passed an earlier round passes, although the others have
-    become shorter; this allowance shrinks by ``fading`` in each round. If at most t nodes still move the model at all, the last
-    radius stays.
+    Nodes may follow different learning-rate schedules. So an update within an earlier round's radius is not clipped; this
+    allowance decays by ``fading`` per round. If at most t updates are non-zero, the previous radius is reused.
 
-    How far sizes and lengths are believed depends on the updates' coherence, the squared norm of their sum over the sum of
-    their squared norms. It is 1 for orthogonal updates, and the stage goes by the lowest of the last rounds.
-
-    Near the optimum the updates cancel. The model then settles where the pulls balance, and little tells an attacker from an
-    honest node. So over the range ``cancelling``, claimed sizes give way to equal weights, and what is clipped loses the
-    margin. Above that range the updates agree, and the step makes up for what the largest nodes lost. The range reaches beyond
-    1, because updates also agree a little when they only undo an attacker's overshoot.
+    The stage adapts to the lowest recent coherence, ||sum x_i||^2 / sum ||x_i||^2, which is 1 for orthogonal updates. Near the
+    optimum the updates cancel, the model settles where the pulls balance, and attackers are hard to tell from honest nodes. So
+    as coherence falls through the range ``cancelling``, reported sizes give way to equal weights, and clipped updates lose the
+    margin. Above that range the updates agree, and the step is scaled up to restore what the largest nodes lost. The range
+    extends beyond 1, because updates also agree slightly when they only undo an attacker's overshoot.
     """
 
     margin: float = 1.5
@@ -91,7 +87,7 @@ class LengthClipping(Stage):
     name: ClassVar[str] = "length-clipping"
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
-        """Find the factors. The state holds the last radius, the allowance and the coherence."""
+        """Compute each update's clipping factor. The state holds the last radius, the allowance and the coherence."""
         if not self.trim:
             return survivors, state
         trim, (radius, allowance) = survivors.expected(self.trim), state["radii"].tolist()
@@ -113,7 +109,7 @@ class LengthClipping(Stage):
         return survivors, {"radii": np.array([radius, allowance]), "coherence": np.array(coherence)}
 
     def load(self, records: RecordDict) -> Any:
-        """Return the state in a checkpoint, or that of the first round."""
+        """Load and validate the state from a checkpoint; return the initial state if there is none."""
         state = super().load(records) or {"radii": np.zeros(2), "coherence": np.array(np.inf)}
         return self.checked(state, radii=(2,), coherence=())
 
@@ -123,10 +119,10 @@ def _claims(survivors: Survivors) -> Matrix:
 
 
 def _shortfall(survivors: Survivors, counted: Matrix, trim: int) -> float:
-    """Return the factor by which capped sizes and clipping have shortened the mean length.
+    """Return the factor, at least 1, by which capping the sizes and clipping have reduced the weighted mean norm.
 
     The factor is at most the (t + 1)-th largest size over the median, and at most the same ratio of the norms. So it is 1 where
-    the honest nodes have one size, or their updates one length.
+    the honest nodes have equal sizes, or their updates equal norms.
     """
     updates, kept = survivors.updates, np.flatnonzero(survivors.weights * survivors.updates.norms)
     if updates.believed.all() or kept.size <= 2 * trim:

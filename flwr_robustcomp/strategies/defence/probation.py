@@ -1,4 +1,4 @@
-"""The agreement of nodes whose updates are too noisy, or too delayed by error feedback, for `Agreement` alone."""
+"""`Probation`, a stricter `Agreement` history for noisy compressors and error feedback."""
 
 from __future__ import annotations
 
@@ -15,22 +15,21 @@ from flwr_robustcomp.strategies.defence.agreement import SUDDEN, Agreement
 __all__ = ["Probation"]
 
 _RECENT = 3
-"""Rounds over which a residual can spread a node's change of direction."""
+"""The number of rounds over which error feedback can smear a node's change of direction."""
 
 _FADING = 0.98
-"""Of a node's lowest agreement, in each round, so that an honest node is not shut out for good."""
+"""The decay per round of a node's lowest recorded agreement, so that an honest node is not excluded for ever."""
 
 
 class Probation(Agreement, frozen=True):
-    """`Agreement` that sees a gradual turn, and does not forget an opponent for want of new evidence.
+    """An `Agreement` history that detects gradual attacks, and keeps suspects on probation until they clearly agree again.
 
-    Error feedback mixes a node's honest past into its attack, so that no single round is sudden. A node therefore loses its
-    past if it opposes strongly within `_RECENT` rounds of agreeing like the others.
+    Error feedback mixes a node's earlier honest updates into its attack, so no single round shows a sudden change. A node's
+    history is therefore reset if it opposes the majority strongly within `_RECENT` rounds of agreeing with it.
 
-    Once attackers are dropped, the honest updates soon cancel, and every agreement fades into the compressor's noise. Let in
-    again, attackers undo many rounds in a few. So a node that opposed in two rounds keeps its lowest agreement, which fades
-    slowly, until its mean is as far above zero. Reaching the median is no evidence: among updates that cancel, an outsider
-    agrees better than they do.
+    Once attackers are dropped, the honest updates soon cancel, and all scores fade into compression noise. Readmitted attackers
+    would quickly undo many rounds. So a node that opposed in two rounds keeps its lowest score, which decays slowly, until its
+    average is equally far above zero. Reaching the median is not enough: among cancelling updates, an outsider scores best.
 
     Attributes
     ----------
@@ -44,7 +43,7 @@ class Probation(Agreement, frozen=True):
     opposed: dict[int, tuple[Annotated[float, Field(ge=-2, le=0)], bool]] = Field(default_factory=dict)
 
     def after(self, round_: int, nodes: Sequence[int], vectors: Vectors, trim: int, dimension: int) -> Self:
-        """Return the history with a round's updates. A round that does not follow the last begins anew."""
+        """Return the history with a round's updates added. It restarts unless ``round_`` is later than the last round."""
         past = self if round_ > self.last_round else type(self)()
         ids, cosines = np.array(nodes, object), np.clip(agreement_of(vectors.cosines, trim), -1, 1)
         agreed_in = {node: last for node, last in past.agreed_in.items() if round_ - last <= _RECENT}
@@ -64,6 +63,6 @@ class Probation(Agreement, frozen=True):
         return history.model_copy(update={"agreed_in": agreed_in, "opposed": opposed})
 
     def of(self, nodes: Sequence[int]) -> Matrix:
-        """Return the discounted means, shape (m,), or the lowest so far for the nodes on probation."""
+        """Return the nodes' agreement scores, shape (m,). A node on probation gets at most its lowest recorded score."""
         lowest = {node: agreement for node, (agreement, repeatedly) in self.opposed.items() if repeatedly}
         return np.minimum(super().of(nodes), [lowest.get(node, np.inf) for node in nodes])

@@ -21,14 +21,14 @@ __all__ = ["Sizes"]
 
 @dataclass(frozen=True)
 class Sizes(Stage):
-    """Weight the updates by the sizes that the roster declares, or else by those that the nodes claim.
+    """Weight the updates by example counts: those that the roster declares, or else those that the nodes report.
 
-    Under "vouched", a claim counts up to the (t + 1)-th largest, which an honest node reaches, and is `capped`. Under
-    "examples" it counts in full, but beyond that size it grows by at most ``growth`` from one reply to the next. Either way a
-    trim counts nodes, so that no claim protects a node from the filters. A trusted node's claim is believed.
+    With "vouched", a reported count is limited to the (t + 1)-th largest, which is at most an honest count, and then `capped`.
+    With "examples" it is used in full, but above that limit it may grow only by the factor ``growth`` per reply. In both modes
+    the trim counts nodes, so a large count gives no protection from the filters. A trusted node's count is never limited.
 
-    With declared sizes, a trim of t among m updates stands for t/m of the weight of all ``connected`` nodes, not of the
-    round's: in a sample, or while a large node is late, one Byzantine node can hold most of the round.
+    With declared sizes, a trim of t among m updates means t/m of the weight of all ``connected`` nodes, not of the round's.
+    Under sampling, or while a large node is late, one Byzantine node can hold most of a round's weight.
     """
 
     weighting: Weighting = "equal"
@@ -40,7 +40,7 @@ class Sizes(Stage):
     name: ClassVar[str] = "sizes"
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
-        """Find the weights. The state holds the sizes that last counted under "examples"."""
+        """Compute the updates' weights. With "examples", the state holds each node's last effective example count."""
         round_, roster, norms = survivors.round_, self.roster, survivors.updates.norms
         nodes, trim = round_.nodes, survivors.expected(self.trim)
         trusted = np.array([roster[node].trusted for node in nodes])
@@ -66,7 +66,7 @@ class Sizes(Stage):
         return replace(survivors, updates=updates), state
 
     def _without_jumps(self, sizes: Matrix, fixed: Any, nodes: Sequence[int], trim: int, state: Any) -> tuple[Matrix, Any]:
-        """Return the sizes with the growth of claims limited, and the new state."""
+        """Limit the growth of each reported example count since the node's last reply; return the counts and the new state."""
         known = state["nodes"].astype(np.uint8).view("<u8").ravel().tolist() if state else []
         last = dict(zip(known, state.get("sizes", ()), strict=True))
         limits = np.maximum(np.sort(sizes)[-1 - trim], [self.growth * last.get(node, np.inf) for node in nodes])
@@ -75,6 +75,6 @@ class Sizes(Stage):
         return sizes, {"nodes": np.array([*last], "<u8")[:, None].view(np.uint8), "sizes": np.array([*last.values()])}
 
     def load(self, records: RecordDict) -> Any:
-        """Return the state in a checkpoint; it has the eight bytes of each node id."""
+        """Load and validate the last example counts from a checkpoint, which stores each node id as eight bytes."""
         count = np.size((state := super().load(records)).get("sizes"))
         return self.checked(state, nodes=(count, 8), sizes=(count,))

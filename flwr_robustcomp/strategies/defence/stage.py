@@ -19,16 +19,15 @@ __all__ = ["Stage"]
 
 @dataclass(frozen=True)
 class Stage(ABC):
-    """One step of the defence of `RobustCompressed`: it drops updates, or scales their arrays.
+    """Base class for a step of the `RobustCompressed` defence, which drops updates or scales their arrays.
 
-    A stage is immutable, and its constants are its fields. What it remembers is passed in and returned as its state. By default
-    that is a dict of NumPy arrays, which is empty in the first round, and which checkpoints keep. List a stage in ``filters``,
-    after the filters.
+    A stage is an immutable dataclass whose fields are its settings. Its state between rounds is passed in and returned: by
+    default a dict of NumPy arrays, which starts empty and is saved in checkpoints. Stages go at the end of ``filters``.
 
     Parameters
     ----------
     trim : int or float
-        How many Byzantine nodes to expect, as a count or a fraction. With 0 it is the strategy's.
+        How many Byzantine nodes to expect, as a count or a fraction. 0 inherits the strategy's trim.
 
     Attributes
     ----------
@@ -55,10 +54,10 @@ class Stage(ABC):
 
     @abstractmethod
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
-        """Return what is left of the updates, and the state for the next round."""
+        """Process a round's updates; return the survivors, and the state for the next round."""
 
     def run(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
-        """Call the stage; `ConfigurationError` if it returns something else, or a state that `save` cannot keep."""
+        """Call the stage, and raise `ConfigurationError` unless it returns `Survivors` and a state that `save` can store."""
         result: Any = self(survivors, state)
         paired = isinstance(result, tuple) and len(result) == 2 and isinstance(result[0], Survivors)
         kinds = [type(part).__name__ for part in (result if isinstance(result, tuple) else [result])]
@@ -69,22 +68,22 @@ class Stage(ABC):
 
     @property
     def record(self) -> str:
-        """The name of the record in which a checkpoint keeps the state."""
+        """The name of the checkpoint record that stores the stage's state."""
         return f"robustcomp.stage.{self.name}"
 
     def checked(self, state: Any, **shapes: tuple[int, ...]) -> Any:
-        """Return a loaded state; `ConfigurationError` unless it is empty, or has these shapes and no negative entry or NaN."""
-        found = {name: array.shape for name, array in state.items() if (array >= 0).all()}
-        require(not state or found == shapes, f"state of {self.name!r}", found, f"arrays from zero of the shapes {shapes}")
+        """Validate and return a loaded state: it must be empty, or have these shapes and no negative or NaN entries."""
+        actual = {name: array.shape for name, array in state.items() if (array >= 0).all()}
+        require(not state or actual == shapes, f"state of {self.name!r}", actual, f"arrays from zero of the shapes {shapes}")
         return state
 
     def save(self, state: Any) -> RecordDict:
-        """Return the records in which a checkpoint keeps a state."""
+        """Serialise the stage's state as checkpoint records."""
         arrays = ArrayRecord({key: Array(np.asarray(value)) for key, value in state.items()})
         return RecordDict({self.record: arrays} if state else {})
 
     def load(self, records: RecordDict) -> Any:
-        """Return the state that `save` put among these records; without any, the state of the first round."""
+        """Load the state that `save` wrote; return the initial state if the records contain none."""
         key = self.record
         record: Any = records.get(key, ArrayRecord())
         require(isinstance(record, ArrayRecord), repr(key), type(record).__name__, "an ArrayRecord")

@@ -1,4 +1,4 @@
-"""The stages on inner products: the sketch and the filters."""
+"""The defence stages that work on inner products: `Sketch` and `FilterChain`."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ __all__ = ["FilterChain", "Sketch"]
 
 @dataclass(frozen=True)
 class Sketch(Stage):
-    """Choose about ``size`` coordinates for the inner products, and drop the updates that these misrepresent.
+    """Sample about ``size`` coordinates to estimate inner products, and drop updates whose norm the sample misrepresents.
 
-    If the typical update is misrepresented, or one that may not be dropped, the round uses all coordinates.
+    The round uses all coordinates instead if the median update, or an update that may not be dropped, is misrepresented.
     """
 
     size: int | None = None
@@ -36,7 +36,7 @@ class Sketch(Stage):
     name: ClassVar[str] = "sketch"
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
-        """Choose the runs."""
+        """Sample this round's coordinates, and drop the updates that they misrepresent."""
         round_, weights = survivors.round_, survivors.updates.weights
         compressors, sizes = [s.compressor for s in round_.spans], [s.stop - s.start for s in round_.spans]
         runs = choose_runs(sizes, self.size, self.seed, round_.number)
@@ -51,9 +51,10 @@ class Sketch(Stage):
 
 @dataclass(frozen=True)
 class FilterChain(Stage):
-    """Run filters on norms and inner products. The state is each node's agreement, of this ``history``, if one looks at it.
+    """The stage that runs the configured filters on the updates' norms and inner products.
 
-    ``remember`` takes a round's updates, and returns the inner products of their nodes' histories, if any are kept.
+    Its state is an instance of ``history``, updated only if a filter uses agreement scores. ``remember`` adds a round to the
+    node histories, and returns a function for their Gram matrix, or None.
     """
 
     filters: Sequence[Filter] = ()
@@ -64,7 +65,7 @@ class FilterChain(Stage):
     name: ClassVar[str] = "filters"
 
     def __call__(self, survivors: Survivors, state: Agreement) -> tuple[Survivors, Agreement]:
-        """Find the combinations that the filters leave."""
+        """Run the filters, and record their output coefficients and which filter reduced each update."""
         round_, updates, runs = survivors.round_, survivors.updates, survivors.runs
         require(len(round_) > 0, "updates left by the length screen", 0, "at least 1")
         root = None if self.root is None else self.root.asked(round_, self.filters, LONGEST)
@@ -80,7 +81,7 @@ class FilterChain(Stage):
             agreement=lambda: state.of(round_.nodes),
         )
         vectors = updates.rescaled(Vectors(updates.norms, lambda: plain.gram, beside if root is None else root.beside(beside)))
-        if plain.has_gram:  # the agreement has paid for it, and the report's spread and distances come from it
+        if plain.has_gram:  # already computed for the agreement; the report's spread and distances reuse it
             _ = vectors.gram
         result, weakened = run_filters(self.filters, vectors, survivors.budget, survivors.asked)
         causes = {round_.nodes[i]: Cause(name) for i, name in result.reduced_by.items()}
@@ -88,14 +89,14 @@ class FilterChain(Stage):
             worst = np.argmax(excess(vectors.array_norms, len(profiled)), axis=1)
             causes |= {round_.nodes[i]: Cause(Profile.name, round_.layout.compressed[worst[i]].name) for i in profiled}
         survivors = replace(survivors, root=root, vectors=vectors, rows=result.rows, weakened=weakened)
-        shares = survivors.by_node(survivors.shares)  # a filter may give back in the end what it hid from the next
+        shares = survivors.by_node(survivors.shares)  # a filter may restore an update that it hid from later filters
         causes = {node: cause for node, cause in causes.items() if shares[node] < 1 - 1e-9}
         return replace(survivors, causes={**survivors.causes, **causes}), state
 
     def save(self, state: Agreement) -> RecordDict:
-        """Return the agreement's record, if a filter looks at it."""
+        """Serialise the agreement history for a checkpoint, if a filter uses it."""
         return RecordDict({RECORD: state.record()} if any("agreement" in stage.looks_at for stage in self.filters) else {})
 
     def load(self, records: RecordDict) -> Agreement:
-        """Return the agreement among the records, or an empty one."""
+        """Load the agreement history from a checkpoint; return an empty one if there is none."""
         return self.history.restored(records)

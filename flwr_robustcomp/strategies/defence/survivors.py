@@ -1,4 +1,4 @@
-"""`Survivors`: a round's updates on their way through the stages, and what is left of them in the end."""
+"""`Survivors`, the updates, weights and clipping factors that pass from one defence stage to the next."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ from flwr_robustcomp.strategies.trusted_root import AskedRoot
 __all__ = ["Cause", "Clipped", "ClippedLengths", "Survivors"]
 
 _MOST_STRETCH = 10.0
-"""The largest factor by which updates make up for capped pulls. One that is far too short is mostly rounding error."""
+"""The largest factor by which updates are scaled up to offset capped ones. A tiny update is mostly rounding error."""
 
 
 @dataclass(frozen=True)
 class Cause:
-    """The stage that dropped or clipped an update; for a stage that works by array, the one that it acted on most."""
+    """The stage that dropped or clipped an update and, for a per-array stage, the array that was affected most."""
 
     stage: str
     array: str | None = None
@@ -37,9 +37,10 @@ class Cause:
 
 @dataclass(frozen=True)
 class ClippedLengths:
-    """The factors with which m updates are ``counted``, and ``judged`` by later stages; and the trim of their pulls.
+    """The scale factors from `LengthClipping`, shape (m,): ``counted`` for the sum, and ``judged`` for later stages.
 
-    The sum of the pulls is multiplied by ``stretch``, but only up to ``radius``.
+    An update's pull is its weight times its norm. The joint pull of any ``trim`` updates is capped. The total pull is then
+    multiplied by ``stretch``, but not beyond ``radius``.
     """
 
     counted: Matrix
@@ -51,24 +52,24 @@ class ClippedLengths:
 
 @dataclass(frozen=True)
 class Clipped:
-    """The sum of m updates under the clipping by array and by coordinate."""
+    """The weighted sum of m updates after array and coordinate clipping, with the amount that each update lost."""
 
     total: Tensor  # (d,)
-    shares: Matrix  # (m,): what is left of each update
+    shares: Matrix  # (m,): the fraction of each update's norm that remains
     cuts: Matrix  # (m, arrays): the squared length of what was cut off, as a share of the update's
-    causes: dict[int, Cause]  # those worth a verdict
+    causes: dict[int, Cause]  # by node id, for the updates that were clipped enough to report
 
 
 @dataclass(frozen=True)
 class Survivors:
-    """The m updates of a round, as the earlier stages left them. It is the input and the output of every `Stage`.
+    """The input and output of every `Stage`: a round's m remaining updates, with the weights and clipping chosen so far.
 
     A stage reads `array_names`, `array_norms`, `attackers` and ``round_``, and returns the result of `scaled` or `without`.
 
     Attributes
     ----------
     round_ : Round
-        With the m updates. Those that a filter dropped are still among them, and have no `weights`.
+        The round with the m updates. Updates that a filter dropped are still included, with zero `weights`.
 
     Examples
     --------
@@ -79,10 +80,10 @@ class Survivors:
 
     round_: Round
     updates: WeightedUpdates  # their norms and weights
-    budget: Budget  # what the screens have left of it
+    budget: Budget  # the Byzantine budget, less the updates dropped so far
     asked: int  # nodes that were asked, and did not abstain
     causes: Mapping[int, Cause] = field(default_factory=dict)  # by node id
-    limit: float = np.inf  # the length screen's
+    limit: float = np.inf  # the length screen's norm limit
     runs: Sequence[Runs | None] | None = None  # the sketch that inner products come from
     root: AskedRoot | None = None  # the server's own update
     vectors: Vectors | None = None  # the updates as the filters saw them
@@ -101,24 +102,24 @@ class Survivors:
 
     @property
     def array_norms(self) -> Matrix:
-        """The l2 norm of each array of each update, shape (m, arrays), as clipped so far and at the median node's size."""
+        """The l2 norm of each array of each update, shape (m, arrays), after clipping so far and adjusted for data size."""
         return self.round_.array_norms() * self.length_factors[:, None] * self.factors
 
     def expected(self, trim: int | float) -> int:
-        """Return how many updates a trim stands for, whatever has been dropped; always fewer than half."""
+        """Return the number of Byzantine updates to assume, without deducting dropped ones; always below m / 2."""
         return max(0, min(self.budget.expected(trim), (len(self.round_) - 1) // 2))
 
     def attackers(self, trim: int | float, among: int | None = None) -> int:
-        """Return how many of the m updates, or ``among`` so many, a trim stands for; always fewer than half.
+        """Return how many remaining updates may be Byzantine; always below half of m, or of ``among`` if given.
 
-        The filters may have dropped honest updates, so their drops do not lower it.
+        Updates removed by `without` are deducted. Updates dropped by filters are not, because they may have been honest.
         """
         return max(0, min(self.budget.left(trim), ((len(self.round_) if among is None else among) - 1) // 2))
 
     def scaled(self, factors: Matrix, stage: str) -> Survivors:
-        """Multiply each array of each update by a factor in [0, 1], shape (m, arrays), in the name of a stage.
+        """Scale each update's arrays by ``factors`` in [0, 1], shape (m, arrays). Reports attribute this to ``stage``.
 
-        Nodes that are trusted, or too heavy to be Byzantine, are left alone.
+        Nodes that are trusted, or whose weight exceeds the Byzantine budget, are not scaled.
         """
         shape = (len(self.round_), len(self.round_.layout.compressed))
         require(np.shape(factors) == shape, f"shape of the factors of {stage!r}", np.shape(factors), str(shape))
@@ -129,7 +130,7 @@ class Survivors:
         return replace(self, array_factors={**self.array_factors, stage: factors * self.array_factors.get(stage, 1)})
 
     def without(self, nodes: Collection[int], stage: str) -> Survivors:
-        """Drop the updates of some nodes, in the name of a stage. They count as Byzantine, which lowers later trims."""
+        """Drop the updates of ``nodes``, and report ``stage`` as the cause. They count as Byzantine and lower later trims."""
         unknown = [node for node in nodes if node not in self.round_.nodes]
         require(not unknown, f"nodes that {stage!r} drops", unknown[:1], "ids from survivors.round_.nodes")
         kept = np.flatnonzero([node not in nodes for node in self.round_.nodes])
@@ -153,24 +154,24 @@ class Survivors:
 
     @property
     def factors(self) -> Matrix:
-        """The product of what all stages gave to `scaled`, shape (m, arrays)."""
+        """The product of all stages' per-array scale factors (`scaled`), shape (m, arrays)."""
         return functools.reduce(np.multiply, self.array_factors.values(), np.ones((len(self.round_), len(self.array_names))))
 
     @property
     def length_factors(self) -> Matrix:
-        """The factors that give each update the length at which its arrays and coordinates are judged, shape (m,)."""
+        """The scale of each update as array and coordinate clipping see it, after filters and norm clipping; shape (m,)."""
         filtered = np.where(self.shares > 0, np.minimum(self.shares, 1), 1) / self.updates.scales
         return filtered if self.lengths is None else filtered * self.lengths.judged
 
     @property
     def spared(self) -> npt.NDArray[np.bool_]:
-        """Which updates cannot be Byzantine, because they are trusted or heavier than the budget, shape (m,)."""
+        """A mask of the updates exempt from clipping, shape (m,): trusted, or with more weight than the Byzantine budget."""
         weights = self.updates.weights
         return np.array([weights is not None and not weights.may_drop([i]) for i in range(len(self.round_))])
 
     @functools.cached_property
     def combinations(self) -> Matrix:
-        """What the rule combines, shape (k, m): the filters' rows, or with weights or clipped lengths their one mean."""
+        """The coefficients of the k vectors that the rule aggregates, shape (k, m); k is 1 with weights or norm clipping."""
         if self.lengths is None:
             return self._filtered
         weights = self._filtered.mean(axis=0) * self.lengths.counted
@@ -188,13 +189,13 @@ class Survivors:
 
     @property
     def length_shares(self) -> Matrix:
-        """How much of each update the clipping of lengths left, shape (m,)."""
+        """The fraction of each update that remains after `LengthClipping`, shape (m,)."""
         before = self._filtered.mean(axis=0)
         return np.asarray(np.divide(self.weights, before, out=np.ones_like(before), where=self.weights < before))
 
     @functools.cached_property
     def shares(self) -> Matrix:
-        """How much of each update the filters left, shape (m,): 0 if they dropped it."""
+        """The fraction of each update that the filters kept, shape (m,); 0 if they dropped it."""
         weights = self.updates.weights
         return surviving_shares(self._rows, np.ones(len(self._rows))) if weights is None else weights.average(self._rows)[1]
 
@@ -204,9 +205,9 @@ class Survivors:
 
     @functools.cached_property
     def weights(self) -> Matrix:
-        """Of the updates in the mean, shape (m,)."""
+        """The coefficient of each update in the aggregated mean, shape (m,)."""
         return np.asarray(self.combinations.mean(axis=0))
 
     def by_node(self, values: Matrix | None) -> dict[int, float]:
-        """Return m values by node id."""
+        """Map each update's node id to its entry in ``values``, shape (m,); empty for None."""
         return {} if values is None else dict(zip(self.round_.nodes, values.tolist(), strict=True))
