@@ -63,6 +63,10 @@ class MissingParameterError(ConfigurationError):
         written = ", ".join(f"{name}={value}" for name, value in example.items())
         super().__init__(f"{missing} must be given, as in {part}({written})")
 
+    def __reduce__(self) -> tuple[object, ...]:
+        """Unpickle without calling ``__init__``, whose arguments are not the exception's ``args``."""
+        return ValueError.__new__, (type(self), *self.args), vars(self)
+
     def in_toml(self, key: str, name: str) -> str:
         """Return the error message with its example in TOML syntax, for the component ``name`` under ``key``."""
         written = "".join(f", {name} = {value}" for name, value in self.example.items())

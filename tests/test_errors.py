@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import pickle
+
 import pytest
 
-from flwr_robustcomp.errors import ConfigurationError, WireError, in_words, printable, require
+from flwr_robustcomp.errors import ConfigurationError, MissingParameterError, WireError, in_words, printable, require
 
 
 def test_both_are_value_errors_and_neither_is_the_other() -> None:
@@ -39,3 +41,9 @@ def test_an_exception_that_cannot_be_printed_is_named():
             raise RuntimeError
 
     assert in_words(Mute()) == "Mute"
+
+
+def test_a_missing_parameter_can_be_reported_from_another_process():
+    error = MissingParameterError("k or ratio", "TopK", ratio=0.05)
+    copy = pickle.loads(pickle.dumps(error))
+    assert (str(copy), copy.in_toml("compressor", "top-k")) == (str(error), error.in_toml("compressor", "top-k"))

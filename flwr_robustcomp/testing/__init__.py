@@ -5,6 +5,11 @@ They need Hypothesis (the extra ``testing``), and work with or without pytest.
 
 from __future__ import annotations
 
+try:
+    import hypothesis  # noqa: F401
+except ModuleNotFoundError as error:
+    raise ModuleNotFoundError("flwr_robustcomp.testing needs Hypothesis, the extra testing: pip install hypothesis") from error
+
 from flwr_robustcomp.testing.attack import ATTACK_PROMISES, check_attack
 from flwr_robustcomp.testing.compressor import COMPRESSOR_PROMISES, check_compressor
 from flwr_robustcomp.testing.filter import FILTER_PROMISES, check_filter

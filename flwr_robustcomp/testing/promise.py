@@ -8,8 +8,10 @@ from typing import Any, Generic, TypeVar
 
 import numpy as np
 import torch
+from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as npst
+from hypothesis.strategies import SearchStrategy
 from torch import Tensor
 
 from flwr_robustcomp.compressors import DTYPES
@@ -17,13 +19,6 @@ from flwr_robustcomp.errors import require
 from flwr_robustcomp.randomness import generator
 
 __all__ = ["BrokenPromise", "Promise", "dtypes", "gaussian", "hold", "hold_all", "promise", "rng", "tolerance", "vectors"]
-
-try:
-    from hypothesis import HealthCheck, Phase, given, settings
-    from hypothesis.strategies import SearchStrategy
-except ModuleNotFoundError as error:
-    raise ModuleNotFoundError("flwr_robustcomp.testing needs Hypothesis, the extra testing: pip install hypothesis") from error
-
 
 T = TypeVar("T")
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import runpy
+import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar
@@ -11,7 +13,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from flwr_robustcomp import ConfigurationError, Drive, L1Sign
+from flwr_robustcomp import ConfigurationError, Drive, L1Sign, testing
 from flwr_robustcomp.clients import LabelAttack, UpdateAttack
 from flwr_robustcomp.compressors import Compressor, Payload, values_from_bytes, values_to_bytes
 from flwr_robustcomp.filters import Filter, Matrix, Vectors, kept_rows
@@ -156,3 +158,9 @@ def test_an_attack_that_no_simulation_can_use_is_found(attack: Any, named: str) 
 def test_a_promise_that_there_is_not_cannot_be_left_out() -> None:
     with pytest.raises(ConfigurationError, match="besides must be among weights, order"):
         check_filter(First(), besides=["ordre"])
+
+
+def test_without_hypothesis_the_error_names_the_extra(monkeypatch):
+    monkeypatch.setitem(sys.modules, "hypothesis", None)
+    with pytest.raises(ModuleNotFoundError, match="the extra testing"):
+        runpy.run_path(testing.__file__)

@@ -141,7 +141,7 @@ class PAGE(TrainingMod):
 
         x, buffers = dense_update(now.layout, now.model, now.arrays, self.reply)
         x.sub_(dense_update(before.layout, before.model, before.arrays, self.reply)[0]).add_(kept)
-        now.write(with_update(now.layout, now.model, x, buffers, self.reply))
+        now.write(with_update(now.layout, now.model, x, buffers | self.exact_arrays(now), self.reply))
         _keep(x, now, context)
         return now.answer
 

@@ -172,8 +172,7 @@ def state_folder(node_config: Mapping[str, object]) -> Path | None:
             raise UnknownKeyError(f"{key} is no setting of a node, allowed: {SETTING}{did_you_mean(key, [SETTING])}")
         # Flower chooses the folder in which a ClientApp runs, so that a relative path would lead anywhere.
         require(isinstance(value, str) and user_path(value).is_absolute(), SETTING, value, "an absolute path")
-        return user_path(str(value))
-    return None
+    return next((user_path(str(value)) for value in entries.values()), None)
 
 
 def with_vectors(context: Context, handle: Callable[[Context], T]) -> T:

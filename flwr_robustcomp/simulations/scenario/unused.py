@@ -17,7 +17,7 @@ _CONDITIONS = {
         "batch_size": ("training", ["local", "minibatch"]),
         "products": ("training", ["newton", "cubic"]),
         "hidden": ("model", ["mlp"]),
-        "width": ("model", ["cnn", "resnet"]),
+        "width": ("model", ["batch-norm-cnn", "cnn", "resnet", "transformer"]),
         "blocks": ("model", ["resnet"]),
         "alpha": ("partition", ["dirichlet"]),
         "shards": ("partition", ["shards"]),

@@ -136,3 +136,17 @@ def test_a_server_of_the_old_api_is_refused() -> None:
     message.content = RecordDict({FIT_MODEL: to_arrays({"w": torch.zeros(3)}), "fitins.config": ConfigRecord()})
     with pytest.raises(ConfigurationError, match="new API"):
         PAGE(0.5)(message, node(), lambda message, context: message)
+
+
+def test_running_statistics_are_those_of_the_current_model():
+    app, context = ClientApp(mods=[PAGE(1e-9, reply="weights")]), node()
+
+    @app.train()
+    def _train(message, context):
+        statistics = torch.full((3,), 1.0 if wants_full_batch(message) else 2.0)
+        arrays = {"w": torch.ones(3), "bn/moving_mean": statistics, "bn/moving_variance": statistics}
+        return Message(RecordDict({"arrays": to_arrays(arrays), "metrics": MetricRecord({"n": 1})}), reply_to=message)
+
+    model = {"w": torch.zeros(3), "bn/moving_mean": torch.zeros(3), "bn/moving_variance": torch.ones(3)}
+    app(request(model, round_=1), context)
+    assert from_arrays(replied(app(request(model, round_=2), context)))["bn/moving_variance"].tolist() == [2.0] * 3

@@ -259,6 +259,7 @@ def test_runs_are_the_same_whatever_a_node_keeps(
         ({"robustcomp.state_folder": "state"}, "robustcomp.state_folder must be an absolute path, got 'state'"),
         ({"robustcomp.state_folder": 3}, "robustcomp.state_folder must be an absolute path, got 3"),
         ({"robustcomp-state": "/x"}, "robustcomp-state is no setting of a node, allowed: robustcomp.state_folder"),
+        ({"robustcomp.state_folder": "/x", "robustcomp.trim": 1}, "robustcomp.trim is no setting of a node"),
     ],
 )
 def test_a_setting_that_cannot_work_is_one_line(config: dict[str, Any], line: str) -> None:

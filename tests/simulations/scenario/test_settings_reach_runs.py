@@ -5,6 +5,7 @@ import pytest
 from flwr_robustcomp.cli.assignments import assignments
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import Scenario, run_scenario
+from flwr_robustcomp.simulations.problems.models import MODELS, ModelSpec, make_model
 from flwr_robustcomp.simulations.scenario.suite import Suite, SuiteStrategy
 from flwr_robustcomp.simulations.scenario.unused import unused_settings
 
@@ -144,3 +145,11 @@ def test_a_setting_that_every_strategy_overrides_is_named(load):
 def test_too_many_cells_are_refused_before_any_is_made(load):
     with pytest.raises(ConfigurationError, match="100,000 runs, got 4,000,000"):
         load(LISTS, f"seeds={list(range(10_000))}", f"byzantine={list(range(1, 101))}")
+
+
+@pytest.mark.parametrize("parameter", ["hidden", "width", "blocks"])
+@pytest.mark.parametrize("model", MODELS)
+def test_a_network_parameter_is_called_unused_only_if_it_is(model, parameter):
+    networks = [make_model(ModelSpec(name=model, **{parameter: value}), (1, 8, 8), 3, 0) for value in (4, 8)]
+    scenario = Scenario.parse({"problem": {"name": "classification", "model": model, parameter: 4}})
+    assert bool(unused_settings([scenario])) == (str(networks[0]) == str(networks[1]))
