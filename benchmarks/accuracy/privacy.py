@@ -20,27 +20,29 @@ from flwr_robustcomp.simulations.runs.sweep import run_cells
 from flwr_robustcomp.strategies.robust_compressed import RECIPE
 from flwr_robustcomp.theory import noise_for
 
-__all__ = ["BYZANTINE", "COLUMNS", "EPSILONS", "GROUPS", "private", "scenarios", "summed", "tables", "written"]
+__all__ = ["BYZANTINE", "EPSILONS", "GROUPS", "NOISE", "ROWS", "private", "scenarios", "summed", "tables", "written"]
 
 NODES, ROUNDS, SEEDS = 200, 10, (0, 1, 2)
 EPSILONS = (math.inf, 32.0, 8.0, 2.0)
 GROUPS, BYZANTINE = (0, 1, 2, 3), (10, 20, 40)
 """Groups of 2**k nodes."""
 
+NOISE = "*standard deviation of the noise, in units of C*"
+
 _LAST = 3
 """Accuracy is the mean over so many last rounds, and over the seeds."""
 
-COLUMNS: dict[str, dict[str, Any]] = {
-    "no attack, 64 bits": {"compressor": "identity"},
-    "no attack, 1 bit": {},
-    "the same, with filters": {"filters": RECIPE, "trim": 40},
-    "10 % Byzantine, with filters": {"byzantine": 20, "filters": RECIPE, "trim": 20},
-    "20 % Byzantine, with filters": {"byzantine": 40, "filters": RECIPE, "trim": 40},
-    "20 % hide from the filters": {"byzantine": 40, "filters": RECIPE, "trim": 40, "attack": "under-eigenvalue"},
-    "20 % Byzantine, no filters": {"byzantine": 40},
-    "650 coordinates, no attack": {"problem": {"name": "classification", "model": "logistic"}},
+ROWS: dict[str, dict[str, Any]] = {
+    "no attackers, uncompressed": {"compressor": "identity"},
+    "no attackers": {},
+    "no attackers, filters on": {"filters": RECIPE, "trim": 40},
+    "10 % attackers, filters on": {"byzantine": 20, "filters": RECIPE, "trim": 20},
+    "20 % attackers, filters on": {"byzantine": 40, "filters": RECIPE, "trim": 40},
+    "20 % attackers who evade the filters": {"byzantine": 40, "filters": RECIPE, "trim": 40, "attack": "under-eigenvalue"},
+    "20 % attackers, filters off": {"byzantine": 40},
+    "no attackers, ten classes and 650 coordinates": {"problem": {"name": "classification", "model": "logistic"}},
 }
-"""What the columns of the first table run."""
+"""The settings of each row of the first table."""
 
 
 def private(epsilon: float, seed: int, *, filters: str = "", trim: int = 0, **changes: Any) -> Scenario:
@@ -72,10 +74,10 @@ def tables(curves: Curves) -> dict[str, str]:
         found = [float(record["accuracy"]) for one in scenarios for record in curves[one.key][-_LAST:]]
         return f"{statistics.mean(found):.2f}"
 
-    budgets = [["epsilon", "noise / clip", *COLUMNS]]
-    for epsilon in EPSILONS:
-        cells = (cell([private(epsilon, seed, **changes) for seed in SEEDS]) for changes in COLUMNS.values())
-        budgets.append(["no noise" if epsilon == math.inf else f"{epsilon:g}", f"{noise_for(epsilon, ROUNDS):.1f}", *cells])
+    budgets = [["run", *("no noise" if epsilon == math.inf else f"epsilon = {epsilon:g}" for epsilon in EPSILONS)]]
+    budgets.append([NOISE, *(f"{noise_for(epsilon, ROUNDS):.1f}" for epsilon in EPSILONS)])
+    for name, changes in ROWS.items():
+        budgets.append([name, *(cell([private(epsilon, seed, **changes) for seed in SEEDS]) for epsilon in EPSILONS)])
     groups = [["nodes in a group", *(f"{100 * attackers // NODES} % Byzantine" for attackers in BYZANTINE)]]
     for doublings in GROUPS:
         groups.append([f"{2**doublings}", *(cell([summed(doublings, attackers, s) for s in SEEDS]) for attackers in BYZANTINE)])
@@ -92,7 +94,7 @@ def written(page: str, curves: Curves) -> str:
 
 def _table(rows: Sequence[Sequence[str]]) -> str:
     lines = [f"| {' | '.join(row)} |" for row in rows]
-    return "\n".join([lines[0], "|" + "--:|" * len(rows[0]), *lines[1:]])
+    return "\n".join([lines[0], "|---|" + "--:|" * (len(rows[0]) - 1), *lines[1:]])
 
 
 def scenarios() -> list[Scenario]:
@@ -101,7 +103,7 @@ def scenarios() -> list[Scenario]:
         one
         for seed in SEEDS
         for one in (
-            *(private(epsilon, seed, **changes) for epsilon in EPSILONS for changes in COLUMNS.values()),
+            *(private(epsilon, seed, **changes) for epsilon in EPSILONS for changes in ROWS.values()),
             *(summed(doublings, attackers, seed) for doublings in GROUPS for attackers in BYZANTINE),
         )
     ]

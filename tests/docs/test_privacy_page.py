@@ -4,25 +4,25 @@ import statistics
 
 import pytest
 
-from benchmarks.accuracy.privacy import COLUMNS, EPSILONS, ROUNDS, SEEDS, private
+from benchmarks.accuracy.privacy import EPSILONS, NOISE, ROUNDS, ROWS, SEEDS, private
 from flwr_robustcomp.simulations import run_scenario
 from flwr_robustcomp.theory import noise_for
 from tests.docs.blocks import ROOT
 
 
-def published(column):
+def published(name):
     table = (ROOT / "docs/privacy.md").read_text(encoding="utf-8").split("budgets -->")[1]
-    head, *rows = (line.strip("| ").split(" | ") for line in table.splitlines() if line.startswith("| "))
-    return {epsilon: float(row[head.index(column)]) for epsilon, row in zip(EPSILONS, rows, strict=True)}
+    (cells,) = (line.strip("| ").split(" | ")[1:] for line in table.splitlines() if line.startswith(f"| {name} |"))
+    return dict(zip(EPSILONS, map(float, cells), strict=True))
 
 
 def test_the_noise_is_the_accountants():
-    assert published("noise / clip") == {epsilon: round(noise_for(epsilon, ROUNDS), 1) for epsilon in EPSILONS}
+    assert published(NOISE) == {epsilon: round(noise_for(epsilon, ROUNDS), 1) for epsilon in EPSILONS}
 
 
 @pytest.mark.exhaustive
 def test_the_cell_with_noise_compression_and_attack_reproduces():
-    column = "20 % Byzantine, with filters"
-    runs = [run_scenario(private(32.0, seed, **COLUMNS[column])) for seed in SEEDS]
+    row = "20 % attackers, filters on"
+    runs = [run_scenario(private(32.0, seed, **ROWS[row])) for seed in SEEDS]
     accuracies = [statistics.mean(record["accuracy"] for record in records[-3:]) for records in runs]
-    assert min(accuracies) <= published(column)[32.0] <= max(accuracies)  # another processor is like another seed
+    assert min(accuracies) <= published(row)[32.0] <= max(accuracies)  # another processor is like another seed
