@@ -16,13 +16,13 @@ Spec = dict[str, Any]
 """A Vega-Lite specification."""
 
 HIDDEN = "hidden"
-"""The parameter that holds the labels which are not shown: ``view.signal("hidden", ["ours"]).run()``."""
+"""The name of the Vega signal that lists the hidden labels: ``view.signal("hidden", ["ours"]).run()``."""
 
 HEIGHT = 260
-"""Pixels between the axes."""
+"""The height of a chart's plotting area, in pixels."""
 
 _LONGEST = 2000
-"""Characters of a text with control characters, which count up to six each."""
+"""The length limit of a string whose control characters are escaped; each escape takes up to six characters."""
 
 CONFIG: Spec = {
     "background": None,
@@ -48,7 +48,7 @@ CONFIG: Spec = {
     },
     "text": {"fill": "var(--text)", "fontSize": 12},
 }
-"""The look that all charts share; `drawing` and the page hand it to Vega-Lite."""
+"""The Vega-Lite theme of all charts, used by `drawing` and by the pages."""
 
 ZOOM: Spec = {
     "name": "view",
@@ -56,11 +56,11 @@ ZOOM: Spec = {
     # The plain wheel scrolls the page.
     "select": {"type": "interval", "encodings": ["x"], "zoom": "wheel![event.ctrlKey]"},
 }
-"""The parameter of a layer whose chart can be moved and zoomed."""
+"""The Vega-Lite parameter that adds panning and zooming to a layer."""
 
 
 def frame(description: str) -> Spec:
-    """Return what every chart begins with."""
+    """Return the top-level Vega-Lite properties that all charts share."""
     return {
         "$schema": "https://vega.github.io/schema/vega-lite/v6.json",
         "description": description,
@@ -73,24 +73,24 @@ def frame(description: str) -> Spec:
 
 
 def scale(of: Axis) -> Spec:
-    """Return an axis as Vega-Lite's scale."""
+    """Return the Vega-Lite scale (type and domain) for an `Axis`."""
     kind = {"type": "log"} if of.log else {"type": "linear", "zero": False}
     return {**kind, "domain": [of.low, of.high], "nice": False}
 
 
 def axis(of: Axis) -> Spec:
-    """Return an axis as Vega-Lite draws it."""
+    """Return the Vega-Lite axis (title, ticks and number format) for an `Axis`."""
     form = {"format": ".0%"} if of.percent else {"format": ".4~g"} if of.log else {}
     return {"title": of.label, "tickCount": 5, **form}
 
 
 def number(value: float) -> float | None:
-    """Return five digits of a number, and null for a gap."""
+    """Round a value to five significant digits; None, which leaves a gap, if it is not finite."""
     return float(f"{value:.5g}") if math.isfinite(value) else None
 
 
 def escaped(value: Any) -> Any:
-    """Return a specification with control characters escaped: vl-convert ends the process where it meets one (1.9.0)."""
+    """Escape control characters in all string values of a specification. vl-convert 1.9.0 aborts the process on them."""
     if isinstance(value, str):
         return value if value.isprintable() else printable(value, _LONGEST)
     if isinstance(value, dict):
@@ -99,12 +99,9 @@ def escaped(value: Any) -> Any:
 
 
 def drawing(spec: Spec, *, width: int = 560) -> str:
-    """Return a chart as SVG, drawn without a browser; colours are still roles (see `palette.printed`).
+    """Render a chart as SVG without a browser. Colours remain CSS variables, which `palette.printed` resolves.
 
-    Raises
-    ------
-    ConfigurationError
-        If vl-convert-python, which comes with the extra ``simulation``, is not installed.
+    Raises `ConfigurationError` if vl-convert-python, from the extra ``simulation``, is not installed.
     """
     still = {**spec, "width": width, "layer": [layer for layer in spec["layer"] if layer.get("name") != "values"]}
     return _drawn(json.dumps(still))

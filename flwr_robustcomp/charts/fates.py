@@ -1,4 +1,4 @@
-"""The fate of each node in each round: kept, trimmed, rejected or late."""
+"""Chart data on the outcome of each node's update in each round: kept, trimmed, rejected or late."""
 
 from __future__ import annotations
 
@@ -11,21 +11,14 @@ from flwr_robustcomp.records.record import RoundRecord, node_names
 __all__ = ["Fates", "Span", "fates_of", "node_labels"]
 
 _MOST = 40
-"""Rows that can be told apart on a page; of more nodes, only those that were left out most often are shown."""
+"""The most nodes in a chart. Of a larger federation, it shows those that were excluded most often."""
 
 
 @dataclass(frozen=True)
 class Span:
-    """Consecutive rounds in which a node met the same fate.
+    """The rounds ``first`` to ``last``, inclusive, in which a node's update was excluded for the same reason.
 
-    Attributes
-    ----------
-    node : str
-        Its name.
-    first, last : int
-        The rounds, both included.
-    fate : {"trimmed", "rejected", "late"}
-        By a filter, by screening, or because its reply came after the round.
+    ``fate`` is the reason: "trimmed" by a filter, "rejected" by validation, or "late".
     """
 
     node: str
@@ -36,20 +29,20 @@ class Span:
 
 @dataclass(frozen=True)
 class Fates:
-    """A run, node by node.
+    """A chart of the rounds in which each node's update was excluded.
 
     Attributes
     ----------
     name, title : str
-        What its file is called, and what stands over the panel.
+        The chart's file name and heading.
     names : sequence of str
-        The nodes shown, Byzantine ones first.
+        The labels of the nodes shown, Byzantine nodes first.
     rounds : int
-        Rounds 1 to this one.
+        The last round; the chart starts at round 1.
     spans : sequence of Span
-        When a node was left out; in all other rounds its update was kept, or it was not asked.
+        The exclusions. In all other rounds the node's update was kept, or the node was not sampled.
     others : int
-        Nodes that are not shown.
+        The number of nodes not shown.
     """
 
     name: str
@@ -61,12 +54,12 @@ class Fates:
 
     @property
     def legend(self) -> list[tuple[str, int]]:
-        """Nothing: the panel has a legend of its own, which is the same everywhere."""
+        """An empty list, since this chart draws a fixed legend itself."""
         return []
 
     @property
     def description(self) -> str:
-        """The panel in words."""
+        """The chart's alt text: the number of rounds in which each node was excluded."""
         counts = Counter({name: 0 for name in self.names})
         for span in self.spans:
             counts[span.node] += span.last - span.first + 1
@@ -75,25 +68,17 @@ class Fates:
 
     @property
     def notes(self) -> list[str]:
-        """What the panel does not show."""
+        """A footnote that counts the nodes not shown, if there are any."""
         return [f"{self.others} other nodes, left out less often or never, are not shown."] if self.others else []
 
 
 def fates_of(
     records: Sequence[RoundRecord], nodes: int, byzantine: Collection[int] = (), *, name: str = "nodes", title: str = "Nodes"
 ) -> Fates:
-    """Return what became of each node.
+    """Build the chart of excluded updates by node and round from a run's records, which must be in order.
 
-    Parameters
-    ----------
-    records : sequence of RoundRecord
-        Of one run, in order; round 0, which trains nobody, is passed over.
-    nodes : int
-        How many there are, numbered from 0 as in the records.
-    byzantine : collection of int
-        Those that are known to lie; their names say so.
-    name, title : str
-        Of the panel.
+    ``nodes`` is the number of nodes, numbered from 0 as in the records. Those in ``byzantine`` are labelled as such. Round 0
+    has no training, and is skipped.
 
     Examples
     --------
@@ -106,12 +91,12 @@ def fates_of(
     left_out: dict[int, list[tuple[int, str]]] = {}
     trained = [record for record in records if record["round"] > 0]
     for record in trained:
-        for fate, who in (
+        for fate, excluded in (
             ("trimmed", record.get("trimmed")),
             ("rejected", record.get("rejected")),
             ("late", record.get("late")),
         ):
-            for node in map(int, who or ()):
+            for node in map(int, excluded or ()):
                 left_out.setdefault(node, []).append((record["round"], fate))
     every = {*range(nodes), *left_out}
     candidates = every if len(every) <= _MOST else {*byzantine, *left_out}
@@ -131,7 +116,7 @@ def node_labels(records: Sequence[RoundRecord]) -> dict[int, str]:
 
 
 def _joined(node: str, met: Sequence[tuple[int, str]]) -> list[Span]:
-    """Return the rounds of a node with neighbours of the same fate in one span."""
+    """Merge a node's (round, outcome) pairs into spans of consecutive rounds with the same outcome."""
     spans: list[Span] = []
     for at, fate in met:
         if spans and spans[-1].last == at - 1 and spans[-1].fate == fate:

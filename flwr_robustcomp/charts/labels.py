@@ -8,14 +8,14 @@ from typing import NamedTuple
 __all__ = ["LONGEST", "Place", "apart", "beside"]
 
 _LINE, _LETTER, _MARK = 14, 6.5, 7
-"""Pixels from one line of text to the next, of a letter, about, and from a mark's middle to its edge."""
+"""Line height, approximate character width and marker radius, in pixels."""
 
 LONGEST = 40
-"""Letters of a name; the rest is cut off."""
+"""The most characters of a label that are shown."""
 
 
 class Place(NamedTuple):
-    """Where a name stands, from its mark: its near end, and the distance to the right and down."""
+    """A label's position relative to its marker: text alignment, and offsets right and down in pixels."""
 
     align: str
     dx: int
@@ -26,7 +26,7 @@ _PLACES = (Place("left", 9, -10), Place("right", -9, -10), Place("left", 9, 12),
 
 
 def apart(places: Sequence[float], height: int) -> list[float]:
-    """Return where names stand under each other that belong at some heights: in the same order, with a line for each.
+    """Shift the vertical positions of labels so that they do not overlap, keeping their order and the chart's ``height``.
 
     Examples
     --------
@@ -47,16 +47,9 @@ def apart(places: Sequence[float], height: int) -> list[float]:
 
 
 def beside(marks: Sequence[tuple[float, float]], names: Sequence[str | None], width: int) -> list[Place | None]:
-    """Return a place for the name of each mark; None for marks without a name, and where there is no room.
+    """Place a label next to each marker, inside the chart's ``width``, without covering other labels or markers.
 
-    Parameters
-    ----------
-    marks : sequence of (x, y)
-        All marks of the chart: a name hides none of them either.
-    names : sequence of str or None
-        One for each mark.
-    width : int
-        Of the chart.
+    ``marks`` holds each marker's (x, y) in pixels. The result has None where the name is None or there is no room.
     """
     taken = [(x - _MARK, x + _MARK, y) for x, y in marks]
     placed: list[Place | None] = []

@@ -1,4 +1,4 @@
-"""Vega, Vega-Lite and vega-embed as one script that a page holds or is served with, so that it needs no network."""
+"""Vega, Vega-Lite and vega-embed bundled into one script, so that pages work offline."""
 
 from __future__ import annotations
 
@@ -11,15 +11,10 @@ __all__ = ["library"]
 
 @cache
 def library() -> str:
-    """Return the script; it defines ``vegaEmbed``.
+    """Return the JavaScript bundle that defines ``vegaEmbed``.
 
-    vl-convert-python has all three, in the versions that it draws with itself, and joins them. That takes some seconds, once a
-    process.
-
-    Raises
-    ------
-    ConfigurationError
-        If vl-convert-python, which comes with the extra ``simulation``, is not installed.
+    vl-convert-python builds it from the versions that it renders with. That takes seconds, so the result is cached. Raises
+    `ConfigurationError` if that package, from the extra ``simulation``, is not installed.
     """
     try:
         import vl_convert  # noqa: PLC0415 (an extra)
@@ -32,5 +27,5 @@ def library() -> str:
     )
     rights = "copyright University of Washington Interactive Data Lab, BSD-3-Clause. D3: copyright Mike Bostock, ISC."
     heading = f"/*! Vega {vega}, Vega-Lite {lite}, vega-embed {embed}: {rights} */"
-    script = vl_convert.javascript_bundle("window.vegaEmbed = vegaEmbed;")  # its names stay its own
+    script = vl_convert.javascript_bundle("window.vegaEmbed = vegaEmbed;")  # scoped below, to add no globals
     return f"{heading}\n(() => {{\n{script.rstrip()}\n}})();\n"

@@ -1,7 +1,7 @@
-"""Colours, once for everything: the page, its charts, and pictures saved as files.
+"""The colours of pages, charts and exported figures.
 
-Charts name a colour by its role, ``var(--s0)``, and never by its value. The page defines the roles for light, dark and paper:
-one drawing suits all three. A picture that leaves the page has no style sheet: `printed` puts the light values in.
+Charts refer to colours by CSS variable, such as ``var(--s0)``, so one drawing suits the light theme, the dark theme and print.
+An exported figure has no style sheet, so `printed` substitutes the light colours.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ LIGHT = {
     "s6": "#6b5fb5",
     "s7": "#4d5561",
 }
-"""By role: grounds, text, verdicts (``holds``, ``weak``, ``beaten``), and lines ``s0`` on."""
+"""The light theme's colours by CSS variable: backgrounds, text, verdicts, and the lines ``s0`` to ``s7``."""
 
 DARK = {
     "page": "#14181c",
@@ -57,16 +57,16 @@ DARK = {
     "s6": "#aea4f0",
     "s7": "#b8c0ca",
 }
-"""The same roles on a dark ground."""
+"""The dark theme's colours, with the same keys as `LIGHT`."""
 
 LOOKS = 8
-"""Colours of lines."""
+"""The number of distinct line colours."""
 
 _DASHES = ((1, 0), (7, 3), (2, 3), (8, 3, 2, 3), (4, 2), (12, 3), (2, 2, 6, 2), (1, 4))
 
 
 def look(index: int) -> tuple[str, list[int]]:
-    """Return colour and dashes of a line; 64 of them differ in one or the other, and the first eight in both.
+    """Return the colour and dash pattern for a style index. There are 64 distinct pairs, and the first eight differ in both.
 
     Examples
     --------
@@ -77,7 +77,7 @@ def look(index: int) -> tuple[str, list[int]]:
 
 
 def style_sheet() -> str:
-    """Return the roles as CSS variables: light, dark where the reader's system is, and light on paper."""
+    """Return CSS that defines the colour variables: dark on screens that prefer it, and otherwise light."""
     dark = f"@media screen and (prefers-color-scheme: dark) {{ {_root(DARK)} }}"
     return f"{_root(LIGHT)}\n{dark}"
 
@@ -87,5 +87,5 @@ def _root(colours: Mapping[str, str]) -> str:
 
 
 def printed(svg: str) -> str:
-    """Return a drawing with the light colours in place of their roles."""
+    """Replace the CSS colour variables in an SVG by the light theme's values."""
     return re.sub(r"var\(--(\w+)\)", lambda role: LIGHT[role[1]], svg)

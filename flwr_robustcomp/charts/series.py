@@ -1,4 +1,4 @@
-"""Charts as data, with their axes: what `charts` turns into specifications."""
+"""Line charts and scatter plots as plain data, which `specs` turns into Vega-Lite."""
 
 from __future__ import annotations
 
@@ -12,18 +12,16 @@ __all__ = ["Axis", "Chart", "Point", "Points", "Series", "axis_of", "norm_series
 
 @dataclass(frozen=True)
 class Series:
-    """A line with a band.
+    """A labelled line with an optional band.
 
     Attributes
     ----------
-    label : str
-        Its name in the legend.
     look : int
-        Which colour and which dashes; equal labels of one block look alike.
+        The style index, which selects colour and dashes. Equal labels in a block of charts share it.
     x : sequence of float
-        Ascending.
+        The horizontal positions, ascending.
     mid, low, high : sequence of float
-        The line and the edges of its band, as long as ``x``; a value that is not finite leaves a gap.
+        The line and its band's edges, each as long as ``x``. A non-finite value leaves a gap.
     """
 
     label: str
@@ -36,19 +34,7 @@ class Series:
 
 @dataclass(frozen=True)
 class Axis:
-    """One axis.
-
-    Attributes
-    ----------
-    label : str
-        What it measures, with its unit.
-    low, high : float
-        Its ends.
-    log : bool
-        Whether it is logarithmic; then low is positive.
-    percent : bool
-        Whether ticks are shown in percent.
-    """
+    """A chart axis from ``low`` to ``high``. With ``log``, ``low`` must be positive; ``percent`` shows ticks in percent."""
 
     label: str
     low: float
@@ -57,7 +43,7 @@ class Axis:
     percent: bool = False
 
     def place(self, value: float) -> float:
-        """Return where a value lies, from 0 at the low end to 1 at the high end; beyond it, at the end."""
+        """Return a value's relative position on the axis, clamped to [0, 1]."""
         if self.log:
             if value <= self.low:
                 return 0.0
@@ -69,19 +55,7 @@ class Axis:
 
 @dataclass(frozen=True)
 class Chart:
-    """One panel.
-
-    Attributes
-    ----------
-    name : str
-        What its file is called.
-    title : str
-        Over it, and the accessible name's beginning.
-    series : sequence of Series
-        Its lines.
-    x, y : Axis
-        Its axes.
-    """
+    """A line chart. ``name`` is used for its exported file, and ``title`` heads both the chart and its alt text."""
 
     name: str
     title: str
@@ -91,12 +65,12 @@ class Chart:
 
     @property
     def legend(self) -> list[tuple[str, int]]:
-        """The labels of its lines with their looks."""
+        """The label and style index of each line."""
         return [(line.label, line.look) for line in self.series]
 
     @property
     def description(self) -> str:
-        """The chart in words, for those who do not see it: what is drawn, and where each line ends."""
+        """The chart's alt text: its axes, and each line's last value."""
         ends = []
         for line in self.series:
             last = next((value for value in reversed(line.mid) if math.isfinite(value)), math.nan)
@@ -106,7 +80,7 @@ class Chart:
 
     @property
     def notes(self) -> list[str]:
-        """What the chart cannot show: lines that stop, and values beyond the axis."""
+        """Footnotes about lines that diverge or leave the axis's range."""
         notes = []
         for line in self.series:
             finite = [x for x, value in zip(line.x, line.mid, strict=True) if math.isfinite(value)]
@@ -123,20 +97,9 @@ class Chart:
 
 @dataclass(frozen=True)
 class Point:
-    """One mark.
+    """One marker in a scatter plot.
 
-    Attributes
-    ----------
-    label : str
-        Its name in the legend, which gives it its colour.
-    group : str
-        What gives it its shape.
-    look : int
-        Which colour.
-    x, y : float
-        Where it lies.
-    text : str
-        ``y`` as the tables show it.
+    ``label`` is its legend entry, ``look`` selects its colour and ``group`` its shape. ``text`` is ``y`` formatted for display.
     """
 
     label: str
@@ -149,19 +112,7 @@ class Point:
 
 @dataclass(frozen=True)
 class Points:
-    """One panel of marks, of which those further left are cheaper.
-
-    Attributes
-    ----------
-    name, title : str
-        As of `Chart`.
-    points : sequence of Point
-        Its marks.
-    x, y : Axis
-        Its axes.
-    higher_is_better : bool
-        Whether larger values of ``y`` are.
-    """
+    """A scatter plot of a metric (``y``) against a cost (``x``). ``name`` and ``title`` are as in `Chart`."""
 
     name: str
     title: str
@@ -172,19 +123,19 @@ class Points:
 
     @property
     def legend(self) -> list[tuple[str, int]]:
-        """The labels of its marks with their looks."""
+        """The distinct labels of the points, each with its style index."""
         return [*dict.fromkeys((point.label, point.look) for point in self.points)]
 
     @property
     def frontier(self) -> list[bool]:
-        """For each mark whether no other is as good and cheaper, or as cheap and better."""
+        """For each point, whether it lies on the Pareto frontier of cost and metric."""
         sign = 1 if self.higher_is_better else -1
         places = [(point.x, -sign * point.y) for point in self.points]
         return [math.isfinite(b) and not any(c <= a and d <= b and (c, d) != (a, b) for c, d in places) for a, b in places]
 
     @property
     def description(self) -> str:
-        """The panel in words: the marks that none beats in both."""
+        """The plot's alt text: its axes, and the points on the Pareto frontier."""
         best = [
             f"{point.label} with {point.group}, {point.text}"
             for point, on in zip(self.points, self.frontier, strict=True)
@@ -194,14 +145,14 @@ class Points:
 
     @property
     def notes(self) -> list[str]:
-        """What has no place in the panel."""
+        """A footnote for each point that is not drawn because its run diverged."""
         return [f"{point.label} with {point.group} diverged." for point in self.points if not math.isfinite(point.y)]
 
 
 def axis_of(label: str, values: Iterable[float], *, log: bool = False, percent: bool = False) -> Axis:
-    """Return an axis that holds all finite values, or 0 to 1 where there are none.
+    """Return an axis that covers all finite values, or a default range up to 1 if there are none.
 
-    A logarithmic axis holds the positive ones, and at most twelve decades below the largest. Shares begin at 0 and end at 1.
+    A logarithmic axis covers the positive values, down to twelve decades below the largest. A percent axis spans 0 to 1.
     """
     finite = [value for value in values if math.isfinite(value) and (value > 0 or not log)]
     if percent:
@@ -218,12 +169,12 @@ def axis_of(label: str, values: Iterable[float], *, log: bool = False, percent: 
 
 
 def number(value: object) -> float:
-    """Return a record's value as a point of a line; anything but a number leaves a gap."""
+    """Return a recorded value as a float; NaN, which leaves a gap in a line, if it is not a number."""
     return float(value) if isinstance(value, int | float) else math.nan
 
 
 def norm_series(records: Sequence[Mapping[str, Any]], labels: Mapping[str, str], *, threshold_look: int) -> list[Series]:
-    """Return the norms of each group in ``labels``, a median in a band from smallest to largest, and the threshold."""
+    """Return a line of median update norms with a min-max band for each group in ``labels``, and the threshold's line."""
     rounds, series = [float(record["round"]) for record in records], []
     for look, (group, label) in enumerate(labels.items()):
         bands = [record.get("norms", {}).get(group) or [None] * 3 for record in records]

@@ -1,7 +1,7 @@
-"""Charts as Vega-Lite specifications: lines over rounds or bytes, accuracy against traffic, and who was kept in each round.
+"""Vega-Lite specifications of line charts, scatter plots and node-by-round grids.
 
-Each function takes plain data and returns JSON. On a page `vegaEmbed` draws it (see `library`); `drawing` needs no browser.
-Colours are roles of `palette`, so the page must include its `style_sheet`. A chart is as wide as the element that holds it.
+Each function takes plain data and returns JSON. A page renders it with `vegaEmbed` (see `library`); `drawing` needs no browser.
+Colours are CSS variables, so the page must include the `style_sheet` of `palette`. A chart is as wide as its container.
 
 Examples
 --------
@@ -39,17 +39,17 @@ from flwr_robustcomp.charts.series import Chart, Points, Series
 __all__ = ["CONFIG", "HIDDEN", "Panel", "Spec", "drawing", "lines", "scatter", "specification", "strip"]
 
 Panel = Chart | Points | Fates
-"""Anything that can be drawn: it has a name, a title, a legend, a description and notes."""
+"""Any drawable chart. Each has a name, a title, a legend, a description and notes."""
 
 _WIDTH = 440
-"""Pixels of the axis of a panel that stands beside another one."""
+"""The assumed width, in pixels, of a panel's plotting area when two panels share a row."""
 
 _NAMES_WIDTH = 190
-"""Pixels that names at the lines' ends take at most."""
+"""The maximum width, in pixels, of the labels at the ends of lines."""
 
 
 def specification(panel: Panel) -> Spec:
-    """Return the specification of any panel, whatever characters its names hold."""
+    """Return the Vega-Lite specification of any panel, with control characters escaped."""
     match panel:
         case Chart():
             spec = lines(panel)
@@ -61,20 +61,14 @@ def specification(panel: Panel) -> Spec:
 
 
 def lines(chart: Chart) -> Spec:
-    """Return lines with their bands, a name at the end of each, and the values of all where the pointer is.
+    """Return the Vega-Lite specification of a line chart, with bands, a label at each line's end, and a tooltip.
 
-    Parameters
-    ----------
-    chart : Chart
-        Its series keep their colours and dashes (``look``) from chart to chart.
-
-    Notes
-    -----
-    Ctrl and the wheel zoom, dragging moves, a double click goes back. Where there is no room, leave out the layer ``names``.
+    A series's ``look`` fixes its colour and dashes across charts. Ctrl and the wheel zoom, dragging pans, and a double click
+    resets. To save space, remove the layer ``names``.
     """
     labels = [series.label for series in chart.series]
     looks = [look(series.look) for series in chart.series]
-    across = chart.x.label.replace(",", "")  # a field of the table that the pointer shows
+    across = chart.x.label.replace(",", "")  # also a field name in the tooltip
     value = {"field": "y", "type": "quantitative", "scale": scale(chart.y), "axis": axis(chart.y)}
     shown = "format(datum.y, '.1%')" if chart.y.percent else "format(datum.y, '.3~g')"
     return {
@@ -119,7 +113,7 @@ def lines(chart: Chart) -> Spec:
 
 
 def scatter(points: Points) -> Spec:
-    """Return a metric against traffic: a mark for each defence and compressor, and a line through those that none dominates."""
+    """Return the Vega-Lite specification of a metric against traffic, with a line through the Pareto frontier."""
     rows = [
         {
             "label": point.label,
@@ -173,13 +167,7 @@ def scatter(points: Points) -> Spec:
 
 
 def strip(fates: Fates) -> Spec:
-    """Return a row for each node and a column for each round: who was trimmed, rejected or late; the ground is who was kept.
-
-    Parameters
-    ----------
-    fates : Fates
-        Of one run; see `fates_of`.
-    """
+    """Return the Vega-Lite specification of a node-by-round grid that colours trimmed, rejected and late updates."""
     rounds = {"type": "quantitative", "scale": {"domain": [0.5, fates.rounds + 0.5], "nice": False}}
     rows = {"field": "node", "type": "nominal", "scale": {"domain": fates.names, "paddingInner": 0.12}}
     kinds = {"trimmed": "var(--s1)", "rejected": "var(--s3)", "late": "var(--s4)"}
@@ -227,7 +215,7 @@ def _pointer(field: str) -> Spec:
 
 
 def _columns(series: Series, across: str) -> Spec:
-    """Return a line as one row of lists, which Vega-Lite unfolds: a third of the size of a row for each point."""
+    """Return a series as one row of lists for Vega-Lite to flatten, which is a third the size of a row per point."""
     low, high = series.low or series.mid, series.high or series.mid
     return {"label": series.label, **{name: [*map(number, of)] for name, of in ((across, series.x), ("y", series.mid))}} | {
         name: [*map(number, of)] for name, of in (("low", low), ("high", high))
@@ -235,7 +223,7 @@ def _columns(series: Series, across: str) -> Spec:
 
 
 def _named_marks(points: Points) -> Spec:
-    """Return a layer with the names of the best marks, as far as there is room; the pointer tells the others."""
+    """Return a layer that labels the points on the Pareto frontier, where there is room."""
     marks = [(_WIDTH * points.x.place(point.x), HEIGHT * (1 - points.y.place(point.y))) for point in points.points]
     named = [
         f"{point.label}, {point.group}" if best else None for point, best in zip(points.points, points.frontier, strict=True)

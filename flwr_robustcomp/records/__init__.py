@@ -1,6 +1,6 @@
 """Run records in JSON Lines, shared by deployments, simulations and reports.
 
-A folder may come from somebody else, so reading it imports and builds nothing that it names.
+A folder of records is untrusted, so reading it never imports or builds anything that it names.
 """
 
 from __future__ import annotations

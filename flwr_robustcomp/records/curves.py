@@ -1,4 +1,4 @@
-"""Reading a folder of records: its index of cells, and the rounds of each."""
+"""Readers for a folder of records: the index of its runs ("cells"), and each run's rounds."""
 
 from __future__ import annotations
 
@@ -12,27 +12,22 @@ from flwr_robustcomp.records.schema import FORMAT, CellLine, RoundLine
 __all__ = ["CELLS_FILE", "ROUNDS_FILE", "Curves", "Observe", "read_cells", "read_curves"]
 
 ROUNDS_FILE = "rounds.jsonl"
-"""One line for each round of each cell, written as it ends: ``{"cell": key, "round": t, ...}``."""
+"""The file with one line per round of each run, appended as the round ends: ``{"cell": key, "round": t, ...}``."""
 
 CELLS_FILE = "cells.jsonl"
-"""One line for each cell: a `CellLine`."""
+"""The index file of a folder, with one `CellLine` per run."""
 
 Curves = dict[str, list[RoundRecord]]
-"""The records of each cell, by key, rounds ascending from 0."""
+"""Each run's round records in ascending order from round 0, by the run's key."""
 
 Observe = Callable[[str, RoundRecord], None]
-"""(key of a cell, record of a round) as they come in."""
+"""A callback that receives a run's key and the record of each round as it ends."""
 
 
 def read_curves(out: Path, skip: Callable[[SkippedLine], None] = lambda line: None) -> Curves:
-    """Read what a folder holds so far; of a round that was recorded twice, the later record counts.
+    """Read the round records in the folder ``out``, and call ``skip`` for each invalid line.
 
-    Parameters
-    ----------
-    out : Path
-        Folder of the record.
-    skip : callable
-        Called with every line that is no round of a run.
+    If a round was recorded twice, the later record counts.
     """
     by_cell: dict[str, dict[int, RoundRecord]] = {}
     for record in read_records(out / ROUNDS_FILE, RoundLine.check, skip):

@@ -1,4 +1,4 @@
-"""The one file that `flwr run` writes with ``record=``. It has no index beside it, so each line states its format."""
+"""The single record file that `flwr run` writes with ``record=``. It has no index, so each line has a format version."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from flwr_robustcomp.records.record import Recorder, RoundRecord, read_records
 __all__ = ["FORMAT", "LoneRecorder"]
 
 FORMAT = 1
-"""Lines without a format hold the same."""
+"""The format version of a line in a standalone record file. Lines without a version have the same fields."""
 
 
 class LoneRecorder(Recorder):
-    """A `Recorder` for such a file. It raises `ConfigurationError`, and writes nothing, if a line has a newer format."""
+    """A `Recorder` that adds a format version to each line. Raises `ConfigurationError` if the file has a newer one."""
 
     def __init__(self, path: Path) -> None:
         for record in read_records(path) if path.is_file() else ():

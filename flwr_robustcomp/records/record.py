@@ -1,4 +1,4 @@
-"""The machine-readable record: one JSON object a line, written as each round ends."""
+"""Writing and validated reading of round records, stored as one JSON object per line."""
 
 from __future__ import annotations
 
@@ -27,45 +27,41 @@ __all__ = [
 ]
 
 RoundRecord = dict[str, Any]
-"""``round``, the problem's metrics and, from round 1, ``kept``, ``trimmed``, ``rejected``, ``threshold``, ``bytes`` of the
-replies, ``bytes_sent`` to the nodes, ``bytes_dense``, what those would be with the dense model, ``forms``, how many nodes were
-sent which form of it, ``resent``, who was sent it again, ``skipped``, ``delta``, where norms were computed, ``norms``:
-smallest, median and largest of the ``honest`` and of the ``byzantine``, ``spread`` where filters looked at inner products,
-``excess``, the norm of each trimmed update over the threshold, and ``minority_warning`` and ``alarm`` in the rounds that raised
-one. Older records have nothing of what was sent to the nodes. Where they apply, there are also ``roster_warning``,
-``abstained_nodes``, the roster's ``node_names``, the reported ``node_examples`` (in simulations only if they are unequal), the
-``staleness`` of stand-ins, and a simulation's ``virtual_seconds``.
+"""The record of one round, as a JSON object. It holds ``round``, the problem's metrics and, from round 1:
 
-All of it follows from the scenario; what depends on the machine stands in files of its own (`cost`, `provenance`). In a
-deployment nobody repeats a round: its records also have ``kept_nodes``, ``late``, and the seconds of `RoundReport`, ``arrived``
-and ``seconds``; their norms are those of the ``kept`` and of the ``trimmed``."""
+- ``kept`` (a count), ``trimmed`` and ``rejected`` (nodes), the norm ``threshold``, ``skipped`` (a reason), and ``delta``.
+- ``bytes`` of the replies, ``bytes_sent`` to the nodes, and ``bytes_dense``, the downlink's size with the dense model.
+  ``forms`` counts the nodes per downlink encoding, and ``resent`` lists those sent the model again. Older records lack the
+  downlink.
+- If computed: ``norms`` (minimum, median and maximum for ``honest`` and ``byzantine`` nodes), ``spread`` (heterogeneity, from
+  inner products), and ``excess`` (each trimmed norm divided by the threshold).
+- If they apply: ``minority_warning``, ``roster_warning``, ``alarm``, ``abstained_nodes``, the roster's ``node_names``, the
+  reported ``node_examples`` (in simulations only if unequal), the ``staleness`` of reused updates, and ``virtual_seconds``.
+
+A simulation's record depends only on its scenario; machine-dependent data go to other files (`cost`, `provenance`). A
+deployment's record adds ``kept_nodes``, ``late``, and the timings ``arrived`` and ``seconds`` of `RoundReport`. Its ``norms``
+are grouped into ``kept`` and ``trimmed``.
+"""
 
 LONGEST = 2**24
-"""Bytes of a line: a round of 100,000 nodes that are all rejected takes a fifth of it."""
+"""The maximum length of a line in bytes. A round that rejects 100,000 nodes needs a fifth of it."""
 
 _DEEPEST = 32
-"""Lists and tables inside each other: a suite has five levels, and every reader after this one can recurse."""
+"""The maximum nesting depth of a record, so that later code can recurse safely. A suite needs five levels."""
 
 _MOST_DIGITS = 300
-"""Of an integer: a float holds it, and Python writes it out."""
+"""The maximum number of digits in an integer, so that it converts to a float and to a string."""
 
 
 class RecordError(RuntimeError):
-    """The record cannot be written any further, a full disk for example; the lines before stay whole."""
+    """A record file cannot be written, for example because the disk is full. Earlier lines stay intact."""
 
 
 @dataclass(frozen=True)
 class SkippedLine:
-    """What a reader passed over.
+    """An invalid line that a reader skipped, with a printable reason (``why``).
 
-    Attributes
-    ----------
-    file : str
-        Its name.
-    line : int or None
-        From 1; None for a file that is read as a whole.
-    why : str
-        What is wrong, fit to be printed.
+    ``line`` counts from 1, and is None if the file is read as a whole.
     """
 
     file: str
@@ -73,29 +69,21 @@ class SkippedLine:
     why: str
 
     def __str__(self) -> str:
-        """Return place and reason."""
+        """Return the file, line and reason."""
         return f"{self.file}{'' if self.line is None else f' line {self.line}'}: {self.why}"
 
 
 class Recorder:
-    """Append records to a file; each line is in the file when the call returns, so that a run that dies keeps what it had.
+    """Appends records to a ``.jsonl`` file without buffering, so that a crashed run keeps its finished rounds.
 
-    Parameters
-    ----------
-    path : Path
-        A ``.jsonl`` file; missing folders are made.
-
-    Raises
-    ------
-    ConfigurationError
-        If the file cannot be opened.
+    Missing folders are created. Raises `ConfigurationError` if the file cannot be opened.
     """
 
     def __init__(self, path: Path) -> None:
         self._path = path
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
-            self._file = open_own(path, append=True)  # without a buffer: a failed write has nothing left to write at the end
+            self._file = open_own(path, append=True)  # unbuffered, so that closing cannot retry a failed write
         except OSError as error:
             raise _unwritable(path, error) from error
         try:
@@ -106,13 +94,7 @@ class Recorder:
             raise _unwritable(path, error) from error
 
     def __call__(self, record: RoundRecord) -> None:
-        """Write one record.
-
-        Raises
-        ------
-        RecordError
-            If the line cannot be written; the part of it that was is taken back.
-        """
+        """Append one record. If that fails, remove the partial line and raise `RecordError`."""
         line = (json.dumps(_plain(record)) + "\n").encode()
         written = 0
         with writing(self._path):
@@ -124,7 +106,7 @@ class Recorder:
                 raise
 
     def _take_back(self, written: int) -> None:
-        """Cut off the half of a line at the file's end; where even that fails, the next `Recorder` ends it."""
+        """Truncate a partly written last line. If that fails too, the next `Recorder` terminates the line."""
         try:
             self._file.truncate(os.fstat(self._file.fileno()).st_size - written)
         except OSError:
@@ -142,7 +124,7 @@ class Recorder:
 
 @contextmanager
 def writing(path: Path) -> Iterator[None]:
-    """Turn a failure to write a file of the record into a `RecordError` of one line."""
+    """Convert an OSError raised while writing ``path`` into a one-line `RecordError`."""
     try:
         yield
     except OSError as error:
@@ -156,21 +138,10 @@ def read_records(
     check: Callable[[RoundRecord], object] = lambda record: None,
     skip: Callable[[SkippedLine], None] = lambda line: None,
 ) -> Iterator[RoundRecord]:
-    """Yield the records of a file, one line at a time; what is no record is passed over.
+    """Yield the valid records of a ``.jsonl`` file, one line at a time. A missing file yields none.
 
-    Parameters
-    ----------
-    path : Path
-        A ``.jsonl`` file; one that is missing has no records.
-    check : callable
-        Raises ValueError, with the reason, for an object that is no record of this file (see `schema`).
-    skip : callable
-        Called with every line that is passed over, empty ones apart.
-
-    Raises
-    ------
-    ConfigurationError
-        If there is something else in the file's place, or it cannot be read.
+    ``check`` raises ValueError to reject a parsed line (see `schema`). ``skip`` is called for each invalid line that is not
+    blank. Raises `ConfigurationError` if the path is not a regular file, or cannot be read.
     """
     if not path.exists():
         return
@@ -193,12 +164,9 @@ def read_records(
 
 
 def decoded(data: bytes) -> dict[str, Any]:
-    """Return the JSON object that some bytes hold.
+    """Parse untrusted bytes as one JSON object.
 
-    Raises
-    ------
-    ValueError
-        With the reason: no UTF-8, no JSON, no object, nesting or a number beyond what anyone records.
+    Raises ValueError, with the reason, for invalid UTF-8 or JSON, another JSON type, or excessive length, nesting or numbers.
     """
     if len(data) > LONGEST:
         raise ValueError(f"is longer than {LONGEST:,} bytes")
@@ -211,7 +179,7 @@ def decoded(data: bytes) -> dict[str, Any]:
     except json.JSONDecodeError as error:
         raise ValueError(f"is not JSON: {error.msg} at character {error.pos + 1}") from error
     except ValueError as error:
-        # Python itself refuses integers of more than 4300 digits, in a line about its own settings.
+        # Python itself refuses integers of more than 4300 digits, with a message about its own settings.
         raise ValueError(str(error) if "JSON" in str(error) else "holds an integer of too many digits") from error
     if not isinstance(value, dict):
         raise ValueError("is no JSON object")
@@ -220,7 +188,7 @@ def decoded(data: bytes) -> dict[str, Any]:
 
 
 def _lines(file: BinaryIO) -> Iterator[bytes]:
-    """Yield lines; of one that is too long only the beginning, which is longer than `decoded` takes."""
+    """Yield a file's lines. An overlong line is cut to `LONGEST` + 1 bytes, so that `decoded` rejects it."""
     while line := file.readline(LONGEST + 1):
         yield line
         while len(line) > LONGEST and not line.endswith(b"\n"):
@@ -244,7 +212,7 @@ def _check_value(value: Any, depth: int) -> None:
     elif isinstance(value, str) and not value.isascii():
         try:
             value.encode("utf-8")
-        except UnicodeEncodeError as error:  # half of a pair of surrogates, which no file can hold as text
+        except UnicodeEncodeError as error:  # a lone surrogate, which UTF-8 cannot encode
             raise ValueError("holds a string that is no Unicode text") from error
 
 
@@ -257,7 +225,7 @@ def _unwritable(path: Path, error: OSError) -> ConfigurationError:
 
 
 def _ends_whole(path: Path) -> bool:
-    """Whether a file is empty or ends with a line's end."""
+    """Whether a file is empty or ends with a newline."""
     with path.open("rb") as file:
         if file.seek(0, os.SEEK_END) == 0:
             return True

@@ -1,4 +1,4 @@
-"""The account of a round as its record: one form for simulations, `flwr run` and deployments."""
+"""Conversion of a `RoundReport` to a JSON round record, for simulations, `flwr run` and deployments."""
 
 from __future__ import annotations
 
@@ -13,22 +13,16 @@ __all__ = ["deployed_record", "simulated_record"]
 
 
 def simulated_record(report: RoundReport, partition_of: Mapping[int, int], liars: Collection[int]) -> RoundRecord:
-    """Return the record of a simulated round: nodes by partition, and nothing that depends on the machine.
+    """Return the record of a simulated round, with nodes identified by partition and no machine-dependent data.
 
-    Parameters
-    ----------
-    report : RoundReport
-        The account.
-    partition_of : mapping of int to int
-        Partition by node id; empty where that is not known, as under `flwr run`.
-    liars : collection of int
-        The Byzantine partitions.
+    ``partition_of`` maps node ids to partitions, and is empty if they are unknown, as under `flwr run`. ``liars`` holds the
+    Byzantine partitions.
     """
     record = _record(report, partition_of)
     sizes = report.examples.values()
     if partition_of and sizes and max(sizes) - min(sizes) > 1:  # an even split would only make every line longer
         record["node_examples"] = {str(partition_of[node]): size for node, size in report.examples.items()}
-    if report.norms and partition_of:  # who lies is known by partition only
+    if report.norms and partition_of:  # Byzantine nodes are known only by partition
         norms = {partition_of[node]: norm for node, norm in report.norms.items()}
         honest = [norm for partition, norm in norms.items() if partition not in liars]
         record["norms"] = _ranges(honest=honest, byzantine=[norm for partition, norm in norms.items() if partition in liars])
@@ -36,7 +30,7 @@ def simulated_record(report: RoundReport, partition_of: Mapping[int, int], liars
 
 
 def deployed_record(report: RoundReport) -> RoundRecord:
-    """Return the record of a round in a deployment: nodes by id, with who was kept or late, and how long everything took."""
+    """Return the record of a deployed round. It identifies nodes by id, and adds kept and late nodes and timings."""
     record = _record(report, {})
     record |= {
         "kept_nodes": sorted(report.kept),
@@ -45,7 +39,7 @@ def deployed_record(report: RoundReport) -> RoundRecord:
         "arrived": {str(node): round(seconds, 3) for node, seconds in sorted(report.arrived.items())},
         "seconds": {station: round(seconds, 6) for station, seconds in report.seconds.items()},
     }
-    if report.norms:  # who lies is not known here: the two groups are those that the filter made
+    if report.norms:  # Byzantine nodes are unknown here, so group by the filter's decision
         trimmed = [norm for node, norm in report.norms.items() if node in report.trimmed]
         record["norms"] = _ranges(kept=[report.norms[node] for node in report.kept if node in report.norms], trimmed=trimmed)
     return record
@@ -86,7 +80,7 @@ def _record(report: RoundReport, names: Mapping[int, int]) -> RoundRecord:
 
 
 def _rounded(spread: VectorSpread) -> dict[str, float | list[float] | None]:
-    """Return a spread to six digits: the others depend on the processor."""
+    """Return the heterogeneity statistics rounded to six digits, since further digits depend on the processor."""
     spread_ratio, other = (None if ratio is None else _digits(ratio, 6) for ratio in (spread.ratio, spread.direction_ratio))
     cosines = None if spread.cosines is None else [round(cosine, 6) for cosine in spread.cosines]
     return {"ratio": spread_ratio, "direction_ratio": other, "cosines": cosines}
@@ -97,6 +91,6 @@ def _digits(value: float, count: int) -> float:
 
 
 def _ranges(**groups: Iterable[float]) -> dict[str, list[float]]:
-    """Return smallest, median and largest of each group that has members."""
+    """Return the minimum, median and maximum of each non-empty group."""
     by_group = {name: list(members) for name, members in groups.items()}
     return {name: [min(of), statistics.median(of), max(of)] for name, of in by_group.items() if of}

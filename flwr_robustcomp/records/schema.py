@@ -11,7 +11,7 @@ from flwr_robustcomp.errors import printable
 __all__ = ["BY_ROUND", "FORMAT", "CellLine", "CostLine", "ProblemFacts", "RoundLine", "StartLine"]
 
 FORMAT = 1
-"""Version of a run's lines in all files of a folder, stated in its line of the index. Runs without one have format 0."""
+"""The format version of a run's lines in all files of a folder. It is stored in the index; 0 if absent."""
 
 _Count = Annotated[int, Field(ge=0, le=2**63 - 1)]
 _NodeId = Annotated[int, Field(ge=0, le=2**64 - 1)]
@@ -21,13 +21,13 @@ _Seconds = Annotated[float, Field(ge=0, le=1e12)]
 
 
 class _Line(BaseModel):
-    """A line; a text is no number here, and true is none either. A newer version may write more fields."""
+    """The base of the line schemas. Strings and booleans are not coerced to numbers; newer versions may add fields."""
 
     model_config = ConfigDict(strict=True, extra="allow", frozen=True)
 
     @classmethod
     def check(cls, record: dict[str, Any]) -> None:
-        """Raise ValueError, with the first reason, unless a record is such a line."""
+        """Validate a record against this schema, and raise ValueError with the first error."""
         try:
             cls.model_validate(record)
         except ValidationError as error:
@@ -38,7 +38,7 @@ class _Line(BaseModel):
 
 
 class _SpreadFacts(_Line):
-    """How heterogeneous the updates of a round were."""
+    """The heterogeneity statistics of a round's updates; see `VectorSpread`."""
 
     ratio: _Number | None = None
     direction_ratio: _Number | None = None
@@ -46,7 +46,7 @@ class _SpreadFacts(_Line):
 
 
 class RoundLine(_Line):
-    """A round of a run; whatever else it holds are the problem's metrics: numbers and lists of them, as Flower takes them."""
+    """The schema of a round record. Any further field is a metric: a number or a list of numbers, as in Flower."""
 
     __pydantic_extra__: dict[str, _Number | list[_Number | None] | None] = Field(init=False)
 
@@ -81,18 +81,13 @@ class RoundLine(_Line):
 
 
 BY_ROUND = frozenset(RoundLine.model_fields)
-"""The fields of a round that are no metrics."""
+"""The reserved field names of a round record, which a metric must not use."""
 
 
 class ProblemFacts(_Line):
-    """What a report needs to know about a problem, noted by the run that could build it.
+    """Facts about a problem, stored with a run so that a report need not build the problem.
 
-    Attributes
-    ----------
-    metric, better : str
-        The problem's.
-    dimension : int, optional
-        d, the floating-point coordinates of its model.
+    They are its metric, the metric's better direction, and the number of floating-point coordinates in its model.
     """
 
     metric: Annotated[str, Field(min_length=1, max_length=100)]
@@ -108,9 +103,9 @@ class ProblemFacts(_Line):
 
 
 class CellLine(_Line):
-    """A run's key and its scenario, with what the run knew that recorded it; older records lack that.
+    """The schema of an index line: a run's key and scenario, and facts about its problem and compressor.
 
-    A run of a deployment has a name in the place of a scenario, which is empty then.
+    Older records lack those facts. A deployment has a name in ``deployment``, and an empty scenario.
     """
 
     format: _Count = 0
@@ -124,7 +119,7 @@ class CellLine(_Line):
 
 
 class CostLine(_Line):
-    """What a run cost."""
+    """The schema of a run's wall time, in seconds, and peak memory, in bytes."""
 
     cell: str
     seconds: _Seconds | None = None
@@ -133,7 +128,7 @@ class CostLine(_Line):
 
 
 class StartLine(_Line):
-    """A command that wrote to the folder."""
+    """The schema of a provenance line: a command that wrote to the folder, with its versions, machine and suites."""
 
     command: str
     started: str

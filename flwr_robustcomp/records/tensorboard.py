@@ -16,11 +16,11 @@ from flwr_robustcomp.records.record import RoundRecord
 __all__ = ["scalars", "summary_writer", "tensorboard"]
 
 _SKIPPED = ("round", "kept", "kept_nodes", "arrived", "excess")
-"""What says nothing as a curve."""
+"""The fields of a round record that are not logged as scalars."""
 
 
 def scalars(record: RoundRecord) -> Iterator[tuple[str, float]]:
-    """Yield the numbers of a record by tag; lists and mappings by their length, norms by their median.
+    """Yield (tag, value) pairs for a round record. Lists and mappings give their length, and norms their median.
 
     Examples
     --------
@@ -31,7 +31,7 @@ def scalars(record: RoundRecord) -> Iterator[tuple[str, float]]:
         if name in _SKIPPED:
             continue
         if name == "norms":
-            yield from ((f"norm/{who}", median) for who, (_, median, _) in value.items())
+            yield from ((f"norm/{group}", median) for group, (_, median, _) in value.items())
         elif name == "forms":
             yield from ((f"form/{form}", count) for form, count in value.items())
         elif name == "seconds":
@@ -44,19 +44,10 @@ def scalars(record: RoundRecord) -> Iterator[tuple[str, float]]:
 
 @contextmanager
 def tensorboard(folder: Path | None, names: Mapping[str, str]) -> Iterator[Observe]:
-    """Yield a function that writes every number of a round's record as a scalar.
+    """Yield a callback that logs each round's `scalars` to TensorBoard under ``folder``; it does nothing if that is None.
 
-    Parameters
-    ----------
-    folder : Path, optional
-        Where to; None writes nothing.
-    names : mapping of str to str
-        The run's name in TensorBoard by the key of its cell; slashes group runs.
-
-    Raises
-    ------
-    ConfigurationError
-        If TensorBoard is not installed, before anything is run.
+    ``names`` maps a run's key to its name in TensorBoard, where slashes group runs. Raises `ConfigurationError` on entry if
+    TensorBoard is not installed.
     """
     if folder is None:
         yield lambda key, record: None

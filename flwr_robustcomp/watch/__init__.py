@@ -1,8 +1,7 @@
-"""`robustcomp watch`: a run or a comparison while it goes on, or afterwards, on a page and in a terminal.
+"""`robustcomp watch`: monitor a running or finished run in a browser or a terminal.
 
-`watched` reads a folder of records as it grows, `accounts` says what became of each node, `answers` what an operator wants to
-know. `server` and `terminal` show it. Builds on `simulations.records` and the charts of
-`simulations.report`; it starts no run.
+`watched` tails a folder of records, `accounts` keeps statistics per node, and `answers` summarises them for an operator.
+`server` and `terminal` display the result. Builds on `records` and `charts`; it starts no run.
 """
 
 from __future__ import annotations

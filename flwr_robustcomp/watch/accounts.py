@@ -1,4 +1,4 @@
-"""Node by node: what became of its updates, and what that says of it."""
+"""Per-node statistics of excluded updates, with a heuristic verdict on each node."""
 
 from __future__ import annotations
 
@@ -15,35 +15,33 @@ from flwr_robustcomp.strategies.report import NO_GARBAGE, STRANGERS, node_label
 __all__ = ["WINDOW", "Account", "Verdict", "accounts_of"]
 
 WINDOW = 50
-"""The last rounds, of which accounts are made: a node that was mended is not suspicious for ever."""
+"""The number of recent rounds that the statistics cover, so that a repaired node stops being suspicious."""
 
 FAR = 3.0
-"""Times the threshold: the norms of honest updates differ, and seldom by so much."""
+"""The multiple of the norm threshold from which a trimmed node is suspicious. Honest norms seldom differ so much."""
 
 Verdict = Literal["suspicious", "unclear", "probably honest", "failing", "late"]
-"""What an account says, the worst first."""
+"""The assessments of a node, from most to least serious."""
 
 
 @dataclass
 class Account:
-    """What became of one node's updates in the last rounds.
+    """Counts of one node's kept and excluded updates over the last `WINDOW` rounds.
 
     Attributes
     ----------
     name : str
-        Its name in the roster, or else ``node``.
-    kept, late : int
-        Rounds.
-    trimmed : int
-        Rounds in which a filter dropped its update.
+        The node's name in the roster, or else its number.
+    kept, late, trimmed : int
+        The numbers of rounds in which its update was kept, late, or dropped by a filter.
     rejected : Counter of str
-        Replies that failed screening, by reason.
+        Its replies that failed validation, by reason.
     excess : list of float
-        The norms of its trimmed updates over the threshold, where norms were compared.
+        The norm of each trimmed update divided by the threshold, in rounds that had one.
     persistent : bool
-        Whether it was trimmed more often than chance would have it.
+        Whether it was trimmed more often than chance explains.
     byzantine : bool
-        Whether it is known to lie, as in a simulation.
+        Whether it is known to be Byzantine, as in a simulation.
     node : int
         Its id, or its partition in a simulation.
     """
@@ -60,22 +58,22 @@ class Account:
 
     @property
     def left_out(self) -> int:
-        """Rounds and replies that did not count."""
+        """The number of its updates that were trimmed, rejected or late."""
         return self.trimmed + self.rejected.total() + self.late
 
     @property
     def ratio(self) -> float | None:
-        """The median of ``excess``."""
+        """The median ratio of its trimmed updates' norms to the threshold; None if there are none."""
         return statistics.median(self.excess) if self.excess else None
 
     @property
     def garbage(self) -> int:
-        """Replies that no honest client sends."""
+        """The number of its replies that were rejected for a fault that no honest client produces."""
         return sum(count for reason, count in self.rejected.items() if reason not in NO_GARBAGE)
 
     @property
     def verdict(self) -> Verdict:
-        """What the account says of the node; a judgement, and no proof."""
+        """A heuristic assessment of the node, which proves nothing."""
         if self.garbage or (self.trimmed and (self.ratio or 0) >= FAR):
             return "suspicious"
         if self.persistent:
@@ -86,7 +84,7 @@ class Account:
 
     @property
     def reason(self) -> str:
-        """Why, in words."""
+        """A readable explanation of `verdict`."""
         parts = []
         if self.garbage:
             parts.append("sent what no honest client sends")
@@ -105,16 +103,10 @@ class Account:
 
 
 def accounts_of(records: Sequence[RoundRecord], partitions: int = 0, byzantine: Collection[int] = ()) -> list[Account]:
-    """Return the accounts of the nodes whose updates did not all count, the most suspicious first.
+    """Return an `Account` for each node with an excluded update in the last `WINDOW` rounds, the most suspicious first.
 
-    Parameters
-    ----------
-    records : sequence of RoundRecord
-        Of one run, in order; the last `WINDOW` of them count.
-    partitions : int
-        How many nodes take part in each round, numbered from 0; 0 where the records say who was kept.
-    byzantine : collection of int
-        Those that are known to lie.
+    ``records`` are one run's, in order. ``partitions`` is the number of nodes, numbered from 0, that take part in every round;
+    pass 0 if the records list the kept nodes. ``byzantine`` holds the known attackers.
 
     Examples
     --------
@@ -128,26 +120,26 @@ def accounts_of(records: Sequence[RoundRecord], partitions: int = 0, byzantine: 
     def called(node: int) -> str:
         return "unknown senders" if node == STRANGERS and not partitions and node not in names else node_label(node, names)
 
-    found: dict[int, Account] = {}
+    by_node: dict[int, Account] = {}
     drops: list[Drops] = []
-    for record in [one for one in records if one["round"] > 0][-WINDOW:]:
+    for record in [record for record in records if record["round"] > 0][-WINDOW:]:
         trimmed, rejected, late = record.get("trimmed", []), record.get("rejected", {}), record.get("late", [])
         out = {*trimmed, *map(int, rejected), *late, *record.get("abstained_nodes", ())}
         kept = frozenset(record.get("kept_nodes") or set(range(partitions)) - out)
         drops.append((kept, frozenset(trimmed)))
         for node in {*kept, *out}:
-            found.setdefault(node, Account(called(node), byzantine=node in byzantine, node=node)).kept += node in kept
+            by_node.setdefault(node, Account(called(node), byzantine=node in byzantine, node=node)).kept += node in kept
         for node in trimmed:
-            found[node].trimmed += 1
+            by_node[node].trimmed += 1
         for node, reason in rejected.items():
-            found[int(node)].rejected[reason] += 1
+            by_node[int(node)].rejected[reason] += 1
         for node in late:
-            found[node].late += 1
+            by_node[node].late += 1
         for node, ratio in record.get("excess", {}).items():
             if ratio is not None:
-                found[int(node)].excess.append(ratio)
+                by_node[int(node)].excess.append(ratio)
     for node in standing_out(drops):
-        found[node].persistent = True
+        by_node[node].persistent = True
     order = Verdict.__args__  # type: ignore[attr-defined]  # typing's own
-    accounts = [account for account in found.values() if account.left_out]
-    return sorted(accounts, key=lambda one: (order.index(one.verdict), -one.left_out, len(one.name), one.name))
+    accounts = [account for account in by_node.values() if account.left_out]
+    return sorted(accounts, key=lambda entry: (order.index(entry.verdict), -entry.left_out, len(entry.name), entry.name))

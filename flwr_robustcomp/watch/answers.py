@@ -17,23 +17,15 @@ from flwr_robustcomp.watch.watched import WatchedRun
 __all__ = ["Answer", "View", "view_of"]
 
 _MOST_NODES = 1_000_000
-"""Of a recorded simulation: who lies is drawn anew from its seed, which takes memory for every node."""
+"""The largest simulation whose Byzantine nodes are redrawn from its seed, which takes memory for every node."""
 
 _MOST_NAMES = 3
-"""In an answer; the table of nodes has them all."""
+"""The most nodes named in one answer; the table of nodes lists the rest."""
 
 
 @dataclass(frozen=True)
 class Answer:
-    """A question and its answer.
-
-    Attributes
-    ----------
-    question, text : str
-        Both in words.
-    calls : bool
-        Whether somebody should look into it.
-    """
+    """An operator's question and its answer (``text``). ``calls`` is true if the answer needs attention."""
 
     question: str
     text: str
@@ -42,20 +34,10 @@ class Answer:
 
 @dataclass(frozen=True)
 class View:
-    """What is shown of a run, on a page and in a terminal.
+    """The state of one run as the live page and the terminal display it.
 
-    Attributes
-    ----------
-    run : WatchedRun
-        The run.
-    records : sequence of RoundRecord
-        Its rounds.
-    accounts : sequence of Account
-        The nodes whose updates did not all count in the last rounds, the most suspicious first.
-    answers : sequence of Answer
-        To the five questions.
-    warnings : sequence of str
-        What the strategy itself warned of, the last first.
+    ``accounts`` covers the nodes with recently excluded updates, the most suspicious first. ``warnings`` holds the strategy's
+    warnings, the newest first.
     """
 
     run: WatchedRun
@@ -66,17 +48,17 @@ class View:
 
     @property
     def progress(self) -> str:
-        """Rounds so far and the last value of the metric."""
+        """A status line with the current round and the metric's latest value."""
         done = self.records[-1]["round"] if self.records else 0
         total = "" if self.run.total is None else f" of {self.run.total}"
         metric = self.run.metric
         value = next((record[metric] for record in reversed(self.records) if isinstance(record.get(metric), int | float)), None)
-        told = f", {metric} {format_metric(metric, value)}" if value is not None else ""
-        return f"round {done}{total}{told}"
+        latest = f", {metric} {format_metric(metric, value)}" if value is not None else ""
+        return f"round {done}{total}{latest}"
 
 
 def view_of(run: WatchedRun) -> View:
-    """Return what a run shows so far."""
+    """Summarise a run's records so far for display."""
     records, scenario = run.records, run.scenario
     partitions, attackers = 0, frozenset[int]()
     if scenario is not None and scenario.nodes <= _MOST_NODES:
@@ -95,10 +77,14 @@ def view_of(run: WatchedRun) -> View:
 
 def _suspicious(accounts: Sequence[Account]) -> Answer:
     question = "Who is suspicious?"
-    found = [one for one in accounts if one.verdict == "suspicious"]
-    if found:
-        return Answer(question, _listed([f"{one.name} ({one.reason})" for one in found[:_MOST_NAMES]], len(found)), calls=True)
-    unclear = [one.name for one in accounts if one.verdict == "unclear"]
+    suspects = [account for account in accounts if account.verdict == "suspicious"]
+    if suspects:
+        return Answer(
+            question,
+            _listed([f"{account.name} ({account.reason})" for account in suspects[:_MOST_NAMES]], len(suspects)),
+            calls=True,
+        )
+    unclear = [account.name for account in accounts if account.verdict == "unclear"]
     if unclear:
         names = _listed(unclear[:_MOST_NAMES], len(unclear))
         return Answer(question, f"Perhaps {names}: trimmed more often than chance would have it.")
@@ -107,14 +93,14 @@ def _suspicious(accounts: Sequence[Account]) -> Answer:
 
 def _honest(accounts: Sequence[Account], records: Sequence[RoundRecord], attackers: Collection[int]) -> Answer:
     question = "Am I trimming honest nodes?"
-    trimmed = [one for one in accounts if one.trimmed]
+    trimmed = [account for account in accounts if account.trimmed]
     if not trimmed:
         return Answer(question, "No: nobody was trimmed.")
-    if attackers:  # a simulation knows
-        honest = sum(one.trimmed for one in trimmed if not one.byzantine)
-        share = honest / sum(one.trimmed for one in trimmed)
+    if attackers:  # known in a simulation
+        honest = sum(account.trimmed for account in trimmed if not account.byzantine)
+        share = honest / sum(account.trimmed for account in trimmed)
         return Answer(question, f"{share:.0%} of the updates that were trimmed came from honest nodes.", share > 0.5)
-    harmless = [one for one in trimmed if one.verdict == "probably honest"]
+    harmless = [account for account in trimmed if account.verdict == "probably honest"]
     if not harmless:
         return Answer(question, "Probably not: every trimmed node stands out.")
     warned = any(record.get("minority_warning") for record in records)
@@ -124,11 +110,11 @@ def _honest(accounts: Sequence[Account], records: Sequence[RoundRecord], attacke
 
 def _saved(records: Sequence[RoundRecord]) -> Answer:
     question = "How much traffic is saved?"
-    told = volume(records)
-    if not told.total or told.dense is None:
-        return Answer(question, f"Unknown; the replies had {_bytes(told.up)}.")
-    ways = f"{_bytes(told.up)} up, {_bytes(told.down or 0)} down"
-    return Answer(question, f"{_bytes(told.dense - told.total)}: {told.dense / told.total:.3g} times less than dense ({ways}).")
+    sent = volume(records)
+    if not sent.total or sent.dense is None:
+        return Answer(question, f"Unknown; the replies had {_bytes(sent.up)}.")
+    ways = f"{_bytes(sent.up)} up, {_bytes(sent.down or 0)} down"
+    return Answer(question, f"{_bytes(sent.dense - sent.total)}: {sent.dense / sent.total:.3g} times less than dense ({ways}).")
 
 
 def _late(records: Sequence[RoundRecord]) -> Answer:
@@ -154,7 +140,7 @@ def _duration(records: Sequence[RoundRecord]) -> Answer:
             nodes[node].append(seconds)
         for node in record.get("late", ()):  # slower than any that was waited for
             nodes[str(node)].append(math.inf)
-    # The round in the middle: its parts add up to the whole, as medians of single parts would not.
+    # Use the median round: its parts add up to its total, which the medians of the parts would not.
     typical = sorted((record["seconds"] for record in recent), key=lambda seconds: sum(seconds.values()))[len(recent) // 2]
     parts = ", ".join(f"{name} {_seconds(typical[name])}" for name in sorted(typical, key=typical.__getitem__, reverse=True))
     slowest = max(nodes, key=lambda node: statistics.median(nodes[node]), default=None)
@@ -169,23 +155,23 @@ def _slowness(seconds: Sequence[float]) -> str:
 
 
 def _warnings(records: Sequence[RoundRecord]) -> list[str]:
-    found = []
+    warnings = []
     for record in reversed(records):
         for kind in ("alarm", "skipped", "minority_warning", "roster_warning"):
             if text := record.get(kind):
-                said = {"alarm": "ALARM: ", "skipped": "the model was left as it is: "}.get(kind, "")
-                found.append(f"round {record['round']}: {said}{text}")
-    return found[:8]
+                prefix = {"alarm": "ALARM: ", "skipped": "the model was left as it is: "}.get(kind, "")
+                warnings.append(f"round {record['round']}: {prefix}{text}")
+    return warnings[:8]
 
 
 def _listed(named: Sequence[str], count: int) -> str:
-    """Return some names, and how many more there are."""
+    """Join the names, and append how many of the ``count`` nodes are not named."""
     more = f", and {count - len(named)} more" if count > len(named) else ""
     return ", ".join(named) + more
 
 
 def _bytes(count: int) -> str:
-    """Return a number of bytes in decimal units."""
+    """Format a number of bytes with a decimal unit, such as kB or MB."""
     value, unit = float(count), "bytes"
     for larger in ("kB", "MB", "GB", "TB"):
         if value < 1000:

@@ -1,4 +1,4 @@
-"""The charts of a run: its metric, its traffic, who was left out, norms against the threshold, and the time of a round."""
+"""The live page's charts: metric, traffic, excluded nodes, update norms and round time."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from flwr_robustcomp.watch.answers import View
 __all__ = ["panels_of"]
 
 _GROUPS = ("honest", "byzantine", "kept", "trimmed")
-"""Whose norms a record has: a simulation knows who lies, a deployment only what the filter made of it."""
+"""The groups of update norms in a record: honest and Byzantine in a simulation, kept and trimmed in a deployment."""
 
 _STATIONS = ("replies", "aggregation", "evaluation")
 
 
 def panels_of(view: View) -> Iterator[Panel]:
-    """Yield the panels that a run has something for."""
+    """Yield each chart for which the run has recorded data."""
     records = view.records
     trained = [record for record in records if record["round"] > 0]
     metric = view.run.metric
@@ -39,14 +39,14 @@ def panels_of(view: View) -> Iterator[Panel]:
         yield _chart("seconds", "Time of a round by station", trained, lines, "seconds", log=True)
     if trained:  # the last one, which the page makes as wide as it can
         scenario = view.run.scenario
-        attackers = {one.node for one in view.accounts if one.byzantine}
-        # Of a deployment, whose nodes have no numbers from 0, those are shown whose updates did not all count.
+        attackers = {account.node for account in view.accounts if account.byzantine}
+        # A deployment's nodes are not numbered from 0, so only those with excluded updates are shown.
         title = "Nodes by round" if scenario else "Nodes that were left out, by round"
         yield fates_of(records, 0 if scenario is None else scenario.nodes, attackers, title=title)
 
 
 def _traffic(records: Sequence[RoundRecord]) -> Chart:
-    """Return what was sent up to each round, beside what the dense model would have taken."""
+    """Chart the cumulative traffic, beside the traffic that dense models would have needed."""
     sent = _summed(record.get("bytes", 0) + (record.get("bytes_sent") or 0) for record in records)
     dense = _summed(2 * (record.get("bytes_dense") or 0) for record in records)
     lines = [("sent", 0, sent), ("dense", 7, dense)] if dense[-1] else [("sent", 0, sent)]
@@ -54,9 +54,9 @@ def _traffic(records: Sequence[RoundRecord]) -> Chart:
 
 
 def _norms(records: Sequence[RoundRecord]) -> Chart:
-    """Return the norms of each group, a median in a band from the smallest to the largest, and the threshold."""
+    """Chart each group's median update norm with a min-max band, and the threshold."""
     series = norm_series(records, {group: group for group in _GROUPS}, threshold_look=7)
-    values = [value for one in series for value in (*one.mid, *one.low, *one.high)]
+    values = [value for line in series for value in (*line.mid, *line.low, *line.high)]
     x, y = axis_of("round", [0, records[-1]["round"]]), axis_of("norm of the update", values, log=True)
     return Chart("norms", "Norms against the threshold", series, x, y)
 
@@ -73,7 +73,7 @@ def _chart(
 ) -> Chart:
     rounds = [record["round"] for record in records]
     series = [Series(line, look, rounds, values) for line, look, values in lines]
-    values = [value for one in series for value in one.mid]
+    values = [value for line in series for value in line.mid]
     return Chart(name, title, series, axis_of("round", [0, rounds[-1]]), axis_of(label, values, log=log, percent=percent))
 
 

@@ -1,6 +1,6 @@
-"""The live page: a few files, and the state of a run as JSON, served on this machine.
+"""The HTTP server of the live page: static files, and a run's state as JSON.
 
-Requests for a foreign host name are refused, or another site's script could read the page through the browser.
+On localhost, requests for another host name are refused, so that another site cannot read the page through DNS rebinding.
 """
 
 from __future__ import annotations
@@ -37,31 +37,23 @@ _POLICY = "; ".join(
         "style-src 'self' 'unsafe-inline'",
     )
 )
-"""Vega makes functions of its own specifications; nothing is loaded from elsewhere, whatever a record says."""
+"""The Content-Security-Policy, which blocks all external resources. Vega needs 'unsafe-eval' to compile its expressions."""
 
 _HOSTS = "a name or an IPv4 address of this machine"
 
 
 def state(watched: Watched, key: str | None = None) -> dict[str, Any]:
-    """Return what the page shows.
-
-    Parameters
-    ----------
-    watched : Watched
-        The folder.
-    key : str, optional
-        The run to show; by default the one that had the last round.
-    """
+    """Return the live page's JSON state for the run ``key``; by default for the run that recorded the latest round."""
     run = watched.runs.get(key or "") or watched.latest
     finished = sum(run.total is not None and run.total in run.rounds for run in watched.runs.values())
-    found: dict[str, Any] = {
+    overview: dict[str, Any] = {
         "version": watched.version,
         "age": watched.age,
         "folder": watched.folder.name,
         "runs": [{"key": run.key, "name": run.name} for run in watched.runs.values()],
         "finished": finished,
     }
-    return found if run is None else found | {"run": run.key, **_shown(view_of(run))}
+    return overview if run is None else overview | {"run": run.key, **_shown(view_of(run))}
 
 
 def _shown(view: View) -> dict[str, Any]:
@@ -69,45 +61,29 @@ def _shown(view: View) -> dict[str, Any]:
     return {
         "name": view.run.name,
         "progress": view.progress,
-        "answers": [{"question": one.question, "text": one.text, "calls": one.calls} for one in view.answers],
+        "answers": [{"question": answer.question, "text": answer.text, "calls": answer.calls} for answer in view.answers],
         "warnings": view.warnings,
         "nodes": [
             [
-                f"{one.name}, Byzantine" if one.byzantine else one.name,
-                one.verdict,
-                one.trimmed,
-                one.rejected.total(),
-                one.late,
-                None if one.ratio is None else float(f"{one.ratio:.3g}"),
-                one.reason,
+                f"{account.name}, Byzantine" if account.byzantine else account.name,
+                account.verdict,
+                account.trimmed,
+                account.rejected.total(),
+                account.late,
+                None if account.ratio is None else float(f"{account.ratio:.3g}"),
+                account.reason,
             ]
-            for one in view.accounts
+            for account in view.accounts
         ],
         "panels": [{"title": panel.title, "spec": specification(panel), "notes": panel.notes} for panel in panels],
     }
 
 
 class WatchServer(ThreadingHTTPServer):
-    """Serves the live page of a folder.
+    """An HTTP server for a folder's live page, whose address is in ``url``.
 
-    Parameters
-    ----------
-    watched : Watched
-        The folder.
-    host : str
-        The address to listen on. By default only this machine reaches the page, which has no password.
-    port : int
-        0 for a free one.
-
-    Attributes
-    ----------
-    url : str
-        Of the page.
-
-    Raises
-    ------
-    ConfigurationError
-        If the host is none of this machine's, or the port cannot be had.
+    The page has no password, so by default it listens on localhost only. Port 0 picks a free port. Raises `ConfigurationError`
+    if the host is not this machine, or the port is unavailable.
     """
 
     daemon_threads = True
@@ -115,7 +91,7 @@ class WatchServer(ThreadingHTTPServer):
 
     def __init__(self, watched: Watched, host: str = "127.0.0.1", port: int = 0) -> None:
         require(0 <= port < 2**16, "port", port, "from 0, for a free one, to 65535")
-        require(host != "", "host", host, _HOSTS)  # it would stand for all addresses: nobody asks for that by a variable unset
+        require(host != "", "host", host, _HOSTS)  # an unset variable must not open the page on all interfaces
         self._watched, self._lock = watched, Lock()
         self._fixed = {
             "/": ("html", _file("page.html")),
@@ -123,20 +99,20 @@ class WatchServer(ThreadingHTTPServer):
             "/page.css": ("css", f"{style_sheet()}\n{_file('page.css')}"),
             "/chart-config.json": ("json", json.dumps(CONFIG)),
         }
-        # Another site's page can ask for this one under a name of its own, and its script would then read the answer.
+        # The accepted Host headers, against DNS rebinding.
         self.names = {"localhost", "127.0.0.1", host} if host in ("localhost", "127.0.0.1") else None
         try:
             super().__init__((host, port), _Handler)
-        except (OSError, TypeError) as error:  # a TypeError for what cannot be a name
+        except (OSError, TypeError) as error:  # TypeError: an invalid host name
             if isinstance(error, TypeError | socket.gaierror) or error.errno == errno.EADDRNOTAVAIL:
                 raise ConfigurationError(f"host must be {_HOSTS}, got {host!r}") from error
             raise ConfigurationError(f"port must be free on {host}, got {port}: {error.strerror}") from error
         self.url = f"http://{host}:{self.server_port}/"
 
     def answer(self, path: str) -> tuple[str, str] | None:
-        """Return the type and the text of a path, or None if there is nothing."""
+        """Return the content type's extension and the body for a URL path; None if the path is unknown."""
         parts = urlsplit(path)
-        if parts.path == "/vega.js":  # made when the first page asks, for it takes seconds
+        if parts.path == "/vega.js":  # built on first request, since that takes seconds
             return "js", library()
         if parts.path != "/state.json":
             return self._fixed.get(parts.path)
@@ -155,10 +131,10 @@ class _Handler(BaseHTTPRequestHandler):
         """Answer a request."""
         host = (self.headers.get("Host") or "").rsplit(":", 1)[0]
         known = self.server.names is None or host in self.server.names
-        found = self.server.answer(self.path) if known else None
-        kind, text = found or ("html", "Not found")
+        response = self.server.answer(self.path) if known else None
+        kind, text = response or ("html", "Not found")
         body = text.encode()
-        self.send_response(HTTPStatus.OK if found else HTTPStatus.NOT_FOUND)
+        self.send_response(HTTPStatus.OK if response else HTTPStatus.NOT_FOUND)
         self.send_header("Content-Type", f"{_TYPES[kind]}; charset=utf-8")
         self.send_header("Content-Length", str(len(body)))
         self.send_header("Content-Security-Policy", _POLICY)
@@ -168,7 +144,7 @@ class _Handler(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, format: str, *args: Any) -> None:
-        """Say nothing: the page asks every second."""
+        """Suppress the access log, since the page polls every second."""
 
 
 def _file(name: str) -> str:

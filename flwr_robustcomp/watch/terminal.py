@@ -1,4 +1,4 @@
-"""A run in a terminal: the answers, the nodes, and a strip of the last rounds."""
+"""The terminal view of a run: answers for the operator, and a table of nodes with their recent rounds."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ _COLOURS = {"suspicious": "bold red", "unclear": "yellow", "probably honest": "g
 _MARKS = {"trimmed": ("T", "red"), "rejected": ("R", "magenta"), "late": ("L", "cyan")}
 _MOST_ROWS = 12
 _STRIP = 40
-"""Rounds in a row of the strip."""
+"""The number of recent rounds shown in each node's row."""
 
 
 def screen(view: View) -> RenderableType:
-    """Return a run as something that rich prints."""
+    """Return a run's view as a rich renderable."""
     parts: list[RenderableType] = [_answers(view)]
     if view.accounts:
         parts.append(_nodes(view.accounts, view.records))
@@ -47,11 +47,13 @@ def _nodes(accounts: Sequence[Account], records: Sequence[RoundRecord]) -> Table
     table = Table(box=None, padding=(0, 2, 0, 0))
     for name in ("node", "verdict", "trimmed", "rejected", "late", "x threshold", f"last {len(recent)} rounds"):
         table.add_column(name, no_wrap=True)
-    for one in accounts[:_MOST_ROWS]:
-        name = f"{one.name}, Byzantine" if one.byzantine else one.name
-        ratio = "" if one.ratio is None else f"{one.ratio:.3g}"
-        counts = (str(count or "") for count in (one.trimmed, one.rejected.total(), one.late))
-        table.add_row(Text(name), Text(one.verdict, style=_COLOURS[one.verdict]), *counts, ratio, _strip(one.node, recent))
+    for account in accounts[:_MOST_ROWS]:
+        name = f"{account.name}, Byzantine" if account.byzantine else account.name
+        ratio = "" if account.ratio is None else f"{account.ratio:.3g}"
+        counts = (str(count or "") for count in (account.trimmed, account.rejected.total(), account.late))
+        table.add_row(
+            Text(name), Text(account.verdict, style=_COLOURS[account.verdict]), *counts, ratio, _strip(account.node, recent)
+        )
     if len(accounts) > _MOST_ROWS:
         table.add_row(f"and {len(accounts) - _MOST_ROWS} more")
     return table
@@ -67,5 +69,5 @@ def _strip(node: int, records: Sequence[RoundRecord]) -> Text:
 
 
 def _shown(text: str) -> str:
-    """Return text of a record, which somebody else may have written, so that a terminal only shows it."""
+    """Escape and truncate untrusted text from a record, so that it cannot control the terminal."""
     return printable(text, 400)

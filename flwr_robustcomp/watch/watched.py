@@ -1,4 +1,4 @@
-"""A folder of records that grows: what was appended since the last look, and the runs in it."""
+"""Incremental reading of a folder of records while runs append to it."""
 
 from __future__ import annotations
 
@@ -23,16 +23,9 @@ __all__ = ["Watched", "WatchedRun"]
 
 @dataclass
 class WatchedRun:
-    """One run as far as it has come.
+    """The records of one run so far, with its ``key`` and its ``line`` in the folder's index, if any.
 
-    Attributes
-    ----------
-    key : str
-        Of its cell.
-    line : CellLine or None
-        What the folder's index says of it.
-    rounds : dict of int to RoundRecord
-        By round; the last record of a round counts.
+    ``rounds`` maps each round's number to its most recently written record.
     """
 
     key: str
@@ -41,12 +34,12 @@ class WatchedRun:
 
     @property
     def records(self) -> list[RoundRecord]:
-        """The rounds in their order."""
+        """The round records in ascending order."""
         return [self.rounds[t] for t in sorted(self.rounds)]
 
     @property
     def scenario(self) -> Scenario | None:
-        """What is simulated; None for a deployment, and where this version cannot read it."""
+        """The simulated scenario; None for a deployment, or if this version cannot parse it."""
         if self.line is None or self.line.deployment is not None:
             return None
         from flwr_robustcomp.simulations.scenario import Scenario  # noqa: PLC0415 - only a simulated run needs the simulator
@@ -58,52 +51,44 @@ class WatchedRun:
 
     @property
     def name(self) -> str:
-        """What tells it from other runs."""
+        """A display name: the deployment's name, or the strategy, compressor, attack and seed; else the key."""
         if self.line is not None and self.line.deployment is not None:
             return self.line.deployment
-        if (one := self.scenario) is None:
+        if (scenario := self.scenario) is None:
             return self.key
-        attack = f"{one.byzantine} x {described(one.attack)}" if one.byzantine else "no attack"
-        return f"{described(one.strategy)}, {described(one.compressor)}, {attack}, seed {one.seed}"
+        attack = f"{scenario.byzantine} x {described(scenario.attack)}" if scenario.byzantine else "no attack"
+        return f"{described(scenario.strategy)}, {described(scenario.compressor)}, {attack}, seed {scenario.seed}"
 
     @property
     def metric(self) -> str:
-        """The metric by which its model is judged."""
+        """The name of the run's main metric; "accuracy" if the index does not give one."""
         return "accuracy" if self.line is None or self.line.problem is None else self.line.problem.metric
 
     @property
     def total(self) -> int | None:
-        """How many rounds it will have; None for a deployment, which does not say."""
+        """The planned number of rounds; None for a deployment, which does not record it."""
         return None if self.scenario is None else self.scenario.rounds
 
 
 class Watched:
-    """The record of a folder, read as it grows.
+    """Tails a folder that `robustcomp run`, `compare` or a `Recorder` writes to.
 
-    Parameters
-    ----------
-    folder : Path
-        That `robustcomp run` or `compare`, or a `Recorder`, writes to.
+    Raises `ConfigurationError` if the folder has no record yet.
 
     Attributes
     ----------
     runs : dict of str to WatchedRun
-        By key, in the order in which they began.
+        The runs by key, in the order in which they began.
     version : int
-        Grows with what was read.
+        The number of lines read, by which a caller can detect changes.
     skipped : int
-        Lines that are no rounds.
-
-    Raises
-    ------
-    ConfigurationError
-        If there is no record yet.
+        The number of invalid lines.
     """
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        found = (folder / ROUNDS_FILE).is_file()
-        require(found, "folder", str(folder), f"one that a run writes its record to ({ROUNDS_FILE}); start the run first")
+        exists = (folder / ROUNDS_FILE).is_file()
+        require(exists, "folder", str(folder), f"one that a run writes its record to ({ROUNDS_FILE}); start the run first")
         self._forget()
         self.update()
 
@@ -116,12 +101,12 @@ class Watched:
 
     @property
     def latest(self) -> WatchedRun | None:
-        """The run that had the last round."""
+        """The run that recorded the most recent round."""
         return None if self._latest is None else self.runs[self._latest]
 
     @property
     def age(self) -> float:
-        """Seconds since the record last grew: a run that is stuck says nothing, and this says so."""
+        """The seconds since the record file last changed, which reveal a stalled run."""
         return max(0.0, time.time() - (self.folder / ROUNDS_FILE).stat().st_mtime)
 
     def update(self) -> None:
@@ -142,7 +127,7 @@ class Watched:
         self._update_index()
 
     def _appended(self) -> Iterator[bytes]:
-        """Yield the new lines that have their end; the writer may be in the middle of the next one."""
+        """Yield the newly appended complete lines. A line that is still being written waits for the next call."""
         with open_regular(self.folder / ROUNDS_FILE) as file:
             file.seek(self._read)
             while line := file.readline(LONGEST + 1):

@@ -1,4 +1,4 @@
-"""An app's folder: read it, ship it, and run it in a private copy."""
+"""A Flower app's folder: read its manifest, archive it for a cluster, and run it in a temporary copy."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ __all__ = ["Manifest", "Workspace", "archive", "digest", "read_manifest", "remov
 _COLLECT_SECONDS = 3.0
 _TOOLING = (".git", ".flwr", ".idea", ".vscode", ".*_cache", ".*.swp", ".DS_Store", "__pycache__", "node_modules")
 _MARKERS = ("pyvenv.cfg", "conda-meta", "runs.jsonl", "rounds.jsonl")
-"""A subfolder with one of these is an environment, or holds our own records."""
+"""File names that mark a subfolder as a virtual environment or as this package's output; such folders are ignored."""
 
 _DATA = re.compile(r"\.?(data|datasets?|.*cache)", re.IGNORECASE)
-"""Top-level folders that are kept from run to run, so that data is copied or downloaded once."""
+"""The names of top-level folders that persist between runs, so that data is copied or downloaded only once."""
 
 
 @dataclass(frozen=True)
@@ -77,7 +77,7 @@ def _entries(folder: Path) -> Iterator[Path]:
 
 
 def digest(folder: Path, ignore: Path | None = None) -> str:
-    """Hash the names and contents of the app's files, except for notes, logs and ``ignore``."""
+    """Hash the names and contents of the app's files, except Markdown, logs, diffs and the file ``ignore``."""
     total = hashlib.sha256()
     for path in _entries(folder):
         if path.is_file() and path != ignore and path.suffix not in (".md", ".log", ".out", ".diff"):
@@ -87,7 +87,7 @@ def digest(folder: Path, ignore: Path | None = None) -> str:
 
 
 def archive(folder: Path) -> bytes:
-    """Return the app as a ZIP file, for a machine that lacks it; with the contents of linked folders."""
+    """Return the app as ZIP bytes for a remote worker, including the contents of symlinked folders."""
     buffer = io.BytesIO()
     with zipfile.ZipFile(buffer, "w", strict_timestamps=False) as zipped:
         for entry in _entries(folder):
@@ -97,7 +97,7 @@ def archive(folder: Path) -> bytes:
 
 
 class Workspace:
-    """A temporary copy of an app, from its folder or its `archive`, in which runs take turns."""
+    """A temporary copy of an app, made from its folder or its `archive`. Runs use it one after another."""
 
     def __init__(self, origin: Path, shipped: bytes | None = None) -> None:
         self._temporary = tempfile.TemporaryDirectory(prefix="robustcomp-", ignore_cleanup_errors=True)
@@ -118,7 +118,7 @@ class Workspace:
 
     @contextmanager
     def fresh(self) -> Iterator[None]:
-        """Make the app importable, without the files and the module state of earlier runs."""
+        """Reset the copy's files and make the app importable; on exit, unload its modules. Data folders persist."""
         if time.process_time() - self._collected_at > _COLLECT_SECONDS:
             gc.collect()  # dropped modules are reference cycles, and may hold whole models and data sets
             self._collected_at = time.process_time()
@@ -128,7 +128,7 @@ class Workspace:
             else:
                 path.unlink()
         shutil.copytree(self._pristine, self.folder, symlinks=True, dirs_exist_ok=True)
-        # A namesake that is imported already, such as an installed copy, would be run in the app's place.
+        # An imported module of the same name, such as an installed copy, would be run in the app's place.
         sources = [*self.folder.glob("*.py"), *self.folder.glob("*/__init__.py"), *self.folder.glob("src/*/__init__.py")]
         names = {path.parent.name if path.stem == "__init__" else path.stem for path in sources}
         names -= {*sys.stdlib_module_names, "__main__", "flwr_robustcomp"}
@@ -153,7 +153,7 @@ class Workspace:
 
     @contextmanager
     def entered(self) -> Iterator[None]:
-        """Work in the app's folder, with its output, logs and warnings silenced."""
+        """Change into the copy's folder, and silence output, logs and warnings, for the duration of the context."""
         level = logging.root.manager.disable
         logging.disable()
         try:
@@ -167,7 +167,7 @@ class Workspace:
         self._temporary.cleanup()
 
 
-# Open for good: logging handlers that an app makes keep the stream that they found.
+# Stays open until exit: an app's logging handlers keep a reference to this stream.
 _SINK = open(os.devnull, "w", encoding="utf-8")
 atexit.register(_SINK.close)
 
@@ -175,7 +175,7 @@ _WORKSPACES: dict[tuple[str, str], Workspace] = {}
 
 
 def workspace(app: FlowerApp, shipped: bytes | None = None) -> Workspace:
-    """Return this process's copy of an app."""
+    """Return this process's cached `Workspace` for an app, creating it on first use."""
     if (app.path, app.digest) not in _WORKSPACES:
         _WORKSPACES[app.path, app.digest] = Workspace(Path(app.path), shipped)
     return _WORKSPACES[app.path, app.digest]
@@ -183,13 +183,13 @@ def workspace(app: FlowerApp, shipped: bytes | None = None) -> Workspace:
 
 @atexit.register
 def remove_workspaces() -> None:
-    """Delete this process's copies."""
+    """Delete all temporary copies of apps that this process made."""
     while _WORKSPACES:
         _WORKSPACES.popitem()[1].remove()
 
 
 def _mirror(origin: Path, root: Path) -> Path:
-    """Return an empty stand-in for a folder, amid links to its surroundings, so that ``../data`` still works."""
+    """Recreate the path ``origin`` as an empty folder under ``root``. Its siblings are symlinked, so ``../data`` works."""
     real, mirrored = Path(origin.anchor), root
     for part in origin.parts[1:]:
         (mirrored / part).mkdir(parents=True)

@@ -17,11 +17,11 @@ _KINDS = (
     (r"\b(perplexity|ppl|error|r?mse|mae|wer|cer)\b", "lower"),
     (r"loss", "lower"),
 )
-"""Patterns of metric names and which way is better, the preferred first."""
+"""Patterns of metric names with their better direction, in order of preference as the main metric."""
 
 
 def choose_metric(reported: Mapping[str, float | None], wanted: str = "") -> dict[str, str]:
-    """Return the fields ``metric``, ``label`` and ``better`` of a `FlowerApp`.
+    """Choose an app's main metric, and return it as the `FlowerApp` fields ``metric``, ``label`` and ``better``.
 
     Parameters
     ----------
@@ -59,7 +59,7 @@ def better_of(key: str) -> str | None:
 
 
 def mean_metrics(replies: Sequence[Mapping[str, Any]], weight_key: str) -> dict[str, float]:
-    """Return the mean of each of the replies' metrics whose direction is known, weighted by their examples."""
+    """Average the replies' metrics, weighted by ``weight_key``. Metrics with no known better direction are omitted."""
     means = {}
     for name in filter(better_of, sorted({name for metrics in replies for name in metrics})):
         pairs = [

@@ -1,4 +1,4 @@
-"""An app's ClientApp behind a scenario's mods, with its bytes and time metered."""
+"""A wrapper that runs an app's ClientApp behind a scenario's mods, and measures its traffic and time."""
 
 from __future__ import annotations
 
@@ -22,9 +22,10 @@ __all__ = ["Call", "MeteredApp", "MissingNodeConfig", "by_kind", "usage"]
 
 @dataclass
 class Call:
-    """One message to one node. Sizes are bytes of array data; ``objects`` are Flower's, both ways.
+    """Measurements of one message to a node and its reply.
 
-    ``cpu`` includes ``app_cpu`` and ``mod_cpu``.
+    ``down``, ``up`` and ``state`` are bytes of array data. ``objects`` counts Flower's transfer objects in both directions.
+    Times are in seconds, and ``cpu`` includes ``app_cpu`` and ``mod_cpu``.
     """
 
     kind: str
@@ -50,7 +51,7 @@ class _NodeConfig(dict[str, Any]):
 
 
 class MeteredApp(ClientApp):
-    """Runs ``app`` inside ``mods``, the first outermost, and notes each `Call`."""
+    """A ClientApp that runs ``app`` inside ``mods`` (the first outermost), and records a `Call` for each message."""
 
     def __init__(
         self, app: ClientAppCallable, mods: Sequence[Mod], seed: int, config_of: Callable[[int], dict[str, Any]]
@@ -64,7 +65,7 @@ class MeteredApp(ClientApp):
             self._chain = functools.partial(_through, mod, self._chain)
 
     def __call__(self, message: Message, context: Context) -> Message:
-        """Answer a message. The node draws the same minibatches under every strategy."""
+        """Handle a message. The global generators are seeded first, so minibatches are equal under every strategy."""
         began, clock = time.process_time(), time.monotonic()
         partition = int(context.node_config["partition-id"])
         call = Call(kind_of(message.metadata), partition, array_bytes(message.content), objects_of(message.content))
@@ -107,7 +108,7 @@ def by_kind(calls: Sequence[Call]) -> dict[str, list[Call]]:
 
 
 def usage(calls: Sequence[Call], server_cpu: float) -> RoundRecord:
-    """Return a round's traffic and processor time. Deployed nodes work in parallel, so a phase waits for its busiest link."""
+    """Return a round's traffic and CPU time as record fields. Nodes work in parallel, so a phase costs its busiest link."""
     phases = by_kind(calls).values()
     return {
         "asked": len({call.partition for call in calls if call.kind == "train"}),

@@ -1,4 +1,4 @@
-"""Flower's FedTrimmedAvg inside any app, as the peer of the plugin's recipes."""
+"""Flower's FedTrimmedAvg inside any app, as the baseline for a trial's recipes."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ __all__ = ["with_trimmed_mean"]
 
 
 def with_trimmed_mean(replies: list[Message]) -> list[Message]:
-    """Put the trimmed mean of the models into every reply, in place; the app's strategy then steps with it.
+    """Overwrite every reply's model with the trimmed mean of all, in place, for the app's strategy to aggregate.
 
-    Flower rounds its fifth down. Here at least one value goes at each end, as the plugin rounds its trim up.
+    It trims a fifth at each end. Flower rounds that down; here it is at least one value, as with the plugin's recipes.
     """
     valid = [reply for reply in replies if reply.has_content() and reply.content.array_records]
     keys = [next(iter(reply.content.array_records)) for reply in valid]

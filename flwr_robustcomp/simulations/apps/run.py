@@ -1,4 +1,4 @@
-"""Record one run of an app, as `app.serve` does for a problem."""
+"""Run an app under a scenario and record its rounds, as `app.serve` does for a built-in problem."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _Observe = Callable[[RoundRecord], None]
 
 
 def run_app(app: FlowerApp, scenario: Scenario, observe: _Observe) -> list[RoundRecord]:
-    """Return the records of rounds 0 to T. A run that an attack crashes has diverged; any other failure is raised."""
+    """Run an app and return the records of rounds 0 to T. A crash under attack counts as divergence; other failures raise."""
     run = _Recording(app, scenario, observe, **_roster(app, scenario))
     records = run.records
     try:
@@ -37,7 +37,7 @@ def run_app(app: FlowerApp, scenario: Scenario, observe: _Observe) -> list[Round
 
 
 def _roster(app: FlowerApp, scenario: Scenario) -> dict[str, Any]:
-    """Return the option for ``roster = true``: the sizes that the nodes report when all are honest."""
+    """Return the strategy option for ``roster = true``: a roster of the sizes that the nodes report without attack."""
     if scenario.strategy.params.get("roster") is not True:
         return {}
     trusted = [node_id_of(partition) for partition in scenario.strategy.params.get("trusted", [])]
@@ -57,7 +57,7 @@ class _Recording(Session):
         errors = [call.error for call in phases.get("train", ())]
         if errors and errors[0] is not None and all(errors):
             raise self.failure(errors[0], f" on every node in round {record['round']}") from errors[0]
-        # An app may evaluate every few rounds. But if its nodes were asked and gave no value, the model has none.
+        # An app may evaluate every few rounds. If its nodes evaluated and returned no value, the metric is None.
         if self.app.metric in record or (self.app.metric.startswith("nodes.") and "evaluate" in phases):
             self._latest = record.get(self.app.metric)
         self.records.append(record | {self.app.label: self._latest})

@@ -1,7 +1,7 @@
-"""One run of an unchanged app.
+"""Run an unchanged Flower app in this process, with hooks in its server loop.
 
-The app's ServerApp runs as written. When it starts its loop (a strategy's ``start``, or `Server.fit` of the old API), the
-session swaps the strategy exactly as the trial's diff does, puts the adversary on the wire, and listens to the evaluation.
+The ServerApp runs as written. When it calls a strategy's ``start``, or `Server.fit` of the old API, the session wraps the
+strategy exactly as the trial's diff does, lets the adversary alter replies, and captures the evaluation metrics.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ class AppError(ConfigurationError):
 
 
 class Stop(BaseException):
-    """Ends a session, past the app's ``except Exception``. `Session.run` raises its cause, if it has one."""
+    """Ends a session early, bypassing the app's ``except Exception``. `Session.run` re-raises its cause, if any."""
 
 
 class Session:
@@ -85,9 +85,9 @@ class Session:
     stock, plugin : Strategy or None
         The app's strategy and its replacement, once the loop has started.
     server : PackedStrategy or None
-        The part of the plugin that sends and receives.
+        The plugin's inner strategy, which exchanges the messages.
     rounds, dimension : int
-        The rounds that the app asks for, and the size of its model.
+        The app's number of rounds, and the number of coordinates in its model.
     """
 
     def __init__(self, app: FlowerApp, scenario: Scenario, **strategy_options: Any) -> None:
@@ -104,10 +104,10 @@ class Session:
         self._cpu_mark = 0.0
 
     def on_round(self, record: RoundRecord, calls: Sequence[Call]) -> None:
-        """Take a round, 0 included. Its metrics are named ``server.NAME``, ``nodes.NAME`` and ``train.NAME``."""
+        """Override to receive each round, from 0. Metric keys are ``server.NAME``, ``nodes.NAME`` or ``train.NAME``."""
 
     def on_message(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
-        """Pass a message to a node, as the outermost mod."""
+        """Forward a message to a node as the outermost mod, and collect the reply's training metrics."""
         if self.stock is None and is_training(message):
             masked = any("secagg" in name for name in message.content)
             raise Stop from ConfigurationError(SECAGG_REFUSED if masked else _OWN_LOOP)
@@ -122,7 +122,7 @@ class Session:
 
     @property
     def weight_key(self) -> str:
-        """The metric in which a node counts its examples."""
+        """The name of the metric in which a node reports its number of examples."""
         core = layers_of(self.stock)[-1]
         return "num_examples" if isinstance(core, OldApiStrategy) else getattr(core, "weighted_by_key", "num-examples")
 
@@ -148,12 +148,12 @@ class Session:
             raise ConfigurationError(_OWN_LOOP)
 
     def frames_of(self, error: BaseException) -> list[traceback.FrameSummary]:
-        """Return the places in the app's own code that an exception passed."""
+        """Return the frames of an exception's traceback that lie in the app's code."""
         frames = traceback.extract_tb(error.__traceback__)
         return [frame for frame in frames if Path(frame.filename).is_relative_to(self.workspace.folder)]
 
     def failure(self, error: BaseException, where: str = "") -> AppError:
-        """Describe an exception in one line, with the last place in the app's code that it passed."""
+        """Return an `AppError` that describes an exception in one line, with its innermost location in the app's code."""
         folder = self.workspace.folder
         if frames := self.frames_of(error):
             where += f" at {Path(frames[-1].filename).relative_to(folder)}:{frames[-1].lineno}"
@@ -215,7 +215,7 @@ class Session:
                 self._metrics[f"{source}.{name}"] = float(number) if math.isfinite(number) else None
 
     def _off_the_clock(self, function: Callable[..., Any], *args: Any, **options: Any) -> Any:
-        """Call the app's central evaluation, which is no cost of the strategy."""
+        """Call the app's central evaluation, and exclude its CPU time from the server's."""
         began = time.process_time()
         result = function(*args, **options)
         self._cpu_mark += time.process_time() - began
@@ -233,7 +233,7 @@ class Session:
             if self.server is not None and self.server.reports:
                 record |= simulated_record(self.server.reports[-1], self.grid.partition_of, self.scenario.byzantine_partitions)
             record |= usage(calls, server_cpu)
-        self._inside.close()  # the listener gets its own working directory and terminal back
+        self._inside.close()  # restore the working directory and the output for `on_round`
         try:
             self.on_round(record, calls)
         except Exception as error:
@@ -248,12 +248,12 @@ class Session:
         return self.scenario.strategy.name == UNCHANGED and self.scenario.strategy.params == PEER
 
     def _attribute(self, strategy: Strategy, name: str) -> Any:
-        """Look up an attribute of any strategy. The app's call of ``start`` comes here, whichever class defines that."""
+        """Replace ``Strategy.__getattribute__``, to intercept the app's call of ``start`` on any subclass."""
         value = object.__getattribute__(strategy, name)
         return functools.partial(self._start, strategy, value) if name == "start" and not self._running else value
 
     def _start(self, stock: Strategy, start: Callable[..., Result], /, *args: Any, **options: Any) -> Result:
-        """Stand in for the strategy's ``start``. A round ends when the next one is configured."""
+        """Run the strategy's ``start`` with the session's hooks. A round ends when the next one is configured."""
         self._running, named = True, start_arguments(start, args, options)
         strategy = self._replace(stock, _rounds_of(start, named))
         configure, aggregate, sum_up = strategy.configure_train, strategy.aggregate_train, strategy.aggregate_evaluate
@@ -295,7 +295,7 @@ class Session:
         return result
 
     def _fit(self, server: Any, num_rounds: int, timeout: float | None) -> Any:
-        """Stand in for `Server.fit` of the old API."""
+        """Run `Server.fit` of the old API with the session's hooks."""
         strategy = server.strategy = self._replace(server.strategy, num_rounds)
         server.set_max_workers(1)
         server.client_manager().partition_of = self.grid.partition_of  # so that the plugin waits for no further nodes
@@ -345,7 +345,7 @@ class Session:
 
 
 def _rounds_of(start: Callable[..., Any], named: Mapping[str, Any]) -> int:
-    """Return the number of rounds among the arguments of a ``start``, or their defaults."""
+    """Return the number of rounds that a call of ``start`` requests, from its arguments or their defaults."""
     defaults = {name: parameter.default for name, parameter in inspect.signature(start).parameters.items()}
     counts = {name: value for name, value in (defaults | dict(named)).items() if "rounds" in name and type(value) is int}
     if "num_rounds" not in counts and len(counts) != 1:

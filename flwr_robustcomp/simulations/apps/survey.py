@@ -32,29 +32,27 @@ from flwr_robustcomp.strategies.flower.private import is_private
 __all__ = ["NODES", "Survey", "resolve", "survey"]
 
 NODES = 10
-"""The default size of an app's federation."""
+"""The default number of simulated nodes for an app."""
 
 
 @dataclass(frozen=True)
 class Survey:
-    """Facts about an unchanged app.
+    """Facts about an unchanged app, measured in its first evaluated round.
 
     Attributes
     ----------
     strategy : str
         The class name of its strategy.
-    sampled : int
-        Nodes that train in a round.
-    first_sample : sequence of int
-        Their partition ids, in the surveyed round.
+    sampled, first_sample : int, sequence of int
+        The number of nodes that trained in that round, and their partition ids.
     examples : mapping of int to int
-        The size that each node reports, by node id.
+        The number of examples that each node reports, by node id.
     sources : sequence of Path
-        The files that it imports, relative to its folder.
+        The app's imported files, relative to its folder.
     private : bool
         Whether its strategy is a wrapper for differential privacy.
     differences : bool
-        Whether its replies look like updates, and not like weights.
+        Whether its replies look like updates rather than weights.
     """
 
     strategy: str
@@ -73,7 +71,7 @@ class Survey:
 
 
 def resolve(base: Mapping[str, Any], suite_file: Path | None = None) -> dict[str, Any]:
-    """Complete a suite's base scenario with the facts of its app, if it names one."""
+    """If a suite's base scenario names an app, fill in the app's digest, rounds, metric and dimension from a `survey`."""
     if "app" not in base:
         return dict(base)
     fields = {"nodes": NODES, "error_feedback": "auto", **base}
@@ -92,7 +90,7 @@ def resolve(base: Mapping[str, Any], suite_file: Path | None = None) -> dict[str
 
 
 def survey(app: FlowerApp, nodes: int, seed: int = 0) -> Survey:
-    """Survey an app, once in a process; `ConfigurationError` if it cannot be compared."""
+    """Run an app's first round and return its `Survey`, cached per process. Raises `ConfigurationError` if it is unusable."""
     return _survey(app.model_dump_json(include={"path", "digest", "run_config", "node_config"}), nodes, seed)
 
 
@@ -109,7 +107,7 @@ def _survey(app_json: str, nodes: int, seed: int) -> Survey:
 
 
 class _Probe(Session):
-    """Stops after the first round by which the app has evaluated, or at the end if it only has metrics of training."""
+    """A session that builds a `Survey`. It stops after the first evaluated round, or the last if the app never evaluates."""
 
     def __init__(self, app: FlowerApp, scenario: Scenario) -> None:
         super().__init__(app, scenario)
@@ -177,7 +175,7 @@ class _Probe(Session):
 
 
 def _looks_like_update(request: RecordDict, reply: RecordDict) -> bool:
-    """Whether a reply keeps next to nothing of the model that it was trained from."""
+    """Whether a reply x looks like an update rather than weights: |<w, x>| < ||w||^2 / 4 for the model w sent."""
     with contextlib.suppress(TypeError, ValueError):  # other arrays than the model's, or none that NumPy reads
         model, sent = (next(iter(content.array_records.values()), ArrayRecord()) for content in (request, reply))
         pairs = zip(model.to_numpy_ndarrays(), sent.to_numpy_ndarrays(), strict=True)

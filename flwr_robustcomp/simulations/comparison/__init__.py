@@ -1,6 +1,6 @@
 """Comparisons: `robustcomp compare` and `robustcomp compressors`.
 
-`compare` runs suites, `summary` makes rows and a sentence of them, `plots` draws curves. `compressor_table` measures every
+`compare` runs suites, `summary` tabulates the results, and `plots` draws the curves. `compressor_table` benchmarks every
 compressor. Builds on `runs`, `records`, `scenario` and `problems`.
 """
 

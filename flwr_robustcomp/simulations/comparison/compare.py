@@ -1,4 +1,4 @@
-"""`robustcomp compare`: run suites, and say what they show in a table, a picture, a sentence and a record."""
+"""`robustcomp compare`: run suites, record them, and summarise each in a table, a plot and a sentence."""
 
 from __future__ import annotations
 
@@ -25,21 +25,7 @@ __all__ = ["Finding", "compare", "load_suite"]
 
 @dataclass(frozen=True)
 class Finding:
-    """What one suite showed.
-
-    Attributes
-    ----------
-    suite : Suite
-        What was compared.
-    rows : sequence of Row
-        The table.
-    sentence : str
-        The table in one line.
-    picture : Path
-        The curves.
-    nodes : int
-        m.
-    """
+    """The results of one suite: its table's rows, a one-sentence summary, the path of its plot, and its number of nodes."""
 
     suite: Suite
     rows: Sequence[Row]
@@ -49,19 +35,9 @@ class Finding:
 
 
 def load_suite(path: Path, changes: Mapping[str, Any] = MappingProxyType({})) -> Suite:
-    """Read a suite file, and check that every cell can be run. An app runs one round for that.
+    """Read a suite file, apply ``changes`` as `Suite.from_toml` does, and validate every scenario in it.
 
-    Parameters
-    ----------
-    path : Path
-        The file.
-    changes : mapping of str to object
-        As for `Suite.from_toml`.
-
-    Raises
-    ------
-    ConfigurationError
-        In one line that names the file.
+    If the suite names an app, this runs its first round. Raises a one-line `ConfigurationError` that names the file.
     """
     suite = Suite.from_toml(path, changes)
     with located(path, changes):
@@ -84,24 +60,24 @@ def compare(
     observe: Observe = lambda key, record: None,
     finished: Finished = lambda scenario, record: None,
 ) -> list[Finding]:
-    """Run all cells of all suites together, and make each suite's table and picture.
+    """Run every scenario of the suites, and return each suite's table, plot and summary.
 
     Parameters
     ----------
     suites : dict of str to Suite
-        By the name that pictures and records are filed under.
+        The suites, by the name of their output files.
     out : Path
-        Folder for ``NAME.png``, ``NAME.json`` and the record of every round.
+        The folder for ``NAME.png``, ``NAME.json`` and the round records.
     jobs : int
-        Cells at a time.
+        The number of parallel runs.
     ray_address : str, optional
-        Of an existing cluster.
+        The address of an existing Ray cluster.
     advance : callable
         Called with the number of rounds just finished.
     observe : callable
-        Called with the key of a cell and the record of each of its rounds.
+        Called with a run's key and the record of each of its rounds.
     finished : callable
-        Called with each scenario that has run now, and the record of its last round.
+        Called with each newly finished scenario and the record of its last round.
     """
     suites = {name: _resolved(suite) for name, suite in suites.items()}
     cells = {name: suite.cells() for name, suite in suites.items()}
@@ -133,7 +109,7 @@ def _finding(name: str, suite: Suite, cells: Sequence[SuiteCell], curves: Curves
 
 
 def _panels(cells: Sequence[SuiteCell], curves: Curves) -> list[Panel]:
-    """Return one panel for each setting that strategies face."""
+    """Return one panel of curves for each pair of Byzantine count and attack."""
     panels: dict[tuple[int, str], list[Line]] = {}
     compressors = {cell.group.compressor for cell in cells if cell.group.strategy == cells[0].group.strategy}
     for group, runs in curves_of(cells, curves).items():

@@ -1,4 +1,4 @@
-"""Every compressor measured here and now: bits, entropy, delta on three vectors, and speed beside a memory copy."""
+"""A benchmark of every compressor: bits, entropy, contraction delta on three vectors, and speed relative to a memory copy."""
 
 from __future__ import annotations
 
@@ -22,31 +22,27 @@ __all__ = ["COLUMNS", "Measured", "as_markdown", "cells", "measure"]
 
 _PIXELS, _CLASSES = 64, 10
 _SECONDS, _REPETITIONS = 0.15, 9
-"""A timing is the shortest of up to nine runs, and of fewer where they take longer than this together."""
+"""A timing repeats its call until it has used this many seconds or this many repetitions."""
 
 
 @dataclass(frozen=True)
 class Measured:
-    """One row.
+    """The benchmark results of one compressor. Sizes and times refer to the Gaussian vector.
 
     Attributes
     ----------
-    compressor : Compressor
-        The configuration.
     bits : float
-        Packed bits a coordinate, header included, of the Gaussian vector.
+        Packed bits per coordinate, including the header.
     entropy : float
-        Bits a coordinate that its symbols are worth (`theory.catalogue`).
+        The entropy of its symbols in bits per coordinate, as `theory.catalogue` defines it.
     guaranteed : float or None
-        `Compressor.delta_of` the Gaussian vector's shape.
+        `Compressor.delta_of` the vector's shape.
     gaussian, heavy, gradient : float
-        1 - ||Q(x) - x||^2 / ||x||^2 on the three vectors, one draw.
-    encode, decode : float
-        Seconds, of the Gaussian vector; decoding includes every check of a foreign payload.
-    copy : float
-        Seconds of a plain copy of the same dense vector.
+        The measured delta, 1 - ||Q(x) - x||^2 / ||x||^2, of one draw on each of the three vectors.
+    encode, decode, copy : float
+        Seconds to encode, to validate and decode, and to copy the dense vector.
     dense : int
-        Its bytes.
+        The dense vector's size in bytes.
     """
 
     compressor: Compressor
@@ -75,24 +71,16 @@ COLUMNS = (
     "encode (copies)",
     "decode (copies)",
 )
-"""Of the table, in the terminal and in benchmarks/results/compressors.md, which explains them."""
+"""The column headings of the compressor table; benchmarks/results/compressors.md explains them."""
 
 
 def measure(dimension: int, advance: Callable[[], None] = lambda: None) -> list[Measured]:
-    """Measure the catalogue.
+    """Benchmark every compressor in the catalogue, and call ``advance`` after each.
 
-    Parameters
-    ----------
-    dimension : int
-        d of the vectors, in [100, 10^7]; a gradient's is the nearest that a network of the digits has.
-    advance : callable
-        Called after each row.
-
-    Notes
-    -----
-    The vectors: standard normal; Student's t with 3 degrees of freedom; the gradient of the digits network (`problems.digits`)
-    at its first weights on all training images. Where a compressor is for matrices (`Entry.matrix`), the first two are
-    reshaped to the most nearly square matrix of their size, and the gradient is that of the hidden layer's weights.
+    There are three test vectors: standard normal, Student's t with 3 degrees of freedom, and the full-batch gradient of the
+    digits network (`problems.digits`) at its initial weights. ``dimension``, in [100, 10^7], is their length; the gradient has
+    the nearest length that such a network allows. For matrix compressors (`Entry.matrix`), the first two are reshaped to the
+    most nearly square matrix, and the gradient is that of the hidden layer's weights.
     """
     require(100 <= dimension <= 10**7, "dimension", dimension, "in [100, 10**7]")
     rng = generator(0, "compressor table")
@@ -102,7 +90,7 @@ def measure(dimension: int, advance: Callable[[], None] = lambda: None) -> list[
     source, target = gaussian.numpy(), np.empty(dimension, np.float32)
     copy = _seconds(lambda: np.copyto(target, source))
     rows, threads = [], torch.get_num_threads()
-    torch.set_num_threads(1)  # a client has few cores, and a table made beside other work should not depend on it
+    torch.set_num_threads(1)  # a client has few cores, and one thread is less sensitive to other load
     try:
         for entry in CATALOGUE.values():
             vectors = _shaped(entry, gaussian, heavy, gradients)
@@ -135,7 +123,7 @@ def _row(compressor: Compressor, entry: Entry, gaussian: Tensor, heavy: Tensor, 
 
 
 def cells(row: Measured) -> tuple[str, ...]:
-    """Return a row in the order of `COLUMNS`."""
+    """Format one compressor's results as table cells, in the order of `COLUMNS`."""
     compressor = row.compressor
     kind = "" if compressor.pointwise else " mean"
     return (
@@ -181,7 +169,7 @@ def as_markdown(rows: list[Measured], dimension: int) -> str:
 
 
 def _gradients(dimension: int) -> dict[str, Tensor]:
-    """Return the gradient of a digits network of about this many parameters, (64 + 1 + 10) h + 10, by array."""
+    """Return the gradient, by array, of a digits network with about ``dimension`` parameters: 75 h + 10 for h hidden units."""
     hidden = max(2, round((dimension - _CLASSES) / (_PIXELS + 1 + _CLASSES)))
     problem = Digits(1, 0, hidden=hidden)
     return problem.gradient(0, problem.initial(), lambda labels, classes: labels)
@@ -196,7 +184,7 @@ def _shaped(entry: Entry, gaussian: Tensor, heavy: Tensor, gradients: dict[str, 
 
 
 def _seconds(call: Callable[[], object]) -> float:
-    """Return the shortest time of a call, after one that warms up: what else the machine does only adds to it."""
+    """Return the shortest of several timings of a call, after a warm-up. Other load can only lengthen a timing."""
     call()
     taken: list[float] = []
     while len(taken) < _REPETITIONS and (not taken or sum(taken) < _SECONDS):

@@ -1,4 +1,4 @@
-"""Pictures of curves for papers; matplotlib's object interface, so that no display and no global state is touched."""
+"""Plots of training curves for papers. They use matplotlib's object interface, which needs no display or global state."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ from flwr_robustcomp.errors import ConfigurationError, printable
 __all__ = ["Line", "Panel", "draw"]
 
 Runs = Sequence[Sequence[float]]
-"""The values of each run, round by round."""
+"""A metric's values, indexed by run and then by round."""
 
 Line = tuple[str, Runs]
-"""A label and its runs."""
+"""One plotted curve: its legend label, and the runs to average."""
 
 Panel = tuple[str, Sequence[Line]]
-"""A title and its lines."""
+"""One subplot: its title and its curves."""
 
-# Okabe and Ito's palette, told apart by colour-blind readers too; black last, for references. Dashes and markers survive a
-# print in grey, where several of the colours look alike.
+# Okabe and Ito's palette, which is safe for colour-blind readers; black last, for references. Dashes and markers survive a
+# print in grey, where several of the colours look the same.
 _COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#B8A900", "#000000")
 _MARKERS = "osD^vPX*"
 _STYLES = ("-", "--", "-.", ":")
 
 _MARKED = 8
-"""Markers of a line; each line has them in places of its own, so that equal lines do not hide each other's."""
+"""The approximate number of markers per line. They are staggered, so that coinciding lines stay visible."""
 
 _LABELS = {"accuracy": "accuracy (%)", "error": "error ||w - w*||"}
 
@@ -41,22 +41,20 @@ def draw(
     first_round: int = 0,
     styles: Mapping[str, tuple[int, int]] | None = None,
 ) -> None:
-    """Draw panels of mean curves with a band from the smallest to the largest run, and save them.
+    """Plot the mean curves of runs with min-max bands, and save the figure.
 
     Parameters
     ----------
     path : Path
-        Where to; the ending chooses the format: ``.png``, ``.svg`` or ``.pdf``.
-    title : str
-        Over all panels.
+        The output file: ``.png``, ``.svg`` or ``.pdf``.
     panels : sequence of (title, lines)
-        Side by side, on one vertical axis.
+        Subplots, side by side with a shared vertical axis.
     metric : str
-        Labels the vertical axis. An accuracy is in percent; anything else is drawn on a logarithmic scale.
+        The vertical axis's label. Accuracy is shown in percent, and anything else on a logarithmic scale.
     first_round : int
         The round of the first value.
     styles : mapping of str to (int, int), optional
-        Colour, which also decides the marker, and line style of each label; by default in order of appearance.
+        Each label's indices of colour (and marker) and of line style; by default in order of appearance.
     """
     try:
         from matplotlib.figure import Figure  # noqa: PLC0415 (an extra)
@@ -85,7 +83,7 @@ def draw(
         axis.xaxis.get_major_locator().set_params(integer=True)
         axis.grid(visible=True, which="major", alpha=0.3)
     positive = [mean for mean in shown if mean > 0]
-    if metric != "accuracy" and positive:  # where every run diverged there is nothing to lay a logarithmic axis out for
+    if metric != "accuracy" and positive:  # a logarithmic axis needs a positive value
         _logarithmic(axes[0], min(positive), max(positive))
     axes[0].set_ylabel(_literal(_LABELS.get(metric, metric)))
     figure.suptitle(_literal(title), fontsize=12)
@@ -106,12 +104,12 @@ def draw(
 
 
 def _literal(text: str) -> str:
-    """Return text that matplotlib draws as it is, and does not parse as mathematics."""
+    """Escape text so that matplotlib draws it literally, and does not parse it as mathematics."""
     return "\n".join(printable(line) for line in text.split("\n")).replace("$", r"\$")
 
 
 def _look(look: tuple[int, int], place: int, length: int) -> dict[str, Any]:
-    """Return how a line is drawn: its colour, dashes and marker, and which of its points have one."""
+    """Return matplotlib's style options for a line: colour, dashes, marker and marker positions."""
     step = max(1, length // _MARKED)
     return {
         "color": _COLOURS[look[0] % len(_COLOURS)],
@@ -123,9 +121,9 @@ def _look(look: tuple[int, int], place: int, length: int) -> dict[str, Any]:
 
 
 def _logarithmic(axis: Any, low: float, high: float) -> None:
-    """Give an axis a logarithmic scale: powers of ten, and what lies between where there are few of them.
+    """Make the vertical axis logarithmic, with ticks at powers of ten, and also at 2 and 5 if it spans at most two decades.
 
-    Numbers are plain, such as 0.5, as long as that takes few zeros; an axis that reaches further has powers alone.
+    Labels are plain numbers, unless a wider axis extends beyond 0.001 to 10^6.
     """
     from matplotlib.ticker import FuncFormatter, LogFormatterMathtext, LogLocator, NullFormatter  # noqa: PLC0415 (an extra)
 
@@ -138,7 +136,7 @@ def _logarithmic(axis: Any, low: float, high: float) -> None:
 
 
 def _said(lines: Sequence[Runs]) -> str:
-    """Say how many runs a line stands for, and what its band is."""
+    """Return the legend's title, which gives the number of runs per line and explains the band."""
     counts = sorted({len(runs) for runs in lines})
     if counts in ([], [1]):
         return "1 run"
@@ -147,5 +145,5 @@ def _said(lines: Sequence[Runs]) -> str:
 
 
 def _finite(value: float) -> float:
-    """Return a value, or a gap in its place where a run diverged: infinity would stretch the axis."""
+    """Replace an infinite value by NaN, which leaves a gap in the line and does not stretch the axis."""
     return value if math.isfinite(value) else math.nan

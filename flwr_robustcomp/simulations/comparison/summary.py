@@ -1,4 +1,4 @@
-"""The summary of a comparison: a row for each combination."""
+"""The summary table of a comparison, with a row per combination of attack, compressor and strategy."""
 
 from __future__ import annotations
 
@@ -18,27 +18,21 @@ __all__ = ["Row", "curves_of", "format_metric", "headline", "or_infinite", "summ
 
 @dataclass(frozen=True)
 class Row:
-    """All seeds of one combination.
+    """The results of one combination of attack, compressor and strategy, over all seeds.
 
     Attributes
     ----------
-    group : Group
-        The combination.
-    metric : str
-        The problem's metric.
-    final : float
-        Its mean after the last round; infinite if a run diverged.
-    spread : float
-        Largest minus smallest over the seeds.
+    final, spread : float
+        The mean and the range of the metric after the last round; infinite if a run diverged.
     found : float or None
-        Share of the Byzantine nodes among the trimmed, mean over the second half of the rounds; None where nothing is
-        trimmed or nobody is Byzantine.
+        The fraction of the Byzantine nodes that were trimmed, averaged over the trimming rounds in the second half. None
+        without attackers or trimming, and under client sampling.
     bytes_per_update : float
-        Array data of one client's reply.
+        The mean size of the array data in a client's reply.
     megabytes : float or None
-        Array data of a whole run, both ways, in MB; None where a record does not say.
+        The array data of a whole run in both directions; None if the downlink was not recorded.
     backdoor : float or None
-        Mean success rate of the backdoor after the last round; None under other attacks.
+        The backdoor's mean success rate after the last round; None under other attacks.
     """
 
     group: Group
@@ -52,7 +46,7 @@ class Row:
 
 
 def curves_of(cells: Sequence[SuiteCell], curves: Curves) -> dict[Group, list[list[float]]]:
-    """Return the metric by round, 0 to T, of every seed of every combination; a diverged round is infinite or zero."""
+    """Return the metric in rounds 0 to T for every seed of every combination. A missing value becomes infinity."""
     result: dict[Group, list[list[float]]] = {}
     for cell in cells:
         metric = metric_of(cell.scenario)
@@ -68,7 +62,7 @@ def summarize(cells: Sequence[SuiteCell], curves: Curves) -> list[Row]:
         members = [cell for cell in cells if cell.group == group]
         finals = [run[-1] for run in runs]
         replies = [(cell, record) for cell in members for record in curves[cell.scenario.key][1:]]
-        found = [share for cell, record in replies if (share := _found(cell, record)) is not None]
+        recalls = [share for cell, record in replies if (share := _found(cell, record)) is not None]
         sizes = [r.get("bytes", 0) / (r.get("asked") or cell.scenario.asked) for cell, r in replies]
         volumes = [volume(curves[cell.scenario.key]) for cell in members]
         successes = [rate for cell in members if (rate := curves[cell.scenario.key][-1].get("backdoor")) is not None]
@@ -78,9 +72,9 @@ def summarize(cells: Sequence[SuiteCell], curves: Curves) -> list[Row]:
                 metric_of(members[0].scenario),
                 statistics.fmean(finals),
                 max(finals) - min(finals) if all(map(math.isfinite, finals)) else math.inf,
-                statistics.fmean(found) if found else None,
+                statistics.fmean(recalls) if recalls else None,
                 statistics.fmean(sizes),
-                None if any(one.down is None for one in volumes) else statistics.fmean(one.total for one in volumes) / 1e6,
+                None if any(sent.down is None for sent in volumes) else statistics.fmean(sent.total for sent in volumes) / 1e6,
                 statistics.fmean(successes) if successes else None,
             )
         )
@@ -88,7 +82,7 @@ def summarize(cells: Sequence[SuiteCell], curves: Curves) -> list[Row]:
 
 
 def headline(title: str, nodes: int, rows: Sequence[Row]) -> str:
-    """Return one sentence on the hardest setting: where the first strategy of the suite ends, and where the others do."""
+    """Return one sentence that compares the suite's first strategy with the others, under the most Byzantine nodes."""
     hardest = max(row.group.byzantine for row in rows)
     subject = next(row for row in rows if row.group.byzantine == hardest)
     others = [r for r in rows if r is not subject and _setting(r) == _setting(subject)]
@@ -124,12 +118,12 @@ def _final(row: Row) -> str:
 
 
 def or_infinite(value: float | None) -> float:
-    """Return a recorded value; a record has None where a run diverged."""
+    """Return a recorded value as a float. None, which marks a diverged run, becomes infinity."""
     return math.inf if value is None else float(value)
 
 
 def _found(cell: SuiteCell, record: RoundRecord) -> float | None:
-    """Return the share of the Byzantine nodes that one round trimmed, for rounds of the second half; None of a sample."""
+    """Return the fraction of Byzantine nodes trimmed in a round; None in the first half, if sampled, or if not applicable."""
     scenario = cell.scenario
     sampled = scenario.sampled or record.get("asked", scenario.nodes) != scenario.nodes
     if scenario.byzantine == 0 or sampled or not record.get("trimmed") or 2 * record["round"] <= scenario.rounds:

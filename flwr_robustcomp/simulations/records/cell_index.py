@@ -1,4 +1,4 @@
-"""The index of a folder's runs: which scenario a key stands for, and what only the run that can build it knows."""
+"""The index of a folder's runs (``cells.jsonl``): each run's key, scenario, and facts about its problem and compressor."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ __all__ = ["CELLS_FILE", "cell_lines", "check_folder", "described", "in_words", 
 
 
 def cell_lines(scenarios: Iterable[Scenario], resumed: Mapping[str, Scenario] | None = None) -> Iterator[RoundRecord]:
-    """Yield the lines of some scenarios in the index.
+    """Yield the index line of each scenario.
 
-    Facts of the problem and of the compressor stand in it, so that a report need build neither: the folder may come from
-    somebody else. ``resumed`` has, by key, the scenarios that run in their place with stored defaults.
+    A line includes facts about the problem and the compressor, so that a report need not build them from an untrusted folder.
+    ``resumed`` maps a key to the scenario that actually runs, with the folder's stored defaults.
     """
     facts: dict[str, dict[str, Any]] = {}
     models: dict[str, dict[str, Tensor]] = {}
@@ -54,7 +54,7 @@ def cell_lines(scenarios: Iterable[Scenario], resumed: Mapping[str, Scenario] | 
 
 
 def check_folder(out: Path, scenario: Scenario) -> None:
-    """Raise `ConfigurationError` if a folder holds a run of another scenario: a report would take the two for a comparison."""
+    """Raise `ConfigurationError` if ``out`` holds a different scenario, which a report would mistake for a comparison."""
     others = {line.cell: line.scenario for line in read_cells(out) if line.cell != scenario.key}
     if others:
         first = next(iter(others.values()))
@@ -66,11 +66,11 @@ def check_folder(out: Path, scenario: Scenario) -> None:
 
 
 def in_words(fields: dict[str, Any]) -> str:
-    """Return what tells a recorded scenario from others in one line, as far as it can be read."""
+    """Describe a recorded scenario in one line, or say that this version cannot parse it."""
     try:
-        one = Scenario.parse(fields)
+        scenario = Scenario.parse(fields)
     except ConfigurationError:
         return "a scenario that this version cannot read"
-    attack = f"{one.byzantine} x {described(one.attack)}" if one.byzantine else "no attack"
-    parts = (one.subject, f"{one.nodes} nodes", attack, described(one.compressor), described(one.strategy))
-    return printable(f"{', '.join(parts)}, {one.rounds} rounds, seed {one.seed}")
+    attack = f"{scenario.byzantine} x {described(scenario.attack)}" if scenario.byzantine else "no attack"
+    parts = (scenario.subject, f"{scenario.nodes} nodes", attack, described(scenario.compressor), described(scenario.strategy))
+    return printable(f"{', '.join(parts)}, {scenario.rounds} rounds, seed {scenario.seed}")

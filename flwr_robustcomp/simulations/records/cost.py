@@ -12,16 +12,14 @@ from typing import Any
 __all__ = ["COSTS_FILE", "Meter"]
 
 COSTS_FILE = "costs.jsonl"
-"""One line for each run that ended: ``{"cell": key, "seconds", "seconds_per_round", "peak_memory"}``."""
+"""The file with each finished run's time and memory: ``{"cell": key, "seconds", "seconds_per_round", "peak_memory"}``."""
 
 
 class Meter:
-    """Measures one run in this process, from its construction on.
+    """Measures the wall time and peak memory of one run, starting at construction.
 
-    Notes
-    -----
-    The peak is of the whole process, interpreter and libraries included. Linux can forget an earlier run's peak, and is asked
-    to; elsewhere it is the largest of all runs of the process so far.
+    The peak covers the whole process, including interpreter and libraries. It is reset on Linux; elsewhere it includes the
+    process's earlier runs.
     """
 
     def __init__(self) -> None:

@@ -1,4 +1,4 @@
-"""Recorded deployments for readers that know scenarios: each is a scenario that names no part of a simulation."""
+"""Placeholder scenarios for recorded deployments, so that reports can read them like simulations."""
 
 from __future__ import annotations
 
@@ -13,26 +13,27 @@ from flwr_robustcomp.simulations.scenario import Scenario
 __all__ = ["AS_DEPLOYED", "as_scenarios", "known_settings"]
 
 AS_DEPLOYED = Component(name="as-deployed")
-"""Stands for what the record of a deployment does not say."""
+"""The placeholder for a deployment's strategy and compressor, which its record does not name."""
 
 
 def known_settings(scenario: Scenario) -> dict[str, Any]:
-    """Return the settings of a run that its record tells: all of a simulation, and few of a deployment."""
+    """Return a run's recorded settings: all for a simulation, and only name, nodes and rounds for a deployment."""
     if scenario.strategy != AS_DEPLOYED:
         return scenario.model_dump(exclude_none=True)
     return {"deployment": scenario.problem.name, "nodes": scenario.nodes, "rounds": scenario.rounds}
 
 
 def as_scenarios(lines: Mapping[str, CellLine], curves: Curves) -> tuple[dict[str, CellLine], Curves]:
-    """Return a folder's index and its rounds with a scenario, and the key of it, for each deployment.
+    """Return a folder's index and rounds, with each deployment given a placeholder scenario and that scenario's key.
 
-    Its nodes are all that were ever heard of, and its rounds those that there are so far.
+    The scenario counts every node ever kept, trimmed or late, and the rounds so far. A deployment with fewer than two records
+    is dropped.
     """
-    found, rounds = dict(lines), dict(curves)
+    index, rounds = dict(lines), dict(curves)
     for name, line in lines.items():
         if line.deployment is None:
             continue
-        del found[name]
+        del index[name]
         records = rounds.pop(name, [])
         if len(records) < 2:
             continue
@@ -44,6 +45,6 @@ def as_scenarios(lines: Mapping[str, CellLine], curves: Curves) -> tuple[dict[st
             strategy=AS_DEPLOYED,
             rounds=records[-1]["round"],
         )
-        found[scenario.key] = line.model_copy(update={"cell": scenario.key, "scenario": scenario.model_dump()})
+        index[scenario.key] = line.model_copy(update={"cell": scenario.key, "scenario": scenario.model_dump()})
         rounds[scenario.key] = records
-    return found, rounds
+    return index, rounds

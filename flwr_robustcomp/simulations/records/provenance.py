@@ -17,26 +17,20 @@ from flwr_robustcomp.simulations.scenario.suite import Suite
 __all__ = ["RUNS_FILE", "VERSIONS_OF", "note_start"]
 
 RUNS_FILE = "runs.jsonl"
-"""One line for each command that wrote to the folder, so that a resumed comparison keeps the account of its start."""
+"""The file with one line per command that wrote to the folder, so that resuming keeps the earlier provenance."""
 
 VERSIONS_OF = ("flwr-robustcomp", "flwr", "numpy", "ray", "torch")
 """The packages whose versions can change a result."""
 
 
 def note_start(out: Path, arguments: Sequence[str], suites: Mapping[str, Suite] | None = None) -> None:
-    """Append to a folder's account what is about to run.
+    """Append the command, time, package versions and machine to the folder's ``runs.jsonl``.
 
-    Parameters
-    ----------
-    out : Path
-        The folder of the record.
-    arguments : sequence of str
-        Of the command line, without the program's name.
-    suites : mapping of str to Suite, optional
-        What is compared, by name: a report knows from it which runs are still missing.
+    ``arguments`` is the command line without the program's name. The ``suites`` are stored by name, so that a report can tell
+    which runs are still missing.
     """
     entry: dict[str, Any] = {
-        # A path that is no Unicode text, as Python holds it, is no JSON that a reader takes.
+        # Escape the surrogates of undecodable paths, which the reader of records rejects.
         "command": shlex.join(["robustcomp", *arguments]).encode("utf-8", "backslashreplace").decode(),
         "started": datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
         "versions": {name: version for name in VERSIONS_OF if (version := _version(name)) is not None},

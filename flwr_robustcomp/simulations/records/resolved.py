@@ -47,7 +47,7 @@ _REGISTRIES: dict[str, Mapping[str, Callable[..., Any]]] = {
 _DEFENCES = (DEFENCE, FORMER, default_filters(()))
 
 Tables = dict[str, dict[str, Any]]
-"""Name and parameters of components, by the scenario's field."""
+"""The name and parameters of each component, keyed by its field in the scenario."""
 
 
 def resolved(scenario: Scenario) -> Tables:
@@ -59,7 +59,7 @@ def resolved(scenario: Scenario) -> Tables:
 
 
 def _default_filters(tables: Tables) -> str:
-    """Return what the strategy will choose; for a compressor of your own, what it chooses for a dense one."""
+    """Return the filters that the strategy will use by default. A user-defined compressor is treated as dense."""
     strategy = tables["strategy"]
     if strategy["name"] != "robust-compressed" or strategy.get("rule") != "mean":
         return RECIPE
@@ -69,7 +69,7 @@ def _default_filters(tables: Tables) -> str:
 
 @functools.lru_cache(maxsize=256)
 def _compressors(text: str) -> tuple[Compressor, ...]:
-    """Return those that a compressor's table names; none if it has an import path, which is not followed here."""
+    """Build the compressors that a JSON table configures; none if it has an import path, which is never imported here."""
     table = json.loads(text)
     if any(":" in str(value) for value in flatten(table).values()):
         return ()
@@ -77,7 +77,7 @@ def _compressors(text: str) -> tuple[Compressor, ...]:
 
 
 def _with_filters(stored: Mapping[str, Any], *, rooted: bool) -> Mapping[str, Any]:
-    """Return stored settings with the filters that ran. Under a choice of compressors, they were once left out."""
+    """Fill in the filters that a stored run used. Older records omitted them when the compressor was one of `CHOICES`."""
     strategy, compressor = stored.get("strategy"), stored.get("compressor")
     if not isinstance(strategy, dict) or not isinstance(compressor, dict) or compressor.get("name") not in CHOICES:
         return stored
@@ -103,9 +103,10 @@ def _written(fields: Mapping[str, Any]) -> list[tuple[str, str]]:
 
 
 def as_recorded(cells: Mapping[str, Scenario], lines: Iterable[CellLine], out: Path) -> dict[str, Scenario]:
-    """Return cells, by their original keys, with the defaults of a folder's recorded runs; log those that have changed.
+    """Return the scenarios under their original keys, pinned to the defaults stored in the folder. Log any that differ now.
 
-    A cell that has not run yet takes the defaults of the runs that share a component with it, so a table has one behaviour.
+    A scenario that has not run yet takes the defaults of recorded runs with the same component, so that one table stays
+    consistent.
     """
     by_cell: dict[str, Mapping[str, Any]] = {}
     by_pair: dict[tuple[str, str, bool], dict[str, Any]] = {}
@@ -135,7 +136,7 @@ def as_recorded(cells: Mapping[str, Scenario], lines: Iterable[CellLine], out: P
 
 
 def _pair(fields: Mapping[str, Any]) -> tuple[str, str, bool]:
-    """Return what a scenario's default filters depend on."""
+    """Return the key that determines a scenario's default filters: strategy, compressor, and whether it has root samples."""
     written = dict(_written(fields))
     return written.get("strategy", ""), written.get("compressor", ""), bool(fields.get("root_samples"))
 
@@ -164,7 +165,7 @@ def _pinned(scenario: Scenario, stored: Mapping[str, Any]) -> Scenario:
         elif pins := {key: value for key, value in table.items() if current.get(key) != value}:
             changes[field] = getattr(scenario, field).model_dump() | pins
     written = [str(value) for value in flatten(scenario.model_dump()).values()]
-    for key, value in flatten(changes).items():  # a folder may come from somebody else
+    for key, value in flatten(changes).items():  # the folder is untrusted
         require(":" not in str(value) or str(value) in written, f"the stored {key}", value, "no import path")
     return scenario.varied(**changes) if changes else scenario
 

@@ -1,4 +1,4 @@
-"""`robustcomp report`: what a folder of records shows, as one self-contained page, with its tables and pictures as files.
+"""`robustcomp report`: turn a folder of records into one self-contained HTML page, and export its tables and charts.
 
 Builds on `records` and `scenario`, and on the names in `problems`. It starts no run.
 """
@@ -18,13 +18,13 @@ from flwr_robustcomp.simulations.report.trial import verdict_of
 __all__ = ["PAGE_FILE", "PAIRS_FILE", "report", "side_by_side"]
 
 PAGE_FILE = "report.html"
-"""The page, in the folder of the records."""
+"""The report's file name, in the folder of the records."""
 
 PAIRS_FILE = "side-by-side.html"
-"""The page that holds a folder against another one, in the second of them."""
+"""The file name of the page that compares two folders; it is written to the second."""
 
 _LONGEST = 2000
-"""Characters of a printed line: names in a record may be of any length."""
+"""The most characters in a printed summary line, since names in a record may have any length."""
 
 
 def report(
@@ -34,37 +34,37 @@ def report(
     latex: Path | None = None,
     figures: Format | None = None,
 ) -> tuple[Path, list[str], list[Path]]:
-    """Write the report of a folder; an unfinished comparison is reported as far as it got.
+    """Write the HTML report of a folder of records. Unfinished comparisons are reported with their finished runs.
 
     Parameters
     ----------
     folder : Path
-        That `robustcomp compare`, `run` or `reproduce` wrote to.
+        The output folder of `robustcomp compare`, `run`, `trial` or `reproduce`.
     csv, latex : Path, optional
-        Folders for the tables in these forms.
+        Folders to export the tables to, in these formats.
     figures : {"svg", "pdf", "png"}, optional
-        Also draw the pictures, into ``FOLDER/figures``.
+        Also save the charts in this format, to ``FOLDER/figures``.
 
     Returns
     -------
     page : Path
         ``FOLDER/report.html``.
     words : list of str
-        The summaries, and what could not be read; fit to be printed, whatever the folder calls its runs.
+        The summaries or a trial's verdict, and a notice of unreadable lines; escaped for a terminal.
     files : list of Path
-        Everything else that was written.
+        The exported files.
 
     Raises
     ------
     ConfigurationError
-        If the folder holds no record, or something cannot be written, or a folder to write to is a link inside it.
+        If the folder holds no record, a file cannot be written, or an export would follow a symbolic link in the folder.
     """
     check_format(figures)
     study = read_study(folder)
     trial = verdict_of(study)
     parts = chapters(study, trial)
     pictures = None if figures is None else folder / "figures"
-    # A link on the way, in a folder that somebody else made, would have everything written where they like.
+    # A symbolic link in an untrusted folder could redirect the exports anywhere.
     for name, target in (("csv", csv), ("latex", latex), ("figures", pictures)):
         if target is not None and (link := foreign_link(target, folder)):
             raise ConfigurationError(f"{name} must go to a folder of its own, got a link at {str(link)!r}")
@@ -81,32 +81,27 @@ def report(
 
 
 def side_by_side(first: Path, second: Path) -> tuple[Path, list[str]]:
-    """Write a page that shows what two folders have in common, for example before and after a change.
-
-    Parameters
-    ----------
-    first, second : Path
-        Folders that `robustcomp compare`, `run` or `reproduce` wrote to.
+    """Write a page that compares the results in two folders of records, for example before and after a change.
 
     Returns
     -------
     page : Path
         ``SECOND/side-by-side.html``.
     words : list of str
-        What ended better, worse and alike in the second one; fit to be printed.
+        For each comparison, the number of better, worse and similar results in ``second``; escaped for a terminal.
 
     Raises
     ------
     ConfigurationError
-        If a folder holds no record, they have no comparison in common, or the page cannot be written.
+        If a folder holds no record, the two share no comparison, or the page cannot be written.
     """
     names = (first.name, second.name) if first.name != second.name else (str(first), str(second))
     shown = (printable(names[0]), printable(names[1]))
-    found = [pair for pair in pairs(read_study(first), read_study(second), shown) if pair.rows]
-    if not found:
+    shared = [pair for pair in pairs(read_study(first), read_study(second), shown) if pair.rows]
+    if not shared:
         raise ConfigurationError(f"folders must have finished runs in common, got {str(first)!r} and {str(second)!r}")
-    page = _write(second, PAIRS_FILE, render_pairs(found, shown))
-    return page, [printable(pair.words, _LONGEST) for pair in found]
+    page = _write(second, PAIRS_FILE, render_pairs(shared, shown))
+    return page, [printable(pair.words, _LONGEST) for pair in shared]
 
 
 def _write(folder: Path, name: str, page: str) -> Path:

@@ -1,4 +1,4 @@
-"""A block of the page: panels that share a legend, and the table that says the same in text."""
+"""Blocks of the report: chart panels that share a legend, with a table of the same data."""
 
 from __future__ import annotations
 
@@ -17,25 +17,19 @@ __all__ = ["Block", "band", "thinned"]
 P = TypeVar("P", bound=Panel, covariant=True)
 
 _POINTS = 80
-"""Points of a line: more would not show on a panel, and would make the page heavy."""
+"""The most points drawn per line; more would be invisible and enlarge the page."""
 
 
 @dataclass(frozen=True)
 class Block(Generic[P]):
-    """Panels and their table.
+    """Chart panels of one kind, drawn side by side, and a table as their text alternative.
 
     Attributes
     ----------
-    title : str
-        Names the block among its neighbours.
-    charts : sequence of Panel
-        Drawn side by side, all of one kind.
-    table : Table
-        Their text alternative.
     compressor : str or None
-        The only one that it shows; None where it shows several.
+        The compressor shown; None if there are several.
     sides : sequence of str
-        What charts at even and at odd places show, where they stand in pairs.
+        If the panels come in pairs, the headings of the left and the right one.
     """
 
     title: str
@@ -46,24 +40,24 @@ class Block(Generic[P]):
 
     @property
     def legend(self) -> list[tuple[str, int]]:
-        """The labels of all lines with their looks, in the order of the looks."""
+        """The label and style index of every line, sorted by style index."""
         return sorted({entry for chart in self.charts for entry in chart.legend}, key=lambda entry: entry[1])
 
     @property
     def marks(self) -> bool:
-        """Whether its panels show marks, and no lines."""
+        """Whether the panels are scatter plots."""
         return any(isinstance(chart, Points) for chart in self.charts)
 
 
 def thinned(count: int) -> list[int]:
-    """Return the positions to draw of a line of ``count`` points, evenly spaced, both ends included."""
+    """Return at most `_POINTS` evenly spaced indices into ``count`` points, including both ends."""
     if count <= _POINTS:
         return list(range(count))
     return sorted({round(i * (count - 1) / (_POINTS - 1)) for i in range(_POINTS)})
 
 
 def band(label: str, look: int, seeds: Iterable[Sequence[float | None]]) -> Series:
-    """Return the mean and the range of each round from 1, over the seeds whose value is neither None nor NaN."""
+    """Return a line of the mean over seeds from round 1, with a min-max band. None and NaN values are ignored."""
     known = [[float(v) for v in column if v is not None and not math.isnan(v)] for column in zip(*seeds, strict=False)]
     at = thinned(len(known))
     mid, low, high = ([of(known[i]) if known[i] else math.nan for i in at] for of in (statistics.fmean, min, max))

@@ -16,21 +16,14 @@ from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK
 __all__ = ["Card", "cards"]
 
 _NAMED = 3
-"""Defences that a card names; it counts the others."""
+"""The most defences that a card lists by name; the rest are only counted."""
 
 
 @dataclass(frozen=True)
 class Card:
-    """One finding.
+    """One finding at the top of a report: a topic (``label``), a short result (``headline``) and its evidence (``words``).
 
-    Attributes
-    ----------
-    label : str
-        What it is about.
-    headline, words : str
-        The finding, and what it rests on.
-    verdict : {"holds", "beaten", "none"}
-        Its colour.
+    ``verdict`` sets the colour: "holds", "beaten" or "none".
     """
 
     label: str
@@ -40,13 +33,13 @@ class Card:
 
 
 def cards(section: Section, verdicts: Verdicts) -> list[Card]:
-    """Return the cards of a comparison; none where no run has finished."""
+    """Return a comparison's summary cards: the best defence, the attacks that succeed, and the traffic saved."""
     attacks = [setting for setting in section.settings if setting[1] != NO_ATTACK]
     best = _most_robust(section, verdicts, attacks)
-    found = [] if best is None else [_use(section, verdicts, attacks, best)]
+    findings = [] if best is None else [_use(section, verdicts, attacks, best)]
     if verdicts.comparable:
-        found += [card for setting in attacks if (card := _beats(section, verdicts, setting))]
-    return [*found, *([_bytes(section, verdicts, best)] if best and section.runs else [])]
+        findings += [card for setting in attacks if (card := _beats(section, verdicts, setting))]
+    return [*findings, *([_bytes(section, verdicts, best)] if best and section.runs else [])]
 
 
 def _most_robust(section: Section, verdicts: Verdicts, attacks: list[Setting]) -> Defence | None:
@@ -67,7 +60,7 @@ def _most_robust(section: Section, verdicts: Verdicts, attacks: list[Setting]) -
 
 
 def _worst(verdicts: Verdicts, defence: Defence, settings: list[Setting]) -> tuple[float, Setting]:
-    """Return the largest cost of a defence, and the setting in which it has it."""
+    """Return a defence's worst result, as a `Verdicts.cost`, and the setting in which it occurs."""
     return max(((verdicts.cost(verdicts.finals[defence, setting]), setting) for setting in settings), key=lambda pair: pair[0])
 
 
@@ -89,7 +82,7 @@ def _use(section: Section, verdicts: Verdicts, attacks: list[Setting], best: Def
 
 
 def _beats(section: Section, verdicts: Verdicts, setting: Setting) -> Card | None:
-    """Say which defences an attack beats; None where it beats none."""
+    """Return a card that names the defences an attack beats; None if it beats none."""
     beaten = [defence for defence, _ in verdicts.ranked(setting) if verdicts.beaten(defence, setting)]
     if not beaten:
         return None
@@ -105,16 +98,16 @@ def _beats(section: Section, verdicts: Verdicts, setting: Setting) -> Card | Non
 
 
 def _bytes(section: Section, verdicts: Verdicts, best: Defence) -> Card:
-    own = section.of(strategy=best.strategy, compressor=best.compressor)
-    saved, ways = _saving(own, section.dimension)
+    best_runs = section.of(strategy=best.strategy, compressor=best.compressor)
+    saved, ways = _saving(best_runs, section.dimension)
     headline = "no saving known" if math.isnan(saved) else f"{quantity(saved, None)} times fewer bytes"
     words = f"{name_of(section, best)}, {ways}, against the dense model."
     average = next((run for run in section.runs if run.is_dense_average and run.cell.group.attack == NO_ATTACK), None)
     clean = verdicts.clean(best)
     group = None if average is None else average.cell.group
     dense = None if group is None else verdicts.clean(Defence(group.compressor, group.strategy))
-    if clean is not None and dense is not None and not own[0].is_dense_average:
-        baseline = "the unchanged app" if own[0].cell.scenario.app else "dense FedAvg"
+    if clean is not None and dense is not None and not best_runs[0].is_dense_average:
+        baseline = "the unchanged app" if best_runs[0].cell.scenario.app else "dense FedAvg"
         words += f" Without attack it ends at {clean.short}, and {baseline} at {dense.short}."
     return Card("Traffic", headline, _sentence(words))
 
@@ -124,14 +117,14 @@ def _sentence(words: str) -> str:
 
 
 def _saving(runs: list[Run], dimension: int | None) -> tuple[float, str]:
-    """Return how many times less is sent than with the dense model, and which ways that counts."""
+    """Return the factor by which traffic is below dense, and the directions counted, as text."""
     volumes = [volume(run.records) for run in runs]
-    both = [one.dense / one.total for one in volumes if one.dense and one.down is not None and one.total]
+    both = [sent.dense / sent.total for sent in volumes if sent.dense and sent.down is not None and sent.total]
     if both:
         return statistics.fmean(both), "both ways"
     up = [
-        4 * dimension * run.cell.scenario.asked * (len(run.records) - 1) / one.up
-        for run, one in zip(runs, volumes, strict=True)
-        if dimension and one.up
+        4 * dimension * run.cell.scenario.asked * (len(run.records) - 1) / sent.up
+        for run, sent in zip(runs, volumes, strict=True)
+        if dimension and sent.up
     ]
     return (statistics.fmean(up) if up else math.nan), "to the server"

@@ -1,4 +1,4 @@
-"""The contraction that was measured, delta = 1 - ||Q(p) - p||^2 / ||p||^2, against what the theorems ask for."""
+"""Report charts of the measured contraction, delta = 1 - ||Q(p) - p||^2 / ||p||^2, and the delta that the theorems need."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ __all__ = ["contraction"]
 
 
 def contraction(section: Section) -> list[Block[Chart]]:
-    """Return one block for each defence whose rounds recorded a delta: a panel for each setting, a line for each compressor.
+    """Chart the measured delta by round: a block per defence, a panel per setting, and a line per compressor.
 
-    Theorem 2 is asked for the shares of Byzantine nodes and of nodes left out in the last round. It asks less of a compressor
-    that projects, so that there can be two answers.
+    Reference lines show the delta that Theorem 2 needs, given the Byzantine fraction and the fraction excluded in the last
+    round. It needs less from a projecting compressor, so a panel may have several such lines.
     """
     blocks, looks = [], {name: look for look, name in enumerate(section.compressors)}
     for strategy in section.strategies:
@@ -29,18 +29,18 @@ def contraction(section: Section) -> list[Block[Chart]]:
             series = []
             lines: dict[float, list[str]] = {}
             for compressor in section.compressors_of(strategy):
-                own = section.of(strategy=strategy, compressor=compressor, byzantine=setting[0], attack=setting[1])
-                own = [run for run in own if any(record.get("delta") is not None for record in run.records)]
-                if not own:
+                runs = section.of(strategy=strategy, compressor=compressor, byzantine=setting[0], attack=setting[1])
+                runs = [run for run in runs if any(record.get("delta") is not None for record in run.records)]
+                if not runs:
                     continue
-                asked = _asked(own[0])
-                line = band(compressor, looks[compressor], ([r.get("delta") for r in run.records[1:]] for run in own))
+                asked = _asked(runs[0])
+                line = band(compressor, looks[compressor], ([r.get("delta") for r in run.records[1:]] for run in runs))
                 series.append(line)
                 if math.isfinite(asked):
                     lines.setdefault(asked, []).append(compressor)
                 late = [v for v in line.mid[len(line.mid) // 2 :] if math.isfinite(v)]
                 measured = statistics.fmean(late) if late else math.nan
-                rows.append([section.name_of(setting), compressor, *map(_text, (measured, own[0].guaranteed, asked))])
+                rows.append([section.name_of(setting), compressor, *map(_text, (measured, runs[0].guaranteed, asked))])
             if series:
                 rounds = Axis("round", 0, max(series[0].x))
                 x, next_look = series[0].x, len(section.compressors)
@@ -57,7 +57,7 @@ def contraction(section: Section) -> list[Block[Chart]]:
 
 
 def _asked(run: Run) -> float:
-    """Return the delta that Theorem 2 needs, infinite where no delta will do, NaN where the theorem does not speak."""
+    """Return the delta that Theorem 2 needs; infinite if no delta suffices, NaN if the theorem does not apply."""
     scenario = run.cell.scenario
     alpha, beta = scenario.byzantine / scenario.nodes, len(filtered(run.records[-1])) / scenario.asked
     if not alpha <= beta < 0.5:  # the theorems trim at least the Byzantine share

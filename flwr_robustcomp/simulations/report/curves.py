@@ -1,4 +1,4 @@
-"""The metric against rounds, with a block for each compressor, against virtual time, and against traffic."""
+"""Report charts of the metric against rounds, virtual time and traffic."""
 
 from __future__ import annotations
 
@@ -16,34 +16,37 @@ from flwr_robustcomp.simulations.report.tables import MISSING, Table
 __all__ = ["against_bytes", "against_rounds", "against_time", "lone_compressors"]
 
 _CHECKPOINTS = (0.25, 0.5, 0.75, 1.0)
-"""Shares of the rounds whose values stand in the tables."""
+"""The fractions of a run at which the tables list the metric."""
 
 _AXIS = {True: "megabytes, both ways", False: "megabytes sent by all nodes; the way down is not recorded"}
-"""The axis of traffic, by whether every record says what was sent to the nodes."""
+"""The label of the traffic axis, by whether every run recorded its downlink."""
 
 
 def lone_compressors(section: Section) -> set[str]:
-    """Return the compressors that one defence alone brings along, where the others share some: it joins their panels."""
+    """Return the compressors used by only one defence, whose curves join the other compressors' panels.
+
+    The set is empty if no compressor is shared by several defences.
+    """
     users = {compressor: section.strategies_of(compressor) for compressor in section.compressors}
     lone = {compressor for compressor, of in users.items() if len(of) == 1}
     return lone if lone != set(users) else set()
 
 
 def against_rounds(section: Section) -> list[Block[Chart]]:
-    """Return one block for each compressor, with a panel for each setting and a line for each defence.
+    """Chart the metric by round: a block per compressor, a panel per setting, and a line per defence.
 
-    Dense FedAvg stands in every block, wherever it was run.
+    Dense FedAvg, if it was run, appears in every block as the baseline.
     """
     lone = lone_compressors(section)
     joining = [run for run in section.runs if run.cell.group.compressor in lone or run.is_dense_average]
     looks = {name: look for look, name in enumerate(section.strategies)}
     blocks = []
     for compressor in [name for name in section.compressors if name not in lone]:
-        own = section.of(compressor=compressor)
-        runs = own + [run for run in joining if run.cell.group.compressor != compressor]
+        compressor_runs = section.of(compressor=compressor)
+        runs = compressor_runs + [run for run in joining if run.cell.group.compressor != compressor]
         if not runs:
             continue
-        here = {run.cell.group.strategy for run in own}
+        here = {run.cell.group.strategy for run in compressor_runs}
         lines: dict[Setting, list[Series]] = {}
         for setting, strategy, brought, seeds in _lines(section, runs):
             guest = brought != compressor
@@ -56,7 +59,7 @@ def against_rounds(section: Section) -> list[Block[Chart]]:
 
 
 def against_time(section: Section) -> list[Block[Chart]]:
-    """Return a block with a panel for each setting, if the runs have a virtual clock."""
+    """Chart the metric against virtual time, with a panel per setting; empty if no run has a virtual clock."""
     runs = [run for run in section.runs if all(record.get("virtual_seconds") is not None for record in run.records)]
     lines: dict[Setting, list[Series]] = {}
     looks: dict[str, int] = {}
@@ -72,16 +75,16 @@ def against_time(section: Section) -> list[Block[Chart]]:
 
 
 def against_bytes(section: Section) -> list[Block[Points]]:
-    """Return a block with a panel for each setting, and in it a mark for each defence with each compressor."""
+    """Plot the final metric against total traffic: a panel per setting, and a point per defence and compressor."""
     if not section.runs:
         return []
     both = all(volume(run.records).down is not None for run in section.runs)
     looks = {name: look for look, name in enumerate(section.strategies)}
     marks: dict[Setting, list[Point]] = {}
-    for setting, strategy, compressor, own in _lines(section, section.runs):
-        volumes = [volume(run.records) for run in own]
-        spent = statistics.fmean(one.total if both else one.up for one in volumes) / 1e6
-        final = _final(section, own)
+    for setting, strategy, compressor, seeds in _lines(section, section.runs):
+        volumes = [volume(run.records) for run in seeds]
+        spent = statistics.fmean(sent.total if both else sent.up for sent in volumes) / 1e6
+        final = _final(section, seeds)
         marks.setdefault(setting, []).append(Point(strategy, compressor, looks[strategy], spent, final.mean, final.short))
     every = [point for points in marks.values() for point in points]
     percent = section.metric == "accuracy"
@@ -101,24 +104,24 @@ def _is_logarithmic(section: Section) -> bool:
 
 
 def _traffic_axis(label: str, values: Sequence[float]) -> Axis:
-    """Return a logarithmic axis where values differ by factors, and one from zero where they are alike."""
+    """Return a logarithmic axis if the values differ more than fourfold, and else a linear one from zero."""
     if min(values) > 0 and max(values) / min(values) > 4:
         return axis_of(label, values, log=True)
     return Axis(label, 0.0, 1.15 * max(values) or 1.0)
 
 
 def _lines(section: Section, runs: Sequence[Run]) -> Iterator[tuple[Setting, str, str, list[Run]]]:
-    """Yield setting, defence, compressor and seeds of each line, setting by setting, in the order of the suite."""
+    """Group the runs by line, and yield each line's setting, strategy, compressor and runs, in the suite's order."""
     lines: dict[tuple[Setting, str, str], list[Run]] = {}
     for run in runs:
         group = run.cell.group
         lines.setdefault(((group.byzantine, group.attack), group.strategy, group.compressor), []).append(run)
-    for (setting, strategy, compressor), own in sorted(lines.items(), key=lambda line: section.place(*line[0][:2])):
-        yield setting, strategy, compressor, own
+    for (setting, strategy, compressor), seeds in sorted(lines.items(), key=lambda line: section.place(*line[0][:2])):
+        yield setting, strategy, compressor, seeds
 
 
 def _series(section: Section, label: str, look: int, runs: Sequence[Run], field: str = "round") -> Series:
-    """Return the mean over the seeds, and the band from the smallest to the largest."""
+    """Return a line of the metric's mean over the seeds, with a min-max band."""
     columns = list(zip(*([section.value(record) for record in run.records] for run in runs), strict=False))
     at = thinned(len(columns))
     x = [statistics.fmean(run.records[i][field] for run in runs) for i in at]
@@ -133,7 +136,7 @@ def _final(section: Section, runs: Sequence[Run]) -> Estimate:
 
 
 def _panels(section: Section, lines: dict[Setting, list[Series]], *, name: str, x: str = "round") -> list[Chart]:
-    """Return one panel for each setting; all have the same axes, so that they can be compared at a glance."""
+    """Return one panel per setting, all with the same axes."""
     every = [series for members in lines.values() for series in members]
     percent = section.metric == "accuracy"
     y = axis_of(
@@ -150,9 +153,10 @@ def _checkpoints(section: Section, compressor: str, runs: Sequence[Run]) -> Tabl
     rounds = max(run.cell.scenario.rounds for run in runs)
     at = sorted({max(1, round(share * rounds)) for share in _CHECKPOINTS})
     rows = []
-    for setting, strategy, brought, own in _lines(section, runs):
+    for setting, strategy, brought, seeds in _lines(section, runs):
         values = [
-            Estimate(section.metric, tuple(section.value(run.records[min(t, len(run.records) - 1)]) for run in own)) for t in at
+            Estimate(section.metric, tuple(section.value(run.records[min(t, len(run.records) - 1)]) for run in seeds))
+            for t in at
         ]
         rows.append([section.name_of(setting), strategy, brought, *map(str, values)])
     caption = f"{section.title}: {section.metric} by round with {compressor}, mean ± half of the range over the seeds"
@@ -162,14 +166,14 @@ def _checkpoints(section: Section, compressor: str, runs: Sequence[Run]) -> Tabl
 
 def _traffic(section: Section) -> Table:
     rows = []
-    for setting, name, compressor, own in _lines(section, section.runs):
-        volumes = [volume(run.records) for run in own]
-        up = statistics.fmean(one.up for one in volumes)
-        downs = [one.down for one in volumes if one.down is not None]
+    for setting, name, compressor, seeds in _lines(section, section.runs):
+        volumes = [volume(run.records) for run in seeds]
+        up = statistics.fmean(sent.up for sent in volumes)
+        downs = [sent.down for sent in volumes if sent.down is not None]
         down = f"{statistics.fmean(downs) / 1e6:,.3g}" if len(downs) == len(volumes) else MISSING
-        update = up / (own[0].asked * max(1, len(own[0].records) - 1))
+        update = up / (seeds[0].asked * max(1, len(seeds[0].records) - 1))
         bits = MISSING if section.dimension is None else f"{8 * update / section.dimension:.3g}"
-        final = str(_final(section, own))
+        final = str(_final(section, seeds))
         rows.append([section.name_of(setting), name, compressor, f"{update:,.0f}", bits, f"{up / 1e6:,.3g}", down, final])
     header = ["attack", "defence", "compressor", "bytes per update", "bits per coordinate", "MB up", "MB down"]
     return Table(

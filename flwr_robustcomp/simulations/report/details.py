@@ -16,13 +16,10 @@ __all__ = ["details"]
 
 
 def details(section: Section, heat: HeatMap, blocks: Mapping[str, Sequence[Block[Panel]]]) -> list[dict[str, Any]]:
-    """Return for each cell, in the order of `HeatMap.cells`, what the page's script needs.
+    """Return the JSON data of each heat-map cell's dialog, in the order of `HeatMap.cells`.
 
-    Returns
-    -------
-    list of dict
-        ``title``, ``final``, ``configuration`` as pairs of names and values, and ``panels``: the name of a chart on the page,
-        its topic, and the label of the only line to show in it (null for all).
+    Each dict has ``title``, ``final``, ``configuration`` (pairs of name and value) and ``panels``. A panel is a chart's name,
+    its heading, and the label of the only line to show, or None for all.
     """
     labels = {(block.compressor, chart.title): chart for block in blocks["rounds"] for chart in block.charts}
     names = {chart.name for topic in ("nodes", "norms") for block in blocks[topic] for chart in block.charts}
@@ -35,7 +32,7 @@ def _detail(section: Section, cell: Heat, curves: Mapping[tuple[str | None, str]
     panels: list[tuple[str, str, str | None]] = []
     for (shown, title), chart in curves.items():
         label = strategy if shown == compressor else f"{strategy} ({compressor})"
-        if title == attack and not panels and label in {one.label for one in chart.series}:
+        if title == attack and not panels and label in {line.label for line in chart.series}:
             panels.append((chart.name, section.metric.capitalize(), printable(label)))
     for topic, heading in (("nodes", "Who was left out"), ("norms", "Norms of the updates")):
         if (name := f"{topic}-{strategy}-{compressor}-{attack}") in names:
@@ -51,7 +48,7 @@ def _detail(section: Section, cell: Heat, curves: Mapping[tuple[str | None, str]
 
 
 def _flat(values: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
-    """Yield the fields of nested tables as a scenario file names them."""
+    """Yield the entries of a nested mapping as pairs of dotted key and text."""
     for name, value in values.items():
         if isinstance(value, Mapping):
             yield from _flat(value, f"{prefix}{name}.")

@@ -1,4 +1,4 @@
-"""Two folders of records side by side: what ended better, worse or alike, and the curves of both."""
+"""Comparison of two folders of records: changes in the final results, and their curves side by side."""
 
 from __future__ import annotations
 
@@ -18,28 +18,18 @@ from flwr_robustcomp.simulations.report.verdicts import judge
 __all__ = ["Change", "Difference", "Pair", "pairs"]
 
 Change = Literal["better", "worse", "alike"]
-"""From the first folder to the second."""
+"""The change in a result from the first folder to the second; "alike" means no clear change."""
 
 _POINT = 0.01
-"""Accuracies that differ by less are alike ..."""
+"""The largest difference between two accuracies that counts as no change."""
 
 _FACTOR = 2.0
-"""... and errors that differ by less than this factor."""
+"""The largest ratio between two errors that counts as no change."""
 
 
 @dataclass(frozen=True)
 class Difference:
-    """One combination that both folders have.
-
-    Attributes
-    ----------
-    attack, defence, compressor : str
-        Its names.
-    first, second : str
-        The final means, with the same decimals.
-    change : {"better", "worse", "alike"}
-        Of the second against the first.
-    """
+    """The formatted final means of one attack, defence and compressor in both folders, and how the result changed."""
 
     attack: str
     defence: str
@@ -51,18 +41,16 @@ class Difference:
 
 @dataclass(frozen=True)
 class Pair:
-    """One comparison as both folders have it.
+    """One comparison that is present in both folders, under the second folder's title.
 
     Attributes
     ----------
-    title, metric : str
-        The second folder's.
     rows : sequence of Difference
-        Every combination that has finished in both.
+        The combinations that finished in both folders.
     alone : tuple of int
-        Combinations that have finished in the first, or in the second, only.
+        The numbers of combinations that finished only in the first, and only in the second.
     blocks : sequence of Block
-        Curves: a panel of the first folder, and beside it the same of the second, on the same axes.
+        The two folders' curves in adjacent panels with equal axes.
     """
 
     title: str
@@ -72,37 +60,32 @@ class Pair:
     blocks: Sequence[Block[Chart]]
 
     def count(self, change: Change) -> int:
-        """Return how many results changed in a way."""
+        """Return the number of results with the given change."""
         return sum(row.change == change for row in self.rows)
 
     @property
     def words(self) -> str:
-        """The pair in a sentence."""
+        """A sentence that counts the better, worse and unchanged results."""
         counts = ", ".join(f"{self.count(change)} {change}" for change in ("better", "worse", "alike"))
         return f"{self.title}: of {len(self.rows)} results that both have, {counts}."
 
 
 def pairs(first: Study, second: Study, names: tuple[str, str]) -> list[Pair]:
-    """Return the comparisons of two folders that have the same name and metric; where each has a single one, these two.
+    """Match the comparisons of two folders by name and metric. If each has only one, the names need not match.
 
-    Parameters
-    ----------
-    first, second : Study
-        Usually the older and the newer.
-    names : (str, str)
-        What the folders are called on the page.
+    ``first`` is usually the older folder. ``names`` labels the two on the page.
     """
     old = {section.name: section for section in first.sections}
     if len(first.sections) == len(second.sections) == 1:
         old = {second.sections[0].name: first.sections[0]}
-    found = [(old[section.name], section) for section in second.sections if section.name in old]
-    return [_pair(a, b, names) for a, b in found if a.metric == b.metric]
+    matches = [(old[section.name], section) for section in second.sections if section.name in old]
+    return [_pair(a, b, names) for a, b in matches if a.metric == b.metric]
 
 
 def _pair(first: Section, second: Section, names: tuple[str, str]) -> Pair:
     before, after = _finals(first), _finals(second)
     both = [place for place in after if place in before]
-    texts = aligned([one for place in both for one in (before[place], after[place])])
+    texts = aligned([final for place in both for final in (before[place], after[place])])
     higher = second.better == "higher"
     rows = [
         Difference(*place, texts[2 * at], texts[2 * at + 1], _change(before[place], after[place], higher))
@@ -113,7 +96,7 @@ def _pair(first: Section, second: Section, names: tuple[str, str]) -> Pair:
 
 
 def _finals(section: Section) -> dict[tuple[str, str, str], Estimate]:
-    """Return the final values by attack, defence and compressor, of what has finished."""
+    """Return the final values of the finished runs, by attack, defence and compressor."""
     finals = judge(section).finals
     return {
         (section.name_of(setting), defence.strategy, defence.compressor): final
@@ -152,6 +135,6 @@ def _blocks(first: Section, second: Section, rows: Sequence[Difference], names: 
 
 
 def _joined(axes: Sequence[Axis]) -> Axis:
-    """Return an axis that holds all of some, so that panels can be compared at a glance."""
+    """Return an axis that covers all the given axes, for panels to share."""
     low, high = min(axis.low for axis in axes), max(axis.high for axis in axes)
     return replace(axes[0], low=low, high=high if math.isfinite(high) else axes[0].high)

@@ -1,4 +1,4 @@
-"""Values over seeds: their mean, their spread, and as many digits as the spread allows."""
+"""Mean and spread of a metric over seeds, formatted to the precision that the spread justifies."""
 
 from __future__ import annotations
 
@@ -12,22 +12,14 @@ __all__ = ["Estimate", "aligned", "decimals_of", "quantity"]
 
 @dataclass(frozen=True)
 class Estimate:
-    """The final values of one combination over its seeds.
-
-    Attributes
-    ----------
-    metric : str
-        What they are values of; an accuracy is shown in percent.
-    values : tuple of float
-        One for each seed that has finished; not finite where a run diverged.
-    """
+    """A metric's final values, one per finished seed; non-finite if a run diverged. Accuracies print in percent."""
 
     metric: str
     values: tuple[float, ...]
 
     @property
     def diverged(self) -> bool:
-        """Whether some run ended without a finite value: no mean stands for those."""
+        """Whether any seed ended with a non-finite value."""
         return not all(map(math.isfinite, self.values))
 
     @property
@@ -37,16 +29,16 @@ class Estimate:
 
     @property
     def spread(self) -> float:
-        """Half of the range over the seeds; 0 for a single one, whose spread is not known."""
+        """Half the range over the seeds; 0 for a single seed, and NaN without values or after divergence."""
         return (max(self.values) - min(self.values)) / 2 if self.values and not self.diverged else math.nan
 
     @property
     def short(self) -> str:
-        """The mean, with the digits that the spread allows."""
+        """The mean as text, rounded to the precision of the spread."""
         return self._text(with_spread=False)
 
     def __str__(self) -> str:
-        """Return mean and spread."""
+        """Format the values as "mean ± spread"."""
         return self._text(with_spread=True)
 
     def _text(self, *, with_spread: bool) -> str:
@@ -62,25 +54,25 @@ class Estimate:
 
 
 def aligned(finals: Sequence[Estimate]) -> list[str]:
-    """Return the means with the same number of decimals, so that they can be compared at a glance; accuracies are in percent.
+    """Format the means with a common number of decimals, for a table.
 
-    A single seed says nothing about the first decimal of a percentage, so there is none then. Errors that span many orders of
-    magnitude all have an exponent.
+    Accuracies are in percent, and have a decimal only if there are several seeds. If any other value lies outside 0.001 to
+    100,000, all get an exponent.
     """
-    means = [abs(one.mean) for one in finals if math.isfinite(one.mean) and one.mean]
-    if any(one.metric == "accuracy" for one in finals):
-        decimals = int(any(len(one.values) > 1 for one in finals))
-        return [f"{100 * one.mean:.{decimals}f}" if math.isfinite(one.mean) else str(one) for one in finals]
+    means = [abs(final.mean) for final in finals if math.isfinite(final.mean) and final.mean]
+    if any(final.metric == "accuracy" for final in finals):
+        decimals = int(any(len(final.values) > 1 for final in finals))
+        return [f"{100 * final.mean:.{decimals}f}" if math.isfinite(final.mean) else str(final) for final in finals]
     form = ".1e"
     if means and min(means) >= 1e-3 and max(means) < 1e5:
         form = f",.{max(0, 1 - math.floor(math.log10(min(means))))}f"
-    return [f"{one.mean:{form}}" if math.isfinite(one.mean) else str(one) for one in finals]
+    return [f"{final.mean:{form}}" if math.isfinite(final.mean) else str(final) for final in finals]
 
 
 def decimals_of(value: float, spread: float | None) -> int:
-    """Return the decimals to show: those of the spread's leading digit, its first two if it begins with 1.
+    """Return the number of decimals that shows the spread's leading digit, or its first two if it begins with 1.
 
-    Without a spread, two significant digits of the value.
+    Without a spread, return those that show two significant digits of the value.
     """
     if spread:
         leading, place = f"{spread:.1e}".split("e")
@@ -89,9 +81,9 @@ def decimals_of(value: float, spread: float | None) -> int:
 
 
 def quantity(value: float, spread: float | None, *, unit: str = "", with_spread: bool = True) -> str:
-    """Return a value as text, rounded where its spread begins.
+    """Format a value as "value ± spread", rounded to the spread's leading digit.
 
-    Values outside of 0.001 to 100,000 are written with an exponent that value and spread share.
+    Without a unit, values outside 0.001 to 100,000 get an exponent that value and spread share.
     """
     exponent = math.floor(math.log10(abs(value))) if value else 0
     if not unit and not -3 <= exponent < 5:

@@ -1,4 +1,4 @@
-"""Tables and pictures as files: CSV, LaTeX, SVG, PDF and PNG.
+"""Export of a report's tables and charts: CSV, LaTeX, SVG, PDF and PNG.
 
 Labels are plain text, never mathematics. In CSV, text that starts with ``=``, ``+``, ``-`` or ``@`` gets a leading apostrophe.
 Non-Latin labels need XeLaTeX or LuaLaTeX.
@@ -23,19 +23,19 @@ from flwr_robustcomp.simulations.report.tables import Table
 __all__ = ["Format", "check_format", "export_figures", "export_tables", "file_name"]
 
 Format = Literal["svg", "pdf", "png"]
-"""What pictures are saved as."""
+"""The file formats of exported charts."""
 
 _LONGEST_NAME = 200
-"""Characters of a file's name without its ending; the usual systems take 255 bytes."""
+"""The most characters in a file name's stem; common file systems allow 255 bytes."""
 
 
 def check_format(figures: str | None) -> None:
-    """Raise unless the format of the pictures is known."""
+    """Raise `ConfigurationError` unless ``figures`` is None or a supported chart format."""
     require(figures is None or figures in get_args(Format), "figures", figures, f"one of {', '.join(get_args(Format))}")
 
 
 def file_name(*parts: str) -> str:
-    """Return a file's name that every system takes."""
+    """Join the parts into a lower-case ASCII file name that is valid on every platform."""
     return re.sub(r"[^a-z0-9.=]+", "-", "-".join(parts).lower()).strip("-")[:_LONGEST_NAME]
 
 
@@ -52,7 +52,7 @@ def export_tables(chapters: Sequence[Chapter], folder: Path, ending: Literal["cs
 
 
 def export_figures(chapters: Sequence[Chapter], folder: Path, ending: Format) -> list[Path]:
-    """Save the heat map and every chart to ``SUITE-CHART.ENDING``, in the colours of paper; return the files."""
+    """Save the heat map and every chart to ``SUITE-CHART.ENDING``, in the light theme; return the files."""
     paths: list[Path] = []
     for chapter in chapters:
         name = chapter.section.name
@@ -67,13 +67,13 @@ def export_figures(chapters: Sequence[Chapter], folder: Path, ending: Format) ->
 
 
 def _unused(path: Path, written: Sequence[Path]) -> Path:
-    """Add a number to a path that was written already: names that differ only outside ASCII have one `file_name`."""
+    """Return the path, numbered if it was already written. Names that differ only outside ASCII share a `file_name`."""
     numbered = (path.with_stem(f"{path.stem}-{number}") for number in itertools.count(2))
     return next(candidate for candidate in itertools.chain([path], numbered) if candidate not in written)
 
 
 def _picture(svg: str, ending: Format) -> bytes:
-    import vl_convert  # noqa: PLC0415 (an extra; `drawing` has said so where it is missing)
+    import vl_convert  # noqa: PLC0415 (an extra; `drawing` has already raised if it is missing)
 
     svg = printed(svg)
     match ending:

@@ -1,4 +1,4 @@
-"""The filters at work: detection of Byzantine nodes, update norms and heterogeneity."""
+"""Report charts on filtering: detection of Byzantine nodes, update norms and heterogeneity."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions
 __all__ = ["detection", "filtered", "found", "most_left_out", "nodes", "norms", "unlikeness"]
 
 _MOST_NODES = 20
-"""Of a deployment, in a table."""
+"""The most rows in the table of a deployment's excluded nodes."""
 
 
 def filtered(record: RoundRecord) -> set[int]:
-    """Return the partitions whose updates a round left out: trimmed by the filter or rejected by screening."""
+    """Return the nodes whose updates a round excluded: trimmed by a filter, or rejected by validation."""
     return {*record.get("trimmed", ()), *map(int, record.get("rejected", ()))}
 
 
 def found(run: Run) -> list[tuple[float, float]]:
-    """Return precision and recall of rounds 1 to T.
+    """Return the precision and recall with which rounds 1 to T excluded the Byzantine nodes.
 
-    Precision is the share of Byzantine nodes among those left out, NaN where nobody was; recall is the share of the Byzantine
-    nodes that were left out, NaN for samples, of which the record does not say how many of them were asked.
+    Precision is NaN if no node was excluded. Recall is NaN without attackers, and under client sampling, since the record does
+    not say how many were sampled.
     """
     scenario = run.cell.scenario
     attackers = scenario.byzantine_partitions
@@ -45,7 +45,7 @@ def found(run: Run) -> list[tuple[float, float]]:
 
 
 def detection(section: Section) -> list[Block[Chart]]:
-    """Return one block for each compressor whose runs trimmed: precision and recall by round, a panel for each attack."""
+    """Chart the precision and recall of trimming by round: a block per compressor, and a panel per attack."""
     blocks = []
     for compressor in section.compressors:
         trimming = [run for run in section.of(compressor=compressor) if _trims(run) and run.cell.scenario.byzantine]
@@ -81,7 +81,7 @@ def detection(section: Section) -> list[Block[Chart]]:
 
 
 def nodes(section: Section) -> list[Block[Fates]]:
-    """Return one block for each defence and compressor that left somebody out: node by node, a panel for each setting."""
+    """Chart which nodes were excluded in which round: a block per defence and compressor, and a panel per setting."""
     blocks = []
     for strategy in section.strategies:
         for compressor in section.compressors_of(strategy):
@@ -107,7 +107,7 @@ def nodes(section: Section) -> list[Block[Fates]]:
 
 
 def most_left_out(run: Run) -> list[list[str]]:
-    """Return the nodes that were left out most often, with the number of rounds."""
+    """Return table rows for the nodes excluded most often: the node's label, and in how many rounds."""
     counts = Counter(node for record in run.records for node in filtered(record))
     labels, rounds = node_labels(run.records), len(run.records) - 1
     return [[labels.get(node, str(node)), f"{count:,} of {rounds:,}"] for node, count in counts.most_common(_MOST_NODES)]
@@ -120,7 +120,7 @@ def _times_left_out(run: Run, attackers: Collection[int]) -> list[str]:
 
 
 def norms(section: Section) -> list[Block[Chart]]:
-    """Return one block for each defence and compressor that trims: norms and threshold of its first seed, by round."""
+    """Chart update norms and the threshold by round, on the first seed: a block per trimming defence and compressor."""
     blocks = []
     for strategy in section.strategies:
         for compressor in section.compressors_of(strategy):
@@ -197,7 +197,7 @@ _Read = Callable[[RoundRecord], float | None]
 
 
 def unlikeness(section: Section) -> list[Block[Chart]]:
-    """Return one block for each defence whose rounds have a spread: a panel for each setting, a line for each compressor."""
+    """Chart the updates' heterogeneity by round: a block per defence, a panel per setting, a line per compressor."""
     blocks, looks = [], {name: look for look, name in enumerate(section.compressors)}
     for strategy in section.strategies:
         charts, rows = [], []
@@ -248,6 +248,6 @@ def _shown_mean(values: Iterable[float | None]) -> str:
 
 
 def _warned(runs: Sequence[Run]) -> str:
-    """Return in how many runs the filters were found to trim honest minorities."""
+    """Return, as a table cell, how many runs warned that the filters may be trimming an honest minority."""
     count = sum(any(record.get("minority_warning") for record in run.records) for run in runs)
     return f"{count} of {len(runs)}" if count else MISSING

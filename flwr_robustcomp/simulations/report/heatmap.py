@@ -1,4 +1,4 @@
-"""The heat map of defences and attacks: a table on the page, a picture in files."""
+"""The heat map of defences against attacks: an HTML table in the report, and a chart for export."""
 
 from __future__ import annotations
 
@@ -17,18 +17,14 @@ __all__ = ["Heat", "HeatMap", "heat_chart", "heat_map"]
 
 @dataclass(frozen=True)
 class Heat:
-    """One cell.
+    """One cell of the heat map: a defence's final result in one setting.
 
     Attributes
     ----------
-    defence, setting : Defence, Setting
-        Its row and its column.
     text, full : str
-        The mean with the decimals of all cells, and the mean with its spread.
-    verdict : {"holds", "weak", "beaten", "none"}
-        Its colour.
+        The mean, with the same decimals in all cells; and the mean with its spread.
     best : bool
-        Whether it is the best of its column under its compressor.
+        Whether it is the best in its column among the defences with the same compressor.
     """
 
     defence: Defence
@@ -41,16 +37,9 @@ class Heat:
 
 @dataclass(frozen=True)
 class HeatMap:
-    """Cells by defence, one row each.
+    """The final results of a comparison, with a row per defence and a column per setting.
 
-    Attributes
-    ----------
-    columns : sequence of str
-        The settings.
-    groups : sequence of (str, rows)
-        Compressors, each with the names and cells of its defences.
-    table : Table
-        For exports.
+    ``groups`` pairs each compressor with its rows, each a strategy's name and its cells. ``table`` holds the same for export.
     """
 
     columns: Sequence[str]
@@ -59,7 +48,7 @@ class HeatMap:
 
     @property
     def cells(self) -> list[Heat]:
-        """All cells that the comparison has, row by row."""
+        """All non-empty cells, row by row."""
         return [cell for _, rows in self.groups for _, row in rows for cell in row if cell is not None]
 
 
@@ -110,7 +99,7 @@ def _best(section: Section, verdicts: Verdicts) -> set[tuple[Defence, Setting]]:
 
 
 def heat_chart(heat: HeatMap) -> Spec:
-    """Return the cells of a heat map with the colours of their verdicts, a row for each defence and compressor."""
+    """Return a heat map as a Vega-Lite specification, with cells coloured by verdict."""
     rows = [
         {"row": f"{name}, {compressor}", "column": column, "verdict": cell.verdict, "text": cell.text}
         for compressor, members in heat.groups

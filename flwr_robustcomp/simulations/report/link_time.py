@@ -16,15 +16,17 @@ from flwr_robustcomp.records.record import RoundRecord
 __all__ = ["LATENCY", "Saving", "cpu_seconds", "saving", "total"]
 
 LATENCY = 0.05
-"""Seconds each way."""
+"""The assumed one-way latency of a link, in seconds."""
 
 _REQUEST = (2 * LATENCY + 0.01) / 2
-"""Seconds for each object: a round trip and the SuperLink's work, with two requests at a time."""
+"""The seconds to transfer one Flower object: a round trip plus the SuperLink's work, with two requests in flight."""
 
 
 @dataclass(frozen=True)
 class Saving:
-    """Over a whole run: fewer bits on a node's link, for more seconds of processing, less those of the saved requests.
+    """The plugin's trade-off over a whole run: traffic saved on one node's link, against added time.
+
+    ``added_seconds`` is the extra processing time, minus the time of the requests that are saved.
 
     Examples
     --------
@@ -37,19 +39,22 @@ class Saving:
     added_seconds: float
 
     def seconds(self, mbit_per_second: float) -> float:
-        """Return how much sooner the run ends; negative if later."""
+        """Return the seconds saved at a link speed; negative if the run takes longer."""
         return self.megabits / mbit_per_second - self.added_seconds
 
     @property
     def break_even(self) -> float:
-        """The Mbit/s below which time is saved."""
+        """The link speed, in Mbit/s, below which the plugin saves time."""
         if self.megabits <= 0:
             return 0.0
         return self.megabits / self.added_seconds if self.added_seconds > 0 else math.inf
 
 
 def saving(stock: Sequence[RoundRecord], plugin: Sequence[RoundRecord], import_seconds: float) -> Saving:
-    """Compare two runs of an app. A SuperNode starts a process for each message, which imports the plugin anew."""
+    """Return the traffic saved and the time added by a run with the plugin, against a run without.
+
+    A SuperNode starts a process for each message, so ``import_seconds`` counts once per message.
+    """
     fewer_bytes = total(stock, "link_bytes") - total(plugin, "link_bytes")
     rounds = sum("seconds" in record for record in plugin)
     added = rounds * (cpu_seconds(plugin) - cpu_seconds(stock)) + import_seconds * total(plugin, "exchanges")
@@ -58,7 +63,7 @@ def saving(stock: Sequence[RoundRecord], plugin: Sequence[RoundRecord], import_s
 
 
 def cpu_seconds(records: Sequence[RoundRecord], parts: Sequence[str] = ("node", "server")) -> float:
-    """Return the processor time of the median round, which leaves out warm-up; by default of a node's mods and the strategy."""
+    """Return the CPU time of ``parts`` in the median round, which excludes warm-up. The default is mods plus strategy."""
     rounds = [math.fsum(record["seconds"].get(part) or 0 for part in parts) for record in records if "seconds" in record]
     return statistics.median_low(rounds or [0.0])
 

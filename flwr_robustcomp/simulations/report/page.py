@@ -1,4 +1,4 @@
-"""The page: one HTML file with its styles, charts and script inside, which asks nothing of the network."""
+"""The HTML report: one file that embeds its styles, charts and script, and works offline."""
 
 from __future__ import annotations
 
@@ -42,16 +42,10 @@ __all__ = ["TOPICS", "Chapter", "Topic", "chapters", "expense", "left_out", "ren
 
 @dataclass(frozen=True)
 class Topic:
-    """A heading of the page, with what a reader needs to know about the charts below it.
+    """A group of charts in the report, with its heading and an explanation (``words``).
 
-    Attributes
-    ----------
-    key : str
-        Names its blocks, links and files.
-    short, title : str
-        In the contents, and over the charts; ``{metric}`` stands for the comparison's.
-    words : str
-        How to read them.
+    ``key`` names its blocks, anchors and files. ``short`` appears in the table of contents, and ``title`` above the charts,
+    with ``{metric}`` filled in.
     """
 
     key: str
@@ -116,11 +110,11 @@ TOPICS = (
         "there is no guarantee, or where the theorem does not apply.",
     ),
 )
-"""What the page shows of every comparison that recorded it."""
+"""The report's groups of charts, in order. Each appears if the comparison recorded its data."""
 
 
 def expense(section: Section) -> Table | None:
-    """Return time and memory of each defence with each compressor, over all attacks and seeds; None where nothing was noted."""
+    """Tabulate time and memory by defence and compressor, over all attacks and seeds; None if none were recorded."""
     rows = []
     for compressor in section.compressors:
         for strategy in section.strategies_of(compressor):
@@ -146,7 +140,7 @@ def expense(section: Section) -> Table | None:
 
 
 def _together(runs: Sequence[Run]) -> str:
-    """Return what all runs took, one after the other."""
+    """Return a phrase with the number of runs and the sum of their durations."""
     seconds = _known(runs, "seconds")
     total = sum(seconds)
     took = f"{total / 60:,.1f} minutes" if total >= 60 else f"{total:.2g} s"
@@ -162,32 +156,18 @@ if TYPE_CHECKING:
 
 
 _NAMED = 5
-"""Lines that cannot be read and are named: a damaged file may have millions."""
+"""The most unreadable lines that the report lists; a damaged file may have millions."""
 
 STILLS = 8
-"""Panels of each topic that are also drawn for readers without scripts; the tables tell them the rest."""
+"""The number of panels per topic that are also embedded as static SVG, for readers without JavaScript."""
 
 
 @dataclass(frozen=True)
 class Chapter:
-    """Everything that is said about one comparison.
+    """The report's content for one comparison.
 
-    Attributes
-    ----------
-    section : Section
-        What it is about.
-    words : sequence of str
-        The summary.
-    verdicts : Verdicts
-        Who withstands what.
-    cards : sequence of Card
-        The findings that stand on top.
-    heat : HeatMap
-        Defences and attacks.
-    blocks : mapping of str to sequence of Block
-        Panels by topic (see `TOPICS`).
-    cost : Table or None
-        Time and memory, where noted.
+    ``words`` is the text summary, ``blocks`` holds the charts by key of `TOPICS`, and ``cost`` is the table of time and memory,
+    if they were recorded.
     """
 
     section: Section
@@ -206,12 +186,12 @@ class Chapter:
 
     @property
     def details(self) -> list[dict[str, Any]]:
-        """What a click on each cell shows."""
+        """The data of the dialog that opens for each heat-map cell."""
         return details(self.section, self.heat, self.blocks)
 
     @property
     def incomparable(self) -> str | None:
-        """Why nothing is said about who withstands what; None where it is."""
+        """The explanation of why there are no verdicts; None if there are verdicts."""
         return None if self.verdicts.comparable else incomparable(self.section)
 
     @property
@@ -238,7 +218,7 @@ class Chapter:
 
 
 def chapters(study: Study, trial: Verdict | None) -> list[Chapter]:
-    """Return a chapter for each comparison. Those of a ``trial`` take its grades, and have no findings of their own."""
+    """Return a chapter for each comparison. A trial's chapters use the ``trial``'s grades, and have no summary or cards."""
     chapters = []
     for section in study.sections:
         grades = trial.grades if trial and section.name in (SUITE, REPEATS) else None
@@ -259,13 +239,7 @@ def chapters(study: Study, trial: Verdict | None) -> list[Chapter]:
 
 
 def render_page(study: Study, parts: Sequence[Chapter], trial: Verdict | None) -> str:
-    """Return the report of one folder as HTML.
-
-    Raises
-    ------
-    ConfigurationError
-        If a library that comes with the extra ``simulation`` is not installed.
-    """
+    """Return a folder's report as HTML. Raises `ConfigurationError` if the extra ``simulation`` is not installed."""
     filters = {
         "compressor": dict.fromkeys(name for part in parts for name in part.section.compressors),
         "attack": dict.fromkeys(name for part in parts for name in part.heat.columns),
@@ -301,7 +275,7 @@ def render_pairs(found: Sequence[Pair], names: tuple[str, str]) -> str:
 
 
 def _environment() -> Environment:
-    """Return what makes pages of templates; names in records are text to it."""
+    """Return the Jinja environment for the page templates. It escapes names that come from records."""
     try:
         from jinja2 import Environment, PackageLoader, StrictUndefined  # noqa: PLC0415 (an extra)
     except ImportError as error:
@@ -329,7 +303,7 @@ def _environment() -> Environment:
 
 
 def _still() -> Callable[[charts.Panel], str]:
-    """Return what draws a panel for readers without scripts; what clips a drawing needs a name that is unique on the page."""
+    """Return a function that renders a panel as static SVG, with clip-path ids that are unique on the page."""
     numbers = itertools.count(1)
 
     def draw(panel: charts.Panel) -> str:
@@ -339,7 +313,7 @@ def _still() -> Callable[[charts.Panel], str]:
 
 
 def left_out(study: Study) -> list[str]:
-    """Say how much of the folder's files is no record, and what the first of it is; nothing where all is."""
+    """Return a notice that counts the folder's unreadable lines and lists the first few; empty if there are none."""
     count = len(study.skipped)
     if not count:
         return []

@@ -1,4 +1,4 @@
-"""A folder of records as a report sees it: its comparisons, with their finished runs and what is still missing."""
+"""The data model of a report: a folder (`Study`), its comparisons (`Section`) and their finished runs (`Run`)."""
 
 from __future__ import annotations
 
@@ -18,25 +18,21 @@ from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, SuiteCell
 __all__ = ["Run", "Section", "Setting", "Study"]
 
 Setting = tuple[int, str]
-"""Byzantine nodes and attack: a column of the heat map."""
+"""The number of Byzantine nodes and the attack's name: one column of the heat map."""
 
 
 @dataclass(frozen=True)
 class Run:
-    """One finished run.
+    """One finished run, with the records of rounds 0 to T.
 
     Attributes
     ----------
-    cell : SuiteCell
-        Its scenario.
-    records : sequence of RoundRecord
-        Rounds 0 to T.
     cost : mapping
-        What it cost, where that was noted.
+        Its time and memory, if recorded.
     guaranteed : float or None
-        The delta that its compressor guarantees; None where there is no guarantee or none was noted.
+        The contraction delta that its compressor guarantees; None if there is none, or it was not recorded.
     projects : bool or None
-        Whether its compressor does, of which theorems ask less; None for records that are older than that note.
+        `Compressor.projects` of its compressor, under which the theorems need a smaller delta; None in older records.
     """
 
     cell: SuiteCell
@@ -47,13 +43,13 @@ class Run:
 
     @property
     def asked(self) -> int:
-        """The nodes that a round asks. An app samples by itself, so its records say."""
+        """The number of nodes sampled per round. An app does its own sampling, so the recorded number comes first."""
         recorded = self.records[:2][-1].get("asked")
         return recorded if isinstance(recorded, int) and recorded > 0 else self.cell.scenario.asked
 
     @property
     def is_dense_average(self) -> bool:
-        """Whether it is FedAvg without compression, or an unchanged app, which everything else is held against."""
+        """Whether this run is the baseline: uncompressed FedAvg, or an unchanged app."""
         scenario = self.cell.scenario
         plain = scenario.strategy.name == "fed-avg" or (scenario.strategy.name == UNCHANGED and not scenario.strategy.params)
         return plain and scenario.compressor.name == "identity"
@@ -61,26 +57,24 @@ class Run:
 
 @dataclass(frozen=True)
 class Section:
-    """One comparison.
+    """One comparison of defences under attacks: a suite, or runs that share a problem.
 
     Attributes
     ----------
-    name : str
-        What its files are named after.
-    title : str
-        Its heading.
+    name, title : str
+        The prefix of its exported files, and its heading.
     cells : sequence of SuiteCell
-        All runs that belong to it, finished or not.
+        All planned runs, finished or not.
     runs : sequence of Run
-        The finished ones, in the order of the cells; nothing else enters any figure of the report.
+        The finished runs, in the order of ``cells``. Only these enter the report's figures.
     unfinished : mapping of SuiteCell to int
-        The others, with the rounds recorded so far.
+        The number of rounds recorded so far for each other run.
     metric, better : str
-        The problem's.
+        The problem's metric, and whether "higher" or "lower" is better.
     dimension : int or None
-        d, the floating-point coordinates of its model; None for records that are older than that note.
+        The number of floating-point coordinates in the model; None in older records.
     configuration : mapping
-        The suite, or the scenarios where there was none.
+        The suite, or the scenarios if there was no suite.
     """
 
     name: str
@@ -95,38 +89,38 @@ class Section:
 
     @cached_property
     def settings(self) -> list[Setting]:
-        """The settings that defences face, those without Byzantine nodes first."""
-        found = dict.fromkeys((cell.group.byzantine, cell.group.attack) for cell in self.cells)
-        return sorted(found, key=lambda setting: setting[0])  # stable: attacks stay in the order of the suite
+        """The pairs of Byzantine count and attack, sorted by count, so that the unattacked one is first."""
+        pairs = dict.fromkeys((cell.group.byzantine, cell.group.attack) for cell in self.cells)
+        return sorted(pairs, key=lambda setting: setting[0])  # stable: attacks stay in the order of the suite
 
     @cached_property
     def strategies(self) -> list[str]:
-        """The defences, in the order of the suite."""
+        """The strategies' labels, in the order of the suite."""
         return list(dict.fromkeys(cell.group.strategy for cell in self.cells))
 
     @cached_property
     def compressors(self) -> list[str]:
-        """The compressors, in the order of the suite; the ones that a single defence brings along last."""
+        """The compressors in the order of the suite, except that those used by only one strategy come last."""
         users = Counter(compressor for compressor, _ in {(c.group.compressor, c.group.strategy) for c in self.cells})
         return sorted(dict.fromkeys(cell.group.compressor for cell in self.cells), key=lambda name: users[name] == 1)
 
     @cached_property
     def deployed(self) -> bool:
-        """Whether the runs are deployments, of which nobody knows who lies."""
+        """Whether the runs are real deployments, in which the Byzantine nodes are unknown."""
         return all(cell.scenario.strategy == AS_DEPLOYED for cell in self.cells)
 
     @property
     def app_metric(self) -> bool:
-        """Whether the metric is an app's own and no accuracy, so that nothing is known of its scale."""
+        """Whether the metric is defined by a user's app and is not an accuracy, so that its scale is unknown."""
         return self.metric != "accuracy" and any(cell.scenario.app for cell in self.cells[:1])
 
     @cached_property
     def reference(self) -> str | None:
-        """The compressor of dense FedAvg, which no filter of the page hides; None where it was not run."""
+        """The baseline run's compressor, which the page's filters never hide; None without a baseline."""
         return next((run.cell.group.compressor for run in self.runs if run.is_dense_average), None)
 
     def of(self, **group: Any) -> list[Run]:
-        """Return the finished runs whose group has these fields."""
+        """Return the finished runs that match the given `Group` fields, such as ``strategy`` or ``attack``."""
         names = tuple(group)
         if names not in self._indices:
             index: dict[tuple[Any, ...], list[Run]] = {}
@@ -137,19 +131,19 @@ class Section:
 
     @cached_property
     def _indices(self) -> dict[tuple[str, ...], dict[tuple[Any, ...], list[Run]]]:
-        """The runs by the fields that were asked for: a page asks once for each line, of which a folder may have thousands."""
+        """The cache of `of`: an index of the runs per set of field names. A page may query it thousands of times."""
         return {}
 
     def compressors_of(self, strategy: str) -> list[str]:
-        """Return the compressors that a defence has runs with, in the order of all."""
+        """Return the compressors that a strategy is paired with, in the order of `compressors`."""
         return self._pairs[0].get(strategy, [])
 
     def strategies_of(self, compressor: str) -> list[str]:
-        """Return the defences that have runs with a compressor, in the order of all."""
+        """Return the strategies that a compressor is paired with, in the order of `strategies`."""
         return self._pairs[1].get(compressor, [])
 
     def place(self, setting: Setting, strategy: str) -> tuple[int, int]:
-        """Return what sorts lines by setting and defence, in the order of all."""
+        """Return a sort key that follows the order of `settings`, then of `strategies`."""
         return self._places[0][setting], self._places[1][strategy]
 
     @cached_property
@@ -176,7 +170,7 @@ class Section:
         return len({count for count, name in self.settings if name != NO_ATTACK}) > 1
 
     def name_of(self, setting: Setting) -> str:
-        """Return what a setting is called: its attack, with the count where there are several."""
+        """Return a setting's label: the attack, with the Byzantine count if the comparison has several counts."""
         byzantine, attack = setting
         if attack == NO_ATTACK:
             return "as deployed" if self.deployed else "no attack"
@@ -190,20 +184,16 @@ class Section:
 
 @dataclass(frozen=True)
 class Study:
-    """A folder of records.
+    """A folder of records, read as a list of comparisons (``sections``).
 
     Attributes
     ----------
-    folder : Path
-        Where it lies.
-    sections : sequence of Section
-        Its comparisons.
     starts : sequence of mapping
-        What `provenance` noted at each start; empty for records that are older than that.
+        The command, versions and machine of each invocation that wrote to the folder; empty for older records.
     unreadable : int
-        Recorded runs whose scenario this version does not know.
+        The number of recorded runs whose scenario this version cannot parse.
     skipped : sequence of SkippedLine
-        What stands in the folder's files and is no record.
+        The invalid lines and files that were ignored.
     """
 
     folder: Path

@@ -1,7 +1,7 @@
-"""Reading a folder of records: its comparisons with their finished runs, and what is still missing.
+"""Read a folder of records into a `Study`: its comparisons, with their finished and unfinished runs.
 
-A folder may come from somebody else, so it is data: nothing that it names is imported, and no problem, compressor or strategy
-is built from it. What a report needs of those was noted when the run was recorded (`cell_index`).
+The folder is untrusted. Nothing that it names is imported, and no problem, compressor or strategy is built from it. The facts
+that a report needs about those were stored with each run (`cell_index`).
 """
 
 from __future__ import annotations
@@ -30,21 +30,21 @@ from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, Group, Suite, 
 __all__ = ["Run", "Section", "Setting", "Study", "read_document", "read_study"]
 
 _MOST_NODES = 1_000_000
-"""Of a recorded run: who lies is drawn anew from the seed, which takes memory for every node."""
+"""The most nodes in a recorded run. Redrawing the Byzantine nodes from the seed takes memory for every node."""
 
 _MOST_RUNS = 100_000
-"""Of all recorded suites of a folder together, whose lists multiply."""
+"""The most runs in all of a folder's suites together. A suite is a Cartesian product, so a short file can name many."""
 
 _LARGEST, _SMALLEST = 1e100, 1e-100
-"""What is larger has diverged, what is smaller is zero: products and quotients of the values between stay finite."""
+"""Larger recorded values count as diverged, and smaller ones as zero, so that products and quotients stay finite."""
 
 _KNOWN_METRICS = {"accuracy": "higher", "error": "lower", "loss": "lower"}
-"""For records that do not say which metric their problem has."""
+"""The metrics to look for in records that do not name theirs, each with its better direction."""
 
 
 @dataclass
 class _Found:
-    """What the files of a folder hold."""
+    """The parsed files of a folder: round records, costs and index lines by run key, and the skipped lines."""
 
     curves: Curves
     costs: Mapping[str, Mapping[str, Any]]
@@ -53,16 +53,10 @@ class _Found:
 
 
 def read_study(folder: Path) -> Study:
-    """Read a folder that `robustcomp compare`, `run` or `reproduce` wrote to, finished or not.
+    """Read the output folder of `robustcomp compare`, `run` or `reproduce`, finished or not.
 
-    Raises
-    ------
-    ConfigurationError
-        If it holds no record.
-
-    Notes
-    -----
-    Runs no code that the folder names; see the module. A line that is no record is passed over, and listed in the study.
+    It runs no code that the folder names. Invalid lines are skipped, and listed in the result. Raises `ConfigurationError` if
+    the folder holds no readable run.
     """
     skipped: list[SkippedLine] = []
     starts = list(read_records(folder / RUNS_FILE, StartLine.check, skipped.append))
@@ -71,16 +65,16 @@ def read_study(folder: Path) -> Study:
     curves = read_curves(folder, skipped.append)
     lines, curves = as_scenarios({line.cell: line for line in read_cells(folder, skipped.append)}, curves)
     costs = {entry["cell"]: entry for entry in read_records(folder / COSTS_FILE, CostLine.check, skipped.append)}
-    found = _Found(curves, costs, lines, skipped)
+    contents = _Found(curves, costs, lines, skipped)
     sections = []
     for name, suite in _suites(folder, starts, skipped.append).items():
         configuration = suite.model_dump(exclude_none=True)
-        sections.append(_section(name, suite.title, suite.cells(), configuration, found))
+        sections.append(_section(name, suite.title, suite.cells(), configuration, contents))
     known = {cell.scenario.key for section in sections for cell in section.cells}
-    loose, unreadable = _loose(found.lines.values(), known)
+    loose, unreadable = _loose(contents.lines.values(), known)
     for name, cells in loose.items():
         configuration = {"scenarios": {cell.scenario.key: known_settings(cell.scenario) for cell in cells}}
-        sections.append(_section(name.split(",")[0], name, cells, configuration, found))
+        sections.append(_section(name.split(",")[0], name, cells, configuration, contents))
     if not sections:
         more = f"; {skipped[0]}" if skipped else ""
         got = f"{unreadable} others" if unreadable else "none"
@@ -94,7 +88,7 @@ def _section(name: str, title: str, cells: Sequence[SuiteCell], configuration: M
     for cell in cells:
         key, rounds = cell.scenario.key, cell.scenario.rounds
         records = found.curves.get(key, [])
-        # Rounds ascend and occur once each, so that round T in place T has all others before it.
+        # Rounds ascend and occur once each, so round T at index T means that none is missing.
         if len(records) > rounds and records[rounds]["round"] == rounds:
             line = found.lines.get(key)
             known = (None, None) if line is None else (line.guaranteed_delta, line.projects)
@@ -106,7 +100,7 @@ def _section(name: str, title: str, cells: Sequence[SuiteCell], configuration: M
 
 
 def _tamed(value: Any) -> Any:
-    """Return a recorded value with numbers that arithmetic can take: of those that diverged, null."""
+    """Recursively replace huge numbers by None and tiny ones by 0, so that later arithmetic stays finite."""
     if isinstance(value, float | int):
         return None if abs(value) > _LARGEST else 0.0 if 0 < abs(value) < _SMALLEST else value
     if isinstance(value, list):
@@ -117,7 +111,7 @@ def _tamed(value: Any) -> Any:
 
 
 def _facts(cells: Sequence[SuiteCell], found: _Found) -> ProblemFacts:
-    """Return what is known of a comparison's problem: as noted; for older records by its name, or by what was measured."""
+    """Return the problem's recorded metric and dimension. For older records, infer the metric from its name or rounds."""
     for cell in cells:
         line = found.lines.get(cell.scenario.key)
         if line is not None and line.problem is not None:
@@ -131,7 +125,7 @@ def _facts(cells: Sequence[SuiteCell], found: _Found) -> ProblemFacts:
 
 
 def _suites(folder: Path, starts: Sequence[Mapping[str, Any]], skip: Callable[[SkippedLine], None]) -> dict[str, Suite]:
-    """Return the suites that the folder's starts name; for older records those that finished, by their own files."""
+    """Return the folder's suites by name, from ``runs.jsonl`` or, for older records, from each finished suite's JSON file."""
     dumps: dict[str, tuple[str, Any]] = {}
     for start in starts:
         dumps |= {name: (RUNS_FILE, suite) for name, suite in start.get("suites", {}).items()}
@@ -143,7 +137,7 @@ def _suites(folder: Path, starts: Sequence[Mapping[str, Any]], skip: Callable[[S
             continue
         if "suite" in document:
             dumps.setdefault(path.stem, (path.name, document["suite"]))
-    found, left = {}, _MOST_RUNS
+    suites, left = {}, _MOST_RUNS
     for name, (file, dump) in dumps.items():
         try:
             suite = Suite.model_validate(dump)
@@ -160,12 +154,12 @@ def _suites(folder: Path, starts: Sequence[Mapping[str, Any]], skip: Callable[[S
             why = str(error) if isinstance(error, ConfigurationError) else one_line(error)
             skip(SkippedLine(printable(file), None, printable(f"suite {name!r} cannot be read: {why}")))
             continue
-        found[name] = suite
-    return found
+        suites[name] = suite
+    return suites
 
 
 def read_document(path: Path) -> dict[str, Any]:
-    """Return the JSON object of a file; other files of a folder are no fault of it."""
+    """Return the JSON object in a file; {} if the path is no regular file. Raises ValueError if it is invalid."""
     if not path.is_file():
         return {}
     try:
@@ -181,7 +175,7 @@ def _check_nodes(scenario: Scenario) -> None:
 
 
 def _loose(lines: Iterable[CellLine], known: set[str]) -> tuple[dict[str, list[SuiteCell]], int]:
-    """Return the recorded runs of no suite by what they have in common, and how many cannot be read."""
+    """Group the runs outside any suite by problem, nodes and rounds. Also return the number that cannot be parsed."""
     loose: dict[str, dict[tuple[Group, int], SuiteCell]] = {}
     unreadable: set[str] = set()
     for line in lines:

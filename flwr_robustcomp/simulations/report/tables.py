@@ -14,7 +14,7 @@ from flwr_robustcomp.errors import printable
 __all__ = ["MISSING", "Table"]
 
 MISSING = "\N{EN DASH}"
-"""What stands in a cell that has no value."""
+"""The placeholder for a table cell without a value."""
 
 _FORMULA = re.compile(r"\s*[=+\-@]")
 _SIGNED_FIGURE = re.compile(r"[+-]\d[\d.,]*(e[+-]\d+)?[\d.\s±%]*")
@@ -59,20 +59,9 @@ _LATEX = {
 
 @dataclass(frozen=True)
 class Table:
-    """A table.
+    """A table of formatted text, for the page and for export.
 
-    Attributes
-    ----------
-    name : str
-        What its files are called.
-    caption : str
-        What it shows.
-    header : sequence of str
-        Names of the columns.
-    rows : sequence of sequence of str
-        Cells as they are shown.
-    labels : int
-        How many of the first columns name the row; the others hold figures.
+    ``name`` is used in file names. The first ``labels`` columns identify the row, and the others hold numbers.
     """
 
     name: str

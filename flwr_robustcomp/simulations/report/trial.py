@@ -1,4 +1,4 @@
-"""The verdict of `robustcomp trial`: each recipe against the unchanged app, and the one to take."""
+"""The verdict of `robustcomp trial`: compare each recipe with the unchanged app, and recommend one."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ NOTES_FILE = "app.json"
 _SLOW_LINK, _FAST_LINK = 10, 100  # Mbit/s
 
 _NOTICED = 0.3
-"""Seconds per round from which a saving counts."""
+"""The smallest time saving, in seconds per round, that the verdict counts as a gain."""
 
 
 class Notes(BaseModel):
-    """A trial's findings beside its records: the time to import the plugin, and diffs and caveats by recipe."""
+    """The contents of a trial's ``app.json``: the plugin's import time, and each recipe's diff and caveat."""
 
     format: int = Field(default=1, ge=1, le=1)
     import_seconds: float = Field(ge=0, le=1e6)
@@ -60,7 +60,7 @@ class Verdict:
 
 
 def verdict_of(study: Study) -> Verdict | None:
-    """Judge a folder's trial; None unless the app itself and at least one recipe have finished."""
+    """Return the verdict on a trial's folder; None unless the unchanged app and at least one recipe have finished."""
     try:
         notes = Notes.model_validate(read_document(study.folder / NOTES_FILE))
     except ValueError:
@@ -83,7 +83,7 @@ def verdict_of(study: Study) -> Verdict | None:
 
 
 def _refusal(results: Results, best: Recipe, faster: bool) -> str | None:
-    """Return why the runs support no change."""
+    """Return the reason not to recommend the best recipe, or None if the runs support it."""
     stock, gaps, name = results.stock, results.gaps(best), f'"{best.name}"'
     if not results.learns:
         once = "is reported only once" if results.evaluations < 2 else "does not improve from its first value to its last"
@@ -247,6 +247,6 @@ def _signed(seconds: float) -> str:
 
 
 def duration(seconds: float) -> str:
-    """Return the length of a time span to two digits, with its unit."""
+    """Format the absolute value of a duration with two significant digits, in ms, s, min or h."""
     scale, unit = next((pair for pair in ((3600, "h"), (60, "min"), (1, "s")) if abs(seconds) >= pair[0]), (1e-3, "ms"))
     return f"{_rounded(abs(seconds) / scale)} {unit}"

@@ -1,4 +1,4 @@
-"""The runs of a trial, compared: which recipes keep the app's quality, and which attacks they withstand."""
+"""Comparison of a trial's runs: which recipes keep the app's quality, and which attacks they withstand."""
 
 from __future__ import annotations
 
@@ -23,25 +23,25 @@ from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, SuiteCell
 __all__ = ["REPEATS", "SUITE", "Gap", "Metric", "Recipe", "Results", "results_of"]
 
 SUITE, REPEATS = "trial", "repeats"
-"""The names of the suite of all recipes, and of the one with further seeds."""
+"""The names of a trial's two suites: all recipes on the first seed, and the finalists on further seeds."""
 
 
 @dataclass(frozen=True)
 class Metric:
-    """One of the app's metrics, with the scales that the unchanged app's runs give it.
+    """One of the app's metrics, with tolerances derived from the unchanged app's runs.
 
     Attributes
     ----------
     name, key : str
-        As the app calls it, and in the records.
+        Its name in the app, and its key in the round records.
     sign : int
         1 if higher is better, else -1.
     share : bool
-        Whether it is a score in [0, 1], whose differences are points.
+        Whether it is a score in [0, 1], whose differences are shown in percentage points.
     margin : float
-        The difference that counts as none.
+        The largest loss that still counts as equal quality.
     progress : float
-        How much it improves in the app's worst run.
+        The smallest improvement from first to last value among the unchanged app's runs.
     """
 
     name: str
@@ -53,7 +53,7 @@ class Metric:
 
     @property
     def allowance(self) -> float:
-        """What an attack may cost: the attackers' data are lost in any case."""
+        """The loss tolerated under attack. It exceeds ``margin``, since the attackers' data are lost in any case."""
         return max(2 * self.margin, self.progress / 10, 1e-300)
 
 
@@ -67,7 +67,7 @@ class Gap:
 
     @property
     def gains(self) -> list[float]:
-        """By seed; positive where the recipe is better."""
+        """The recipe's advantage over the unchanged app for each seed; negative where it is worse."""
         scores = [
             [self.metric.sign * value if math.isfinite(value) else -math.inf for value in final.values]
             for final in (self.ours, self.theirs)
@@ -81,7 +81,7 @@ class Gap:
 
     @property
     def finding(self) -> Literal["level", "worse", "unclear"]:
-        """Whether the recipe keeps the metric, is worse on every seed, or the seeds disagree."""
+        """The result: "level" within the margin, "worse" on every seed, or "unclear" if the seeds disagree."""
         gains, margin = self.gains, self.metric.margin
         if self.mean < -margin:
             return "worse" if self.ours.diverged or max(gains) < 0 else "unclear"
@@ -89,7 +89,7 @@ class Gap:
 
 
 class Recipe:
-    """The runs of one row of the trial. Bytes, times and trimmed nodes are those of its runs without attack."""
+    """All runs of one configuration in a trial. Traffic, times and trimmed nodes come from its runs without attack."""
 
     def __init__(self, name: str, runs: Sequence[Run]) -> None:
         self.name, self.cells = name, [run.cell for run in runs]
@@ -107,23 +107,23 @@ class Recipe:
         return sorted(seed for name, seed in self._runs if name == attack)
 
     def final(self, metric: Metric, attack: str = NO_ATTACK, seeds: Sequence[int] | None = None) -> Estimate:
-        """Return a metric's last values."""
+        """Return a metric's final value for each seed under an attack."""
         runs = [self._runs[attack, seed] for seed in self.seeds_of(attack) if seeds is None or seed in seeds]
         return Estimate(metric.key, tuple(_curve(run, metric.key)[-1] for run in runs))
 
     def cpu(self, *parts: str) -> float:
-        """Return the seconds of the median round."""
+        """Return the CPU seconds that ``parts`` ("app", "node", "server") use in the median round."""
         return cpu_seconds([record for run in self.runs for record in run.records], parts)
 
     def saving(self, stock: Recipe, import_seconds: float) -> Saving:
-        """Return the median of its runs' savings."""
+        """Return the time saving against the unchanged app, for the seed with the median added time."""
         pairs = zip(stock.runs, self.runs, strict=False)
         savings = [saving(before.records, after.records, import_seconds) for before, after in pairs]
         return sorted(savings, key=lambda trade: trade.added_seconds)[(len(savings) - 1) // 2]
 
 
 class Results:
-    """The unchanged app (``stock``), the plugin's ``recipes`` with the default first, and the ``peers``."""
+    """A trial's runs: the unchanged app (``stock``), the plugin's ``recipes`` (default first), and baselines (``peers``)."""
 
     def __init__(self, section: Section, stock: Recipe, recipes: Sequence[Recipe], peers: Sequence[Recipe]) -> None:
         self.stock, self.recipes, self.peers = stock, recipes, peers
@@ -153,37 +153,37 @@ class Results:
 
     @functools.cached_property
     def learns(self) -> bool:
-        """Whether every run of the unchanged app improves a score, or the chosen metric if there is no other."""
+        """Whether the main metric, or another score in [0, 1], improves by over its margin in every unchanged run."""
         main, *others = self.metrics
         telling = [main, *(metric for metric in others if metric.share)]
         return not self.stock.final(main).diverged and any(metric.progress > metric.margin for metric in telling)
 
     def gaps(self, recipe: Recipe, attack: str = NO_ATTACK) -> list[Gap]:
-        """Compare a recipe with the unchanged app that nobody attacks, in every metric."""
+        """Compare a recipe under an attack with the unattacked, unchanged app, in every metric."""
         seeds = [seed for seed in recipe.seeds_of(attack) if seed in self.stock.seeds]
         return [
             Gap(metric, recipe.final(metric, attack, seeds), self.stock.final(metric, seeds=seeds)) for metric in self.metrics
         ]
 
     def unjudged(self, recipe: Recipe) -> list[str]:
-        """Return the metrics without a known direction that differ by more than a tenth."""
+        """Return the metrics that differ from the unchanged app's by over 10 %, but have no known better direction."""
         pairs = {key: [_curve(row.runs[0], key)[-1] for row in (recipe, self.stock)] for key in self._unjudged}
         return [key for key, (ours, theirs) in pairs.items() if not math.isclose(ours, theirs, rel_tol=0.1)]
 
     def damage(self, recipe: Recipe, attack: str) -> float:
-        """Return the largest loss in any metric, in allowances."""
+        """Return a recipe's largest loss in any metric under an attack, in multiples of `Metric.allowance`."""
         return max(-gap.mean / gap.metric.allowance for gap in self.gaps(recipe, attack))
 
     def holds(self, recipe: Recipe, attack: str) -> bool:
-        """Whether an attack leaves a recipe near the unchanged app that nobody attacks."""
+        """Whether an attacked recipe ends within `Metric.allowance` of the unattacked app in every metric."""
         return self.damage(recipe, attack) <= 1
 
     def withstood(self, recipe: Recipe) -> list[str]:
-        """Return the attacks that harm the unchanged app, and under which a recipe holds."""
+        """Return the attacks that harm the unchanged app but not the recipe."""
         return [attack for attack in self.attacks if self.holds(recipe, attack) and not self.holds(self.stock, attack)]
 
     def lost(self, recipe: Recipe) -> list[str]:
-        """Return the attacks under which a recipe does not hold."""
+        """Return the attacks under which a recipe loses more than `Metric.allowance` in some metric."""
         return [attack for attack in self.attacks if not self.holds(recipe, attack)]
 
     def grades(self) -> dict[SuiteCell, Grade]:
@@ -199,18 +199,20 @@ class Results:
         return "holds" if self.holds(recipe, attack) else "beaten" if self.holds(recipe, NO_ATTACK) else "weak"
 
     def worst_attack(self, recipe: Recipe) -> str:
-        """Return the attack that costs a recipe most."""
+        """Return the attack that does the most `damage` to a recipe."""
         return max(self.attacks, key=lambda attack: self.damage(recipe, attack))
 
     def compared(self, recipe: Recipe, other: Recipe, attack: str) -> Literal["better", "level", "worse"]:
-        """Return how a recipe fares under an attack, beside another."""
+        """Return whether ``recipe`` does clearly better or worse than ``other`` under an attack, or is level."""
         ours, theirs = self.damage(recipe, attack), self.damage(other, attack)
         return "better" if _is_clearly_less(ours, theirs) else "worse" if _is_clearly_less(theirs, ours) else "level"
 
     def best(self, *, hoping: bool = False) -> Recipe:
-        """Return the default, unless another keeps a quality that it loses, or clearly does better at its worst.
+        """Return the recipe to recommend.
 
-        A recipe that lacks seeds counts only if ``hoping``, and then its main metric is enough: one seed is noisy.
+        That is the default, unless another keeps a quality that the default loses, or does clearly better under its worst
+        attack. With ``hoping``, a recipe that has not run all seeds competes too, on its main metric alone, since one seed is
+        noisy.
         """
         default, *others = self.recipes
         worst = {recipe.name: self.damage(recipe, self.worst_attack(recipe)) for recipe in self.recipes}
@@ -226,7 +228,7 @@ class Results:
 
 
 def results_of(study: Study) -> Results | None:
-    """Read a folder's trial; None unless the app itself and at least one recipe have finished the first seed."""
+    """Collect a trial's runs; None unless the unchanged app and at least one recipe have finished the first seed."""
     sections = {section.name: section for section in study.sections}
     section = sections.get(SUITE)
     if section is None or len(section.settings) < 2 or section.settings[0][1] != NO_ATTACK:
@@ -251,7 +253,7 @@ def results_of(study: Study) -> Results | None:
 
 
 def _is_clearly_less(damage: float, other: float) -> bool:
-    """Whether the difference is an allowance, and a third of the larger damage."""
+    """Whether ``damage`` is below ``other`` by more than one `Metric.allowance` and more than a third."""
     return max(damage, 0) < min(other - 1, other * 2 / 3)
 
 

@@ -16,28 +16,28 @@ from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, SuiteCell
 __all__ = ["ACCURACY_MARGIN", "APP_MARGIN", "BACKDOOR_LIMIT", "ERROR_SHARE", "Defence", "Grade", "Verdicts", "judge"]
 
 Grade = Literal["holds", "weak", "beaten", "none"]
-"""A result is near the unattacked reference, short of it, broken by the attack, or not judged."""
+"""The verdict on a result: near the unattacked reference, short of it, broken by the attack, or not judged."""
 
 ACCURACY_MARGIN = 0.05
-"""What an attack may cost: this much accuracy ..."""
+"""The accuracy that a defence may lose under attack and still count as withstanding it."""
 
 ERROR_SHARE = 0.5
-"""... or, where an error is measured, this share of the orders of magnitude gained since the first model.
+"""The fraction of the unattacked run's decrease in log error that a defence must reach to withstand an attack.
 
-Errors of convergent runs fall like c^t, so that a factor between two of them grows with the rounds and says little; half of the
-orders of magnitude means that twice the rounds make up for the attack.
+Errors fall like c^t, so the ratio of two runs' errors grows with the rounds and is a poor test. At 0.5, twice the rounds make
+up for the attack.
 """
 
 APP_MARGIN = 0.1
-"""The share of any other metric of an app that an attack may cost."""
+"""The relative loss tolerated under attack in an app's metric other than accuracy."""
 
 BACKDOOR_LIMIT = 0.1
-"""The success rate above which a backdoor has won, whatever the accuracy. A clean model's own mistakes give a few percent."""
+"""The backdoor success rate above which a defence is beaten, at any accuracy. A clean model's errors give a few percent."""
 
 
 @dataclass(frozen=True, order=True)
 class Defence:
-    """A row of the heat map."""
+    """A strategy together with a compressor: one row of the heat map."""
 
     compressor: str
     strategy: str
@@ -45,20 +45,16 @@ class Defence:
 
 @dataclass(frozen=True)
 class Verdicts:
-    """Final values of every defence in every setting, and what they mean.
+    """The final results of a comparison, and the rules that decide whether a defence withstands an attack.
 
     Attributes
     ----------
-    finals : dict
-        Estimates by defence and setting; only of combinations that the comparison has.
-    higher_is_better : bool
-        Whether the metric is.
+    finals, backdoors : dict
+        The final metric, and the success rate of any backdoor, by defence and setting.
     reference : float
-        The best mean without attack; NaN if there is none, and then there are no verdicts either.
+        The best mean without attack. If there is none, it is NaN and nothing is judged.
     initial : float
         The mean of the metric before the first round.
-    backdoors : dict
-        Success rates by defence and setting, where the attack plants a backdoor.
     relative : bool
         Whether `APP_MARGIN` applies.
     trial : dict or None
@@ -74,31 +70,31 @@ class Verdicts:
     trial: dict[tuple[Defence, Setting], Grade] | None = None
 
     def backdoored(self, defence: Defence, setting: Setting) -> bool:
-        """Whether the attack plants a backdoor that works."""
+        """Whether the attack's backdoor has a mean success rate above `BACKDOOR_LIMIT`."""
         success = self.backdoors.get((defence, setting))
         return success is not None and success.mean > BACKDOOR_LIMIT
 
     def backdoor_note(self, defence: Defence, setting: Setting) -> str:
-        """Return the success rate as text to put behind an accuracy; empty for other attacks."""
+        """Return the backdoor's success rate as a suffix for an accuracy; empty for other attacks."""
         success = self.backdoors.get((defence, setting))
         return "" if success is None else f", backdoor success {100 * success.mean:.0f}\u202f%"
 
     @property
     def comparable(self) -> bool:
-        """Whether there is a result without attack: without one nobody withstands anything, and nothing beats anybody."""
+        """Whether an unattacked result exists to compare the attacked runs with."""
         return not math.isnan(self.reference)
 
     def clean(self, defence: Defence) -> Estimate | None:
-        """Return a defence's own result without attack; None where it has none."""
+        """Return a defence's result without attack, or None if it has none."""
         return self._clean.get(defence)
 
     @cached_property
     def _clean(self) -> dict[Defence, Estimate]:
-        found: dict[Defence, Estimate] = {}
+        results: dict[Defence, Estimate] = {}
         for (defence, (_, attack)), final in self.finals.items():
             if attack == NO_ATTACK and final.values:
-                found.setdefault(defence, final)
-        return found
+                results.setdefault(defence, final)
+        return results
 
     def grade(self, defence: Defence, setting: Setting) -> Grade:
         """Return the verdict on one cell of the heat map."""
@@ -110,7 +106,7 @@ class Verdicts:
         return "none" if holds is None else "holds" if holds else "weak"
 
     def withstands(self, defence: Defence, setting: Setting) -> bool | None:
-        """Whether a defence ends near the reference and without a backdoor; None where run or reference is missing."""
+        """Whether a defence ends near the best unattacked result, with no backdoor; None if either result is missing."""
         if self.backdoored(defence, setting):
             return False
         return self._within(defence, setting, self.reference)
@@ -118,21 +114,21 @@ class Verdicts:
     def beaten(self, defence: Defence, setting: Setting) -> bool:
         """Whether the attack breaks a defence.
 
-        It does where the defence ends beyond the margin from its own result without attack, and no seed under attack does as
-        well as any without. Neither beaten nor withstanding is a defence that is weak in any case, with too rough a compressor
-        for example; of a defence without a result of its own nothing is known. A backdoor that works beats it in any case.
+        It does if a backdoor works, or if the defence misses its unattacked result by more than the margin and every attacked
+        seed is worse than every unattacked one. A defence that is poor even without attack, for example through coarse
+        compression, is not beaten for that. Without an unattacked result, only a backdoor counts.
         """
         if self.backdoored(defence, setting):
             return True
-        own = self.clean(defence)
+        clean = self.clean(defence)
         final = self.finals.get((defence, setting))
-        if setting[1] == NO_ATTACK or own is None or final is None:
+        if setting[1] == NO_ATTACK or clean is None or final is None:
             return False
-        if self._within(defence, setting, own.mean) is not False:
+        if self._within(defence, setting, clean.mean) is not False:
             return False
         if self.higher_is_better:
-            return final.diverged or max(final.values) < min(own.values)
-        return final.diverged or min(final.values) > max(own.values)
+            return final.diverged or max(final.values) < min(clean.values)
+        return final.diverged or min(final.values) > max(clean.values)
 
     def _within(self, defence: Defence, setting: Setting, reference: float) -> bool | None:
         final = self.finals.get((defence, setting))
@@ -150,7 +146,7 @@ class Verdicts:
         return final.mean <= max(reference, allowed)
 
     def ranked(self, setting: Setting) -> list[tuple[Defence, Estimate]]:
-        """Return the defences with a value in a setting, best first; diverged ones last, and backdoored ones by success."""
+        """Return a setting's results, best first. Backdoored defences follow by success rate, and diverged ones last."""
         return list(self._ranked.get(setting, ()))
 
     @cached_property
@@ -165,7 +161,7 @@ class Verdicts:
         return ranking
 
     def cost(self, final: Estimate) -> float:
-        """Return a number that is smaller for better values."""
+        """Return a sort key for a final result: smaller is better, and infinite if it diverged."""
         if final.diverged:
             return math.inf
         return -final.mean if self.higher_is_better else math.log(max(final.mean, 1e-300))
@@ -187,7 +183,7 @@ def judge(section: Section, grades: Mapping[SuiteCell, Grade] | None = None) -> 
             trial[key] = grades[run.cell]
         if group.byzantine and isinstance(success := run.records[-1].get("backdoor"), int | float):
             successes.setdefault(key, []).append(success)
-    finals = {key: Estimate(section.metric, tuple(found)) for key, found in values.items()}
+    finals = {key: Estimate(section.metric, tuple(by_seed)) for key, by_seed in values.items()}
     higher = section.better == "higher"
     clean = [final.mean for (_, (_, attack)), final in finals.items() if attack == NO_ATTACK and not math.isnan(final.mean)]
     reference = (max if higher else min)(clean) if clean else math.nan

@@ -1,4 +1,4 @@
-"""The summary: what the figures show, in sentences, the first defence's losses as plainly as its successes."""
+"""The text summary of a comparison."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ __all__ = ["beaten_in_words", "cost_in_words", "incomparable", "join", "name_of"
 
 
 def summary(section: Section, verdicts: Verdicts) -> list[str]:
-    """Return the summary of a comparison, one sentence or two to a line.
+    """Return the summary of a comparison, in lines of one or two sentences.
 
-    First the whole, then how the first defence of the suite and norm thresholding fare, then best and worst for each
-    attack, then the bytes. Of a deployment: how it ended, and who was left out.
+    It gives the number of runs, the verdicts on the first defence and on norm thresholding, the best and worst defence under
+    each attack, and the traffic. For a deployment, it gives the final metric and the node that was excluded most often.
     """
     if section.deployed and section.runs:
         return [_deployment_in_words(section, run) for run in section.runs] + _roster_warning(section)
@@ -43,14 +43,14 @@ def summary(section: Section, verdicts: Verdicts) -> list[str]:
 
 
 def _roster_warning(section: Section) -> list[str]:
-    """Repeat the first warning about lost data in a run without attack; under attack, dropping nodes is the point."""
+    """Return the first roster warning of an unattacked run. Under attack, dropping nodes is expected."""
     clean = section.of(attack=NO_ATTACK)
     warnings = [(run, text) for run in clean for record in run.records if (text := record.get("roster_warning"))]
     return [f"{'The server' if section.deployed else run.cell.group.strategy} warned: {text}" for run, text in warnings[:1]]
 
 
 def _deployment_in_words(section: Section, run: Run) -> str:
-    """Say how a deployment ended, and whom it left out: there is nothing to compare it with."""
+    """Describe a deployment's final metric, and the node whose updates were excluded most often."""
     last = run.records[-1]
     value = section.value(last)
     reached = f"{section.metric} {quantity(value, None)}" if math.isfinite(value) else f"no {section.metric}"
@@ -62,7 +62,7 @@ def _deployment_in_words(section: Section, run: Run) -> str:
 
 
 def incomparable(section: Section) -> str:
-    """Say why there are no verdicts: no result without attack."""
+    """Return the sentence which explains that there are no verdicts, for lack of an unattacked result."""
     none = "No run without attack has ended with a figure" if _has_clean(section) else "There is no run without attack"
     return f"{none} to compare with, so nothing is said about who withstands what."
 
@@ -72,7 +72,7 @@ def _has_clean(section: Section) -> bool:
 
 
 def _subjects(section: Section) -> list[str]:
-    """Return whose fate the summary tells: the first defence of the suite, and norm thresholding if it is another."""
+    """Return the strategies that the summary judges: the suite's first and norm thresholding; for an app, all."""
     if section.cells[0].scenario.app:  # the user chooses among all of them
         return section.strategies
     rows = {cell.group.strategy: cell.scenario.strategy for cell in section.cells}
@@ -82,31 +82,19 @@ def _subjects(section: Section) -> list[str]:
 
 
 def beaten_in_words(section: Section, verdicts: Verdicts, subject: str) -> list[str]:
-    """Say what a defence withstands, which attacks beat it, and who withstands these.
+    """Describe which attacks the strategy ``subject`` withstands and which beat it.
 
-    Parameters
-    ----------
-    section : Section
-        The comparison.
-    verdicts : Verdicts
-        `judge` of it: nothing else is asked.
-    subject : str
-        The defence, as it is called in the table.
-
-    Returns
-    -------
-    list of str
-        One line for all that it withstands, one for each attack that beats it; where none does, or where that cannot be
-        known without a run of its own without attack, a line that says so.
+    One line lists the attacks that it withstands. Each attack that beats it gets a line, which names the defences that
+    withstand that attack. A last line says so if none beats it, or if that is unknown for lack of an unattacked run.
     """
     attacks = [setting for setting in section.settings if setting[1] != NO_ATTACK]
-    own = [defence for defence in dict.fromkeys(d for d, _ in verdicts.finals) if defence.strategy == subject]
+    variants = [defence for defence in dict.fromkeys(d for d, _ in verdicts.finals) if defence.strategy == subject]
     lines, withstood = [], []
     for setting in attacks:
-        stand = [defence for defence in own if verdicts.withstands(defence, setting)]
+        stand = [defence for defence in variants if verdicts.withstands(defence, setting)]
         if stand:
-            withstood.append(section.name_of(setting) + _with(stand, own))
-        if not (beaten := [defence for defence in own if verdicts.beaten(defence, setting)]):
+            withstood.append(section.name_of(setting) + _with(stand, variants))
+        if not (beaten := [defence for defence in variants if verdicts.beaten(defence, setting)]):
             continue
         values = join(str(verdicts.finals[defence, setting]) + verdicts.backdoor_note(defence, setting) for defence in beaten)
         others = [d for d, _ in verdicts.ranked(setting) if d.strategy != subject and verdicts.withstands(d, setting)]
@@ -115,13 +103,13 @@ def beaten_in_words(section: Section, verdicts: Verdicts, subject: str) -> list[
             f"{join(names)} {'withstands' if len(names) == 1 else 'withstand'} it." if names else "No other one withstands it."
         )
         lines.append(
-            f"{subject} is beaten by {section.name_of(setting)}{_with(beaten, own)} ({section.metric} {values}). {answer}"
+            f"{subject} is beaten by {section.name_of(setting)}{_with(beaten, variants)} ({section.metric} {values}). {answer}"
         )
-    unknown = [defence for defence in own if verdicts.clean(defence) is None]
-    known = all(verdicts.withstands(defence, setting) is not None for defence in own for setting in attacks)
+    unknown = [defence for defence in variants if verdicts.clean(defence) is None]
+    known = all(verdicts.withstands(defence, setting) is not None for defence in variants for setting in attacks)
     if attacks and unknown:
         lines.append(
-            f"{subject}{_with(unknown, own)} has no finished run of its own without attack, "
+            f"{subject}{_with(unknown, variants)} has no finished run of its own without attack, "
             "so nothing is said about what beats it."
         )
     elif attacks and known and not lines:
@@ -131,12 +119,12 @@ def beaten_in_words(section: Section, verdicts: Verdicts, subject: str) -> list[
 
 
 def _with(some: Sequence[Defence], of: Sequence[Defence]) -> str:
-    """Return which compressors are meant, unless all are."""
+    """Return a suffix that names the compressors of ``some`` defences; empty if they are all those in ``of``."""
     return "" if len(some) == len(of) else f" with {join(defence.compressor for defence in some)}"
 
 
 def _extremes(section: Section, verdicts: Verdicts, setting: Setting) -> str:
-    """Name the best and the worst defence of a setting, or say that the spread does not tell them apart."""
+    """Name the best and worst defence in a setting, or say that all lie within the spread over seeds."""
     ranked = verdicts.ranked(setting)
     if len(ranked) < 2:
         return ""
@@ -153,7 +141,7 @@ def _extremes(section: Section, verdicts: Verdicts, setting: Setting) -> str:
 
 
 def cost_in_words(section: Section) -> list[str]:
-    """Say what an update costs with each compressor, and against sending every coordinate as a 32-bit number."""
+    """Describe the size of an update under each compressor, and its ratio to dense float32."""
     if section.dimension is None:
         return []
     dense = 4 * section.dimension
@@ -175,15 +163,15 @@ def cost_in_words(section: Section) -> list[str]:
 
 
 def join(items: Iterable[str]) -> str:
-    """Return items as English lists them."""
+    """Join items as an English list: "a, b and c"."""
     texts = list(items)
     return texts[0] if len(texts) == 1 else f"{', '.join(texts[:-1])} and {texts[-1]}" if texts else ""
 
 
 def name_of(section: Section, defence: Defence) -> str:
     """Return a defence's name, with its compressor where it was run with several."""
-    own = section.compressors_of(defence.strategy)
-    return f"{defence.strategy} with {defence.compressor}" if len(own) > 1 else defence.strategy
+    compressors = section.compressors_of(defence.strategy)
+    return f"{defence.strategy} with {defence.compressor}" if len(compressors) > 1 else defence.strategy
 
 
 def _count(number: int, noun: str) -> str:

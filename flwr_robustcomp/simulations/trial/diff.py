@@ -20,18 +20,18 @@ from flwr_robustcomp.errors import ConfigurationError
 __all__ = ["app_diff"]
 
 _Insertion = tuple[int, int, str]
-"""Line from 1, byte offset in it, and text."""
+"""Text to insert into a source file: the 1-based line, the byte offset in that line, and the text."""
 
 _MOD, _STRATEGY = "configured_mod", "configured_strategy"
 
 
 def app_diff(folder: Path, sources: Sequence[Path], settings: Mapping[str, Any], requirement: str | None) -> str:
-    """Return a unified diff for ``git apply`` or ``patch -p1`` in the app's folder.
+    """Return a unified diff that adds the plugin to an app, for ``git apply`` or ``patch -p1`` in its folder.
 
     Parameters
     ----------
     folder, sources
-        The app, and the Python files in it that it imports.
+        The app's folder, and the relative paths of the Python files that it imports.
     settings : mapping
         The flat ``robustcomp.*`` keys for its run config.
     requirement : str or None
@@ -99,7 +99,7 @@ def _is_given(argument: ast.expr | None) -> bool:
 
 
 def _calls(node: ast.AST, run_config: str) -> Iterator[tuple[ast.Call, str]]:
-    """Yield every call, with an expression for the run config there; the given one where no Context is in scope."""
+    """Yield every call with source text for the run config in its scope; ``run_config`` if no Context is in scope."""
     if isinstance(node, ast.FunctionDef):
         for argument in node.args.args:
             if re.search(r"^(context|ctx)$|\bContext\b", ast.unparse(argument)):
@@ -115,7 +115,7 @@ def _around(node: ast.expr | ast.keyword, before: str, after: str) -> list[_Inse
 
 
 def _add_mod(call: ast.Call, mods: ast.expr | None) -> list[_Insertion]:
-    """List our mod first, so that the app's own see dense weights."""
+    """Return the insertions that put `configured_mod` first in ``mods``, so that the app's mods see dense weights."""
     if isinstance(mods, ast.List):
         return _around(mods.elts[0], f"{_MOD}, ", "") if mods.elts else [(mods.lineno, mods.col_offset + 1, _MOD)]
     if mods is not None:
@@ -126,7 +126,7 @@ def _add_mod(call: ast.Call, mods: ast.expr | None) -> list[_Insertion]:
 
 
 def _edit_manifest(text: str, settings: Mapping[str, Any], requirement: str | None) -> str:
-    """Add the settings and the dependency. tomlkit keeps comments and layout."""
+    """Return ``pyproject.toml`` with the settings and the dependency added. tomlkit keeps comments and layout."""
     source = text.removeprefix("\ufeff")
     document: Any = tomlkit.parse(source.replace("\r\n", "\n"))
     changes: dict[tuple[str, ...], Any] = {("tool", "flwr", "app", "config", key): value for key, value in settings.items()}
@@ -152,7 +152,7 @@ def _edit_manifest(text: str, settings: Mapping[str, Any], requirement: str | No
 
 
 def _set_key(table: Any, path: Sequence[str], value: Any) -> None:
-    """Set a key, and make the tables that it lacks. The last name may have dots."""
+    """Set a nested TOML key, creating missing tables. The last name in ``path`` may contain dots."""
     name, *rest = path
     if rest and name in table:
         _set_key(table[name], rest, value)

@@ -27,10 +27,10 @@ _ATTACKS: list[dict[str, Any]] = [
     {"name": "gradient-ascent", "per": "array"},
     {"name": "hidden-ascent"},
 ]
-"""A long update that passes the length screen, one of honest length, and one that also copies the honest inner products."""
+"""A trial's attacks: a long update that passes the norm check, one of honest norm, and one with honest inner products too."""
 
 _EVEN = 1.25
-"""The largest ratio between two sizes for which a roster is not worth trying."""
+"""The ratio of the largest to the smallest node's examples above which the trial adds a recipe with a roster."""
 
 _UNEQUAL = (
     'The diff sets weighting = "examples", because a roster must name your deployed nodes. That keeps the quality, but '
@@ -51,7 +51,7 @@ print("\\nimport_seconds", time.process_time() - began)
 
 @dataclass(frozen=True)
 class Trial:
-    """An app, what its first round showed, and the suite of all recipes on the first seed."""
+    """The plan of a trial: the app, the survey of its first round, the suite for the first seed, and the number of seeds."""
 
     app: FlowerApp
     facts: Survey
@@ -59,19 +59,19 @@ class Trial:
     seeds: int
 
     def repeats(self, recipes: Collection[str], attack: str) -> Suite:
-        """Return the suite of the app itself and of some recipes on the other seeds, without attack and under one."""
-        own, *others = self.suite.strategies
+        """Return the suite for the further seeds: the unchanged app and ``recipes``, unattacked and under ``attack``."""
+        unchanged, *others = self.suite.strategies
         return self.suite.model_copy(
             update={
                 "title": "Further seeds",
-                "strategies": [own, *(recipe for recipe in others if recipe.label in recipes)],
+                "strategies": [unchanged, *(recipe for recipe in others if recipe.label in recipes)],
                 "attacks": [component for component in self.suite.attacks if component.name == attack],
                 "seeds": list(range(1, self.seeds)),
             }
         )
 
     def notes(self, requirement: str | None) -> Notes:
-        """Make the diff of every recipe, and time the plugin's import."""
+        """Build every recipe's diff and caveat, and measure the plugin's import time."""
         notes, sizes = Notes(import_seconds=_import_seconds()), self.facts.examples.values()
         for recipe, scenario in {cell.group.strategy: cell.scenario for cell in self.suite.cells()}.items():
             if scenario.strategy.name == UNCHANGED:
@@ -123,12 +123,12 @@ def _recipes(facts: Survey) -> list[dict[str, Any]]:
     # NormThreshold has no server optimiser; the filter "norm" is the same rule.
     threshold = {"name": "robust-compressed", "filters": "norm"} if facts.has_optimiser else {"name": "norm-threshold"}
     unequal = max(sizes, default=0) > _EVEN * min(sizes, default=0)
-    own = {"label": f"your {facts.strategy}", "name": UNCHANGED}
+    unchanged = {"label": f"your {facts.strategy}", "name": UNCHANGED}
     uncompressed = {"label": "uncompressed", "name": "robust-compressed", "compressor": "identity"}
     if facts.private:  # other filters, rules and weights would void its guarantee
-        return [own, {"label": "default", **default}, uncompressed, {"label": "unfiltered", **default, "trim": 0}]
+        return [unchanged, {"label": "default", **default}, uncompressed, {"label": "unfiltered", **default, "trim": 0}]
     return [
-        own,
+        unchanged,
         {"label": "default", **default},
         *([{"label": "roster", **default, "roster": True}] if unequal else []),
         uncompressed,
