@@ -136,7 +136,7 @@ def accounts_of(records: Sequence[RoundRecord], partitions: int = 0, byzantine: 
         for node in late:
             by_node[node].late += 1
         for node, ratio in record.get("excess", {}).items():
-            if ratio is not None:
+            if ratio is not None and int(node) in out:
                 by_node[int(node)].excess.append(ratio)
     for node in standing_out(drops):
         by_node[node].persistent = True

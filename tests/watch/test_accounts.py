@@ -62,3 +62,7 @@ def test_the_default_defence_tells_the_long_from_the_unlike() -> None:
     accounts = accounts_of(run_scenario(scenario), partitions=scenario.nodes)
     assert {int(one.name) for one in accounts if one.verdict == "suspicious"} == liars
     assert all("times the threshold" in one.reason for one in accounts if int(one.name) in liars)
+
+
+def test_an_excess_of_a_node_that_was_not_left_out_is_ignored():
+    assert accounts_of([{"round": 1, "excess": {"3": 2.0}}]) == []
