@@ -16,13 +16,13 @@ Spec = dict[str, Any]
 """A Vega-Lite specification."""
 
 HIDDEN = "hidden"
-"""The name of the Vega signal that lists the hidden labels: ``view.signal("hidden", ["ours"]).run()``."""
+"""The name of the Vega signal that lists the labels of the series to hide: ``view.signal("hidden", ["ours"]).run()``."""
 
 HEIGHT = 260
 """The height of a chart's plotting area, in pixels."""
 
 _LONGEST = 2000
-"""The length limit of a string whose control characters are escaped; each escape takes up to six characters."""
+"""The most characters kept of a string after its control characters are escaped; each escape takes up to six."""
 
 CONFIG: Spec = {
     "background": None,

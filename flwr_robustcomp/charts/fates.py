@@ -54,7 +54,7 @@ class Fates:
 
     @property
     def legend(self) -> list[tuple[str, int]]:
-        """An empty list, since this chart draws a fixed legend itself."""
+        """An empty list of legend entries for the page, since this chart draws its own legend."""
         return []
 
     @property
@@ -109,7 +109,7 @@ def fates_of(
 
 
 def node_labels(records: Sequence[RoundRecord]) -> dict[int, str]:
-    """Return the roster's names by node, with the id where two nodes share a name or a name looks like an id."""
+    """Return each named node's display name by id. The id is appended if the name is shared, or is itself a number."""
     names = node_names(records)
     uses = Counter(names.values())
     return {node: f"{name} ({node})" if uses[name] > 1 or name.isdecimal() else name for node, name in names.items()}

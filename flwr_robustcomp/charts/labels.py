@@ -26,7 +26,7 @@ _PLACES = (Place("left", 9, -10), Place("right", -9, -10), Place("left", 9, 12),
 
 
 def apart(places: Sequence[float], height: int) -> list[float]:
-    """Shift the vertical positions of labels so that they do not overlap, keeping their order and the chart's ``height``.
+    """Shift the vertical positions of labels so that they do not overlap, keeping them in order and within ``height``.
 
     Examples
     --------

@@ -65,7 +65,7 @@ class Chart:
 
     @property
     def legend(self) -> list[tuple[str, int]]:
-        """The label and style index of each line."""
+        """The label of each line, with its style index, which selects colour and dashes."""
         return [(line.label, line.look) for line in self.series]
 
     @property
@@ -112,7 +112,7 @@ class Point:
 
 @dataclass(frozen=True)
 class Points:
-    """A scatter plot of a metric (``y``) against a cost (``x``). ``name`` and ``title`` are as in `Chart`."""
+    """A scatter plot of a metric (``y``) against a cost (``x``). ``name`` is used for its exported file."""
 
     name: str
     title: str
@@ -123,7 +123,7 @@ class Points:
 
     @property
     def legend(self) -> list[tuple[str, int]]:
-        """The distinct labels of the points, each with its style index."""
+        """The distinct labels of the points, each with the index of its colour."""
         return [*dict.fromkeys((point.label, point.look) for point in self.points)]
 
     @property
@@ -174,7 +174,11 @@ def number(value: object) -> float:
 
 
 def norm_series(records: Sequence[Mapping[str, Any]], labels: Mapping[str, str], *, threshold_look: int) -> list[Series]:
-    """Return a line of median update norms with a min-max band for each group in ``labels``, and the threshold's line."""
+    """Return chart lines of update norms by round: each group's median with a min-max band, and the norm threshold.
+
+    ``labels`` maps a group of nodes, such as "honest", to its label. ``threshold_look`` is the style index of the threshold's
+    line.
+    """
     rounds, series = [float(record["round"]) for record in records], []
     for look, (group, label) in enumerate(labels.items()):
         bands = [record.get("norms", {}).get(group) or [None] * 3 for record in records]

@@ -49,7 +49,7 @@ _NAMES_WIDTH = 190
 
 
 def specification(panel: Panel) -> Spec:
-    """Return the Vega-Lite specification of any panel, with control characters escaped."""
+    """Return the Vega-Lite specification of any kind of chart, with control characters escaped."""
     match panel:
         case Chart():
             spec = lines(panel)
@@ -215,7 +215,7 @@ def _pointer(field: str) -> Spec:
 
 
 def _columns(series: Series, across: str) -> Spec:
-    """Return a series as one row of lists for Vega-Lite to flatten, which is a third the size of a row per point."""
+    """Return a line's data as one row of lists, a third the size of a row per point. ``across`` names the x field."""
     low, high = series.low or series.mid, series.high or series.mid
     return {"label": series.label, **{name: [*map(number, of)] for name, of in ((across, series.x), ("y", series.mid))}} | {
         name: [*map(number, of)] for name, of in (("low", low), ("high", high))

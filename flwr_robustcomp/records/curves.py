@@ -15,7 +15,7 @@ ROUNDS_FILE = "rounds.jsonl"
 """The file with one line per round of each run, appended as the round ends: ``{"cell": key, "round": t, ...}``."""
 
 CELLS_FILE = "cells.jsonl"
-"""The index file of a folder, with one `CellLine` per run."""
+"""The file that indexes a folder's runs, with one line per run that gives its key and scenario."""
 
 Curves = dict[str, list[RoundRecord]]
 """Each run's round records in ascending order from round 0, by the run's key."""
@@ -36,7 +36,7 @@ def read_curves(out: Path, skip: Callable[[SkippedLine], None] = lambda line: No
 
 
 def read_cells(out: Path, skip: Callable[[SkippedLine], None] = lambda line: None) -> list[CellLine]:
-    """Return the lines of a folder's index; `ConfigurationError` if a later version wrote one in a newer format."""
+    """Return the index of the runs in ``out``, a line each; `ConfigurationError` if its format is too new for this version."""
     newer = []
 
     def check(record: RoundRecord) -> None:

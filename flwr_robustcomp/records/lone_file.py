@@ -14,7 +14,7 @@ FORMAT = 1
 
 
 class LoneRecorder(Recorder):
-    """A `Recorder` that adds a format version to each line. Raises `ConfigurationError` if the file has a newer one."""
+    """Appends round records to a file, each with a format version; `ConfigurationError` if the file has a newer format."""
 
     def __init__(self, path: Path) -> None:
         for record in read_records(path) if path.is_file() else ():

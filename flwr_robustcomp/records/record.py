@@ -29,14 +29,16 @@ __all__ = [
 RoundRecord = dict[str, Any]
 """The record of one round, as a JSON object. It holds ``round``, the problem's metrics and, from round 1:
 
-- ``kept`` (a count), ``trimmed`` and ``rejected`` (nodes), the norm ``threshold``, ``skipped`` (a reason), and ``delta``.
+- ``kept`` (a count), ``trimmed`` and ``rejected`` (nodes), the norm ``threshold``, ``skipped`` (why the model was left as it
+  was), and ``delta`` (the measured contraction factor).
 - ``bytes`` of the replies, ``bytes_sent`` to the nodes, and ``bytes_dense``, the downlink's size with the dense model.
   ``forms`` counts the nodes per downlink encoding, and ``resent`` lists those sent the model again. Older records lack the
   downlink.
 - If computed: ``norms`` (minimum, median and maximum for ``honest`` and ``byzantine`` nodes), ``spread`` (heterogeneity, from
   inner products), and ``excess`` (each trimmed norm divided by the threshold).
-- If they apply: ``minority_warning``, ``roster_warning``, ``alarm``, ``abstained_nodes``, the roster's ``node_names``, the
-  reported ``node_examples`` (in simulations only if unequal), the ``staleness`` of reused updates, and ``virtual_seconds``.
+- If they apply: the warnings ``minority_warning``, ``roster_warning`` and ``alarm``, ``abstained_nodes`` (those without
+  examples), the configured ``node_names``, the reported ``node_examples`` (in simulations only if unequal), the ``staleness``
+  of reused updates, and ``virtual_seconds`` (simulated time).
 
 A simulation's record depends only on its scenario; machine-dependent data go to other files (`cost`, `provenance`). A
 deployment's record adds ``kept_nodes``, ``late``, and the timings ``arrived`` and ``seconds`` of `RoundReport`. Its ``norms``
@@ -47,7 +49,7 @@ LONGEST = 2**24
 """The maximum length of a line in bytes. A round that rejects 100,000 nodes needs a fifth of it."""
 
 _DEEPEST = 32
-"""The maximum nesting depth of a record, so that later code can recurse safely. A suite needs five levels."""
+"""The maximum nesting depth of a JSON record, so that later code can recurse safely. This package's own need five levels."""
 
 _MOST_DIGITS = 300
 """The maximum number of digits in an integer, so that it converts to a float and to a string."""
@@ -106,7 +108,7 @@ class Recorder:
                 raise
 
     def _take_back(self, written: int) -> None:
-        """Truncate a partly written last line. If that fails too, the next `Recorder` terminates the line."""
+        """Remove the ``written`` bytes of an incomplete last line. If that fails, the next `Recorder` adds a newline."""
         try:
             self._file.truncate(os.fstat(self._file.fileno()).st_size - written)
         except OSError:
@@ -245,7 +247,7 @@ def _plain(value: Any) -> Any:
 
 
 def node_names(records: Iterable[RoundRecord]) -> dict[int, str]:
-    """Return the roster's names in a run's records, by node id or by a simulation's partition."""
+    """Return the nodes' configured names from a run's records, by node id or, in a simulation, by partition id."""
     return {int(node): name for record in records for node, name in record.get("node_names", {}).items()}
 
 

@@ -11,7 +11,7 @@ from flwr_robustcomp.errors import printable
 __all__ = ["BY_ROUND", "FORMAT", "CellLine", "CostLine", "ProblemFacts", "RoundLine", "StartLine"]
 
 FORMAT = 1
-"""The format version of a run's lines in all files of a folder. It is stored in the index; 0 if absent."""
+"""The format version of a run's records. It is stored once, in the run's line in ``cells.jsonl``; absent means 0."""
 
 _Count = Annotated[int, Field(ge=0, le=2**63 - 1)]
 _NodeId = Annotated[int, Field(ge=0, le=2**64 - 1)]
@@ -103,7 +103,7 @@ class ProblemFacts(_Line):
 
 
 class CellLine(_Line):
-    """The schema of an index line: a run's key and scenario, and facts about its problem and compressor.
+    """The schema of a line in ``cells.jsonl``: a run's key and scenario, and facts about its problem and compressor.
 
     Older records lack those facts. A deployment has a name in ``deployment``, and an empty scenario.
     """

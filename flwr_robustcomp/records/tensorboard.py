@@ -69,7 +69,7 @@ def tensorboard(folder: Path | None, names: Mapping[str, str]) -> Iterator[Obser
 
 
 def _folder_name(run: str) -> str:
-    """Replace what Windows forbids in a path, such as the colon of an import path."""
+    """On Windows, replace the characters of a run's name that a path must not contain, such as a colon, by underscores."""
     return re.sub(r'[<>:"|?*\\\x00-\x1f]|[. ](?=/|$)', "_", run) if sys.platform == "win32" else run
 
 

@@ -18,7 +18,7 @@ WINDOW = 50
 """The number of recent rounds that the statistics cover, so that a repaired node stops being suspicious."""
 
 FAR = 3.0
-"""The multiple of the norm threshold from which a trimmed node is suspicious. Honest norms seldom differ so much."""
+"""A trimmed node is suspicious if its median norm is at least this many times the threshold. Honest ones seldom are."""
 
 Verdict = Literal["suspicious", "unclear", "probably honest", "failing", "late"]
 """The assessments of a node, from most to least serious."""
@@ -31,13 +31,13 @@ class Account:
     Attributes
     ----------
     name : str
-        The node's name in the roster, or else its number.
+        The node's configured name, or else its number.
     kept, late, trimmed : int
         The numbers of rounds in which its update was kept, late, or dropped by a filter.
     rejected : Counter of str
         Its replies that failed validation, by reason.
     excess : list of float
-        The norm of each trimmed update divided by the threshold, in rounds that had one.
+        The norm of each trimmed update divided by the norm threshold, in the rounds that had a threshold.
     persistent : bool
         Whether it was trimmed more often than chance explains.
     byzantine : bool
@@ -73,7 +73,7 @@ class Account:
 
     @property
     def verdict(self) -> Verdict:
-        """A heuristic assessment of the node, which proves nothing."""
+        """A heuristic assessment of the node, such as "suspicious" or "probably honest". It is no proof."""
         if self.garbage or (self.trimmed and (self.ratio or 0) >= FAR):
             return "suspicious"
         if self.persistent:
@@ -84,7 +84,7 @@ class Account:
 
     @property
     def reason(self) -> str:
-        """A readable explanation of `verdict`."""
+        """The evidence for the node's assessment (`verdict`), as text for the operator."""
         parts = []
         if self.garbage:
             parts.append("sent what no honest client sends")
@@ -103,7 +103,7 @@ class Account:
 
 
 def accounts_of(records: Sequence[RoundRecord], partitions: int = 0, byzantine: Collection[int] = ()) -> list[Account]:
-    """Return an `Account` for each node with an excluded update in the last `WINDOW` rounds, the most suspicious first.
+    """Return statistics for each node with an excluded update in the last `WINDOW` rounds, the most suspicious first.
 
     ``records`` are one run's, in order. ``partitions`` is the number of nodes, numbered from 0, that take part in every round;
     pass 0 if the records list the kept nodes. ``byzantine`` holds the known attackers.

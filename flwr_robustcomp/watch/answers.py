@@ -17,7 +17,7 @@ from flwr_robustcomp.watch.watched import WatchedRun
 __all__ = ["Answer", "View", "view_of"]
 
 _MOST_NODES = 1_000_000
-"""The largest simulation whose Byzantine nodes are redrawn from its seed, which takes memory for every node."""
+"""The most nodes for which the view works out from a simulation's seed which are Byzantine; that takes memory per node."""
 
 _MOST_NAMES = 3
 """The most nodes named in one answer; the table of nodes lists the rest."""

@@ -110,7 +110,7 @@ class WatchServer(ThreadingHTTPServer):
         self.url = f"http://{host}:{self.server_port}/"
 
     def answer(self, path: str) -> tuple[str, str] | None:
-        """Return the content type's extension and the body for a URL path; None if the path is unknown."""
+        """Return the file type ("html", "css", "js" or "json") and body for a URL path; None if the path is unknown."""
         parts = urlsplit(path)
         if parts.path == "/vega.js":  # built on first request, since that takes seconds
             return "js", library()

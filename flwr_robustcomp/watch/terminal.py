@@ -24,7 +24,7 @@ _STRIP = 40
 
 
 def screen(view: View) -> RenderableType:
-    """Return a run's view as a rich renderable."""
+    """Return the terminal display of a run, as a renderable of the library Rich."""
     parts: list[RenderableType] = [_answers(view)]
     if view.accounts:
         parts.append(_nodes(view.accounts, view.records))
@@ -42,7 +42,7 @@ def _answers(view: View) -> Table:
 
 
 def _nodes(accounts: Sequence[Account], records: Sequence[RoundRecord]) -> Table:
-    """Return one row for each node, with its last rounds: kept, trimmed, rejected, late."""
+    """Return a table with a row per node: its assessment, its exclusions, and its update's outcome in each recent round."""
     recent = [record for record in records if record["round"] > 0][-_STRIP:]
     table = Table(box=None, padding=(0, 2, 0, 0))
     for name in ("node", "verdict", "trimmed", "rejected", "late", "x threshold", f"last {len(recent)} rounds"):

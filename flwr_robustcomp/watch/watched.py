@@ -106,7 +106,7 @@ class Watched:
 
     @property
     def age(self) -> float:
-        """The seconds since the record file last changed, which reveal a stalled run."""
+        """The seconds since the record file last changed. A large value suggests a stalled run."""
         return max(0.0, time.time() - (self.folder / ROUNDS_FILE).stat().st_mtime)
 
     def update(self) -> None:

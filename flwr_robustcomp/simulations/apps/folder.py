@@ -35,12 +35,12 @@ _MARKERS = ("pyvenv.cfg", "conda-meta", "runs.jsonl", "rounds.jsonl")
 """File names that mark a subfolder as a virtual environment or as this package's output; such folders are ignored."""
 
 _DATA = re.compile(r"\.?(data|datasets?|.*cache)", re.IGNORECASE)
-"""The names of top-level folders that persist between runs, so that data is copied or downloaded only once."""
+"""The names of an app's top-level folders that are not reset between runs, so that data is copied or downloaded only once."""
 
 
 @dataclass(frozen=True)
 class Manifest:
-    """The app's name, the import paths of ServerApp and ClientApp, and the run config."""
+    """What an app's ``pyproject.toml`` declares: its name, the import paths of ServerApp and ClientApp, and the run config."""
 
     name: str
     server: str
@@ -97,7 +97,7 @@ def archive(folder: Path) -> bytes:
 
 
 class Workspace:
-    """A temporary copy of an app, made from its folder or its `archive`. Runs use it one after another."""
+    """A temporary copy of a Flower app, made from its folder or from ZIP bytes. Runs use it one after another."""
 
     def __init__(self, origin: Path, shipped: bytes | None = None) -> None:
         self._temporary = tempfile.TemporaryDirectory(prefix="robustcomp-", ignore_cleanup_errors=True)
@@ -175,7 +175,7 @@ _WORKSPACES: dict[tuple[str, str], Workspace] = {}
 
 
 def workspace(app: FlowerApp, shipped: bytes | None = None) -> Workspace:
-    """Return this process's cached `Workspace` for an app, creating it on first use."""
+    """Return this process's temporary copy of an app. First use creates it, from the ZIP bytes ``shipped`` if given."""
     if (app.path, app.digest) not in _WORKSPACES:
         _WORKSPACES[app.path, app.digest] = Workspace(Path(app.path), shipped)
     return _WORKSPACES[app.path, app.digest]

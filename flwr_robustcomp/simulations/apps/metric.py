@@ -17,19 +17,19 @@ _KINDS = (
     (r"\b(perplexity|ppl|error|r?mse|mae|wer|cer)\b", "lower"),
     (r"loss", "lower"),
 )
-"""Patterns of metric names with their better direction, in order of preference as the main metric."""
+"""Regular expressions for metric names, each with whether higher or lower is better, in order of preference as main metric."""
 
 
 def choose_metric(reported: Mapping[str, float | None], wanted: str = "") -> dict[str, str]:
-    """Choose an app's main metric, and return it as the `FlowerApp` fields ``metric``, ``label`` and ``better``.
+    """Choose an app's main metric. Return its key (``metric``), display name (``label``) and direction (``better``).
 
     Parameters
     ----------
     reported : mapping
-        A value of each metric, under ``server.NAME`` or ``nodes.NAME``, or ``train.NAME`` for one of training. They are
-        preferred in this order.
+        A value of each metric, keyed by source: ``server.NAME`` (central evaluation), ``nodes.NAME`` (federated evaluation) or
+        ``train.NAME`` (training). The sources are preferred in this order.
     wanted : str
-        A name, with or without its source, optionally followed by ``:min`` or ``:max``.
+        The user's choice, if any: a name, with or without its source, optionally followed by ``:min`` or ``:max``.
 
     Examples
     --------
@@ -59,7 +59,7 @@ def better_of(key: str) -> str | None:
 
 
 def mean_metrics(replies: Sequence[Mapping[str, Any]], weight_key: str) -> dict[str, float]:
-    """Average the replies' metrics, weighted by ``weight_key``. Metrics with no known better direction are omitted."""
+    """Average the replies' metrics, weighted by ``weight_key``. Omit those whose name does not say which way is better."""
     means = {}
     for name in filter(better_of, sorted({name for metrics in replies for name in metrics})):
         pairs = [

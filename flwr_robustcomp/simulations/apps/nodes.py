@@ -24,8 +24,8 @@ __all__ = ["Call", "MeteredApp", "MissingNodeConfig", "by_kind", "usage"]
 class Call:
     """Measurements of one message to a node and its reply.
 
-    ``down``, ``up`` and ``state`` are bytes of array data. ``objects`` counts Flower's transfer objects in both directions.
-    Times are in seconds, and ``cpu`` includes ``app_cpu`` and ``mod_cpu``.
+    ``down``, ``up`` and ``state`` are the bytes of array data in the message, the reply and the node's state. ``objects``
+    counts the pieces in which Flower transfers both messages. Times are in seconds; ``cpu`` includes app and mods.
     """
 
     kind: str
@@ -51,7 +51,7 @@ class _NodeConfig(dict[str, Any]):
 
 
 class MeteredApp(ClientApp):
-    """A ClientApp that runs ``app`` inside ``mods`` (the first outermost), and records a `Call` for each message."""
+    """A ClientApp that runs ``app`` inside ``mods`` (the first outermost), and records each message's bytes and time."""
 
     def __init__(
         self, app: ClientAppCallable, mods: Sequence[Mod], seed: int, config_of: Callable[[int], dict[str, Any]]
@@ -65,7 +65,7 @@ class MeteredApp(ClientApp):
             self._chain = functools.partial(_through, mod, self._chain)
 
     def __call__(self, message: Message, context: Context) -> Message:
-        """Handle a message. The global generators are seeded first, so minibatches are equal under every strategy."""
+        """Handle a message. Seed the global random generators first, so that every strategy sees the same minibatches."""
         began, clock = time.process_time(), time.monotonic()
         partition = int(context.node_config["partition-id"])
         call = Call(kind_of(message.metadata), partition, array_bytes(message.content), objects_of(message.content))
@@ -103,12 +103,16 @@ def _through(mod: Mod, call_next: ClientAppCallable, message: Message, context: 
 
 
 def by_kind(calls: Sequence[Call]) -> dict[str, list[Call]]:
-    """Group a round's calls into its phases: training and evaluation."""
+    """Group the measurements of a round's messages by message type, such as "train" and "evaluate"."""
     return {kind: [call for call in calls if call.kind == kind] for kind in dict.fromkeys(call.kind for call in calls)}
 
 
 def usage(calls: Sequence[Call], server_cpu: float) -> RoundRecord:
-    """Return a round's traffic and CPU time as record fields. Nodes work in parallel, so a phase costs its busiest link."""
+    """Return a round's traffic and CPU time as fields of its record.
+
+    ``bytes`` (up) and ``bytes_sent`` (down) are totals over all nodes. The fields for estimating run time count one node in
+    training plus one in evaluation, since nodes work in parallel: the busiest, or for the mods' CPU time the average one.
+    """
     phases = by_kind(calls).values()
     return {
         "asked": len({call.partition for call in calls if call.kind == "train"}),

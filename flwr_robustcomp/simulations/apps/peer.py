@@ -1,4 +1,4 @@
-"""Flower's FedTrimmedAvg inside any app, as the baseline for a trial's recipes."""
+"""Flower's FedTrimmedAvg inside any app, as a baseline that `robustcomp trial` compares the plugin with."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ __all__ = ["with_trimmed_mean"]
 def with_trimmed_mean(replies: list[Message]) -> list[Message]:
     """Overwrite every reply's model with the trimmed mean of all, in place, for the app's strategy to aggregate.
 
-    It trims a fifth at each end. Flower rounds that down; here it is at least one value, as with the plugin's recipes.
+    It trims a fifth at each end, but at least one value, as the plugin does in a trial; Flower would round down to none.
     """
     valid = [reply for reply in replies if reply.has_content() and reply.content.array_records]
     keys = [next(iter(reply.content.array_records)) for reply in valid]

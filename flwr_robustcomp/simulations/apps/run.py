@@ -37,7 +37,7 @@ def run_app(app: FlowerApp, scenario: Scenario, observe: _Observe) -> list[Round
 
 
 def _roster(app: FlowerApp, scenario: Scenario) -> dict[str, Any]:
-    """Return the strategy option for ``roster = true``: a roster of the sizes that the nodes report without attack."""
+    """Return the strategy argument that lists each node's honest example count and trust; {} unless ``roster = true``."""
     if scenario.strategy.params.get("roster") is not True:
         return {}
     trusted = [node_id_of(partition) for partition in scenario.strategy.params.get("trusted", [])]

@@ -1,7 +1,7 @@
 """Run an unchanged Flower app in this process, with hooks in its server loop.
 
 The ServerApp runs as written. When it calls a strategy's ``start``, or `Server.fit` of the old API, the session wraps the
-strategy exactly as the trial's diff does, lets the adversary alter replies, and captures the evaluation metrics.
+strategy as the patch from `robustcomp trial` does, lets the adversary alter replies, and captures the evaluation metrics.
 """
 
 from __future__ import annotations
@@ -74,11 +74,11 @@ class AppError(ConfigurationError):
 
 
 class Stop(BaseException):
-    """Ends a session early, bypassing the app's ``except Exception``. `Session.run` re-raises its cause, if any."""
+    """Ends an app's run early, bypassing the app's ``except Exception``. `Session.run` re-raises its cause, if any."""
 
 
 class Session:
-    """Runs an app under a scenario, and hands every round to `on_round`.
+    """Runs a Flower app in this process with a scenario's attack and defence, and passes each round's record to `on_round`.
 
     Attributes
     ----------
@@ -107,7 +107,7 @@ class Session:
         """Override to receive each round, from 0. Metric keys are ``server.NAME``, ``nodes.NAME`` or ``train.NAME``."""
 
     def on_message(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
-        """Forward a message to a node as the outermost mod, and collect the reply's training metrics."""
+        """Act as the outermost client mod: pass the message on, and collect the reply's training metrics."""
         if self.stock is None and is_training(message):
             masked = any("secagg" in name for name in message.content)
             raise Stop from ConfigurationError(SECAGG_REFUSED if masked else _OWN_LOOP)
@@ -179,7 +179,7 @@ class Session:
             run_server_app(server_app, self.grid)
 
     def _replace(self, stock: Any, rounds: int) -> Any:
-        """Return the strategy to run in place of the app's."""
+        """Return the app's strategy (``stock``) with the plugin applied, or as it is if the scenario runs the app unchanged."""
         if self.stock is not None:
             raise ConfigurationError(_OWN_LOOP)
         check_stock(stock)
@@ -253,7 +253,7 @@ class Session:
         return functools.partial(self._start, strategy, value) if name == "start" and not self._running else value
 
     def _start(self, stock: Strategy, start: Callable[..., Result], /, *args: Any, **options: Any) -> Result:
-        """Run the strategy's ``start`` with the session's hooks. A round ends when the next one is configured."""
+        """Run a strategy's ``start`` with hooks that attack and record each round. A round ends when the next is configured."""
         self._running, named = True, start_arguments(start, args, options)
         strategy = self._replace(stock, _rounds_of(start, named))
         configure, aggregate, sum_up = strategy.configure_train, strategy.aggregate_train, strategy.aggregate_evaluate
@@ -295,7 +295,7 @@ class Session:
         return result
 
     def _fit(self, server: Any, num_rounds: int, timeout: float | None) -> Any:
-        """Run `Server.fit` of the old API with the session's hooks."""
+        """Run `Server.fit` of Flower's legacy API, with hooks that apply the plugin, attack, and record each round."""
         strategy = server.strategy = self._replace(server.strategy, num_rounds)
         server.set_max_workers(1)
         server.client_manager().partition_of = self.grid.partition_of  # so that the plugin waits for no further nodes

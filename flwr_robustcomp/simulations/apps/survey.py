@@ -71,7 +71,7 @@ class Survey:
 
 
 def resolve(base: Mapping[str, Any], suite_file: Path | None = None) -> dict[str, Any]:
-    """If a suite's base scenario names an app, fill in the app's digest, rounds, metric and dimension from a `survey`."""
+    """If the scenario fields ``base`` name a Flower app, run its first round to add its hash, rounds, metric and model size."""
     if "app" not in base:
         return dict(base)
     fields = {"nodes": NODES, "error_feedback": "auto", **base}
@@ -90,7 +90,7 @@ def resolve(base: Mapping[str, Any], suite_file: Path | None = None) -> dict[str
 
 
 def survey(app: FlowerApp, nodes: int, seed: int = 0) -> Survey:
-    """Run an app's first round and return its `Survey`, cached per process. Raises `ConfigurationError` if it is unusable."""
+    """Run an app's first round and return what it measured, cached per process; `ConfigurationError` if the app is unusable."""
     return _survey(app.model_dump_json(include={"path", "digest", "run_config", "node_config"}), nodes, seed)
 
 
@@ -107,7 +107,7 @@ def _survey(app_json: str, nodes: int, seed: int) -> Survey:
 
 
 class _Probe(Session):
-    """A session that builds a `Survey`. It stops after the first evaluated round, or the last if the app never evaluates."""
+    """Runs an app to measure it for a `Survey`. It stops after the first evaluated round, or the last if none is evaluated."""
 
     def __init__(self, app: FlowerApp, scenario: Scenario) -> None:
         super().__init__(app, scenario)

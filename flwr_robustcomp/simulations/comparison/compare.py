@@ -1,4 +1,4 @@
-"""`robustcomp compare`: run suites, record them, and summarise each in a table, a plot and a sentence."""
+"""`robustcomp compare`: run suites (grids of scenarios), record them, and summarise each in a table, a plot and a sentence."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ __all__ = ["Finding", "compare", "load_suite"]
 
 @dataclass(frozen=True)
 class Finding:
-    """The results of one suite: its table's rows, a one-sentence summary, the path of its plot, and its number of nodes."""
+    """The results of one comparison: its table's rows, a one-sentence summary, its plot's path, and its number of nodes."""
 
     suite: Suite
     rows: Sequence[Row]
@@ -35,7 +35,7 @@ class Finding:
 
 
 def load_suite(path: Path, changes: Mapping[str, Any] = MappingProxyType({})) -> Suite:
-    """Read a suite file, apply ``changes`` as `Suite.from_toml` does, and validate every scenario in it.
+    """Read a suite (a grid of scenarios) from TOML, override the settings in ``changes``, and validate every scenario.
 
     If the suite names an app, this runs its first round. Raises a one-line `ConfigurationError` that names the file.
     """

@@ -1,4 +1,4 @@
-"""A benchmark of every compressor: bits, entropy, contraction delta on three vectors, and speed relative to a memory copy."""
+"""A benchmark of every compressor: bits, entropy, contraction factor on three vectors, and speed relative to a memory copy."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ class Measured:
     Attributes
     ----------
     bits : float
-        Packed bits per coordinate, including the header.
+        Payload bits per coordinate, including the header.
     entropy : float
         The entropy of its symbols in bits per coordinate, as `theory.catalogue` defines it.
     guaranteed : float or None
-        `Compressor.delta_of` the vector's shape.
+        The contraction factor that it guarantees for the vector's shape; None if it guarantees none.
     gaussian, heavy, gradient : float
-        The measured delta, 1 - ||Q(x) - x||^2 / ||x||^2, of one draw on each of the three vectors.
+        The contraction factor 1 - ||Q(x) - x||^2 / ||x||^2 of one draw on a Gaussian, a heavy-tailed and a gradient vector.
     encode, decode, copy : float
         Seconds to encode, to validate and decode, and to copy the dense vector.
     dense : int
@@ -169,7 +169,7 @@ def as_markdown(rows: list[Measured], dimension: int) -> str:
 
 
 def _gradients(dimension: int) -> dict[str, Tensor]:
-    """Return the gradient, by array, of a digits network with about ``dimension`` parameters: 75 h + 10 for h hidden units."""
+    """Return the gradient, by array, of a digit classifier with about ``dimension`` parameters (75 h + 10, h hidden units)."""
     hidden = max(2, round((dimension - _CLASSES) / (_PIXELS + 1 + _CLASSES)))
     problem = Digits(1, 0, hidden=hidden)
     return problem.gradient(0, problem.initial(), lambda labels, classes: labels)

@@ -109,7 +109,7 @@ def _literal(text: str) -> str:
 
 
 def _look(look: tuple[int, int], place: int, length: int) -> dict[str, Any]:
-    """Return matplotlib's style options for a line: colour, dashes, marker and marker positions."""
+    """Return matplotlib's style options for the ``place``-th line, of ``length`` points; ``look`` is (colour, dash) indices."""
     step = max(1, length // _MARKED)
     return {
         "color": _COLOURS[look[0] % len(_COLOURS)],
@@ -123,7 +123,7 @@ def _look(look: tuple[int, int], place: int, length: int) -> dict[str, Any]:
 def _logarithmic(axis: Any, low: float, high: float) -> None:
     """Make the vertical axis logarithmic, with ticks at powers of ten, and also at 2 and 5 if it spans at most two decades.
 
-    Labels are plain numbers, unless a wider axis extends beyond 0.001 to 10^6.
+    Labels are plain numbers, unless the axis spans more than two decades and extends below 0.001 or above 10^6.
     """
     from matplotlib.ticker import FuncFormatter, LogFormatterMathtext, LogLocator, NullFormatter  # noqa: PLC0415 (an extra)
 

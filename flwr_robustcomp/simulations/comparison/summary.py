@@ -25,8 +25,8 @@ class Row:
     final, spread : float
         The mean and the range of the metric after the last round; infinite if a run diverged.
     found : float or None
-        The fraction of the Byzantine nodes that were trimmed, averaged over the trimming rounds in the second half. None
-        without attackers or trimming, and under client sampling.
+        The fraction of the Byzantine nodes that were trimmed, averaged over the rounds in the run's second half that trimmed
+        any node. None without attackers or trimming, and under client sampling.
     bytes_per_update : float
         The mean size of the array data in a client's reply.
     megabytes : float or None
@@ -46,7 +46,7 @@ class Row:
 
 
 def curves_of(cells: Sequence[SuiteCell], curves: Curves) -> dict[Group, list[list[float]]]:
-    """Return the metric in rounds 0 to T for every seed of every combination. A missing value becomes infinity."""
+    """Return each seed's metric by round, per combination of attack, compressor and strategy. Missing values become inf."""
     result: dict[Group, list[list[float]]] = {}
     for cell in cells:
         metric = metric_of(cell.scenario)
@@ -56,7 +56,7 @@ def curves_of(cells: Sequence[SuiteCell], curves: Curves) -> dict[Group, list[li
 
 
 def summarize(cells: Sequence[SuiteCell], curves: Curves) -> list[Row]:
-    """Return one row for each combination, in the order of the cells."""
+    """Return a table row for each combination of attack, compressor and strategy, in the order of the runs (``cells``)."""
     rows = []
     for group, runs in curves_of(cells, curves).items():
         members = [cell for cell in cells if cell.group == group]
@@ -82,7 +82,7 @@ def summarize(cells: Sequence[SuiteCell], curves: Curves) -> list[Row]:
 
 
 def headline(title: str, nodes: int, rows: Sequence[Row]) -> str:
-    """Return one sentence that compares the suite's first strategy with the others, under the most Byzantine nodes."""
+    """Return a sentence that compares the first strategy with the others, at the largest number of Byzantine nodes."""
     hardest = max(row.group.byzantine for row in rows)
     subject = next(row for row in rows if row.group.byzantine == hardest)
     others = [r for r in rows if r is not subject and _setting(r) == _setting(subject)]
@@ -123,7 +123,10 @@ def or_infinite(value: float | None) -> float:
 
 
 def _found(cell: SuiteCell, record: RoundRecord) -> float | None:
-    """Return the fraction of Byzantine nodes trimmed in a round; None in the first half, if sampled, or if not applicable."""
+    """Return the fraction of the Byzantine nodes that a round trimmed.
+
+    None in the run's first half, under client sampling, without attackers, and if the round trimmed no node.
+    """
     scenario = cell.scenario
     sampled = scenario.sampled or record.get("asked", scenario.nodes) != scenario.nodes
     if scenario.byzantine == 0 or sampled or not record.get("trimmed") or 2 * record["round"] <= scenario.rounds:

@@ -1,4 +1,7 @@
-"""The records that only simulations have: scenarios in the index, provenance and cost. See `flwr_robustcomp.records`."""
+"""What only simulations record: each run's scenario, its time and memory, and the command and machine that ran it.
+
+The round records are in `flwr_robustcomp.records`.
+"""
 
 from __future__ import annotations
 

@@ -23,10 +23,10 @@ __all__ = ["CELLS_FILE", "cell_lines", "check_folder", "described", "in_words", 
 
 
 def cell_lines(scenarios: Iterable[Scenario], resumed: Mapping[str, Scenario] | None = None) -> Iterator[RoundRecord]:
-    """Yield the index line of each scenario.
+    """Yield each scenario's line for ``cells.jsonl``, the index of a folder's runs.
 
     A line includes facts about the problem and the compressor, so that a report need not build them from an untrusted folder.
-    ``resumed`` maps a key to the scenario that actually runs, with the folder's stored defaults.
+    ``resumed`` maps a scenario's key to the version of it that actually runs, which has the defaults stored in the folder.
     """
     facts: dict[str, dict[str, Any]] = {}
     models: dict[str, dict[str, Tensor]] = {}
@@ -54,7 +54,7 @@ def cell_lines(scenarios: Iterable[Scenario], resumed: Mapping[str, Scenario] | 
 
 
 def check_folder(out: Path, scenario: Scenario) -> None:
-    """Raise `ConfigurationError` if ``out`` holds a different scenario, which a report would mistake for a comparison."""
+    """Raise `ConfigurationError` if the folder ``out`` holds runs of another scenario; a report would compare the two."""
     others = {line.cell: line.scenario for line in read_cells(out) if line.cell != scenario.key}
     if others:
         first = next(iter(others.values()))

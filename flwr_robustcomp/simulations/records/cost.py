@@ -1,4 +1,4 @@
-"""Time and memory of a run, kept apart from its machine-independent record."""
+"""Wall time and memory of a run. They are stored apart from its round records, which are the same on every machine."""
 
 from __future__ import annotations
 

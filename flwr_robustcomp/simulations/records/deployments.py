@@ -24,10 +24,10 @@ def known_settings(scenario: Scenario) -> dict[str, Any]:
 
 
 def as_scenarios(lines: Mapping[str, CellLine], curves: Curves) -> tuple[dict[str, CellLine], Curves]:
-    """Return a folder's index and rounds, with each deployment given a placeholder scenario and that scenario's key.
+    """Give each real deployment a placeholder scenario, and return the folder's index and round records under the new keys.
 
-    The scenario counts every node ever kept, trimmed or late, and the rounds so far. A deployment with fewer than two records
-    is dropped.
+    The scenario's node count covers every node ever kept, trimmed or late, and its rounds are those so far. A deployment with
+    fewer than two records is dropped.
     """
     index, rounds = dict(lines), dict(curves)
     for name, line in lines.items():

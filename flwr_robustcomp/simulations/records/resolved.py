@@ -47,11 +47,11 @@ _REGISTRIES: dict[str, Mapping[str, Callable[..., Any]]] = {
 _DEFENCES = (DEFENCE, FORMER, default_filters(()))
 
 Tables = dict[str, dict[str, Any]]
-"""The name and parameters of each component, keyed by its field in the scenario."""
+"""The name and parameters of each of a scenario's components, keyed by role, such as "strategy" or "compressor"."""
 
 
 def resolved(scenario: Scenario) -> Tables:
-    """Return a scenario's components with their defaults written out."""
+    """Return the name and parameters of a scenario's strategy, compressor and other components, defaults included."""
     tables = {field: json.loads(_resolved(field, text)) for field, text in _written(scenario.model_dump())}
     if tables["strategy"].get("filters", "") is None and not scenario.root_samples:
         tables["strategy"]["filters"] = _default_filters(tables)
@@ -69,7 +69,7 @@ def _default_filters(tables: Tables) -> str:
 
 @functools.lru_cache(maxsize=256)
 def _compressors(text: str) -> tuple[Compressor, ...]:
-    """Build the compressors that a JSON table configures; none if it has an import path, which is never imported here."""
+    """Build the compressors that a JSON configuration names; empty if it has an import path, which is never imported here."""
     table = json.loads(text)
     if any(":" in str(value) for value in flatten(table).values()):
         return ()
@@ -77,7 +77,11 @@ def _compressors(text: str) -> tuple[Compressor, ...]:
 
 
 def _with_filters(stored: Mapping[str, Any], *, rooted: bool) -> Mapping[str, Any]:
-    """Fill in the filters that a stored run used. Older records omitted them when the compressor was one of `CHOICES`."""
+    """Return a run's stored settings, with the filters that it used filled in where an older version omitted them.
+
+    That happened when the compressor was chosen per array. ``rooted`` says whether the server has clean data of its own, in
+    which case nothing is filled in.
+    """
     strategy, compressor = stored.get("strategy"), stored.get("compressor")
     if not isinstance(strategy, dict) or not isinstance(compressor, dict) or compressor.get("name") not in CHOICES:
         return stored
@@ -103,10 +107,10 @@ def _written(fields: Mapping[str, Any]) -> list[tuple[str, str]]:
 
 
 def as_recorded(cells: Mapping[str, Scenario], lines: Iterable[CellLine], out: Path) -> dict[str, Scenario]:
-    """Return the scenarios under their original keys, pinned to the defaults stored in the folder. Log any that differ now.
+    """Return the scenarios with the defaults that the runs recorded in ``out`` used, and log those that have since changed.
 
-    A scenario that has not run yet takes the defaults of recorded runs with the same component, so that one table stays
-    consistent.
+    The keys stay the same. A scenario that has not run yet takes the defaults of recorded runs with the same strategy,
+    compressor or other component, so that the results stay comparable.
     """
     by_cell: dict[str, Mapping[str, Any]] = {}
     by_pair: dict[tuple[str, str, bool], dict[str, Any]] = {}
@@ -136,13 +140,13 @@ def as_recorded(cells: Mapping[str, Scenario], lines: Iterable[CellLine], out: P
 
 
 def _pair(fields: Mapping[str, Any]) -> tuple[str, str, bool]:
-    """Return the key that determines a scenario's default filters: strategy, compressor, and whether it has root samples."""
+    """Return what determines a scenario's default filters: strategy, compressor, and whether the server has clean data."""
     written = dict(_written(fields))
     return written.get("strategy", ""), written.get("compressor", ""), bool(fields.get("root_samples"))
 
 
 def as_checkpointed(scenario: Scenario, folder: str | Path | None, *, log: bool = False) -> Scenario:
-    """Return a scenario with the defaults of its checkpoint, if the folder holds one."""
+    """Return the scenario with the default settings that its checkpoint in ``folder`` was made with; unchanged without one."""
     stored = None if folder is None else read_settings(user_path(folder) / CHECKPOINT_FILE, scenario.key)
     if folder is None or stored is None:
         return scenario
@@ -154,7 +158,7 @@ def as_checkpointed(scenario: Scenario, folder: str | Path | None, *, log: bool 
 
 
 def _pinned(scenario: Scenario, stored: Mapping[str, Any]) -> Scenario:
-    """Return a scenario with the stored parameters that differ from today's defaults."""
+    """Return the scenario with each ``stored`` parameter set explicitly where it differs from this version's value."""
     changes = {}
     for field, current in resolved(scenario).items():
         table = stored.get(field)

@@ -50,7 +50,7 @@ def report(
     page : Path
         ``FOLDER/report.html``.
     words : list of str
-        The summaries or a trial's verdict, and a notice of unreadable lines; escaped for a terminal.
+        Lines to print, escaped for a terminal: the summaries or a trial's verdict, and a notice of unreadable lines.
     files : list of Path
         The exported files.
 

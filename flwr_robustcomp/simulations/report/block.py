@@ -40,7 +40,7 @@ class Block(Generic[P]):
 
     @property
     def legend(self) -> list[tuple[str, int]]:
-        """The label and style index of every line, sorted by style index."""
+        """The label of every line with its style index (which selects colour and dashes), sorted by that index."""
         return sorted({entry for chart in self.charts for entry in chart.legend}, key=lambda entry: entry[1])
 
     @property
@@ -57,7 +57,10 @@ def thinned(count: int) -> list[int]:
 
 
 def band(label: str, look: int, seeds: Iterable[Sequence[float | None]]) -> Series:
-    """Return a line of the mean over seeds from round 1, with a min-max band. None and NaN values are ignored."""
+    """Return a chart line of the mean over seeds, with a min-max band. None and NaN values are ignored.
+
+    Each of ``seeds`` holds one run's values by round, from round 1. ``look`` is the index of the line's colour and dashes.
+    """
     known = [[float(v) for v in column if v is not None and not math.isnan(v)] for column in zip(*seeds, strict=False)]
     at = thinned(len(known))
     mid, low, high = ([of(known[i]) if known[i] else math.nan for i in at] for of in (statistics.fmean, min, max))

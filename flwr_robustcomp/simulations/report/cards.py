@@ -60,7 +60,7 @@ def _most_robust(section: Section, verdicts: Verdicts, attacks: list[Setting]) -
 
 
 def _worst(verdicts: Verdicts, defence: Defence, settings: list[Setting]) -> tuple[float, Setting]:
-    """Return a defence's worst result, as a `Verdicts.cost`, and the setting in which it occurs."""
+    """Return a defence's worst result over these attacks, as a sort key (larger is worse), and the attack that causes it."""
     return max(((verdicts.cost(verdicts.finals[defence, setting]), setting) for setting in settings), key=lambda pair: pair[0])
 
 
@@ -82,7 +82,7 @@ def _use(section: Section, verdicts: Verdicts, attacks: list[Setting], best: Def
 
 
 def _beats(section: Section, verdicts: Verdicts, setting: Setting) -> Card | None:
-    """Return a card that names the defences an attack beats; None if it beats none."""
+    """Return a summary card that names the defences which the attack ``setting`` breaks; None if it breaks none."""
     beaten = [defence for defence, _ in verdicts.ranked(setting) if verdicts.beaten(defence, setting)]
     if not beaten:
         return None
@@ -117,7 +117,7 @@ def _sentence(words: str) -> str:
 
 
 def _saving(runs: list[Run], dimension: int | None) -> tuple[float, str]:
-    """Return the factor by which traffic is below dense, and the directions counted, as text."""
+    """Return the ratio of uncompressed to actual traffic (NaN if unknown), and its scope, "both ways" or "to the server"."""
     volumes = [volume(run.records) for run in runs]
     both = [sent.dense / sent.total for sent in volumes if sent.dense and sent.down is not None and sent.total]
     if both:

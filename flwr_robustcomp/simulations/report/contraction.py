@@ -1,4 +1,4 @@
-"""Report charts of the measured contraction, delta = 1 - ||Q(p) - p||^2 / ||p||^2, and the delta that the theorems need."""
+"""Report charts of the measured contraction factor, delta = 1 - ||Q(p) - p||^2 / ||p||^2, and the one that theory needs."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ __all__ = ["contraction"]
 
 
 def contraction(section: Section) -> list[Block[Chart]]:
-    """Chart the measured delta by round: a block per defence, a panel per setting, and a line per compressor.
+    """Chart the measured contraction factor by round: a block per defence, a panel per attack, and a line per compressor.
 
-    Reference lines show the delta that Theorem 2 needs, given the Byzantine fraction and the fraction excluded in the last
-    round. It needs less from a projecting compressor, so a panel may have several such lines.
+    Reference lines show the factor that Theorem 2 of Ghosh et al. needs, given the Byzantine fraction and the fraction excluded
+    in the last round. It needs less if the compressor is an orthogonal projection, so a panel may have several such lines.
     """
     blocks, looks = [], {name: look for look, name in enumerate(section.compressors)}
     for strategy in section.strategies:
@@ -57,7 +57,7 @@ def contraction(section: Section) -> list[Block[Chart]]:
 
 
 def _asked(run: Run) -> float:
-    """Return the delta that Theorem 2 needs; infinite if no delta suffices, NaN if the theorem does not apply."""
+    """Return the contraction factor that Theorem 2 of Ghosh et al. needs; inf if none suffices, NaN if it does not apply."""
     scenario = run.cell.scenario
     alpha, beta = scenario.byzantine / scenario.nodes, len(filtered(run.records[-1])) / scenario.asked
     if not alpha <= beta < 0.5:  # the theorems trim at least the Byzantine share

@@ -19,11 +19,11 @@ _CHECKPOINTS = (0.25, 0.5, 0.75, 1.0)
 """The fractions of a run at which the tables list the metric."""
 
 _AXIS = {True: "megabytes, both ways", False: "megabytes sent by all nodes; the way down is not recorded"}
-"""The label of the traffic axis, by whether every run recorded its downlink."""
+"""The label of the traffic axis. The key says whether every run recorded its downlink traffic."""
 
 
 def lone_compressors(section: Section) -> set[str]:
-    """Return the compressors used by only one defence, whose curves join the other compressors' panels.
+    """Return the compressors used by only one defence. Their curves are drawn in the other compressors' charts.
 
     The set is empty if no compressor is shared by several defences.
     """
@@ -33,7 +33,7 @@ def lone_compressors(section: Section) -> set[str]:
 
 
 def against_rounds(section: Section) -> list[Block[Chart]]:
-    """Chart the metric by round: a block per compressor, a panel per setting, and a line per defence.
+    """Chart the metric by round: a block of charts per compressor, a panel per attack, and a line per defence.
 
     Dense FedAvg, if it was run, appears in every block as the baseline.
     """
@@ -59,7 +59,7 @@ def against_rounds(section: Section) -> list[Block[Chart]]:
 
 
 def against_time(section: Section) -> list[Block[Chart]]:
-    """Chart the metric against virtual time, with a panel per setting; empty if no run has a virtual clock."""
+    """Chart the metric against simulated time, with a panel per attack; empty if no run simulates time."""
     runs = [run for run in section.runs if all(record.get("virtual_seconds") is not None for record in run.records)]
     lines: dict[Setting, list[Series]] = {}
     looks: dict[str, int] = {}
@@ -75,7 +75,7 @@ def against_time(section: Section) -> list[Block[Chart]]:
 
 
 def against_bytes(section: Section) -> list[Block[Points]]:
-    """Plot the final metric against total traffic: a panel per setting, and a point per defence and compressor."""
+    """Plot the final metric against total traffic: a panel per attack, and a point per defence and compressor."""
     if not section.runs:
         return []
     both = all(volume(run.records).down is not None for run in section.runs)
@@ -111,7 +111,7 @@ def _traffic_axis(label: str, values: Sequence[float]) -> Axis:
 
 
 def _lines(section: Section, runs: Sequence[Run]) -> Iterator[tuple[Setting, str, str, list[Run]]]:
-    """Group the runs by line, and yield each line's setting, strategy, compressor and runs, in the suite's order."""
+    """Group runs that differ only in the seed. Yield ((Byzantine count, attack), strategy, compressor, runs) for each."""
     lines: dict[tuple[Setting, str, str], list[Run]] = {}
     for run in runs:
         group = run.cell.group
@@ -121,7 +121,7 @@ def _lines(section: Section, runs: Sequence[Run]) -> Iterator[tuple[Setting, str
 
 
 def _series(section: Section, label: str, look: int, runs: Sequence[Run], field: str = "round") -> Series:
-    """Return a line of the metric's mean over the seeds, with a min-max band."""
+    """Return a chart line of the runs' mean metric against ``field``, with a min-max band; ``look`` is its style index."""
     columns = list(zip(*([section.value(record) for record in run.records] for run in runs), strict=False))
     at = thinned(len(columns))
     x = [statistics.fmean(run.records[i][field] for run in runs) for i in at]
@@ -136,7 +136,7 @@ def _final(section: Section, runs: Sequence[Run]) -> Estimate:
 
 
 def _panels(section: Section, lines: dict[Setting, list[Series]], *, name: str, x: str = "round") -> list[Chart]:
-    """Return one panel per setting, all with the same axes."""
+    """Return a chart of the lines for each pair of Byzantine count and attack, all with the same axes."""
     every = [series for members in lines.values() for series in members]
     percent = section.metric == "accuracy"
     y = axis_of(

@@ -16,10 +16,10 @@ __all__ = ["details"]
 
 
 def details(section: Section, heat: HeatMap, blocks: Mapping[str, Sequence[Block[Panel]]]) -> list[dict[str, Any]]:
-    """Return the JSON data of each heat-map cell's dialog, in the order of `HeatMap.cells`.
+    """Return the JSON data of the dialog that opens for each non-empty heat-map cell, row by row.
 
-    Each dict has ``title``, ``final``, ``configuration`` (pairs of name and value) and ``panels``. A panel is a chart's name,
-    its heading, and the label of the only line to show, or None for all.
+    Each dict has ``title``, ``final`` (the result as text), ``configuration`` (pairs of name and value) and ``panels``. A panel
+    is a triple: a chart's name, its heading, and the label of the only line to show, or None for all.
     """
     labels = {(block.compressor, chart.title): chart for block in blocks["rounds"] for chart in block.charts}
     names = {chart.name for topic in ("nodes", "norms") for block in blocks[topic] for chart in block.charts}

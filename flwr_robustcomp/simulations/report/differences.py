@@ -24,12 +24,12 @@ _POINT = 0.01
 """The largest difference between two accuracies that counts as no change."""
 
 _FACTOR = 2.0
-"""The largest ratio between two errors that counts as no change."""
+"""The largest ratio between two final values of a metric other than accuracy that counts as no change."""
 
 
 @dataclass(frozen=True)
 class Difference:
-    """The formatted final means of one attack, defence and compressor in both folders, and how the result changed."""
+    """A table row: the final metric of one attack, defence and compressor in two result folders, and how it changed."""
 
     attack: str
     defence: str
@@ -41,12 +41,12 @@ class Difference:
 
 @dataclass(frozen=True)
 class Pair:
-    """One comparison that is present in both folders, under the second folder's title.
+    """One comparison of defences that is present in both of two result folders, under the second folder's title.
 
     Attributes
     ----------
     rows : sequence of Difference
-        The combinations that finished in both folders.
+        The combinations of attack, defence and compressor that finished in both folders.
     alone : tuple of int
         The numbers of combinations that finished only in the first, and only in the second.
     blocks : sequence of Block
@@ -60,7 +60,7 @@ class Pair:
     blocks: Sequence[Block[Chart]]
 
     def count(self, change: Change) -> int:
-        """Return the number of results with the given change."""
+        """Return how many results are "better", "worse" or "alike" in the second folder, as ``change`` selects."""
         return sum(row.change == change for row in self.rows)
 
     @property

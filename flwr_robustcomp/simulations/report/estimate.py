@@ -34,7 +34,7 @@ class Estimate:
 
     @property
     def short(self) -> str:
-        """The mean as text, rounded to the precision of the spread."""
+        """The mean as text, without its "± spread" over the seeds, but rounded to that spread's precision."""
         return self._text(with_spread=False)
 
     def __str__(self) -> str:
@@ -72,7 +72,7 @@ def aligned(finals: Sequence[Estimate]) -> list[str]:
 def decimals_of(value: float, spread: float | None) -> int:
     """Return the number of decimals that shows the spread's leading digit, or its first two if it begins with 1.
 
-    Without a spread, return those that show two significant digits of the value.
+    Without a spread, return the number that shows two significant digits of the value.
     """
     if spread:
         leading, place = f"{spread:.1e}".split("e")

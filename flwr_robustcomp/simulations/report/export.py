@@ -67,7 +67,7 @@ def export_figures(chapters: Sequence[Chapter], folder: Path, ending: Format) ->
 
 
 def _unused(path: Path, written: Sequence[Path]) -> Path:
-    """Return the path, numbered if it was already written. Names that differ only outside ASCII share a `file_name`."""
+    """Return ``path``, with a number appended if it is in ``written``; different titles can give the same file name."""
     numbered = (path.with_stem(f"{path.stem}-{number}") for number in itertools.count(2))
     return next(candidate for candidate in itertools.chain([path], numbered) if candidate not in written)
 

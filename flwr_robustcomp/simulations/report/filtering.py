@@ -27,7 +27,7 @@ def filtered(record: RoundRecord) -> set[int]:
 
 
 def found(run: Run) -> list[tuple[float, float]]:
-    """Return the precision and recall with which rounds 1 to T excluded the Byzantine nodes.
+    """Return, for each training round, the precision and recall with which it excluded the Byzantine nodes.
 
     Precision is NaN if no node was excluded. Recall is NaN without attackers, and under client sampling, since the record does
     not say how many were sampled.
@@ -81,7 +81,7 @@ def detection(section: Section) -> list[Block[Chart]]:
 
 
 def nodes(section: Section) -> list[Block[Fates]]:
-    """Chart which nodes were excluded in which round: a block per defence and compressor, and a panel per setting."""
+    """Chart which nodes were excluded in which round: a block per defence and compressor, and a panel per attack."""
     blocks = []
     for strategy in section.strategies:
         for compressor in section.compressors_of(strategy):
@@ -120,7 +120,7 @@ def _times_left_out(run: Run, attackers: Collection[int]) -> list[str]:
 
 
 def norms(section: Section) -> list[Block[Chart]]:
-    """Chart update norms and the threshold by round, on the first seed: a block per trimming defence and compressor."""
+    """Chart the first seed's update norms and norm threshold by round, for each compressor and defence that drops updates."""
     blocks = []
     for strategy in section.strategies:
         for compressor in section.compressors_of(strategy):
@@ -197,7 +197,7 @@ _Read = Callable[[RoundRecord], float | None]
 
 
 def unlikeness(section: Section) -> list[Block[Chart]]:
-    """Chart the updates' heterogeneity by round: a block per defence, a panel per setting, a line per compressor."""
+    """Chart the updates' heterogeneity by round: a block per defence, a panel per attack, and a line per compressor."""
     blocks, looks = [], {name: look for look, name in enumerate(section.compressors)}
     for strategy in section.strategies:
         charts, rows = [], []

@@ -17,7 +17,7 @@ __all__ = ["Heat", "HeatMap", "heat_chart", "heat_map"]
 
 @dataclass(frozen=True)
 class Heat:
-    """One cell of the heat map: a defence's final result in one setting.
+    """One cell of the heat map: a defence's final result under one attack and number of Byzantine nodes.
 
     Attributes
     ----------
@@ -37,9 +37,9 @@ class Heat:
 
 @dataclass(frozen=True)
 class HeatMap:
-    """The final results of a comparison, with a row per defence and a column per setting.
+    """The final results of a comparison, with a row per defence and a column per attack and number of Byzantine nodes.
 
-    ``groups`` pairs each compressor with its rows, each a strategy's name and its cells. ``table`` holds the same for export.
+    ``groups`` holds (compressor, rows) pairs, where a row is (strategy, cells). ``table`` holds the same results for export.
     """
 
     columns: Sequence[str]
@@ -87,7 +87,7 @@ def heat_map(section: Section, verdicts: Verdicts) -> HeatMap:
 
 
 def _best(section: Section, verdicts: Verdicts) -> set[tuple[Defence, Setting]]:
-    """Return the best defence of each setting under each compressor, where there are several to choose from."""
+    """Return the heat-map cells to mark as best: per column and compressor, the best defence, if there are several."""
     winners = set()
     for setting in section.settings:
         ranked: dict[str, list[Defence]] = {}

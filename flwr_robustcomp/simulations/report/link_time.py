@@ -1,7 +1,7 @@
 """The time that compression saves on a link of a given speed.
 
 Every node has its own link, equally fast both ways, and nodes work in parallel. Training, and Flower's fixed cost per
-message, are the same with and without the plugin, and cancel. Flower moves a message as objects, each with its own request.
+message, are the same with and without the plugin, and cancel. Flower sends a message in pieces, with one request for each.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ LATENCY = 0.05
 """The assumed one-way latency of a link, in seconds."""
 
 _REQUEST = (2 * LATENCY + 0.01) / 2
-"""The seconds to transfer one Flower object: a round trip plus the SuperLink's work, with two requests in flight."""
+"""The seconds per piece of a Flower message: half of a round trip and the SuperLink's work, as two requests run at once."""
 
 
 @dataclass(frozen=True)
 class Saving:
     """The plugin's trade-off over a whole run: traffic saved on one node's link, against added time.
 
-    ``added_seconds`` is the extra processing time, minus the time of the requests that are saved.
+    ``added_seconds`` is the plugin's extra processing time, minus the latency saved by making fewer network requests.
 
     Examples
     --------
@@ -51,9 +51,10 @@ class Saving:
 
 
 def saving(stock: Sequence[RoundRecord], plugin: Sequence[RoundRecord], import_seconds: float) -> Saving:
-    """Return the traffic saved and the time added by a run with the plugin, against a run without.
+    """Return the traffic saved and the time added by a run with the plugin, against a run without (``stock``).
 
-    A SuperNode starts a process for each message, so ``import_seconds`` counts once per message.
+    ``import_seconds`` is the time to import the plugin. It counts once per message, since a SuperNode starts a process for
+    each.
     """
     fewer_bytes = total(stock, "link_bytes") - total(plugin, "link_bytes")
     rounds = sum("seconds" in record for record in plugin)
@@ -63,7 +64,10 @@ def saving(stock: Sequence[RoundRecord], plugin: Sequence[RoundRecord], import_s
 
 
 def cpu_seconds(records: Sequence[RoundRecord], parts: Sequence[str] = ("node", "server")) -> float:
-    """Return the CPU time of ``parts`` in the median round, which excludes warm-up. The default is mods plus strategy."""
+    """Return the CPU seconds of the median round, which leaves out warm-up.
+
+    ``parts`` says what to add up: "app" (the ClientApp), "node" (the plugin's mods) and "server" (the strategy).
+    """
     rounds = [math.fsum(record["seconds"].get(part) or 0 for part in parts) for record in records if "seconds" in record]
     return statistics.median_low(rounds or [0.0])
 

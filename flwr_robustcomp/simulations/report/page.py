@@ -159,7 +159,7 @@ _NAMED = 5
 """The most unreadable lines that the report lists; a damaged file may have millions."""
 
 STILLS = 8
-"""The number of panels per topic that are also embedded as static SVG, for readers without JavaScript."""
+"""The number of charts in each of the report's chart groups that are also embedded as SVG, for readers without JavaScript."""
 
 
 @dataclass(frozen=True)
@@ -191,12 +191,12 @@ class Chapter:
 
     @property
     def incomparable(self) -> str | None:
-        """The explanation of why there are no verdicts; None if there are verdicts."""
+        """The notice that defences cannot be graded because no run without attack has a result; None if one has."""
         return None if self.verdicts.comparable else incomparable(self.section)
 
     @property
     def legend(self) -> tuple[str, str, str]:
-        """The meanings of the heat map's colours "holds", "weak" and "beaten"."""
+        """The legend texts for the heat map's three colours: the defence holds, is weak, or is beaten by the attack."""
         if self.verdicts.trial is not None:
             return (
                 "Keeps the quality or, under attack, ends near your unattacked app: as above, over all metrics and seeds.",
@@ -218,7 +218,11 @@ class Chapter:
 
 
 def chapters(study: Study, trial: Verdict | None) -> list[Chapter]:
-    """Return a chapter for each comparison. A trial's chapters use the ``trial``'s grades, and have no summary or cards."""
+    """Return the report's content for each comparison in a folder of records.
+
+    ``trial`` is the outcome of `robustcomp trial`, if it wrote the folder. Its chapters use its grades and have no summary or
+    cards.
+    """
     chapters = []
     for section in study.sections:
         grades = trial.grades if trial and section.name in (SUITE, REPEATS) else None
@@ -262,7 +266,7 @@ def render_page(study: Study, parts: Sequence[Chapter], trial: Verdict | None) -
 
 
 def render_pairs(found: Sequence[Pair], names: tuple[str, str]) -> str:
-    """Return two folders side by side as HTML; raises as `render_page` does."""
+    """Return the HTML page that compares two result folders; `ConfigurationError` without the extra ``simulation``."""
     rows = [row for pair in found for row in pair.rows]
     filters = {name: dict.fromkeys(getattr(row, name) for row in rows) for name in ("compressor", "attack")}
     classes = {"better": "holds", "worse": "beaten", "alike": "none"}
@@ -303,7 +307,7 @@ def _environment() -> Environment:
 
 
 def _still() -> Callable[[charts.Panel], str]:
-    """Return a function that renders a panel as static SVG, with clip-path ids that are unique on the page."""
+    """Return a function that renders a chart as static SVG, with clip-path ids that are unique on the page."""
     numbers = itertools.count(1)
 
     def draw(panel: charts.Panel) -> str:

@@ -30,9 +30,9 @@ class Run:
     cost : mapping
         Its time and memory, if recorded.
     guaranteed : float or None
-        The contraction delta that its compressor guarantees; None if there is none, or it was not recorded.
+        The contraction factor that its compressor guarantees; None if there is none, or it was not recorded.
     projects : bool or None
-        `Compressor.projects` of its compressor, under which the theorems need a smaller delta; None in older records.
+        Whether its compressor is an orthogonal projection, for which the theorems need a smaller factor; None in older records.
     """
 
     cell: SuiteCell
@@ -43,7 +43,7 @@ class Run:
 
     @property
     def asked(self) -> int:
-        """The number of nodes sampled per round. An app does its own sampling, so the recorded number comes first."""
+        """The number of nodes sampled per round: as recorded, since a user's app samples by itself, or else as configured."""
         recorded = self.records[:2][-1].get("asked")
         return recorded if isinstance(recorded, int) and recorded > 0 else self.cell.scenario.asked
 
@@ -57,7 +57,7 @@ class Run:
 
 @dataclass(frozen=True)
 class Section:
-    """One comparison of defences under attacks: a suite, or runs that share a problem.
+    """One comparison of defences under attacks: the runs of a suite (a grid of scenarios), or other runs on one problem.
 
     Attributes
     ----------
@@ -116,11 +116,11 @@ class Section:
 
     @cached_property
     def reference(self) -> str | None:
-        """The baseline run's compressor, which the page's filters never hide; None without a baseline."""
+        """The compressor of the uncompressed baseline run, which the page always shows; None if there is no such run."""
         return next((run.cell.group.compressor for run in self.runs if run.is_dense_average), None)
 
     def of(self, **group: Any) -> list[Run]:
-        """Return the finished runs that match the given `Group` fields, such as ``strategy`` or ``attack``."""
+        """Return the finished runs with the given ``byzantine`` count, ``attack``, ``compressor`` or ``strategy``."""
         names = tuple(group)
         if names not in self._indices:
             index: dict[tuple[Any, ...], list[Run]] = {}
@@ -131,7 +131,7 @@ class Section:
 
     @cached_property
     def _indices(self) -> dict[tuple[str, ...], dict[tuple[Any, ...], list[Run]]]:
-        """The cache of `of`: an index of the runs per set of field names. A page may query it thousands of times."""
+        """The cache of `of`, which a page may call thousands of times: runs by the queried field names, then by value."""
         return {}
 
     def compressors_of(self, strategy: str) -> list[str]:
@@ -143,7 +143,7 @@ class Section:
         return self._pairs[1].get(compressor, [])
 
     def place(self, setting: Setting, strategy: str) -> tuple[int, int]:
-        """Return a sort key that follows the order of `settings`, then of `strategies`."""
+        """Return a sort key for the report's order: by (Byzantine count, attack) first, then by strategy."""
         return self._places[0][setting], self._places[1][strategy]
 
     @cached_property
@@ -170,7 +170,7 @@ class Section:
         return len({count for count, name in self.settings if name != NO_ATTACK}) > 1
 
     def name_of(self, setting: Setting) -> str:
-        """Return a setting's label: the attack, with the Byzantine count if the comparison has several counts."""
+        """Return the label of a (Byzantine count, attack) pair. It gives the count only if the comparison has several."""
         byzantine, attack = setting
         if attack == NO_ATTACK:
             return "as deployed" if self.deployed else "no attack"

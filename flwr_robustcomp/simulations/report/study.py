@@ -30,10 +30,10 @@ from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, Group, Suite, 
 __all__ = ["Run", "Section", "Setting", "Study", "read_document", "read_study"]
 
 _MOST_NODES = 1_000_000
-"""The most nodes in a recorded run. Redrawing the Byzantine nodes from the seed takes memory for every node."""
+"""The most nodes in a run that a report reads. Working out from the seed which were Byzantine takes memory for every node."""
 
 _MOST_RUNS = 100_000
-"""The most runs in all of a folder's suites together. A suite is a Cartesian product, so a short file can name many."""
+"""The most runs that a report reads from a folder's suites. A suite is a grid of scenarios, so a short file can name many."""
 
 _LARGEST, _SMALLEST = 1e100, 1e-100
 """Larger recorded values count as diverged, and smaller ones as zero, so that products and quotients stay finite."""
@@ -44,7 +44,7 @@ _KNOWN_METRICS = {"accuracy": "higher", "error": "lower", "loss": "lower"}
 
 @dataclass
 class _Found:
-    """The parsed files of a folder: round records, costs and index lines by run key, and the skipped lines."""
+    """The parsed files of a folder: each run's rounds, time and memory, and index entry, by its key; and invalid lines."""
 
     curves: Curves
     costs: Mapping[str, Mapping[str, Any]]
@@ -111,7 +111,7 @@ def _tamed(value: Any) -> Any:
 
 
 def _facts(cells: Sequence[SuiteCell], found: _Found) -> ProblemFacts:
-    """Return the problem's recorded metric and dimension. For older records, infer the metric from its name or rounds."""
+    """Return the runs' metric and model size as recorded. Older records lack both, so the metric is then inferred."""
     for cell in cells:
         line = found.lines.get(cell.scenario.key)
         if line is not None and line.problem is not None:
@@ -125,7 +125,7 @@ def _facts(cells: Sequence[SuiteCell], found: _Found) -> ProblemFacts:
 
 
 def _suites(folder: Path, starts: Sequence[Mapping[str, Any]], skip: Callable[[SkippedLine], None]) -> dict[str, Suite]:
-    """Return the folder's suites by name, from ``runs.jsonl`` or, for older records, from each finished suite's JSON file."""
+    """Return the folder's suites (grids of scenarios) by name, from ``runs.jsonl`` or, in older folders, their JSON files."""
     dumps: dict[str, tuple[str, Any]] = {}
     for start in starts:
         dumps |= {name: (RUNS_FILE, suite) for name, suite in start.get("suites", {}).items()}
@@ -175,7 +175,10 @@ def _check_nodes(scenario: Scenario) -> None:
 
 
 def _loose(lines: Iterable[CellLine], known: set[str]) -> tuple[dict[str, list[SuiteCell]], int]:
-    """Group the runs outside any suite by problem, nodes and rounds. Also return the number that cannot be parsed."""
+    """Group the recorded runs that belong to no suite, those not in ``known``, by problem, nodes and rounds.
+
+    Return the groups by title, and the number of runs whose scenario cannot be parsed.
+    """
     loose: dict[str, dict[tuple[Group, int], SuiteCell]] = {}
     unreadable: set[str] = set()
     for line in lines:

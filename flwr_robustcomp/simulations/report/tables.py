@@ -77,7 +77,7 @@ class Table:
         return out.getvalue()
 
     def latex(self) -> str:
-        r"""Return a ``table`` for the package booktabs, labelled ``tab:NAME``."""
+        r"""Return the table as a LaTeX ``table`` environment in booktabs style, labelled ``tab:NAME``."""
         columns = "l" * self.labels + "r" * (len(self.header) - self.labels)
         lines = [
             r"\begin{table}",

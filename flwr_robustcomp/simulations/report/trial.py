@@ -1,4 +1,4 @@
-"""The verdict of `robustcomp trial`: compare each recipe with the unchanged app, and recommend one."""
+"""The verdict of `robustcomp trial`: compare each recipe (plugin configuration) with the unchanged app, and recommend one."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _NOTICED = 0.3
 
 
 class Notes(BaseModel):
-    """The contents of a trial's ``app.json``: the plugin's import time, and each recipe's diff and caveat."""
+    """A trial's ``app.json``: the plugin's import time, and a patch to the app and a caveat for each configuration tried."""
 
     format: int = Field(default=1, ge=1, le=1)
     import_seconds: float = Field(ge=0, le=1e6)
@@ -39,9 +39,9 @@ class Notes(BaseModel):
 
 @dataclass(frozen=True)
 class Verdict:
-    """The outcome of a trial, and the only source of judgements for its page, heat map and terminal output.
+    """The outcome of `robustcomp trial`, and the only source of judgements for its page, heat map and terminal output.
 
-    ``recipe`` is the recommended recipe and ``diff`` its patch; both are empty if none is recommended.
+    ``recipe`` names the recommended plugin configuration, and ``diff`` applies it to the app; both are empty if there is none.
     """
 
     recipe: str
@@ -60,7 +60,7 @@ class Verdict:
 
 
 def verdict_of(study: Study) -> Verdict | None:
-    """Return the verdict on a trial's folder; None unless the unchanged app and at least one recipe have finished."""
+    """Return the outcome of `robustcomp trial`; None until the app has finished both without and with the plugin."""
     try:
         notes = Notes.model_validate(read_document(study.folder / NOTES_FILE))
     except ValueError:
@@ -83,7 +83,7 @@ def verdict_of(study: Study) -> Verdict | None:
 
 
 def _refusal(results: Results, best: Recipe, faster: bool) -> str | None:
-    """Return the reason not to recommend the best recipe, or None if the runs support it."""
+    """Return why even the best plugin configuration is not recommended; None if it is. ``faster``: whether it saves time."""
     stock, gaps, name = results.stock, results.gaps(best), f'"{best.name}"'
     if not results.learns:
         once = "is reported only once" if results.evaluations < 2 else "does not improve from its first value to its last"

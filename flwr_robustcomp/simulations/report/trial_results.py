@@ -1,4 +1,4 @@
-"""Comparison of a trial's runs: which recipes keep the app's quality, and which attacks they withstand."""
+"""Comparison of a trial's runs: which recipes (plugin configurations) keep the app's quality, and withstand which attacks."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, SuiteCell
 __all__ = ["REPEATS", "SUITE", "Gap", "Metric", "Recipe", "Results", "results_of"]
 
 SUITE, REPEATS = "trial", "repeats"
-"""The names of a trial's two suites: all recipes on the first seed, and the finalists on further seeds."""
+"""The names of a trial's two sets of runs: all plugin configurations on the first seed, and the finalists on more seeds."""
 
 
 @dataclass(frozen=True)
@@ -39,7 +39,7 @@ class Metric:
     share : bool
         Whether it is a score in [0, 1], whose differences are shown in percentage points.
     margin : float
-        The largest loss that still counts as equal quality.
+        The largest worsening that still counts as equal quality.
     progress : float
         The smallest improvement from first to last value among the unchanged app's runs.
     """
@@ -53,13 +53,13 @@ class Metric:
 
     @property
     def allowance(self) -> float:
-        """The loss tolerated under attack. It exceeds ``margin``, since the attackers' data are lost in any case."""
+        """How far the metric may worsen under attack. That is more than without attack, as the attackers' data are lost."""
         return max(2 * self.margin, self.progress / 10, 1e-300)
 
 
 @dataclass(frozen=True)
 class Gap:
-    """A metric's final values under a recipe and in the unchanged app, on the same seeds."""
+    """A metric's final values with the plugin (``ours``) and in the unchanged app (``theirs``), on the same seeds."""
 
     metric: Metric
     ours: Estimate
@@ -67,7 +67,7 @@ class Gap:
 
     @property
     def gains(self) -> list[float]:
-        """The recipe's advantage over the unchanged app for each seed; negative where it is worse."""
+        """For each seed, how much better the metric ends with the plugin than without; negative where it ends worse."""
         scores = [
             [self.metric.sign * value if math.isfinite(value) else -math.inf for value in final.values]
             for final in (self.ours, self.theirs)
@@ -76,12 +76,16 @@ class Gap:
 
     @property
     def mean(self) -> float:
-        """The mean gain; minus infinity if a run of the recipe diverged."""
+        """The metric's mean improvement over the unchanged app; minus infinity if a run with the plugin diverged."""
         return -math.inf if self.ours.diverged else statistics.fmean(self.gains)
 
     @property
     def finding(self) -> Literal["level", "worse", "unclear"]:
-        """The result: "level" within the margin, "worse" on every seed, or "unclear" if the seeds disagree."""
+        """How the metric with the plugin compares with the unchanged app's.
+
+        "worse" if the mean falls short by more than the tolerance and every seed is worse. "unclear" if the mean does but not
+        every seed is worse, or if only a single seed falls far short. Otherwise "level".
+        """
         gains, margin = self.gains, self.metric.margin
         if self.mean < -margin:
             return "worse" if self.ours.diverged or max(gains) < 0 else "unclear"
@@ -89,7 +93,7 @@ class Gap:
 
 
 class Recipe:
-    """All runs of one configuration in a trial. Traffic, times and trimmed nodes come from its runs without attack."""
+    """All runs of one configuration in a trial. Its traffic, timings and counts of excluded nodes are those without attack."""
 
     def __init__(self, name: str, runs: Sequence[Run]) -> None:
         self.name, self.cells = name, [run.cell for run in runs]
@@ -112,18 +116,18 @@ class Recipe:
         return Estimate(metric.key, tuple(_curve(run, metric.key)[-1] for run in runs))
 
     def cpu(self, *parts: str) -> float:
-        """Return the CPU seconds that ``parts`` ("app", "node", "server") use in the median round."""
+        """Return the median CPU seconds per round, summed over ``parts``: "app" (ClientApp), "node" (its mods), "server"."""
         return cpu_seconds([record for run in self.runs for record in run.records], parts)
 
     def saving(self, stock: Recipe, import_seconds: float) -> Saving:
-        """Return the time saving against the unchanged app, for the seed with the median added time."""
+        """Return the traffic saved and time added against the unchanged app (``stock``), on the seed of median added time."""
         pairs = zip(stock.runs, self.runs, strict=False)
         savings = [saving(before.records, after.records, import_seconds) for before, after in pairs]
         return sorted(savings, key=lambda trade: trade.added_seconds)[(len(savings) - 1) // 2]
 
 
 class Results:
-    """A trial's runs: the unchanged app (``stock``), the plugin's ``recipes`` (default first), and baselines (``peers``)."""
+    """A trial's runs: the unchanged app (``stock``), plugin configurations (``recipes``, default first), and baselines."""
 
     def __init__(self, section: Section, stock: Recipe, recipes: Sequence[Recipe], peers: Sequence[Recipe]) -> None:
         self.stock, self.recipes, self.peers = stock, recipes, peers
@@ -153,41 +157,44 @@ class Results:
 
     @functools.cached_property
     def learns(self) -> bool:
-        """Whether the main metric, or another score in [0, 1], improves by over its margin in every unchanged run."""
+        """Whether the unchanged app learns: its main metric, or another score in [0, 1], clearly improves on every seed."""
         main, *others = self.metrics
         telling = [main, *(metric for metric in others if metric.share)]
         return not self.stock.final(main).diverged and any(metric.progress > metric.margin for metric in telling)
 
     def gaps(self, recipe: Recipe, attack: str = NO_ATTACK) -> list[Gap]:
-        """Compare a recipe under an attack with the unattacked, unchanged app, in every metric."""
+        """Compare a configuration's final metrics under an attack with those of the unchanged app without attack."""
         seeds = [seed for seed in recipe.seeds_of(attack) if seed in self.stock.seeds]
         return [
             Gap(metric, recipe.final(metric, attack, seeds), self.stock.final(metric, seeds=seeds)) for metric in self.metrics
         ]
 
     def unjudged(self, recipe: Recipe) -> list[str]:
-        """Return the metrics that differ from the unchanged app's by over 10 %, but have no known better direction."""
+        """Return the metrics that end over 10 % from the unchanged app's, but whose names do not say which way is better."""
         pairs = {key: [_curve(row.runs[0], key)[-1] for row in (recipe, self.stock)] for key in self._unjudged}
         return [key for key, (ours, theirs) in pairs.items() if not math.isclose(ours, theirs, rel_tol=0.1)]
 
     def damage(self, recipe: Recipe, attack: str) -> float:
-        """Return a recipe's largest loss in any metric under an attack, in multiples of `Metric.allowance`."""
+        """Return how far an attacked configuration falls short of the unchanged app without attack, in its worst metric.
+
+        The unit is the shortfall that is tolerated under attack (`Metric.allowance`), so up to 1 means that it holds.
+        """
         return max(-gap.mean / gap.metric.allowance for gap in self.gaps(recipe, attack))
 
     def holds(self, recipe: Recipe, attack: str) -> bool:
-        """Whether an attacked recipe ends within `Metric.allowance` of the unattacked app in every metric."""
+        """Whether a configuration under attack ends within tolerance of the unattacked, unchanged app in every metric."""
         return self.damage(recipe, attack) <= 1
 
     def withstood(self, recipe: Recipe) -> list[str]:
-        """Return the attacks that harm the unchanged app but not the recipe."""
+        """Return the attacks that harm the unchanged app, but not the app with this plugin configuration."""
         return [attack for attack in self.attacks if self.holds(recipe, attack) and not self.holds(self.stock, attack)]
 
     def lost(self, recipe: Recipe) -> list[str]:
-        """Return the attacks under which a recipe loses more than `Metric.allowance` in some metric."""
+        """Return the attacks under which some metric of a configuration worsens by more than is tolerated."""
         return [attack for attack in self.attacks if not self.holds(recipe, attack)]
 
     def grades(self) -> dict[SuiteCell, Grade]:
-        """Return the heat map's colour for each run that the verdict counts."""
+        """Return each run's heat-map grade: it "holds", is "beaten" by the attack, or is "weak" even without attack."""
         rows = (self.stock, *self.recipes, *self.peers)
         return {cell: self._grade(recipe, cell.group.attack) for recipe in rows for cell in recipe.cells}
 
@@ -199,19 +206,19 @@ class Results:
         return "holds" if self.holds(recipe, attack) else "beaten" if self.holds(recipe, NO_ATTACK) else "weak"
 
     def worst_attack(self, recipe: Recipe) -> str:
-        """Return the attack that does the most `damage` to a recipe."""
+        """Return the attack under which a configuration falls furthest short of the unattacked, unchanged app."""
         return max(self.attacks, key=lambda attack: self.damage(recipe, attack))
 
     def compared(self, recipe: Recipe, other: Recipe, attack: str) -> Literal["better", "level", "worse"]:
-        """Return whether ``recipe`` does clearly better or worse than ``other`` under an attack, or is level."""
+        """Return whether one configuration does clearly better or worse than ``other`` under an attack, or is level."""
         ours, theirs = self.damage(recipe, attack), self.damage(other, attack)
         return "better" if _is_clearly_less(ours, theirs) else "worse" if _is_clearly_less(theirs, ours) else "level"
 
     def best(self, *, hoping: bool = False) -> Recipe:
-        """Return the recipe to recommend.
+        """Return the plugin configuration to recommend.
 
-        That is the default, unless another keeps a quality that the default loses, or does clearly better under its worst
-        attack. With ``hoping``, a recipe that has not run all seeds competes too, on its main metric alone, since one seed is
+        That is the default, unless another keeps the app's quality where the default does not, or does clearly better under its
+        worst attack. With ``hoping``, one that has not run all seeds competes too, on its main metric alone, since one seed is
         noisy.
         """
         default, *others = self.recipes
@@ -228,7 +235,7 @@ class Results:
 
 
 def results_of(study: Study) -> Results | None:
-    """Collect a trial's runs; None unless the unchanged app and at least one recipe have finished the first seed."""
+    """Collect the runs of `robustcomp trial`; None until the first seed has finished both without and with the plugin."""
     sections = {section.name: section for section in study.sections}
     section = sections.get(SUITE)
     if section is None or len(section.settings) < 2 or section.settings[0][1] != NO_ATTACK:
@@ -253,11 +260,11 @@ def results_of(study: Study) -> Results | None:
 
 
 def _is_clearly_less(damage: float, other: float) -> bool:
-    """Whether ``damage`` is below ``other`` by more than one `Metric.allowance` and more than a third."""
+    """Whether one attack damage is below ``other`` by over 1 and by over a third. Both are in multiples of the tolerance."""
     return max(damage, 0) < min(other - 1, other * 2 / 3)
 
 
 def _curve(run: Run, key: str) -> list[float]:
-    """Return a metric's values in the rounds that have it, NaN where it is not finite. An app may crash before its end."""
+    """Return a metric's values in the rounds that recorded it, NaN where it is not finite; [NaN] if no round did."""
     values = [record[key] for record in run.records if key in record]
     return [float(value) if isinstance(value, int | float) else math.nan for value in values] or [math.nan]

@@ -16,7 +16,7 @@ from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, SuiteCell
 __all__ = ["ACCURACY_MARGIN", "APP_MARGIN", "BACKDOOR_LIMIT", "ERROR_SHARE", "Defence", "Grade", "Verdicts", "judge"]
 
 Grade = Literal["holds", "weak", "beaten", "none"]
-"""The verdict on a result: near the unattacked reference, short of it, broken by the attack, or not judged."""
+"""A result's grade: near the best unattacked result ("holds"), short of it ("weak"), broken by the attack, or not judged."""
 
 ACCURACY_MARGIN = 0.05
 """The accuracy that a defence may lose under attack and still count as withstanding it."""
@@ -24,15 +24,15 @@ ACCURACY_MARGIN = 0.05
 ERROR_SHARE = 0.5
 """The fraction of the unattacked run's decrease in log error that a defence must reach to withstand an attack.
 
-Errors fall like c^t, so the ratio of two runs' errors grows with the rounds and is a poor test. At 0.5, twice the rounds make
-up for the attack.
+Errors fall geometrically, so the ratio of two runs' errors grows with the rounds and is a poor test. At 0.5, an attack may
+halve the rate of convergence.
 """
 
 APP_MARGIN = 0.1
-"""The relative loss tolerated under attack in an app's metric other than accuracy."""
+"""How much a user app's metric may worsen, relatively, under an attack that it withstands. Accuracy has its own margin."""
 
 BACKDOOR_LIMIT = 0.1
-"""The backdoor success rate above which a defence is beaten, at any accuracy. A clean model's errors give a few percent."""
+"""The backdoor success rate above which a defence is beaten, at any accuracy. A model without one scores a few percent."""
 
 
 @dataclass(frozen=True, order=True)
@@ -50,15 +50,15 @@ class Verdicts:
     Attributes
     ----------
     finals, backdoors : dict
-        The final metric, and the success rate of any backdoor, by defence and setting.
+        The final metric, and the success rate of any backdoor, by defence and (Byzantine count, attack).
     reference : float
         The best mean without attack. If there is none, it is NaN and nothing is judged.
     initial : float
         The mean of the metric before the first round.
     relative : bool
-        Whether `APP_MARGIN` applies.
+        Whether the tolerance is relative (`APP_MARGIN`), as for a user's app whose metric is not accuracy.
     trial : dict or None
-        In a trial, its grades by defence and setting. `grade` then returns these, and ignores this module's margins.
+        The grades of `robustcomp trial`, keyed likewise. If given, `grade` returns these and ignores this module's margins.
     """
 
     finals: dict[tuple[Defence, Setting], Estimate]
@@ -75,7 +75,7 @@ class Verdicts:
         return success is not None and success.mean > BACKDOOR_LIMIT
 
     def backdoor_note(self, defence: Defence, setting: Setting) -> str:
-        """Return the backdoor's success rate as a suffix for an accuracy; empty for other attacks."""
+        """Return text such as ", backdoor success 40 %" to append to a result; empty if the attack plants no backdoor."""
         success = self.backdoors.get((defence, setting))
         return "" if success is None else f", backdoor success {100 * success.mean:.0f}\u202f%"
 
@@ -146,7 +146,7 @@ class Verdicts:
         return final.mean <= max(reference, allowed)
 
     def ranked(self, setting: Setting) -> list[tuple[Defence, Estimate]]:
-        """Return a setting's results, best first. Backdoored defences follow by success rate, and diverged ones last."""
+        """Return the results under one attack, best first; then backdoored ones by success rate, and diverged ones last."""
         return list(self._ranked.get(setting, ()))
 
     @cached_property
@@ -168,7 +168,7 @@ class Verdicts:
 
 
 def judge(section: Section, grades: Mapping[SuiteCell, Grade] | None = None) -> Verdicts:
-    """Return the verdicts on a comparison's finished runs; for a part of a trial, with the trial's ``grades``."""
+    """Grade each defence under each attack from the finished runs. ``grades``, from `robustcomp trial`, overrides that."""
     values: dict[tuple[Defence, Setting], list[float]] = {}
     successes: dict[tuple[Defence, Setting], list[float]] = {}
     trial: dict[tuple[Defence, Setting], Grade] = {}

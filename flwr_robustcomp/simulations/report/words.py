@@ -43,7 +43,7 @@ def summary(section: Section, verdicts: Verdicts) -> list[str]:
 
 
 def _roster_warning(section: Section) -> list[str]:
-    """Return the first roster warning of an unattacked run. Under attack, dropping nodes is expected."""
+    """Return the server's first warning, if any, that it keeps filtering out the same nodes. Attacked runs are ignored."""
     clean = section.of(attack=NO_ATTACK)
     warnings = [(run, text) for run in clean for record in run.records if (text := record.get("roster_warning"))]
     return [f"{'The server' if section.deployed else run.cell.group.strategy} warned: {text}" for run, text in warnings[:1]]
@@ -72,7 +72,7 @@ def _has_clean(section: Section) -> bool:
 
 
 def _subjects(section: Section) -> list[str]:
-    """Return the strategies that the summary judges: the suite's first and norm thresholding; for an app, all."""
+    """Return the strategies that the text summary discusses: the first listed and norm thresholding; for a user's app, all."""
     if section.cells[0].scenario.app:  # the user chooses among all of them
         return section.strategies
     rows = {cell.group.strategy: cell.scenario.strategy for cell in section.cells}
@@ -119,12 +119,12 @@ def beaten_in_words(section: Section, verdicts: Verdicts, subject: str) -> list[
 
 
 def _with(some: Sequence[Defence], of: Sequence[Defence]) -> str:
-    """Return a suffix that names the compressors of ``some`` defences; empty if they are all those in ``of``."""
+    """Return " with A and B", which names the compressors of ``some`` defences; empty if ``some`` is all of ``of``."""
     return "" if len(some) == len(of) else f" with {join(defence.compressor for defence in some)}"
 
 
 def _extremes(section: Section, verdicts: Verdicts, setting: Setting) -> str:
-    """Name the best and worst defence in a setting, or say that all lie within the spread over seeds."""
+    """Name the best and worst defence under an attack, or say that all lie within the spread over seeds."""
     ranked = verdicts.ranked(setting)
     if len(ranked) < 2:
         return ""

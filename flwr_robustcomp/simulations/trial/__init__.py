@@ -1,4 +1,4 @@
-"""`robustcomp trial`: `plan` makes the suite for an app, and `diff` the patch. `report.trial` gives the verdict."""
+"""`robustcomp trial`, which tries the plugin on an app: `plan` picks the runs, `diff` patches, `report.trial` judges."""
 
 from __future__ import annotations
 

@@ -35,7 +35,7 @@ def app_diff(folder: Path, sources: Sequence[Path], settings: Mapping[str, Any],
     settings : mapping
         The flat ``robustcomp.*`` keys for its run config.
     requirement : str or None
-        This package as a dependency, if its source is known.
+        The requirement string that adds this package to the app's dependencies; None to add none.
 
     Raises
     ------
@@ -99,7 +99,10 @@ def _is_given(argument: ast.expr | None) -> bool:
 
 
 def _calls(node: ast.AST, run_config: str) -> Iterator[tuple[ast.Call, str]]:
-    """Yield every call with source text for the run config in its scope; ``run_config`` if no Context is in scope."""
+    """Yield every call under ``node``, with a source expression that gives the run config at that place.
+
+    That is, for example, ``context.run_config`` inside a function that takes a Context, and the given ``run_config`` elsewhere.
+    """
     if isinstance(node, ast.FunctionDef):
         for argument in node.args.args:
             if re.search(r"^(context|ctx)$|\bContext\b", ast.unparse(argument)):
@@ -115,7 +118,7 @@ def _around(node: ast.expr | ast.keyword, before: str, after: str) -> list[_Inse
 
 
 def _add_mod(call: ast.Call, mods: ast.expr | None) -> list[_Insertion]:
-    """Return the insertions that put `configured_mod` first in ``mods``, so that the app's mods see dense weights."""
+    """Return the source edits that put `configured_mod` first in a ClientApp's mods, so that the others see dense weights."""
     if isinstance(mods, ast.List):
         return _around(mods.elts[0], f"{_MOD}, ", "") if mods.elts else [(mods.lineno, mods.col_offset + 1, _MOD)]
     if mods is not None:

@@ -1,4 +1,4 @@
-"""The recipes and attacks of a trial, as a suite."""
+"""The choice of plugin configurations ("recipes") and attacks that `robustcomp trial` runs on an app."""
 
 from __future__ import annotations
 
@@ -27,10 +27,14 @@ _ATTACKS: list[dict[str, Any]] = [
     {"name": "gradient-ascent", "per": "array"},
     {"name": "hidden-ascent"},
 ]
-"""A trial's attacks: a long update that passes the norm check, one of honest norm, and one with honest inner products too."""
+"""The attacks of a trial, from crude to subtle.
+
+The first reverses and lengthens the update, but passes the norm check. The second is gradient ascent with an honest norm, and
+the third also has honest inner products.
+"""
 
 _EVEN = 1.25
-"""The ratio of the largest to the smallest node's examples above which the trial adds a recipe with a roster."""
+"""The ratio of largest to smallest node size above which a trial also tries weighting by a server-side list of the sizes."""
 
 _UNEQUAL = (
     'The diff sets weighting = "examples", because a roster must name your deployed nodes. That keeps the quality, but '
@@ -51,7 +55,7 @@ print("\\nimport_seconds", time.process_time() - began)
 
 @dataclass(frozen=True)
 class Trial:
-    """The plan of a trial: the app, the survey of its first round, the suite for the first seed, and the number of seeds."""
+    """The plan of `robustcomp trial`: the app, facts from its first round, the first seed's runs, and the number of seeds."""
 
     app: FlowerApp
     facts: Survey
@@ -59,7 +63,7 @@ class Trial:
     seeds: int
 
     def repeats(self, recipes: Collection[str], attack: str) -> Suite:
-        """Return the suite for the further seeds: the unchanged app and ``recipes``, unattacked and under ``attack``."""
+        """Return the runs for the other seeds: the unchanged app and the named configurations, with and without ``attack``."""
         unchanged, *others = self.suite.strategies
         return self.suite.model_copy(
             update={
@@ -71,7 +75,10 @@ class Trial:
         )
 
     def notes(self, requirement: str | None) -> Notes:
-        """Build every recipe's diff and caveat, and measure the plugin's import time."""
+        """Build the patch to the app and any caveat for each plugin configuration, and measure the plugin's import time.
+
+        ``requirement`` is the dependency on this package that the patches add, if any.
+        """
         notes, sizes = Notes(import_seconds=_import_seconds()), self.facts.examples.values()
         for recipe, scenario in {cell.group.strategy: cell.scenario for cell in self.suite.cells()}.items():
             if scenario.strategy.name == UNCHANGED:
@@ -92,7 +99,7 @@ class Trial:
 
 
 def plan(app: dict[str, Any], nodes: int, seeds: int) -> Trial:
-    """Run the first round of an app, given by the fields of `FlowerApp`, and choose the recipes that fit it."""
+    """Run an app's first round, and choose the plugin configurations to try on it. ``app`` holds `FlowerApp`'s fields."""
     require(nodes >= 3, "nodes", nodes, "at least 3, which a defence needs")
     require(seeds >= 1, "seeds", seeds, "at least 1")
     base = resolve({"app": app, "nodes": nodes})
