@@ -107,8 +107,8 @@ class Checkpointed(Strategy):
     ) -> Result:
         """Run like Flower's `start`, and resume from the folder's checkpoint if there is one.
 
-        ``should_stop`` needs Flower 1.43, and the round in which it stops is saved. It and the returned `Result` cover the
-        whole run, including rounds before the checkpoint. ``arrays`` is the last model, even if no round changed it.
+        ``should_stop`` needs Flower 1.43; the round in which it stops is saved. The `Result` that it gets, and the one
+        returned, include the rounds before the checkpoint. Their ``arrays`` is the last model, even if no round changed it.
 
         Raises
         ------
@@ -224,7 +224,7 @@ class Checkpointed(Strategy):
         self._unsaved.extend(found.snapshot.rounds)  # empty except in format 1, which had no history file
 
     def _restore_metric_names(self, names: MetricNames) -> None:
-        """Let the observers' series keep the names that they had before the checkpoint."""
+        """Replay past evaluation metrics into ``names``, so that each charted series keeps its label after resuming."""
         for server_round in range(self._done + 1):
             names.label(self._result.evaluate_metrics_clientapp.get(server_round, {}), "nodes")
             names.label(self._result.evaluate_metrics_serverapp.get(server_round, {}), "server")
@@ -236,7 +236,7 @@ class Checkpointed(Strategy):
         evaluate_fn: Callable[[int, ArrayRecord], MetricRecord | None] | None,
         evaluated: bool,
     ) -> Callable[[int, ArrayRecord], MetricRecord | None]:
-        """Return the ``evaluate_fn`` for Flower, which evaluates and then writes a checkpoint if one is due."""
+        """Return an ``evaluate_fn`` that also writes due checkpoints. ``evaluated`` skips round 0, for a resumed run."""
 
         def end_round(counted: int, arrays: ArrayRecord) -> MetricRecord | None:
             server_round = self._done + counted
@@ -267,7 +267,7 @@ class Checkpointed(Strategy):
         return stop
 
     def _enter(self, server_round: int) -> None:
-        """Queue a round's metrics and notes for the history file."""
+        """Queue a round's metrics and `note` values, to be appended to the history file at the next checkpoint."""
         metrics = {name: of[server_round] for name in HISTORIES if server_round in (of := getattr(self._result, name))}
         self._unsaved.append(Entry(server_round, metrics, tuple(self._notes[self._entered :])))
         self._entered = len(self._notes)

@@ -1,4 +1,4 @@
-"""The append-only history file, which keeps a checkpoint's cost independent of the run's length."""
+"""The append-only file of per-round metrics, which keeps a checkpoint's cost independent of the run's length."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from flwr_robustcomp.errors import ConfigurationError
 __all__ = ["HISTORIES", "HISTORY_FILE", "Entry", "Mark", "append_history", "read_history"]
 
 HISTORY_FILE = "checkpoint.jsonl"
-"""Name of the history file in a checkpoint's folder."""
+"""Name of the append-only file of per-round metrics in a checkpoint's folder."""
 
 HISTORIES = ("train_metrics_clientapp", "evaluate_metrics_clientapp", "evaluate_metrics_serverapp")
 """Names of the per-round metric attributes of Flower's `Result`."""
@@ -41,7 +41,7 @@ class Mark:
 
 @dataclass(frozen=True)
 class Entry:
-    """One round in the history file: its ``metrics`` by their name in `HISTORIES`, and its `Checkpointed.note` values."""
+    """One round in the history file: its metrics, keyed by attribute of Flower's `Result`, and the app's saved JSON notes."""
 
     round_: int
     metrics: dict[str, MetricRecord]
@@ -49,7 +49,7 @@ class Entry:
 
 
 def append_history(path: Path, mark: Mark, entries: Sequence[Entry]) -> Mark:
-    """Write entries after ``mark``, overwriting any leftovers of a killed run; sync them and return the new mark.
+    """Write entries after the file position ``mark``, over any leftovers of a killed run; sync, and return the new end.
 
     The old checkpoint stays valid until a snapshot with the new mark is written.
 
@@ -85,7 +85,7 @@ def append_history(path: Path, mark: Mark, entries: Sequence[Entry]) -> Mark:
 
 
 def read_history(path: Path, mark: Mark) -> list[Entry]:
-    """Read the entries up to ``mark``; `ConfigurationError` if the file is missing, damaged, or from another run."""
+    """Read the file's rounds up to position ``mark``; `ConfigurationError` if it is missing, damaged or not this run's."""
     if mark == Mark():
         return []
     try:

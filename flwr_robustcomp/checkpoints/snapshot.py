@@ -65,7 +65,7 @@ _SCENARIO_RECORDS = "robustcomp.records"
 
 
 def take_rounds(records: dict[str, RecordDict]) -> tuple[Entry, ...]:
-    """Remove the per-round metrics and notes from a format 1 snapshot's records and return them; ValueError if malformed."""
+    """Pop and return the per-round history that the oldest checkpoint format kept in ``records``; ValueError if malformed."""
     metrics: dict[int, dict[str, MetricRecord]] = {}
     for name in HISTORIES:
         for key, record in records.pop(name, RecordDict()).items():
@@ -84,7 +84,7 @@ def take_rounds(records: dict[str, RecordDict]) -> tuple[Entry, ...]:
 
 
 CHECKPOINT_FILE = "checkpoint.npz"
-"""Name of the snapshot file in a checkpoint's folder."""
+"""Name of the main file in a checkpoint's folder, with the model and the run's state."""
 
 _FORMAT = 4
 # 1 and 2 also hold the state of NumPy's generator, which is ignored. Up to 3, `_compat.resuming` finds the former aggregation.
@@ -168,7 +168,7 @@ def read_snapshot(path: Path) -> Snapshot | None:
 
 
 def read_settings(path: Path, run: str) -> dict[str, Any] | Release | None:
-    """Read `Snapshot.settings` without the arrays; None unless the file is a checkpoint of this run."""
+    """Read a checkpoint's settings (for old ones, the release that wrote it) but no arrays; None unless it is of ``run``."""
     with contextlib.suppress(Exception), open_regular(path) as file:  # `read_snapshot` says what is wrong with it
         manifest = json.loads(Members(file).take(_MANIFEST))
         if manifest["run"] == run:

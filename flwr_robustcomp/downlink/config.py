@@ -1,4 +1,4 @@
-"""`Downlink`: the forms in which the server may send the model, and the choice among them."""
+"""`Downlink`: the encodings in which the server may send the model (diffs, quantised or dense), and the choice among them."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Form(StrEnum):
     """
 
     REPLICA = "replica"
-    """The compressed changes that bring the node's replica of the model up to date."""
+    """Compressed diffs that bring the node's stored copy of the model (its replica) up to date."""
 
     QUANTISED = "quantised"
     """The whole model, quantised; the node needs no state to decode it."""
@@ -45,11 +45,10 @@ class Form(StrEnum):
 
 
 def cheapest(sizes: Mapping[Form, int | None]) -> Form:
-    """Return the smallest of the available forms.
+    """Return the smallest available encoding of the model.
 
-    ``sizes`` gives each form's bytes of Array data, or None if the node cannot decode it or the server cannot produce it. The
-    dense form is the fallback. Ties go to the replica, on which later messages build, and then to the dense form, which is
-    exact.
+    ``sizes`` gives each one's bytes of Array data, or None if the node cannot decode it or the server cannot produce it. The
+    dense model is the fallback. Ties go to diffs, on which later messages build, and then to the dense model, which is exact.
 
     Examples
     --------
@@ -71,7 +70,7 @@ _MANY = 2**20
 
 
 def _quantiser(bits: int) -> Compressor:
-    """Return `Drive` for one bit per coordinate, else `Eden`. Both derive their rotation from the version being sent."""
+    """Return the model quantiser for ``bits`` per coordinate: `Drive` for 1, else `Eden`, both with a shared rotation seed."""
     return compressors.Drive() if bits == 1 else compressors.Eden(bits=bits)
 
 
@@ -170,12 +169,12 @@ class Downlink:
 
     @property
     def negotiates(self) -> bool:
-        """Whether this is the default downlink, which compresses the replica's changes with `Arraywise`."""
+        """Whether this is the default kind of downlink: a rounded model once, then diffs compressed by `Arraywise`."""
         return any(isinstance(rung, Arraywise) for rung in self.rungs)
 
     @property
     def rungs(self) -> tuple[Compressor, ...]:
-        """The candidate compressors for the replica's changes, coarsest first; empty without a replica."""
+        """The candidate compressors for model diffs, coarsest first; empty if nodes keep no copy of the model."""
         return tuple(self.replica or ())  # type: ignore[arg-type]  # __post_init__ made it a tuple
 
 
@@ -192,7 +191,7 @@ def _check(name: str, compressor: Compressor) -> None:
 
 
 def negotiated_replica(exact: bool = False) -> Downlink:
-    """Return the default downlink: the rounded model once, then two bits per coordinate of each change.
+    """Return the default downlink: the rounded model once, then two bits per coordinate of each model difference.
 
     Parameters
     ----------
@@ -203,7 +202,7 @@ def negotiated_replica(exact: bool = False) -> Downlink:
 
 
 def shared_replica(bits: int = 0, model_bits: int = 4, lag: float = 0.6, keep: int = 0, resends: int = 1) -> Downlink:
-    """Return a downlink that sends compressed changes to a copy of the model that each node keeps.
+    """Return a downlink that sends compressed differences (changes) to a replica, the model copy that each node keeps.
 
     Parameters
     ----------

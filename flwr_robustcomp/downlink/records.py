@@ -1,7 +1,7 @@
 """The downlink's message records: serialisation and validation.
 
-The server replaces the model's Arrays with packed ones, and describes them in a `HEADER` record. The node's reply either has a
-`HELD` record with its new replica version, or consists of a `RESEND` record. Both sides treat all input as untrusted.
+The server replaces the model's Arrays with compressed ones, and describes them in a `HEADER` record. The node's reply either
+has a `HELD` record with the model version that it now holds, or is just a `RESEND` record. Both sides distrust all input.
 """
 
 from __future__ import annotations
@@ -54,10 +54,10 @@ __all__ = [
 ]
 
 HEADER = "robustcomp.downlink"
-"""Name of the ConfigRecord that holds the `Header` in a server's message."""
+"""Name of the ConfigRecord in a server's message that says how the model is encoded (a `Header`)."""
 
 HELD = "robustcomp.replica"
-"""Name of the ConfigRecord with the version of a node's replica, in its reply and in its stored state."""
+"""Name of the ConfigRecord with the version of a node's copy of the model, in its reply and in its stored state."""
 
 RESEND = "robustcomp.resend"
 """Name of the ConfigRecord with which a node asks for the model again, in a form that it can decode."""
@@ -66,10 +66,10 @@ UNPACKED = " (raised after the model was unpacked)"
 """Suffix that the mod adds to an app's error text. Without it, an error may mean that the node lacks the mod."""
 
 Version = Annotated[int, Field(ge=0, lt=2**32)]
-"""A replica's version number. It also numbers the rotation, which limits it to 32 bits."""
+"""The version number of the model copy that server and nodes share. It also seeds the random rotation, hence 32 bits."""
 
 Digest = Annotated[str, Field(max_length=16)]
-"""The hash of a replica; empty for version 0, which has no content."""
+"""The hash of one version of the shared model copy; empty for version 0, which has no content."""
 
 
 Names = Annotated[tuple[str, ...], Field(strict=False)]
@@ -81,7 +81,7 @@ _MOST_SIDES = 32
 
 
 class Held(TypedRecord):
-    """Identifies a replica by version and digest; version 0 means no replica.
+    """Identifies a node's copy of the model (its replica) by version number and hash; version 0 means that it has none.
 
     Examples
     --------
@@ -98,17 +98,17 @@ class Held(TypedRecord):
 
 
 NOTHING = Held()
-"""The `Held` value of a node without a replica."""
+"""The version and hash that stand for a node holding no copy of the model."""
 
 
 class Resend(Held):
-    """A node's request for a resend: its current replica version, and why it could not decode the model."""
+    """A node's request for a resend: the model version that it holds, and why it could not decode the message."""
 
     why: Annotated[str, Field(max_length=200)] = ""
 
 
 class Kept(Held):
-    """The metadata that a node stores with its replica: version, digest and the model's dtypes."""
+    """The metadata that a node stores with its copy of the model: version, hash and the model's dtypes."""
 
     format: Literal[1] = 1
     dtypes: Names = ()
@@ -120,7 +120,7 @@ class Kept(Held):
 
 
 class Header(TypedRecord):
-    """Describes the model in a server's message: its form, and the replica versions before and after decoding."""
+    """Describes the model in a server's message: its encoding, and the node's model version before and after decoding."""
 
     format: Literal[1, 2] = 1
     form: Annotated[Form, Field(strict=False)]
@@ -134,18 +134,18 @@ class Header(TypedRecord):
 
     @classmethod
     def between(cls, key: str, base: Held, target: Held) -> Self:
-        """Return the header of a message whose changes lead from replica version ``base`` to ``target``."""
+        """Return the header for diffs from model version ``base`` to ``target``, sent in the ArrayRecord ``key``."""
         versions = {"base": base.version, "base_digest": base.digest, "version": target.version, "digest": target.digest}
         return cls(form=Form.REPLICA, key=key, **versions)  # type: ignore[arg-type]
 
     @property
     def source(self) -> Held:
-        """The replica version that the node needs to decode the message."""
+        """The model version that the node must already hold to decode the message; version 0 if it needs none."""
         return Held(version=self.base, digest=self.base_digest)
 
     @property
     def target(self) -> Held:
-        """The replica version that the node holds after decoding."""
+        """The model version that the node holds after decoding; version 0 if it keeps no copy."""
         return Held(version=self.version, digest=self.digest)
 
 
@@ -153,7 +153,7 @@ class Header(TypedRecord):
 
 
 def change_record(change: Change, version: int | None = None) -> ArrayRecord:
-    """Serialise a change as Arrays. If ``version`` is given, their names get the prefix ``<version>:``."""
+    """Serialise a model diff as one Array per changed array. With a ``version``, their names get the prefix ``<version>:``."""
     prefix = "" if version is None else f"{version}:"
     return record_of((prefix + name, _array_of(part)) for name, part in change.items())
 
@@ -167,18 +167,18 @@ def _array_of(part: Part) -> Array:
 
 
 def snapshot_record(replica: Replica) -> ArrayRecord:
-    """Serialise a whole replica as dense Arrays in working precision."""
+    """Serialise the shared model copy as dense Arrays, in the precision in which it is stored (float32 for half types)."""
     return record_of((name, npy.write(npy.Stored(v, working_name(replica.dtypes[name])))) for name, v in replica.values.items())
 
 
 def model_record(replica: Replica) -> ArrayRecord:
-    """Return a replica as dense Arrays of the model's dtypes."""
+    """Serialise the shared model copy as dense Arrays in the model's original dtypes."""
     values, dtypes = replica.values, replica.dtypes
     return record_of((n, npy.write(npy.Stored.of(rounded(values[n], dtypes[n]), dtypes[n]))) for n in values)
 
 
 def narrow_dtypes(replica: Replica) -> tuple[str, ...]:
-    """Return the model's dtype for each array, or an empty tuple if the replica stores no array in a wider dtype."""
+    """Return each array's original dtype if the model copy stores any in a wider one (half as float32); else an empty tuple."""
     if all(working_name(dtype) == dtype for dtype in replica.dtypes.values()):
         return ()
     return tuple(dtype if dtype in DTYPE_NAMES else "" for dtype in replica.dtypes.values())
@@ -191,7 +191,7 @@ def array_bytes(content: RecordDict | ArrayRecord) -> int:
 
 
 def objects_of(content: RecordDict) -> int:
-    """Count the requests that Flower needs to transfer the arrays: one per array or bundle, plus one per 5 MiB chunk."""
+    """Count Flower's network requests for the arrays: one per Array (or record sent as one), plus one per 5 MiB chunk."""
     sizes = []
     for record in content.array_records.values():
         sizes += [array_bytes(record)] if isinstance(record, SentAs) else [len(array.data) for array in record.values()]
@@ -206,7 +206,7 @@ def shares_data(one: ArrayRecord, other: ArrayRecord) -> bool:
 
 
 def arrays_digest(arrays: ArrayRecord) -> str:
-    """Return a hash of the arrays of a model, packed or dense, 16 hexadecimal digits."""
+    """Return a hash of a model's arrays, compressed or dense, as 16 hexadecimal digits."""
     digest = hashlib.blake2b(digest_size=8)
     for name, array in arrays.items():
         digest.update(f"\0{name}\0{array.stype}\0{array.dtype}\0{tuple(array.shape)}\0{len(array.data)}\0".encode())
@@ -218,12 +218,12 @@ def arrays_digest(arrays: ArrayRecord) -> str:
 
 
 def has_downlink(content: RecordDict) -> bool:
-    """Whether a message has a packed model, or a dense one that the node is asked to keep."""
+    """Whether a message has a compressed model, or a dense one that the node is asked to keep."""
     return HEADER in content or wire.offer.KEEP in content.get(wire.ROUND_RECORD, ())
 
 
 def read_changes(arrays: Mapping[str, Array], header: Header) -> list[dict[str, Array]]:
-    """Group Arrays by replica version, from the header's base to its target; `WireError` for a stray or missing version."""
+    """Split a message's Arrays into one model diff per version, oldest first; `WireError` for a stray or missing version."""
     first, last = header.base + 1, header.version
     if not 0 <= last + 1 - first <= len(arrays):  # no change is empty, so the number of Arrays bounds the number of changes
         raise WireError(f"version must be {first - 1} to {first - 1 + len(arrays)}, got {last}")
@@ -239,7 +239,7 @@ def read_changes(arrays: Mapping[str, Array], header: Header) -> list[dict[str, 
 
 
 def read_change(arrays: Mapping[str, Array], replica: Replica) -> Replica:
-    """Validate an untrusted change and return the replica with it applied; `WireError` if it is malformed.
+    """Validate an untrusted model diff, and return the node's model copy ``replica`` with it applied; else `WireError`.
 
     For an empty replica, shapes and dtypes come from the Arrays. Only codecs whose size follows from the shape are then
     accepted, so that the received bytes bound the allocation.
@@ -248,7 +248,7 @@ def read_change(arrays: Mapping[str, Array], replica: Replica) -> Replica:
 
 
 def part_of(array: Array, name: str, replica: Replica) -> Part:
-    """Validate and parse the change to one array of the replica, as `read_change` does for all."""
+    """Parse an untrusted Array as a difference or new values for array ``name`` of the node's model copy; else `WireError`."""
     old = replica.values.get(name)
     if old is None and replica.version:
         raise WireError(f"the replica has no array {name[:64]!r}")
@@ -281,7 +281,10 @@ def _is_shape(shape: Sequence[object]) -> bool:
 
 
 def read_snapshot(arrays: Mapping[str, Array], version: int, narrow: Sequence[str]) -> Replica:
-    """Parse a replica from `snapshot_record`, with ``narrow`` from `narrow_dtypes`; `WireError` if it is malformed."""
+    """Parse dense Arrays, as `snapshot_record` writes them, into a model copy; `WireError` if they are malformed.
+
+    ``narrow`` lists the model's original dtypes if some arrays are stored wider (half types as float32); else it is empty.
+    """
     kept = {name: npy.read(array) for name, array in arrays.items()}
     if narrow and len(narrow) != len(kept):
         raise WireError(f"dtypes must be {len(kept)} names, got {len(narrow)}")
@@ -294,7 +297,7 @@ def read_snapshot(arrays: Mapping[str, Array], version: int, narrow: Sequence[st
 
 
 def read_model(arrays: ArrayRecord, version: int) -> Replica:
-    """Return an exact replica of a dense model; `ConfigurationError` if an Array cannot be read."""
+    """Return a dense model as this ``version`` of the shared model copy; `ConfigurationError` if an Array cannot be read."""
     model = npy.shared_model(arrays)
     dtypes = {name: stored.dtype for name, stored in model.stored.items()}
     return Replica(version, {name: model[name].astype(working_name(dtypes[name]), copy=False) for name in model}, dtypes)

@@ -40,7 +40,7 @@ def _is_compressible(tensor: Tensor) -> bool:
 
 
 def plus(old: Values | None, x: Values, dtype: str) -> Values:
-    """Return ``old + x``, rounded to ``dtype`` so that the replica can be sent as a model. May overwrite ``x``."""
+    """Return ``old + x`` (``x`` if ``old`` is None), rounded to the model's precision ``dtype``. May overwrite ``x``."""
     x = rounded(x, dtype).astype(x.dtype, copy=False)
     if old is not None:
         with np.errstate(over="ignore", invalid="ignore"):
@@ -50,7 +50,7 @@ def plus(old: Values | None, x: Values, dtype: str) -> Values:
 
 @dataclass(frozen=True)
 class Added:
-    """A compressed difference to add to one array of the replica; a missing array counts as zeros."""
+    """A compressed difference to add to one array of the shared model copy; a missing array counts as zeros."""
 
     compressor: Compressor
     payload: Payload
@@ -66,7 +66,7 @@ class Added:
         return dtype_name(self.payload.dtype)
 
     def onto(self, old: Values | None) -> Values:
-        """Return old + Q(x), elementwise in working precision."""
+        """Return ``old`` plus the decompressed difference, in working precision; None counts as zeros."""
         x = as_numpy(self.compressor.decompress(self.payload))
         if isinstance(self.compressor, Arraywise):
             return plus(old, x, self.dtype)
@@ -76,7 +76,7 @@ class Added:
 
 @dataclass(frozen=True)
 class Replaced:
-    """New values that overwrite one array of the replica; used for arrays that are small or must stay exact."""
+    """New values that overwrite one array of the shared model copy; used for arrays that are small or must stay exact."""
 
     values: Values
     dtype: str
@@ -84,7 +84,7 @@ class Replaced:
 
     @classmethod
     def by(cls, tensor: Tensor) -> Replaced:
-        """Return the replacement that holds a copy of a model tensor."""
+        """Return a replacement whose new values are a copy of ``tensor``."""
         return cls(_kept(tensor).copy(), dtype_name(tensor.dtype))
 
     @property
@@ -98,10 +98,10 @@ class Replaced:
 
 
 Part = Added | Replaced
-"""The change to one array of the replica."""
+"""What a model diff does to one array: add a compressed difference, or replace its values."""
 
 Change = Mapping[str, Part]
-"""The difference between two consecutive replica versions, by array name; unnamed arrays are unchanged."""
+"""The difference between consecutive versions of the shared model copy, by array name; arrays left out are unchanged."""
 
 
 @dataclass(frozen=True)
@@ -119,22 +119,22 @@ class Replica:
 
     @classmethod
     def of(cls, version: int, model: Mapping[str, Tensor]) -> Replica:
-        """Return an exact replica of a model."""
+        """Return a model, without any loss, as this ``version`` of the copy that server and nodes share."""
         values = {name: _kept(tensor) for name, tensor in model.items()}
         return cls(version, values, {name: dtype_name(tensor.dtype) for name, tensor in model.items()})
 
     @functools.cached_property
     def arrays(self) -> Mapping[str, Tensor]:
-        """`values` as tensors."""
+        """The arrays of this model copy as tensors, by name, in working precision (float32 for half types)."""
         return {name: as_tensor(values) for name, values in self.values.items()}
 
     @property
     def size(self) -> int:
-        """The bytes of its arrays in working precision."""
+        """The size of this model copy in bytes, as stored (float32 for half types)."""
         return sum(values.nbytes for values in self.values.values())
 
     def after(self, change: Change) -> Replica:
-        """Apply a change and return the next version; unless empty, raise `WireError` for a wrong name, shape or dtype."""
+        """Return the next version, with a diff applied. Past version 0, a wrong name, shape or dtype raises `WireError`."""
         for name, part in change.items():
             known = self.values.get(name)
             if known is None and self.version:
@@ -146,7 +146,7 @@ class Replica:
         return Replica(self.version + 1, values, {**self.dtypes, **{name: part.dtype for name, part in change.items()}})
 
     def model(self) -> dict[str, Tensor]:
-        """Return the replica as tensors in the model's dtypes."""
+        """Return this model copy as tensors in the model's original dtypes."""
         return {name: tensor.to(torch_dtype(self.dtypes[name])) for name, tensor in self.arrays.items()}
 
     @functools.cached_property
@@ -170,7 +170,7 @@ class Replica:
 
 
 def change_of(model: Mapping[str, Tensor], replica: Replica, compressors: Mapping[str, Compressor]) -> dict[str, Part]:
-    """Return the change that moves a replica towards a model.
+    """Return the diff, by array name, that moves the shared model copy ``replica`` towards ``model``.
 
     Unchanged arrays are omitted. Arrays named in ``compressors`` get a compressed difference, and the others are replaced.
     """
@@ -185,7 +185,10 @@ def change_of(model: Mapping[str, Tensor], replica: Replica, compressors: Mappin
 def change_to(
     model: Mapping[str, Tensor], replica: Replica, compressor: Compressor | None, uncompressed: Sequence[str]
 ) -> dict[str, Part]:
-    """Return the change that moves a replica towards a model, with one compressor for all arrays in `packed_sizes`."""
+    """Return the diff that moves the shared model copy ``replica`` towards ``model``, with one compressor for all arrays.
+
+    Arrays that are not worth compressing or match ``uncompressed`` are sent exactly; so are all if ``compressor`` is None.
+    """
     lossy = {} if compressor is None else dict.fromkeys(packed_sizes(model, compressor, uncompressed), compressor)
     return change_of(model, replica, lossy)
 
@@ -201,7 +204,10 @@ def packed_sizes(model: Mapping[str, Tensor], compressor: Compressor, uncompress
 def lossy_arrays(
     model: Mapping[str, Tensor], replica: Replica, uncompressed: Sequence[str], resting: Collection[str]
 ) -> list[str]:
-    """Return the names of arrays that `Arraywise` may compress; `spared_arrays` and unchanged (``resting``) ones stay exact."""
+    """Return the names of the arrays whose differences from the nodes' copy ``replica`` the default downlink may compress.
+
+    The rest stay exact: unchanged arrays (``resting``), matches of ``uncompressed``, and small or noise-sensitive ones.
+    """
     shapes = {name: tuple(tensor.shape) for name, tensor in model.items() if _is_compressible(tensor)}
 
     def fragile(name: str) -> bool:  # a layer that begins at zero says nothing of the others of its shape

@@ -1,4 +1,4 @@
-"""The server's side of the downlink: the replica, its recent changes, and the choice of each node's form."""
+"""The server's side of downlink compression: the model copy shared with nodes, its recent diffs, and each node's encoding."""
 
 from __future__ import annotations
 

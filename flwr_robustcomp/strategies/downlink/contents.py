@@ -1,4 +1,4 @@
-"""The model in each downlink form, encoded once for all nodes that get it, and the choice of a node's form."""
+"""Encodes the global model (as diffs, quantised or dense) once for all nodes, and chooses which encoding each node gets."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Shot:
 
     @functools.cached_property
     def record(self) -> ArrayRecord:
-        """The packed model."""
+        """The quantised model, as it is sent."""
         return self.encode()
 
     @functools.cached_property
@@ -41,7 +41,7 @@ class Shot:
 
 
 def _quantised(arrays: ArrayRecord, compressor: Compressor, uncompressed: tuple[str, ...]) -> Shot:
-    """Return the lazily quantised model. The rotation derives from the model's digest, so a resumed run repeats it."""
+    """Return the model, to be quantised on first use. Its hash seeds the random rotation, so a resumed run repeats it."""
     model = wire.shared_tensors(arrays)
     packed = packed_sizes(model, compressor, uncompressed)
 
@@ -53,11 +53,11 @@ def _quantised(arrays: ArrayRecord, compressor: Compressor, uncompressed: tuple[
 
 
 _MOST_FOR_A_REPLICA = 1.5
-"""Maximum size of a dense replica relative to the dense model; half types double in size, as they are stored in float32."""
+"""Size limit of a model sent dense for a node to keep, as a multiple of the model's bytes; half types double, as float32."""
 
 
 class Contents:
-    """Builds message contents with the round's model in each node's downlink form, under the ArrayRecord name ``key``."""
+    """Puts the round's model into messages, under ``key``, in the encoding chosen for each node: diffs, quantised or dense."""
 
     ring_class: ClassVar[type[Ring]] = Ring
     _dense_size = 0
@@ -74,11 +74,14 @@ class Contents:
         return vars(self) | {"_shot": Shot(), "_snapshot": None}
 
     def forget(self) -> None:
-        """Reset the replica to empty, if the downlink uses one."""
+        """Discard the replica (the model copy shared with the nodes) and its past diffs, if the downlink keeps one."""
         self.ring = self.ring_class(self._downlink) if self._downlink is not None and self._downlink.rungs else None
 
     def take(self, arrays: ArrayRecord, nodes: Nodes, asked: Collection[int], step: float | None) -> dict[int, Form]:
-        """Advance the replica to a new model and choose each asked node's form. ``step`` is the norm that scales the lag."""
+        """Move the replica (the model copy shared with nodes) towards ``arrays``; return each ``asked`` node's encoding.
+
+        ``step`` is the largest norm of recent model steps, if known. The replica's allowed error is proportional to it.
+        """
         model = self._begin(arrays, nodes)
         if self._downlink is not None and self._downlink.model is not None:
             self._shot = _quantised(arrays, self._downlink.model, self._downlink.uncompressed)
@@ -97,22 +100,22 @@ class Contents:
         return model
 
     def held(self, version: int) -> Held:
-        """Return a replica version with its digest, or `NOTHING` if the server no longer keeps it."""
+        """Return the number and hash of a version of the shared model copy; `NOTHING` if the server no longer tracks it."""
         return NOTHING if self.ring is None else self.ring.at(version)
 
     def _sizes(self, version: int) -> dict[Form, int | None]:
-        """Return the size in bytes of each form for a node with this replica version; None for an unavailable form."""
+        """Return the bytes of each encoding for a node that holds this model version; None for an unavailable encoding."""
         chain = None if self.ring is None else self.ring.chain(self.held(version))
         changes = None if chain is None else array_bytes(chain)
         return {Form.REPLICA: changes, Form.QUANTISED: self._shot.size, Form.DENSE: self._dense_size}
 
     def _rented_or_bought(self, node: Node) -> Form:
-        """Choose a node's form: the cheapest, or a dense replica once that pays off (the ski rental problem).
+        """Choose a node's encoding: the smallest, or a dense model for it to keep once that pays off (ski rental).
 
-        A node that missed too many changes would get the quantised model for ever, as it cannot keep it. A dense replica costs
-        more once, but allows cheap changes afterwards. It is sent when the node's accumulated extra bytes reach its price. That
-        costs at most twice the optimum in hindsight, plus one model. A node that is sampled too rarely to gain from changes
-        never gets it.
+        A node too far behind for diffs would get the quantised model for ever, as no diff builds on that. A dense copy costs
+        more once, but allows cheap diffs afterwards. It is sent when the bytes that diffs would have saved reach its extra
+        cost. That costs at most twice the optimum in hindsight, plus one model. A node that is sampled too rarely to gain from
+        diffs never gets it.
         """
         form = cheapest(sizes := self._sizes(node.version))
         if self.ring is None:
@@ -126,7 +129,7 @@ class Contents:
         return Form.DENSE if node.buys(0 if changes is None else paid - changes, self.ring.replica.size - paid) else form
 
     def second_form(self, node: Node) -> Form:
-        """Return the form for a node that has asked for the model again."""
+        """Return the encoding in which to resend the model to a node that could not decode it: diffs or dense."""
         return cheapest(self._sizes(node.version) | {Form.QUANTISED: None})
 
     def of(self, content: RecordDict, form: Form, node: Node) -> RecordDict:
@@ -143,7 +146,7 @@ class Contents:
         return RecordDict({**content, self.key: arrays, HEADER: header.record()})
 
     def _dense(self, content: RecordDict, ring: Ring, node: Node) -> RecordDict:
-        """Return ``content`` with the dense replica for the node to keep; unchanged if the replica is too large."""
+        """Return ``content`` with the shared model copy, dense, for the node to keep; unchanged if that is too large."""
         self._snapshot = self._snapshot or records.snapshot_record(ring.replica)
         if array_bytes(self._snapshot) > _MOST_FOR_A_REPLICA * self._dense_size:
             return content
@@ -151,7 +154,7 @@ class Contents:
         return self._with_model(content, header, self._snapshot, node)
 
     def lose_snapshot(self) -> None:
-        """Free the round's cached dense replica."""
+        """Free the dense serialisation of the model that was cached for this round's messages."""
         self._snapshot = None
 
     def model_of(self, message: Message) -> ArrayRecord | None:

@@ -1,7 +1,7 @@
-"""The default downlink: nodes keep a rounded model (about ten bits per weight), then get changes compressed by `Arraywise`.
+"""The default downlink: nodes keep a rounded model (about ten bits per weight), then get diffs compressed by `Arraywise`.
 
-The changes remove the rounding error, so the replica outgrows ten bits. When a node joins, all nodes round theirs again, so
-that everyone holds the same bits. That instruction costs one byte per array.
+The diffs remove the rounding error, so the nodes' copy (the replica) no longer fits in ten bits. When a node joins and gets a
+rounded model, all others round their copies again, so that everyone holds the same bits. That costs one byte per array.
 """
 
 from __future__ import annotations
@@ -31,17 +31,17 @@ from flwr_robustcomp.wire.rounded import Kind, nearest
 __all__ = ["NegotiatedContents", "NegotiatedRing"]
 
 _EXACT_SHARE = 1 / 32
-"""Fraction of a rounded model that stays exact, smallest arrays first. In ResNet-18 these are the sensitive first layers."""
+"""Fraction of the weights left exact when a model is sent rounded, smallest arrays first (in ResNet-18, the first layers)."""
 
 _ROUNDS_AFTER = 8
-"""Number of changes before a minority of nodes may trigger another rounding; by then most rounding error is gone."""
+"""Model versions after which a minority of nodes may have the shared model copy rounded again; most error is gone by then."""
 
 _CHECKSUMS = "robustcomp.downlink.checksums"
-"""Name of the checkpoint record that holds `_Checksums`."""
+"""Name of the checkpoint record with the default downlink's array checksums and rounding state."""
 
 
 class _Checksums(TypedRecord):
-    """The extra state of a `NegotiatedRing`: the CRC-32 of each array of the last model, and rounding bookkeeping."""
+    """The default downlink's extra state: the last model's CRC-32 per array, its lossy arrays, and the last rounding."""
 
     arrays: Annotated[tuple[int, ...], Field(strict=False)] = ()
     lossy: Names = ()
@@ -51,7 +51,10 @@ class _Checksums(TypedRecord):
 
 
 class NegotiatedRing(Ring):
-    """The default downlink's `Ring`. Its replica is exact in small and frozen arrays, and after an unusually large step."""
+    """The default downlink's replica (the model copy shared with the nodes), with a buffer of its recent diffs.
+
+    It equals the global model in small and frozen arrays, and in all arrays after a step too large to compress well.
+    """
 
     _checksums = _Checksums()
 
@@ -60,20 +63,24 @@ class NegotiatedRing(Ring):
 
     @property
     def age(self) -> int:
-        """The number of changes since the replica was last rounded."""
+        """The number of versions since the shared model copy was last rounded to about ten bits per weight."""
         return self.replica.version - self._checksums.rounded_at
 
     @property
     def was_rounded(self) -> bool:
-        """Whether any version was rounded."""
+        """Whether the shared model copy has ever been rounded to about ten bits per weight."""
         return self._checksums.rounded_at > 0
 
     def is_plain_since(self, version: int) -> bool:
-        """Whether the changes after ``version`` avoid `wire.rounded`, so that older releases can decode them."""
+        """Whether older releases can decode all model diffs after ``version``: none uses the `wire.rounded` codec."""
         return version >= self._checksums.coded_at
 
     def follow(self, model: Mapping[str, Tensor], step: float | None, whole: int, in_use: Collection[int]) -> None:
-        """Advance the replica if the model changed, and drop the changes that no version ``in_use`` by a node needs."""
+        """Move the shared model copy towards ``model`` if that changed, and drop the diffs that no node needs.
+
+        ``in_use`` lists the versions that nodes hold. ``step`` is the largest recent step norm, which scales the allowed error.
+        ``whole`` is the dense model's size in bytes, which bounds the buffer of diffs.
+        """
         checksums = tuple(zlib.crc32(values_in_bytes(tensor.reshape(-1))) for tensor in model.values())
         if checksums == self._checksums.arrays:
             return
@@ -117,18 +124,18 @@ class NegotiatedRing(Ring):
         return [name for name in lossy if values[name].size >= large and _is_roundable(values[name], dtypes[name])]
 
     def whole(self, names: Collection[str]) -> ArrayRecord:
-        """Serialise the whole replica, with the named arrays rounded."""
+        """Serialise all arrays of the shared model copy: those in ``names`` rounded to about ten bits, the rest exact."""
         values, dtypes = self.replica.values, self.replica.dtypes
         return change_record({n: Replaced(values[n], dtypes[n], Kind.VALUES if n in names else None) for n in values})
 
     def round(self, names: Collection[str], model: Mapping[str, Tensor]) -> None:
-        """Round the named arrays of the replica, as a new version."""
+        """Round the named arrays of the shared model copy, as a new version; record its distance from the true ``model``."""
         change = {name: Replaced(nearest(self.replica.values[name]), self.replica.dtypes[name], Kind.ROUND) for name in names}
         self._append(change, replica := self.replica.after(change))
         self._note(rounded_at=replica.version, coded_at=replica.version, gap=distance(model, replica.arrays))
 
     def state(self) -> RecordDict:
-        """Return the ring's records for a checkpoint."""
+        """Return the shared model copy, its recent diffs and its rounding state as records for a checkpoint."""
         return RecordDict({**super().state(), _CHECKSUMS: self._checksums.record()})
 
     def restore(self, state: RecordDict) -> None:
@@ -139,7 +146,7 @@ class NegotiatedRing(Ring):
 
 
 def _moved_rows(tensor: Tensor, old: Values) -> Tensor:
-    """Return ``tensor``, but with the replica's (``old``) rows wherever they equal the rounded rows of ``tensor``.
+    """Return ``tensor``, with each row taken from the nodes' copy ``old`` if that row is just the rounded row of ``tensor``.
 
     Untrained rows, as in an embedding, thus cost no traffic until they change.
     """
@@ -153,7 +160,7 @@ def _moved_rows(tensor: Tensor, old: Values) -> Tensor:
 
 
 def _is_roundable(values: Values, dtype: str) -> bool:
-    """Whether an array is finite, well within the range of its dtype and of float32, and no table of integers."""
+    """Whether an array may be sent rounded: it is well within float32's and its dtype's range, and not all integers."""
     largest = max(-float(values.min(initial=0)), float(values.max(initial=0)))
     if not values.ndim or not 1e-30 < largest < (6e4 if dtype == "float16" else 1e30):
         return largest == 0 and values.ndim > 0 and values.size > 0
@@ -161,13 +168,20 @@ def _is_roundable(values: Values, dtype: str) -> bool:
 
 
 class NegotiatedContents(Contents):
-    """The default downlink's `Contents`: the quantised form is the rounded replica, and the dense form needs no mod."""
+    """Puts the model into the default downlink's messages: as diffs, rounded to about ten bits per weight, or dense.
+
+    The rounded model takes the place of `Form.QUANTISED`. A node can read the dense one without the mod.
+    """
 
     ring_class = NegotiatedRing
     ring: NegotiatedRing
 
     def take(self, arrays: ArrayRecord, nodes: Nodes, asked: Collection[int], step: float | None) -> dict[int, Form]:
-        """Advance the replica and choose each asked node's form. If nodes lack the replica, round it for them to keep."""
+        """Move the replica (the model copy shared with nodes) towards ``arrays``; return each ``asked`` node's encoding.
+
+        If some nodes need the whole model, the replica may be rounded, so that they can keep the rounded model as theirs.
+        ``step`` is the largest recent step norm, which scales the replica's allowed error.
+        """
         model, ring, known = self._begin(arrays, nodes), self.ring, nodes.by_id
         ring.follow(model, step, self._dense_size, {node.version for node in known.values()})
         if names := ring.roundable():  # the size is an estimate, because most rounds send no whole model
@@ -183,7 +197,10 @@ class NegotiatedContents(Contents):
         return forms
 
     def _may_round(self, lacking: Collection[Node], asked: int) -> bool:
-        """Whether to round the replica for the nodes ``lacking`` it. A minority may not force that in every round."""
+        """Whether to round the shared model copy now, so that the nodes ``lacking`` it can keep the rounded model they get.
+
+        Yes if they are most of the ``asked`` nodes, if one has never caused a rounding, or if the last one is old enough.
+        """
         if 2 * len(lacking) > asked:
             return True
         first_time = not all(node.rounded_for for node in lacking)
@@ -192,18 +209,22 @@ class NegotiatedContents(Contents):
         return first_time or self.ring.age >= _ROUNDS_AFTER
 
     def _cheapest(self, node: Node, *, whole: bool = False) -> Form:
-        """Return the smallest form that a node can decode; ``whole`` excludes changes to its replica."""
+        """Return the smallest encoding of the model that a node can decode; ``whole`` rules out diffs to its copy."""
         sizes = self._sizes(node.version)
         if whole or (node.older and not self.ring.is_plain_since(node.version)):
             sizes[Form.REPLICA] = None
         return cheapest(sizes | {Form.QUANTISED: None} if node.older else sizes)
 
     def second_form(self, node: Node) -> Form:
-        """Return the form for a node that has asked for the model again."""
+        """Return the smallest usable encoding in which to resend the model to a node that could not decode it."""
         return self._cheapest(node)
 
     def _with_model(self, content: RecordDict, header: Header, arrays: ArrayRecord, node: Node) -> RecordDict:
-        """Insert the model. The header gets the version if a rounded model equals the replica, and a CRC for newer nodes."""
+        """Return ``content`` with the encoded model ``arrays`` and its header.
+
+        A rounded model that equals the shared model copy gets its version, so that the node keeps it. Once that copy has been
+        rounded, the header also carries its CRC, except for nodes of older releases.
+        """
         if header.form is Form.QUANTISED and not self.ring.age:
             header = header.model_copy(update=self.ring.held.model_dump())
         if header.version and self.ring.was_rounded and not node.older:
@@ -211,7 +232,7 @@ class NegotiatedContents(Contents):
         return super()._with_model(content, header, arrays, node)
 
     def _dense(self, content: RecordDict, ring: Ring, node: Node) -> RecordDict:
-        """Return ``content`` with the replica as an ordinary dense model, and an offer to the node to cache it."""
+        """Return ``content`` with the shared model copy as ordinary dense arrays, and a note that the node may cache it."""
         if self._snapshot is None:
             self._snapshot = content.array_records[self.key].copy()
             model = wire.shared_tensors(self._snapshot)

@@ -1,4 +1,4 @@
-"""Per-node downlink state: the replica that a node holds, and the forms that it can read."""
+"""Per-node downlink state: the version of the model that a node holds, and the encodings that it can read."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ __all__ = ["Handler", "Node", "Nodes"]
 
 @dataclass
 class Handler:
-    """Tracks whether a node's handler for one message type can read packed (compressed or bundled) messages."""
+    """Tracks whether a node's handler for one message type has the mod, so that it can read compressed or bundled arrays."""
 
     unpacks: bool = False  # it has answered a packed message
     bundles: bool = False  # its last reply said that it reads bundles
@@ -27,7 +27,10 @@ class Handler:
     error: str | None = None  # an error that the plain model caused too, and thus not due to packing
 
     def erred(self, reason: str, *, packed: bool, again: bool) -> bool:
-        """Record an error not marked as the app's; return whether the handler seems unable to unpack (``blind``)."""
+        """Record an error reply that may be due to a missing mod; return whether to resend the model as plain arrays.
+
+        ``packed`` says that the failed message needed the mod, and ``again`` that it was already a resend.
+        """
         self.bundles = False  # it may have been downgraded
         if packed and not self.unpacks and reason != self.error:
             self.blind = True
@@ -36,7 +39,10 @@ class Handler:
         return packed and self.blind
 
     def answered(self, *, packed: bool, bundles: bool) -> None:
-        """Record a successful reply. If a ``blind`` handler turns out to have the mod, give it packed messages once more."""
+        """Record a successful reply. A handler thought to lack the mod gets one more try if the reply shows that it has it.
+
+        ``packed`` says that the request needed the mod; ``bundles``, that the reply offers to read arrays joined into one.
+        """
         self.bundles = bundles
         if packed:
             self.unpacks = True
@@ -45,7 +51,7 @@ class Handler:
 
 
 _UNUSED = 3
-"""Penalty, in replica sizes, that delays the next dense replica for a node that fails to keep the last one."""
+"""Penalty for a node that does not keep the dense model it was sent: it waits 1 + this many times as long for the next."""
 
 
 @dataclass
@@ -63,13 +69,14 @@ class Node:
     handlers: defaultdict[str, Handler] = field(default_factory=lambda: defaultdict(Handler))  # by the kind of message
 
     def built_on_replica(self, *, could: bool) -> None:
-        """Record whether the node could apply the changes. Back off exponentially if it keeps losing its replica."""
+        """Record whether the node ``could`` apply the model diffs; repeated failures pause diffs for exponentially longer."""
         self.pause, self.losses = (0, 0) if could else (4**self.losses - 1, self.losses + 1)
 
     def buys(self, rent: int, price: int) -> bool:
-        """Add ``rent`` to the node's extra bytes; return whether they reach ``price``, so that a dense replica pays off.
+        """Return whether sending the node a dense model to keep now pays off (the ski rental problem).
 
-        A Byzantine client that gets a replica and does not keep it waits four times as long for the next.
+        ``rent``, the bytes that diffs would have saved in this round, accumulates until it reaches ``price``, the dense model's
+        extra bytes. A Byzantine client that does not keep that model waits four times as long for the next.
         """
         debt = self.debt + max(rent, 0)
         self.debt = -_UNUSED * price if debt >= price else debt
@@ -100,7 +107,7 @@ class _DebtsRecord(TypedRecord):
 
 
 class Nodes:
-    """The downlink state of all nodes, by id. ``model`` is the digest of the last model that the replica followed."""
+    """The downlink state of all nodes, by id. ``model`` is the hash of the latest global model, to detect a new one."""
 
     def __init__(self) -> None:
         self.model = ""

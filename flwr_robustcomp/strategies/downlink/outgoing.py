@@ -1,7 +1,7 @@
 """Compression of outgoing messages, with traffic accounting and resends.
 
 This is not a Grid wrapper, because custom loops bring their own Grid. All nodes of a run execute the same app, so the first
-message to a node is already packed and bundled. A node that cannot read it gets the dense model in the same round.
+message to a node is already compressed. A node that cannot read it gets the dense model in the same round.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class Sent:
 
     @property
     def packed(self) -> bool:
-        """Whether the last message is compressed or bundled, so that the node needs the mod to read it."""
+        """Whether the node needs the mod to read the last message: its arrays are compressed, or joined into one."""
         return self.compressed or self.bundled
 
 
@@ -100,17 +100,17 @@ _LOSES_STATE = (
 )
 
 _REPORTED_LOSSES = 2
-"""Number of consecutive replica losses at which the log warns about a node; a restart causes just one."""
+"""The log warns once a node has lost its stored copy of the model this many times in a row; a restart causes just one loss."""
 
 
 class Outgoing:
-    """Compresses the model in a strategy's messages, and tracks from the replies which replica each node holds.
+    """Compresses the model in a strategy's messages, and tracks from the replies which model version each node holds.
 
     The strategy passes all messages through `pack` and all replies through `collect`. Without a `Downlink`, messages are only
     counted. ``key`` names the model's ArrayRecord, and ``history`` supplies the norms of recent steps.
 
     A node that cannot decode the model gets up to ``resends`` resends within the timeout, and does not count as faulty. A node
-    that misreports its version just gets changes that it cannot use.
+    that misreports its version just gets model diffs that it cannot use.
 
     Attributes
     ----------
@@ -119,7 +119,7 @@ class Outgoing:
     paused : bool
         Whether `pack` leaves messages unchanged, because a subclass of the strategy may still edit them.
     private : bool
-        Whether nodes clip for differential privacy. The choice of form must then not leak the step's norm before noise.
+        Whether nodes clip for differential privacy. The choice of encoding must then not leak the step's norm before noise.
     """
 
     private = False
@@ -145,11 +145,11 @@ class Outgoing:
 
     @property
     def negotiates(self) -> bool:
-        """Whether this is the default downlink."""
+        """Whether the default downlink is in use: a rounded model once, then diffs compressed by `Arraywise`."""
         return self.downlink is not None and self.downlink.negotiates
 
     def begin(self, timeout: float | None) -> None:
-        """Start a run: clear the replica and node states, unless they were restored from a checkpoint."""
+        """Start a run: clear the shared model copy and the node states, unless they were restored from a checkpoint."""
         self.timeout = timeout
         if not self._restored:
             self.contents.forget()
@@ -159,7 +159,7 @@ class Outgoing:
     def pack(self, arrays: ArrayRecord, messages: Iterable[Message], grid: object) -> list[Message]:
         """Compress the model ``arrays`` in outgoing messages. Messages with the same encoding share one content.
 
-        Messages with another model are unchanged. If ``grid`` is not a Grid, as under the old API, nodes keep no replica.
+        Messages with another model are unchanged. If ``grid`` is not a Grid, as under the old API, nodes cache no model.
         """
         plain = list(messages)
         if self.paused:
@@ -176,7 +176,10 @@ class Outgoing:
         return packed
 
     def bundle(self, messages: Sequence[Message]) -> list[Message]:
-        """Bundle the arrays of `pack`'s messages for nodes that can read bundles, and offer to accept bundled replies."""
+        """Join each message's arrays into one Array (a bundle), if its node can read that and it saves network requests.
+
+        ``messages`` come from `pack`. They also tell the nodes that the server accepts bundled replies.
+        """
         offered = {}
         for index, message in enumerate(messages):
             sent = self._sent.get(message.metadata.dst_node_id)
@@ -208,7 +211,7 @@ class Outgoing:
         return self.contents.model_of(self._sent[node].message) if node in self._sent and self.traffic.forms else None
 
     def learn(self, replies: Sequence[Message]) -> Sequence[Message]:
-        """Record the newer replica versions that late replies report, and return the replies without those records."""
+        """Note the model version that each late reply says its node holds, if newer; return the replies without it."""
         for reply in replies:
             try:
                 reply.content.pop(bundling.READS, None)
@@ -250,7 +253,7 @@ class Outgoing:
         return not small and (isinstance(self._grid, Grid) or not self.downlink.exact)
 
     def _pack_model(self, arrays: ArrayRecord) -> list[Form]:
-        """Encode the model in each message that carries it, except for handlers that cannot unpack; return the forms used."""
+        """Compress the model in each message that carries it, unless its node lacks the mod; return the encodings used."""
         asked = [id_ for id_, sent in self._sent.items() if self._carries(sent, arrays) and not self._handler(sent).blind]
         step = None if self.private and self.negotiates else self.history.longest_step
         forms = self.contents.take(arrays, self._nodes, asked, step)
@@ -273,7 +276,7 @@ class Outgoing:
         return self._nodes.by_id[sent.node].handlers[sent.kind]
 
     def _log_missed(self, forms: Mapping[int, Form]) -> None:
-        """Log the nodes that missed more than one change, furthest behind first, and once per node and version."""
+        """Log the nodes whose model is two or more versions old, furthest behind first, once per node and version."""
         version, missed = 0 if self.contents.ring is None else self.contents.ring.replica.version, []
         for id_ in sorted(forms, key=lambda id_: (self._nodes.by_id[id_].version, id_)):
             if 0 < (node := self._nodes.by_id[id_]).version < version - 1 and node.logged != node.version:
@@ -285,7 +288,10 @@ class Outgoing:
     # -- reading replies --------------------------------------------------------------------------------------------------
 
     def _request(self, reply: Message, asked: Mapping[str, int], first: Mapping[str, Metadata]) -> Sent | None:
-        """Return the `Sent` that a reply answers, or None. A reply to a resend is readdressed to the ``first`` message."""
+        """Return the sent message that a reply answers, or None. A reply to a resend is readdressed to the original.
+
+        ``asked`` maps message ids to node ids, and ``first`` maps the ids of resends to their originals' metadata.
+        """
         try:
             return self._sent.get(sender(answering(reply, first), asked))
         except Exception:  # noqa: BLE001 (untrusted: screening reports the fault)
@@ -337,7 +343,7 @@ class Outgoing:
     # -- resending --------------------------------------------------------------------------------------------------------
 
     def _now(self, asking: Iterable[tuple[Sent, str]]) -> list[Sent]:
-        """Return the messages that may be resent now, and log each request. The other nodes wait for their next round."""
+        """Log each (message, reason) that needs a resend; return those within the resend limit and the round's timeout."""
         in_time = self._deadline is None or time.monotonic() < self._deadline
         most = (1 if self.downlink is None else self.downlink.resends) if in_time else 0
         now: list[Sent] = []

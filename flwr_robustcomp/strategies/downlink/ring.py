@@ -1,4 +1,4 @@
-"""The server's replica, with a ring buffer of recent changes for nodes that missed rounds."""
+"""The server's replica (the model copy shared with nodes), with a ring buffer of recent diffs for nodes that missed rounds."""
 
 from __future__ import annotations
 
@@ -40,9 +40,9 @@ _REPLICA, _CHANGES, _VERSION = "robustcomp.downlink.replica", "robustcomp.downli
 
 
 class Ring:
-    """The server's replica of the model, with a ring buffer of its recent compressed changes.
+    """The server's replica (the model copy shared with the nodes), with a ring buffer of its recent compressed diffs.
 
-    The replica is version 0 until the first `advance`. The buffer holds ``downlink.keep`` changes or, by default, as many as
+    The replica is version 0 until the first `advance`. The buffer holds ``downlink.keep`` diffs or, by default, as many as
     fit in the size of the cheapest whole model.
     """
 
@@ -54,42 +54,42 @@ class Ring:
         self._model: OneSlot[ArrayRecord] = OneSlot()
 
     def __getstate__(self) -> dict[str, Any]:
-        """Leave out the dense copies that `model` and the replica cache."""
+        """Omit the cached dense copies of the model from a pickle; they are rebuilt on demand."""
         return vars(self) | {"_model": OneSlot(), "replica": replace(self.replica)}
 
     @property
     def model(self) -> ArrayRecord:
-        """The current replica in the model's dtypes, from which the nodes train."""
+        """The model that the nodes train from: the current shared copy, in the model's own dtypes."""
         return self._model.get([self.replica], None, lambda: model_record(self.replica))
 
     @property
     def held(self) -> Held:
-        """The version and digest of the current replica."""
+        """The version number and hash of the current model copy shared with the nodes."""
         return self.at(self.replica.version)
 
     def known(self, said: Held) -> int:
-        """Return the version that a node reports, or 0 if it is no longer buffered or its digest is wrong."""
+        """Return the model version that a node claims to hold; 0 if it is no longer buffered or the node's hash is wrong."""
         return said.version if self._digests.get(said.version) == said.digest else 0
 
     def made(self, said: Held) -> bool:
-        """Whether the server may have produced a reported version. Any digest passes for a version no longer buffered."""
+        """Whether the server may have sent the model version that a node claims. Any hash passes for an evicted version."""
         return said.version <= self.replica.version and self._digests.get(said.version, said.digest) == said.digest
 
     def at(self, version: int) -> Held:
-        """Return a version with its digest, or `NOTHING` if the changes after it are no longer buffered."""
+        """Return a model version's number and hash, or `NOTHING` if the diffs after it are no longer buffered."""
         return Held(version=version, digest=self._digests[version]) if version in self._digests else NOTHING
 
     def chain(self, base: Held) -> ArrayRecord | None:
-        """Return the changes from ``base`` to the current version; None if one was evicted, or the replica is empty."""
+        """Return the model diffs from version ``base`` to the current one; None if one was evicted, or no version exists."""
         versions = range(base.version + 1, self.replica.version + 1)
         if not self.replica.version or any(version not in self._changes for version in versions):
             return None
         return _joined(self._changes[version] for version in versions)
 
     def advance(self, model: Mapping[str, Tensor], step: float | None, whole: int) -> None:
-        """Move the replica towards a model that `fits` by one change, unless the two are equal.
+        """Move the shared model copy towards ``model`` by one compressed diff, as a new version, unless they are equal.
 
-        ``step`` is the largest recent step norm, if known, and scales the allowed lag. ``whole`` is the size in bytes of the
+        ``step`` is the largest recent step norm, if known, and scales the allowed error. ``whole`` is the size in bytes of the
         cheapest whole model, which bounds the buffer.
         """
         change, replica = self._change(model, step)
@@ -103,7 +103,7 @@ class Ring:
         self._digests[replica.version] = replica.digest
 
     def fits(self, model: Mapping[str, Tensor]) -> bool:
-        """Whether a model has the replica's array names, shapes and dtypes. An empty replica fits any model."""
+        """Whether a model has the array names, shapes and dtypes of the shared model copy; always true while that is empty."""
         known = self.replica
         same = [*model] == [*known.values] and all(
             (tensor.shape, dtype_name(tensor.dtype)) == (known.values[name].shape, known.dtypes[name])
@@ -112,7 +112,10 @@ class Ring:
         return same or not known.version
 
     def _change(self, model: Mapping[str, Tensor], step: float | None) -> tuple[Change, Replica]:
-        """Return the coarsest change that meets the lag bound (else the finest), and the resulting replica."""
+        """Return a compressed diff that moves the shared model copy towards ``model``, and the copy after it.
+
+        It uses the coarsest compressor that leaves an error of at most ``downlink.lag * step``, or else the finest.
+        """
         version, buffers = self.replica.version + 1, self.downlink.uncompressed
         rungs = self.downlink.rungs if self.replica.version else (self.downlink.model,)
         for rung in rungs:
@@ -124,7 +127,7 @@ class Ring:
         return change, replica
 
     def _forget(self, bound: int) -> None:
-        """Evict the oldest changes beyond ``downlink.keep`` or, if that is None, beyond ``bound`` bytes. The newest stays."""
+        """Evict the oldest diffs beyond ``downlink.keep`` or, if that is None, beyond ``bound`` bytes. The newest stays."""
         keep, total = self.downlink.keep, sum(map(array_bytes, self._changes.values()))
         while len(self._changes) > (1 if keep is None else keep) and (keep is not None or total > bound):
             oldest = min(self._changes)
@@ -132,7 +135,7 @@ class Ring:
             del self._digests[oldest - 1]
 
     def state(self) -> RecordDict:
-        """Return the replica, its changes and their digests as records for a checkpoint."""
+        """Return the shared model copy, its buffered diffs and each version's hash as records for a checkpoint."""
         every = _joined(self._changes.values())
         known, digests = tuple(self._digests), tuple(self._digests.values())
         kept = _Known(version=self.replica.version, dtypes=narrow_dtypes(self.replica), known=known, digests=digests)
@@ -153,7 +156,7 @@ class Ring:
 
 
 class _Known(TypedRecord):
-    """A ring's metadata in a checkpoint: the current version, the dtypes, and the digests of the buffered versions."""
+    """Checkpoint metadata of the shared model copy: its version and dtypes, and the hashes of the buffered versions."""
 
     version: Version
     dtypes: Names
@@ -172,7 +175,7 @@ def _joined(changes: Iterable[ArrayRecord]) -> ArrayRecord:
 
 
 def _by_version(changes: ArrayRecord, kept: _Known) -> dict[int, ArrayRecord]:
-    """Group a checkpoint's Arrays of changes by replica version; `WireError` for an unknown version."""
+    """Group a checkpoint's model diffs by the version that prefixes their names; `WireError` for one not in ``kept``."""
     by_version: dict[int, ArrayRecord] = {}
     for label, array in changes.items():
         number = label.partition(":")[0]
@@ -183,7 +186,7 @@ def _by_version(changes: ArrayRecord, kept: _Known) -> dict[int, ArrayRecord]:
 
 
 def distance(model: Mapping[str, Tensor], arrays: Mapping[str, Tensor]) -> float:
-    """Return the Euclidean distance between a model and a replica's floating-point arrays, in double precision."""
+    """Return the Euclidean distance between a model and its copy ``arrays`` over floating-point arrays, in double precision."""
     total = 0.0
     for name, tensor in model.items():
         if tensor.is_floating_point() and tensor.numel():

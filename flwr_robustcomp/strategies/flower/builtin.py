@@ -135,7 +135,7 @@ def is_finite_state(strategy: Strategy, model: Mapping[str, Tensor] | None = Non
 
 
 def check_named(field: str, name: str, params: Mapping[str, Any]) -> None:
-    """Raise `ConfigurationError` if ``params`` lacks the required parameter of FedProx or q-FedAvg."""
+    """Raise `ConfigurationError`, citing setting ``field``, if ``params`` lacks the parameter that strategy ``name`` needs."""
     needed = NEED_CLIENTS.get(name)
     if needed is not None and needed not in params:
         raise ConfigurationError(f"{field}.{needed} must be given for {name!r}, got none")
@@ -187,7 +187,7 @@ def check_hostable(strategy: Any, wrapper: str) -> None:
 
 
 def start_arguments(start: Callable[..., Any], args: Sequence[Any], options: Mapping[str, Any]) -> dict[str, Any]:
-    """Map the arguments of a call to a bound ``start`` to their names, in order. Values in ``*args`` get Flower's names."""
+    """Name the arguments of a call to a strategy's ``start``. Those that go to its ``*args`` take Flower's parameter names."""
     parameters = inspect.signature(start).parameters.values()
     names = [parameter.name for parameter in parameters if parameter.kind < parameter.VAR_POSITIONAL]
     names += [name for name in _START[len(names) :] if name not in (*names, *options)]

@@ -79,7 +79,8 @@ def local_model(
 ) -> dict[str, Tensor]:
     """Return a node's trained model: the model that it was sent minus ``step``, shape (d,).
 
-    With ``differences``, return ``step`` itself, split into the model's arrays.
+    With ``differences``, return ``step`` itself, split into the model's arrays. ``buffers`` supplies the arrays that were sent
+    uncompressed, and ``tied`` maps each tied array's name to the array that it equals.
     """
     model = request.layout.join(step if differences else request.layout.flatten(request.model).sub_(step), buffers)
     return model | {name: model[source] for name, source in tied.items()}
@@ -91,10 +92,10 @@ def changed_arrays(model: Mapping[str, Tensor], before: Mapping[str, Tensor], kn
 
 
 def warn_of_updates(updates: Sequence[Update], expected: RoundRequest, wrapper: str | None = None) -> None:
-    """Warn if most clients seem to reply with updates where weights are expected.
+    """Warn if most clients seem to reply with updates where weights are expected. The advice names the class ``wrapper``.
 
-    The mod then compresses x = w_t - update, which is about w_t, and the error is as large as the model. For trained weights
-    <x, w_t> is near zero. Drive keeps 2 / pi of an inner product, so the threshold is half of <w_t, w_t>.
+    The mod then compresses x = w_t - update, which is about the model w_t, and the error is as large as the model. For trained
+    weights <x, w_t> is near zero. The threshold is half of <w_t, w_t>, since `Drive` keeps only 2 / pi of an inner product.
     """
     updates = [update for update in updates if update.node_id not in expected.personal]
     w = expected.layout.flatten(expected.model).nan_to_num_(0.0, 0.0, 0.0)
@@ -124,7 +125,7 @@ class _PackedArray(Array):
 
 
 def mark_packed(replies: Iterable[Message], reader: str) -> None:
-    """Make the packed arrays in these replies raise a helpful `ConfigurationError` if the strategy ``reader`` reads them."""
+    """Make still-compressed arrays in these replies raise `ConfigurationError` when read; it names the strategy ``reader``."""
     for reply in replies:
         with contextlib.suppress(Exception):  # the reply is untrusted
             for record in reply.content.array_records.values():
@@ -146,7 +147,7 @@ def with_content(message: Message, content: RecordDict) -> Message:
 
 
 def reply_content(content: RecordDict, key: str, dense: ArrayRecord, *, alone: bool) -> RecordDict:
-    """Return a copy of a reply's content with the dense model under ``key``, and without the mod's delta metric.
+    """Return a copy of a reply's content with the dense model under ``key``, and without the contraction-factor metric.
 
     ``alone`` drops all other ArrayRecords, for strategies that treat each one as a model.
     """

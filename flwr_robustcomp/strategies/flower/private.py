@@ -48,7 +48,7 @@ NORM_BIT = "norm_bit"
 
 
 def check_wrapped(strategy: Strategy) -> None:
-    """Raise `ConfigurationError` if called from ``configure_train`` of a privacy wrapper that would read the packed replies."""
+    """Raise `ConfigurationError` if the call stack shows a privacy wrapper around ``strategy`` that needs dense replies."""
     for _, owner in callers("flwr", {"configure_train"}):
         if isinstance(owner, _READ_REPLIES):
             wrapper, name = type(owner).__name__, type(strategy).__name__

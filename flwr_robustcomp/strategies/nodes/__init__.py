@@ -1,4 +1,4 @@
-"""Nodes over the rounds: sampling, the ledger of rejections, and diagnostics."""
+"""Tracking of nodes across rounds: sampling, counts of rejected replies, quarantine and diagnostics."""
 
 from __future__ import annotations
 

@@ -27,21 +27,21 @@ _STREAK = 3
 """Number of consecutive participations in which a node must be dropped or clipped hard before a warning."""
 
 _MISPLACED = 0.2
-"""Gap between nodes' share of the data and their share of the weight at which a warning about sizes is logged."""
+"""A warning is logged once underweighted nodes' share of the data exceeds their share of the weight by this much."""
 
 _NEGLIGIBLE = 0.02
 """Share of the data below which filtered nodes cause no warning: tiny nodes have noisy updates, and are often outliers."""
 
 _MOST_ENTRIES = 20
-"""Maximum number of roster entries, besides the affected nodes, that a warning prints as a suggested setting."""
+"""A warning prints a corrected roster (the list of known nodes) only if it has at most this many unaffected entries."""
 
 
 class NodeWatch(BaseModel):
     """Warns once per run if the defence keeps some nodes' data out of the model. Reported sizes affect only the warning.
 
-    A node is held back in a round if less than half as much of its update survives as of the median node's, or if an array that
-    it trains stays unchanged. If that persists, or much data is underweighted, the warning suggests a setting. If the drops are
-    spread evenly over the nodes, the warning is `RoundReport.minority_warning` instead.
+    A node is held back in a round if filters and clipping keep less than half as much of its update as of the median node's, or
+    if an array that it trains stays unchanged. If that persists, or much data is underweighted, the warning suggests a setting.
+    If the drops are spread evenly, a separate warning says that the filters seem to trim honest minorities.
     """
 
     rounds: int = 0
@@ -61,7 +61,7 @@ class NodeWatch(BaseModel):
             raise ConfigurationError(f"the last drops must be as a checkpoint keeps them, got others: {why}") from error
 
     def judge(self, report: RoundReport, roster: Roster | None, *, believed: bool = False) -> RoundReport:
-        """Record a round and return its report with any warnings. ``believed`` means that reported sizes are the weights."""
+        """Record a round; return its report with any warnings. ``believed``: nodes are weighted by their reported sizes."""
         held = rotating = None
         if roster is not None and not report.skipped and "roster" not in self.told:
             held = self._held_back(report, roster, believed)
@@ -116,7 +116,7 @@ class NodeWatch(BaseModel):
         )
 
     def _rotating(self, report: RoundReport) -> str | None:
-        """Warn if most rounds drop nodes but no node stands out. Attackers persist, so such drops suggest honest outliers."""
+        """Return a warning if the filters drop nodes in most rounds but none stands out, which suggests honest outliers."""
         self.drops = [*self.drops, (frozenset(report.kept), frozenset(report.trimmed))][-_ROUNDS:]
         count = sum(bool(out) for _, out in self.drops)
         if len(self.drops) < _ROUNDS or count < _WITH_DROPS or _tested(self.drops) != (set(), True):
@@ -129,7 +129,10 @@ class NodeWatch(BaseModel):
 
 
 def unlisted_warning(roster: Roster, connected: Collection[int], *, believed: bool) -> str | None:
-    """Return a warning about roster entries that match no node, and nodes missing from the declared sizes; else None."""
+    """Return a warning about mismatches between the roster (the declared nodes) and the ``connected`` nodes; else None.
+
+    It names entries that match no node, and nodes without a declared size, unless reported sizes are ``believed``.
+    """
     unmatched = [printable(str(key)) for key in roster.sites.keys() - map(roster.key, connected)]
     unsized = [node for node in connected if roster[node].examples is None] if roster.smallest and not believed else []
     parts = [f"these roster entries match no connected node, or several: {listed(sorted(unmatched))}"] if unmatched else []
@@ -140,7 +143,7 @@ def unlisted_warning(roster: Roster, connected: Collection[int], *, believed: bo
 
 
 def uncovered_warning(weights: Mapping[int, float], roster: Roster, budget: float) -> str | None:
-    """Return a warning that names the untrusted nodes with more than ``budget`` of the weight; None if there are none."""
+    """Return a warning naming each untrusted node whose share of the weight exceeds the Byzantine share ``budget``, or None."""
     shares = _shares(weights)
     heavy = [node for node, share in shares.items() if share > budget + 1e-9 and not roster[node].trusted]
     if not heavy:
@@ -180,7 +183,10 @@ def standing_out(rounds: Collection[Drops]) -> set[int]:
 
 
 def _tested(rounds: Collection[Drops]) -> tuple[set[int], bool]:
-    """Return the nodes dropped significantly often, and whether half or more of the drops hit nodes seen enough to test."""
+    """Return the nodes dropped significantly more often than by chance, and whether that test was conclusive.
+
+    Conclusive means that at least half of all drops hit nodes that took part in enough rounds to be able to stand out.
+    """
     took = Counter(node for kept, out in rounds for node in kept | out)
     dropped = Counter(node for _, out in rounds for node in out)
     if not dropped:
@@ -224,7 +230,7 @@ class StepWatch:
 
 
 _MANY = 10
-"""Sample size at which a unanimous failure counts even if most nodes were not sampled: a minority rarely fills it."""
+"""Number of sampled nodes from which a failure of all counts as a setup fault, even if most connected nodes were left out."""
 
 _VARYING = re.compile(r"[-+]?[\w.,-]*\d[\w.,-]*")
 """Matches words with a digit (addresses, ids, numbers), which are ignored when the errors of nodes are compared."""

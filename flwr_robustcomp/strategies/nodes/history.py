@@ -31,7 +31,7 @@ from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
 __all__ = ["LEDGER_RECORD", "RunHistory"]
 
 LEDGER_RECORD = "robustcomp.ledger"
-"""Name of the ConfigRecord in a checkpoint that keeps the ledger."""
+"""Name of the checkpoint's ConfigRecord with the nodes' rejection counts and quarantine state."""
 
 
 class RunHistory:
@@ -91,7 +91,7 @@ class RunHistory:
         return ask_enough(draw, (need, Need(f"policy.quorum = {self.policy.quorum}", self._check_quorum)), view, sampling)
 
     def _available(self, server_round: int, sampling: FedAvg, need: Need, nodes: Iterable[int]) -> list[int]:
-        """Return the nodes outside quarantine, or all nodes if a sample of the former would be too small for the full trim."""
+        """Return the nodes outside quarantine; all nodes if a sample of the rest could not trim as many replies as before."""
         connected = list(nodes)
         self._connected, self.resting = len(connected), 0  # nodes register while sampling waits
         admitted = self.ledger.available(server_round, connected, max(sampling.min_available_nodes, sampling.min_train_nodes))
@@ -192,7 +192,7 @@ class RunHistory:
         self._ended_at = time.monotonic()
 
     def state(self) -> ConfigRecord:
-        """Return the ledger, recent step norms and recent drops for a checkpoint. Patience restarts on resuming."""
+        """Return rejection counts, recent step norms and filter drops for a checkpoint; not the streak without a quorum."""
         state = self.ledger.state()
         state["steps"] = list(self._watch.norms)
         state["held-back"] = self.node_watch.model_dump_json()

@@ -1,4 +1,4 @@
-"""The ledger of rejected replies, and the quarantine of repeat offenders."""
+"""Per-node counts of rejected replies, and the quarantine of repeat offenders."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class Ledger:
     standings : dict of int to Standing
         By node id; nodes that were never rejected have none.
     names : dict of int to str
-        Node names from the roster, for the log.
+        The names that the user gave the nodes, by id, for the log.
 
     Examples
     --------
@@ -108,7 +108,7 @@ class Ledger:
         ) + (f"; and {len(ranked) - 16} more" if len(ranked) > 16 else "")
 
     def state(self) -> ConfigRecord:
-        """Serialise the ledger for a checkpoint."""
+        """Serialise the nodes' rejection counts and quarantine state for a checkpoint."""
         entries = {
             str(node): {**vars(standing), "rejections": {str(reason): count for reason, count in standing.rejections.items()}}
             for node, standing in self.standings.items()

@@ -35,10 +35,10 @@ class Releases:
         self._named_in = 0  # the round of the last warning
 
     def ask(self, messages: Sequence[Message], config_key: str, *, first: bool) -> None:
-        """Add the release query to a round's messages, in place, if any recipient's release is still unknown.
+        """Add a query for the node's package release to a round's messages, in place, if any recipient's is still unknown.
 
-        The query goes into the server's offer record, or else into the app's config. An older mod leaves it visible to the app
-        there, so the config is not used in the ``first`` round, in which a failure of all nodes ends the run.
+        The query goes into the plugin's own ConfigRecord, or else into the app's config. There an older mod lets the app see
+        it, which may make it fail. So the config is not used in the ``first`` round, in which a failure of all ends the run.
         """
         nodes = {message.metadata.dst_node_id for message in messages} - self._known
         wanted = any(self._tries[node] < _TRIES for node in nodes)
@@ -51,7 +51,7 @@ class Releases:
         self.sent(messages)
 
     def sent(self, messages: Sequence[Message]) -> None:
-        """Record which nodes were actually sent the query, since a user's strategy may have replaced the messages."""
+        """Record which nodes were actually asked for their release, since a user's strategy may have replaced the messages."""
         self._asked = {message.metadata.dst_node_id for message in messages if wire.release.is_asked(message.content)}
 
     def judge(self, server_round: int, screened: Screened, names: Mapping[int, str]) -> None:

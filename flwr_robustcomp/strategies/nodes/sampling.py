@@ -22,7 +22,7 @@ _RARE = 0.25
 
 
 def mark_rare_sampling(messages: Sequence[Message], nodes: int, config_key: str) -> None:
-    """Set `RARELY_SAMPLED` in each message's config, in place, if the round samples at most a quarter of the nodes."""
+    """If at most a quarter of the ``nodes`` is sampled, flag each message's config in place, so clients compress unbiasedly."""
     for message in messages:
         if isinstance(config := message.content.get(config_key), ConfigRecord):
             config.pop(RARELY_SAMPLED, None)
@@ -44,7 +44,7 @@ class SamplingView(PassingGrid):
 
 @dataclass(frozen=True)
 class Need:
-    """A requirement on the number of nodes per round, such as that of a trim or a quorum."""
+    """A setting's demand for enough nodes per round, as of a trim or a quorum. ``check`` raises for too small a count."""
 
     subject: str  # the setting, for messages: "trim = 1"
     check: Callable[[int], None]  # raises `ConfigurationError` if so many nodes cannot move the model, even if all reply
@@ -54,12 +54,12 @@ class Need:
 
 _PAUSE = 0.5  # seconds
 _LOOKS, _BRIEF_LOOKS = 20, 4
-"""Number of polls for newly joined nodes before giving up; Flower's simulation registers its nodes gradually."""
+"""Polls to wait for a new node if more are required, and if more would only help; simulations register nodes gradually."""
 
 _FEW = "the filters work better with more"
 
 _SEARCHED = 64
-"""Number of larger node counts to try when an error message looks for the smallest sufficient one."""
+"""How many larger node counts to try in search of the smallest sufficient one, which an error message then suggests."""
 
 
 def ask_enough(sample: Callable[[], Iterable[Message]], needs: Sequence[Need], grid: Grid, sampling: FedAvg) -> list[Message]:

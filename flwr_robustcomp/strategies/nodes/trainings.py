@@ -20,7 +20,7 @@ class Training:
     number: int = 0
     model: ArrayRecord | None = None
     resumed: bool = False
-    """Whether the Grid started after round 1, so that its nodes keep their state from the previous run."""
+    """Whether the first round on this Grid was later than round 1, as after a checkpoint, so nodes keep their state."""
 
     def enter_round(self, server_round: int, model: ArrayRecord) -> int:
         """Return the training run's number. Round 1 starts a new run, unless it continues from the latest model."""
@@ -32,6 +32,6 @@ class Training:
 
 
 def training_on(grid: Grid) -> Training:
-    """Return a Grid's `Training`. It is stored on the innermost Grid, which outlives strategies just as node state does."""
+    """Return the tracker of a Grid's training runs. The innermost Grid holds it, so it outlives strategies, like node state."""
     training: Training = getattr(grids_in(grid)[-1], "__dict__", {}).setdefault("_robustcomp_training", Training())
     return training

@@ -1,4 +1,4 @@
-"""`OldHost` runs a strategy of Flower's old API inside a `Server`, and `ProtectedFit` puts it behind a defence."""
+"""Runs a strategy of Flower's old API inside this package's `Server`, optionally behind a Byzantine defence."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class OldHost(Host):
     base: ClassVar[type] = OldFedAvg
 
     def sampling(self) -> dict[str, Any]:
-        """Return the sampling options; all zero under `DecompressedFit`, whose inner strategy waits for clients itself."""
+        """Return the strategy's sampling options; all zero under `DecompressedFit`, where it waits for clients itself."""
         return super().sampling() if self.wrapper is None else dict.fromkeys(SAMPLING, 0)
 
     def _configure_train(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> list[Message]:
@@ -172,7 +172,7 @@ class OldHost(Host):
 
 
 def _summed_up(function: Callable[[_Pairs], Mapping[str, Scalar]], pairs: _Pairs, name: str) -> dict[str, Scalar]:
-    """Call the app's old-style metrics function under the guards of `aggregate_metrics`."""
+    """Call the app's metrics function on (examples, metrics) pairs so that no client can crash it; logs call it ``name``."""
     returned: dict[str, Scalar] = {}
 
     def on_contents(contents: list[RecordDict], weight_key: str) -> MetricRecord:

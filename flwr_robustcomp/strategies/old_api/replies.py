@@ -170,7 +170,7 @@ def metrics_of(content: RecordDict, result: FitRes | EvaluateRes | None) -> dict
 
 
 def _arrays(result: FitRes, expected: RoundRequest) -> ArrayRecord:
-    """Name a packed reply's tensors in the order that `CompressionMod` writes: spans, uncompressed arrays, exact arrays."""
+    """Name a result's tensors by the order in which the mod writes them: compressed, never compressed, then sent exactly."""
     spans, buffers = expected.spans, expected.layout.uncompressed
     tensors, first, record = result.parameters.tensors, result.parameters.tensor_type, ArrayRecord()
     extra = len(tensors) - len(spans) - len(buffers)
@@ -217,7 +217,7 @@ def _code(failure: BaseException) -> int:
 _A_DAY = 86400  # seconds; what Flower's manager waits for by default
 
 Available = Callable[[Iterable[int], int], Iterable[int]]
-"""A function from node ids and the number needed to the ids that may be sampled."""
+"""A function that takes the connected node ids and the number of nodes needed, and returns the ids that may be sampled."""
 
 
 class AvailableClients(ClientManager):

@@ -63,7 +63,7 @@ class OldStrategy(OldApiStrategy):
     Raises
     ------
     ConfigurationError
-        If the strategy does not read packed replies.
+        If the strategy does not read compressed replies.
 
     Notes
     -----
@@ -105,12 +105,12 @@ class OldStrategy(OldApiStrategy):
 
     @property
     def _packed(self) -> Any:
-        """The `PackedStrategy` that runs the rounds."""
+        """The new-API strategy of this package that runs the rounds and reads the compressed replies."""
         return self.strategy
 
     @property
     def _call(self) -> dict[str, Any]:
-        """The dictionary that passes old-API objects, which messages cannot hold, to and from the `OldHost`."""
+        """The dictionary that carries the client manager, results and failures to a wrapped old-API strategy, and back."""
         host = getattr(getattr(self._packed, "_server", None), "host", None)
         return {"results": [], "failures": []} if host is None else cast("dict[str, Any]", host.call)
 
@@ -142,7 +142,7 @@ class OldStrategy(OldApiStrategy):
     def aggregate_fit(
         self, server_round: int, results: list[tuple[ClientProxy, FitRes]], failures: list[Any]
     ) -> tuple[Parameters | None, dict[str, Scalar]]:
-        """Let the strategy screen, filter and aggregate."""
+        """Let the wrapped strategy validate, filter and aggregate the results; return the new model, if any, and metrics."""
         (arrays, metrics), hosted_metrics = self._aggregate("train", server_round, results, failures)
         return (None if arrays is None else parameters_in(arrays)), {**hosted_metrics, **scalars_of(metrics)}
 
@@ -163,7 +163,7 @@ class OldStrategy(OldApiStrategy):
     def _aggregate(
         self, kind: str, server_round: int, results: list[Any], failures: list[Any]
     ) -> tuple[Any, dict[str, Scalar]]:
-        """Return the result of ``aggregate_<kind>``, and the metrics of the hosted old-API strategy, if any."""
+        """Call ``aggregate_<kind>`` (train or evaluate); return its result, and any wrapped old-API strategy's metrics."""
         (call := self._call).update(results=list(results), failures=list(failures), metrics={})
         try:
             aggregate = getattr(self._packed, f"aggregate_{kind}")

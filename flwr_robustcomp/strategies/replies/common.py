@@ -216,7 +216,7 @@ _BESIDES = 1 << 20
 """Maximum bytes in a reply besides array data: names, metrics, and the records of the user's mods."""
 
 _ENTRY = 64
-"""Bytes of overhead charged per record entry, so that `_BESIDES` also bounds the number of entries."""
+"""Bytes of overhead charged per record entry, so that a reply's size limit also bounds its number of entries."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -286,7 +286,7 @@ def size_of(message: Message, limits: Limits) -> Size:
 
 
 def check_size(size: Size, limits: Limits) -> None:
-    """Raise `Rejected` for a reply with too many records or bytes, or with a bundle that was not unpacked on arrival."""
+    """Raise `Rejected` for a reply with too many records or bytes, or whose arrays are still joined into one (a bundle)."""
     if size.records > _MAX_RECORDS:
         raise Rejected(Reason.RECORDS, f"a reply holds at most {_MAX_RECORDS} records, got {size.records}")
     if not size.within(limits):
@@ -328,7 +328,7 @@ class Update:
     message : Message
         The reply without the model and the reported norm. Its other records are not validated (see `further_arrays`).
     payloads : tuple of Payload
-        The compressed update Q(x), one payload per span.
+        The compressed update Q(x), one payload for the whole model or one per array.
     buffers : dict of str to Tensor
         The arrays that were sent uncompressed.
     reported_norm : float or None
@@ -336,7 +336,7 @@ class Update:
     metrics : dict
         The client's finite metrics. ``dropped`` names the others.
     delta : float or None
-        The contraction that the client claims for its compression; only used in the report.
+        The contraction factor that the client claims for its compression; only used in the report.
     weight : float
         The reported example count, or 0 if there is none.
     exact : dict of str to Tensor

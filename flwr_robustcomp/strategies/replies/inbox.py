@@ -41,7 +41,7 @@ def mapped(parts: Sequence[bytes | memoryview]) -> Tensor:
 
 
 class Overflow:
-    """Keeps up to ``limit`` bytes of a round's packed updates in memory, and spills the rest to memory-mapped files.
+    """Keeps up to ``limit`` bytes of a round's compressed updates in memory, and spills the rest to memory-mapped files.
 
     If a file cannot be written, updates stay in memory and a warning is logged.
     """
@@ -50,7 +50,7 @@ class Overflow:
         self._left = limit
 
     def put(self, update: Update) -> Update:
-        """Return the update, moved to a file if memory is full. Moving drops the payloads' cached notes, except payloads."""
+        """Return the update, moved to a file if memory is full. Of its cached values, only derived payloads move with it."""
         bodies = [stored.body for payload in update.payloads for stored in (payload, *_derived(payload).values())]
         if (size := sum(map(len, bodies))) <= self._left:
             self._left -= size
@@ -71,7 +71,7 @@ class Overflow:
 
 
 def _derived(payload: Payload) -> dict[str, Payload]:
-    """Return the payloads cached in a payload's ``notes``. They can be far larger than the received one."""
+    """Return the other payloads that were computed from this one and cached on it, by name. They can be far larger."""
     return {name: note for name, note in payload.notes.items() if isinstance(note, Payload)}
 
 
@@ -108,7 +108,7 @@ class Inbox(Generic[T]):
     awaits.
 
     Duplicate replies from a node are all rejected. A node that sends only errors gets one rejection for each. Replies without a
-    readable sender, and a failure of the stream itself, are attributed to `STRANGERS`; earlier replies are kept.
+    readable sender, and a failure of the stream itself, go under a placeholder node id; earlier replies are kept.
     """
 
     def __init__(

@@ -95,7 +95,7 @@ class UpdateReceiver:
 
     @property
     def offer(self) -> dict[str, str | int]:
-        """The fields that each training message offers its node: the training run, and the accepted codec (`wire.offer`)."""
+        """The metadata for each training message: the run's number, whether it was resumed, and the codec the server reads."""
         offer: dict[str, str | int] = {wire.offer.TRAINING: self.training} if self.training else {}
         if self.resumed:
             offer[wire.offer.RESUMED] = 1
@@ -104,7 +104,7 @@ class UpdateReceiver:
         return offer
 
     def ask(self, server_round: int, arrays: ArrayRecord, messages: Iterable[Message]) -> list[Message]:
-        """Record the round, its nodes and their models; return the messages with the round number and the offer added.
+        """Record the round, its nodes and their models; return the messages with the round number and run metadata added.
 
         The global model is the one in the messages. If they hold different models, it is ``arrays``, and each reply is
         validated against its node's model. A second call for a round replaces the first.
@@ -155,7 +155,7 @@ class UpdateReceiver:
 
     @property
     def expected(self) -> RoundRequest:
-        """The current round's request; `ConfigurationError` before the first `ask`."""
+        """The model and limits that this round's replies are checked against; `ConfigurationError` before the first `ask`."""
         if self._expected is None:
             raise ConfigurationError("aggregate_train needs the round's model: call configure_train first")
         return self._expected
@@ -179,11 +179,11 @@ class UpdateReceiver:
         return screened
 
     def rebase(self, screened: Screened, model_of: Callable[[int], ArrayRecord | None]) -> bool:
-        """Handle arrays that most clients overwrite rather than train, such as SCAFFOLD's; return whether there are any.
+        """Handle arrays that most clients overwrite, such as SCAFFOLD's control variates; return whether there are any.
 
-        Their updates are recomputed in place against zero, from the model that each node received (``model_of``). Otherwise
-        clipping and the replica's lag would mix the old values into the result. Such arrays mirror the weights, so nothing is
-        done unless one of the largest arrays is among them.
+        Each update is rewritten in place as if those arrays had been zero in the model that its node received (``model_of``).
+        Otherwise clipping and the downlink's compression error would mix the old values into the result. Such arrays have the
+        shapes of the weights, so nothing is done unless one of the largest arrays is among them.
         """
         expected, updates, layout = self.expected, screened.accepted, self.expected.layout
         if expected.personal or self.packing.granularity != "model" or self.norm_order is not None:

@@ -97,7 +97,7 @@ class RoundRequest:
 
     @functools.cached_property
     def readers(self) -> dict[str, wire.PackedReader]:
-        """The parser of each packed Array, by name, in the order of the spans."""
+        """The parser of each compressed Array that a reply must hold, by name, in the model's order."""
         return {s.name or wire.MODEL_ARRAY: wire.PackedReader(s.compressor, s.shape, s.dtype) for s in self.spans}
 
     @functools.cached_property
@@ -140,7 +140,7 @@ class Screened:
 
     @property
     def missing(self) -> int:
-        """The number of late nodes for which no earlier update stands in."""
+        """The number of nodes that did not reply in time, and for which no earlier update is reused."""
         return len(self.late) - len(self.staleness)
 
     @property

@@ -1,4 +1,4 @@
-"""The norm that an update is sorted by (Algorithms 1 and 2, line 6); pure functions."""
+"""The norm by which updates are ranked for trimming (Ghosh et al. 2020, Algorithms 1 and 2, line 6); pure functions."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def combine_norms(norms: Sequence[float], order: float) -> float:
 
 
 def sort_norm(packed: Sequence[tuple[Compressor, Payload]], order: float, reported: float | None = None) -> float:
-    """Return the norm by which an update is ranked for trimming.
+    """Return the norm, of ``order`` q, by which an update x is ranked for trimming (Ghosh et al. 2020).
 
     ``packed`` holds (Q, Q(x)) for each compressed vector. Without a ``reported`` ||x||_q, the result is ||Q(x)||_q (Algorithm
     2). With it, the result is the larger of the two. Algorithm 1 uses the report alone, which for honest clients is usually the

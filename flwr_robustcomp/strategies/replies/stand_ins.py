@@ -30,7 +30,7 @@ _SKETCHED = 1 << 15
 
 
 class _Past(NamedTuple):
-    """A round within the staleness limit: its compressors, and a sketch of its model."""
+    """A recent round whose updates may still be reused: its compressors, and a count sketch of its model."""
 
     spans: Sequence[Span]
     model: Matrix
@@ -57,7 +57,7 @@ class StandIns:
         self._latest: dict[int, tuple[int, Update]] = {}  # by node, with the round that asked for it
 
     def enter_round(self, round_: int, now: RoundRequest) -> None:
-        """Start a round, and evict cached rounds that are too old or had another model layout."""
+        """Start a round; discard the cached updates and model sketches that are too old, or had another model layout."""
         oldest = round_ - self._arrivals.staleness_limit if self._past and self._now.layout == now.layout else round_
         self._past = {number: past for number, past in self._past.items() if oldest <= number < round_}
         self._latest = {node: latest for node, latest in self._latest.items() if latest[0] in self._past}
@@ -72,17 +72,20 @@ class StandIns:
         self._past, self._latest = {}, {}
 
     def patience(self, node: int) -> float | None:
-        """Return a node's `GridStream.patience`: `GRACE` if it kept up, 1 if it is behind, and None to wait as usual."""
+        """Return how long to wait for a node, as a multiple of the median reply time; None to wait as usual.
+
+        Only asynchronous runs set a limit, for nodes with a cached update: `GRACE` if it is from the last round, else 1.
+        """
         if not self._arrivals.asynchronous or node not in self._latest:
             return None
         return GRACE if self._latest[node][0] == self._round - 1 else 1.0
 
     def forget(self, node: int) -> None:
-        """Drop a node's update, because it has replied since."""
+        """Drop a node's cached update, because the node has replied since."""
         self._latest.pop(node, None)
 
     def take_late(self, round_: int, request: Metadata, reply: Message) -> bool:
-        """Screen the late reply to a round's request, and keep its update; return whether it came within the limit."""
+        """Validate a late reply to round ``round_`` and cache its update; return False if that round is too old for reuse."""
         self.forget(node := request.dst_node_id)
         if round_ not in self._past:
             return False
@@ -112,7 +115,7 @@ class StandIns:
         screened.accepted.sort(key=lambda update: update.node_id)
 
     def _repacked(self, update: Update, then: _Past) -> Update:
-        """Shorten a stale update by the model's progress along it, and recompress it with this round's shared rotation."""
+        """Shorten a stale update by how far the model has moved along it since ``then``; recompress it for this round."""
         now, left = self._past[self._round], 1.0
         x = decompress_spans(update.payloads, then.spans, self._now.layout.working_dtype)
         # A difference from an estimate says nothing of where its node wants the model to go.

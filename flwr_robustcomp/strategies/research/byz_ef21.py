@@ -40,8 +40,8 @@ class ByzEF21(NodeVectors):
     Notes
     -----
     As updates converge, the differences vanish, and so does the compression error. Filters then see only the true
-    heterogeneity, however few bits nodes send. Any delta > 0 works (`theory.ByzEF21BC`). With ``ClientMomentum(beta,
-    double=True)`` on the nodes this is Byz-DM21, designed for small batches.
+    heterogeneity, however few bits nodes send. Any contraction factor delta > 0 works (`theory.ByzEF21BC`). With
+    ``ClientMomentum(beta, double=True)`` on the nodes this is Byz-DM21, designed for small batches.
 
     *Unbiased compressors* need not contract: a node then corrects only a fraction of the error in g_i per round (`mended`).
     That is Byz-DASHA, and with ``PAGE(p)`` on the nodes Byz-DASHA-PAGE (`theory.ByzDashaPage`).
@@ -85,7 +85,7 @@ class ByzEF21(NodeVectors):
         super().summary()
 
     def told(self, messages: Iterable[Message]) -> Iterable[Message]:
-        """Add to each message the digest of the server's estimate for its node."""
+        """Add to each message the hash of the server's EF21 estimate for its node, to compare with the node's own."""
         held = self.vectors_in(self.carried)
         return [
             addressed(
@@ -96,11 +96,11 @@ class ByzEF21(NodeVectors):
         ]
 
     def estimate_of(self, node_id: int) -> Tensor | None:
-        """Return the server's estimate g_i for a node, or None if it has none."""
+        """Return the server's EF21 estimate g_i of a node's updates, or None if it has none."""
         return self.vectors_in(self.carried).get(node_id)
 
     def changed(self, vector: Tensor | None, update: Update, round_: Round) -> Tensor:
-        """Return a node's new estimate: ``vector`` plus the received difference, or the whole update if the node sent that."""
+        """Return a node's new EF21 estimate: ``vector`` plus the received difference, or the whole update if it sent that."""
         reported, dtype = Estimate.told_by(update.message), round_.layout.working_dtype
         if reported is not None and reported.digest != _name(vector).digest:
             # A late reply can be the difference from an estimate that is gone: by itself it says nothing of the update.

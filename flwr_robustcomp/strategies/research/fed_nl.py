@@ -88,7 +88,7 @@ class FedNL(ByzEF21):
         super().summary()
 
     def shown(self, round_: Round, vectors: Mapping[int, Tensor]) -> Round:
-        """Return the round that the filters see first, with only the gradient part of each node's estimate."""
+        """Return the round for the first filter pass: each update is the gradient part of its node's EF21 estimate."""
         d = _coordinates(round_.layout)
         return super().shown(round_, vectors) if d is None else _part(round_, vectors, 0, d)
 
@@ -109,7 +109,7 @@ class FedNL(ByzEF21):
         return replace(outcome, step=torch.cat([direction, torch.zeros_like(learnt)]))
 
     def _solved(self, hessian: Tensor, gradient: Tensor, changes: list[float]) -> Tensor:
-        """Return the Newton direction [H + l I]^-1 g, computed in double precision."""
+        """Return the Newton direction [H + l I]^-1 g; l is ``shift`` times the median of ``changes``, one norm per Hessian."""
         symmetric = (hessian + hessian.T).double() / 2
         if not bool(torch.isfinite(symmetric).all()):
             raise SkippedRound("the mean Hessian overflows")

@@ -77,6 +77,6 @@ class NodeMomentum(NodeVectors):
         super().summary()
 
     def changed(self, vector: Tensor | None, update: Update, round_: Round) -> Tensor:
-        """Mix the update into the momentum."""
+        """Return a node's new momentum, beta ``vector`` + (1 - beta) ``update``; a ``vector`` of None counts as zero."""
         momentum = decompress_spans(update.payloads, round_.spans, round_.layout.working_dtype).mul_(1 - self.beta)
         return momentum if vector is None else momentum.add_(vector, alpha=self.beta)

@@ -100,10 +100,10 @@ class NodeVectors(RobustCompressed):
 
     sees_dense: ClassVar[bool] = True
     absent_vote: bool = False
-    """Whether filters see the vectors of absent nodes, too, and the rule averages over them."""
+    """Whether the stored vectors of nodes that are absent from a round are filtered and aggregated too."""
 
     what: ClassVar[str] = "vector"
-    """Name of the kind of vector, used in messages and as a checkpoint key, so that kinds cannot be mixed up."""
+    """What the per-node vector is called, such as "momentum"; used in messages, and in checkpoint keys to tell kinds apart."""
 
     def __init__(
         self, *, most_absent: int, memory_limit: float | None = None, precision: Precision = "full", **options: Any
@@ -183,7 +183,7 @@ class NodeVectors(RobustCompressed):
             self.carried = others | self._named({node: self.vector_memory.put(vector) for node, vector in vectors.items()})
 
     def handed(self) -> dict[str, Tensor]:
-        """Return the carried state for a round: the read-only per-node vectors uncopied, and copies of the rest."""
+        """Return the strategy's state for a round to work on: the read-only per-node vectors uncopied, and the rest copied."""
         vectors, others = self._divided(self.carried)
         return {name: vector.clone() for name, vector in others.items()} | self._named(vectors)
 

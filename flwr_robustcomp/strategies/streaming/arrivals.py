@@ -87,12 +87,12 @@ class Arrivals:
 
     @property
     def cuts(self) -> bool:
-        """Whether a deadline or surplus is set."""
+        """Whether rounds may end early by design: a deadline is set, or a ``surplus`` of nodes need not reply."""
         return self.deadline is not None or self.surplus > 0
 
     @property
     def bytes_in_memory(self) -> float:
-        """How many bytes of packed replies a round keeps in memory."""
+        """How many bytes of compressed replies a round keeps in memory."""
         return math.inf if self.memory_limit is None else self.memory_limit * 1e9
 
     def enough(self, asked: int) -> int:

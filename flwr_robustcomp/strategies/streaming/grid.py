@@ -136,7 +136,7 @@ class Overdue:
         return request
 
     def came(self) -> dict[int, float]:
-        """Return and clear the late training replies: for each node, the seconds between its round's end and its reply."""
+        """Return, by node, how many seconds after its round's end each late training reply came; then forget them."""
         came, self._came = self._came, {}
         return came
 
@@ -219,7 +219,7 @@ _SHORTEST, _LONGEST, _SHARE = 0.05, 3.0, 0.05
 """The polling interval is `_SHARE` of the time waited so far, between `_SHORTEST` and `_LONGEST` (Flower's) seconds."""
 
 _IDLE = 0.5
-"""Maximum back-off in seconds after a slow, empty poll. Below it, such polls take `_SHARE` of the SuperLink's time."""
+"""Cap in seconds on the pause after an empty poll, which is otherwise 20 times its duration, to spare the SuperLink."""
 
 _REST = 0.005
 """Seconds of pause per request in a poll, so that the SuperLink has time to serve its nodes."""
@@ -228,17 +228,17 @@ _LEAST = 60.0
 """Minimum seconds to wait for stragglers; long enough for the SuperLink to notice a lost SuperNode."""
 
 _RETRY = 3600.0
-"""Seconds for which a silent node counts as busy, unless the run's timeout is longer."""
+"""Seconds for which a node that has not replied counts as busy and gets no new message, unless the run's timeout is longer."""
 
 _SLOW = 3.0
-"""The log suggests asynchronous mode if a round takes this multiple of the median reply time, and at least `_LEAST` seconds."""
+"""The log suggests asynchronous mode if a round takes this multiple of the median reply time, and at least a minute."""
 
 
 class StreamingGrid(PassingGrid):
     """Wraps a Grid so that `send_and_receive` returns at once, with an iterable that yields replies as they arrive.
 
-    ``deliver`` post-processes the stream of replies, ``bundle`` pre-processes the messages, and ``largest`` is as in
-    `Downloads`.
+    ``deliver`` post-processes the stream of replies, ``bundle`` pre-processes the messages, and ``largest`` returns the current
+    size limit of a reply.
 
     A Grid that overrides only `send_and_receive`, or sets ``whole_rounds``, is not streamed. Its method is called with the
     deadline as the timeout.
@@ -382,7 +382,7 @@ class GridStream(Stream):
             self._half_took = min(self._half_took, self._clock() - self._begun)
 
     def _leave_behind(self) -> None:
-        """Log why the round goes on without some nodes, and hand their requests to `Overdue`."""
+        """Log why the round goes on without some nodes, and register their unanswered requests as overdue."""
         if self._awaits_replies() and self._patience_ends == self._end < math.inf:
             waited = f"{self._end - self._begun:.0f} s, {self._factor:g} times what most nodes took and {_LEAST:g} s at least"
             LOG.warning("\t> the round went on after %s (arrivals.straggler_factor)", waited)
@@ -428,7 +428,7 @@ class GridStream(Stream):
         return self._awaited_until() > self._clock()
 
     def _awaited_until(self) -> float:
-        """Return the clock time until which some pending reply is awaited. Lost nodes count until a majority has replied."""
+        """Return the clock time until which to wait for replies. Habitually late nodes count only until most have replied."""
         until, has_most = -math.inf, self._has_most
         for request in self._pending(busy=self._wait_for_busy or not has_most):
             if (factor := self.patience(request.dst_node_id)) is not None:
@@ -441,7 +441,7 @@ class GridStream(Stream):
         return self._factor is not None and self._overdue.lost(request.dst_node_id, kind_of(request))
 
     def _more_may_come(self, in_vain: float) -> bool:
-        """Wait before the next poll; return whether to poll again. ``in_vain`` is the last poll's duration if it was empty."""
+        """Pause, then return whether to poll again. ``in_vain`` is the last poll's seconds if it found nothing, else 0."""
         now = self._clock()
         left = max(0.0, min(self._end, self._awaited_until()) - now)
         if (wait := getattr(self._grid, "wait_for_any", None)) is not None:

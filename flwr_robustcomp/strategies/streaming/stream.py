@@ -58,5 +58,5 @@ class Given(Stream):
             raise broken
 
     def push(self, messages: Sequence[Message]) -> None:
-        """Send messages and wait for their replies, which are the next burst."""
+        """Send messages and wait for their replies, which are yielded as the next batch."""
         self._came.extend(self._send(messages))
