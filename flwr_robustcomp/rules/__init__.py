@@ -1,4 +1,4 @@
-"""Aggregation rules for filtered, packed updates: mean, trimmed mean and median. This package does not import flwr."""
+"""Aggregation rules for filtered, compressed updates: mean, trimmed mean and median. This package does not import flwr."""
 
 from __future__ import annotations
 
@@ -21,4 +21,4 @@ RULES: dict[str, type[Rule]] = Registry.of(
         "trimmed-mean": "rules.trimmed_mean:TrimmedMean",
     }
 )
-"""The closed registry of aggregation rules, by the names that strategies and scenarios use."""
+"""The aggregation rules, by the names that strategies and scenarios use. No others can be registered."""

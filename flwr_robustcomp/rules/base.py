@@ -1,4 +1,4 @@
-"""`Rule`, the interface for aggregating filtered, packed updates, and the default rule `Mean`."""
+"""`Rule`, the interface for aggregating filtered, compressed updates, and the default rule `Mean`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ __all__ = ["Mass", "Mean", "Rule", "surviving_shares"]
 
 @dataclass(frozen=True)
 class Mass:
-    """The l1 mass of k vectors before and after a rule's trimming.
+    """The l1 norms of k vectors, before and after a rule such as the trimmed mean discards their extreme entries.
 
     Attributes
     ----------
@@ -125,7 +125,7 @@ class Rule(ABC):
     def combine(
         self, out: Tensor, compressor: Compressor, payloads: Sequence[Payload], coefficients: Matrix, trim: int
     ) -> Mass:
-        """Aggregate the packed updates, add the result to ``out``, and return the l1 mass that survived trimming.
+        """Add the aggregate of the compressed updates to ``out``; return the l1 norms before and after trimming.
 
         Parameters
         ----------
@@ -144,7 +144,7 @@ class Rule(ABC):
 
 @dataclass(frozen=True)
 class Mean(Rule):
-    """The mean of the filtered updates, computed as one weighted sum on the packed form.
+    """The mean of the filtered updates, computed as one weighted sum in compressed form.
 
     It trims nothing, so it loses no signal on non-IID data, and all robustness comes from the filters.
 
@@ -168,7 +168,7 @@ class Mean(Rule):
         return 0
 
     def norm_bound(self, bounds: Bounds, trim: int) -> float:
-        """Return the smaller of the filters' two norm bounds: for single vectors, and for their mean."""
+        """Bound the mean's norm over the largest honest norm: the filters' bound per vector or for their mean, if lower."""
         return min(bounds.longest, bounds.mean)
 
     def combine(

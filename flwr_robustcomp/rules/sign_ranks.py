@@ -30,7 +30,7 @@ from flwr_robustcomp.rules.base import Mass
 __all__ = ["add_uncut_signs"]
 
 _WORDS = 1 << 11
-"""Bitmap words per NumPy batch, chosen so that the counters and bitmaps of a few hundred vectors fit in a core's cache."""
+"""How many 64-bit words of sign bits NumPy handles at once, so that those of a few hundred vectors fit in a core's cache."""
 
 Words = npt.NDArray[np.uint64]
 Floats = npt.NDArray[np.floating]
@@ -39,7 +39,7 @@ _ALL = np.uint64(0xFFFF_FFFF_FFFF_FFFF)
 
 
 def add_uncut_signs(out: Floats, signs: Signs, chosen: npt.NDArray[np.intp], factors: Matrix, cut: int) -> Mass:
-    """Trim each coordinate of k scaled sign vectors, add the sum of the remaining values to ``out``, and return their mass.
+    """Add the coordinate-wise trimmed sum of k scaled sign vectors to ``out``; return l1 norms before and after trimming.
 
     Parameters
     ----------
@@ -77,7 +77,11 @@ def _add(
     weights: Floats,
     cut: int,
 ) -> tuple[Integers, Integers]:
-    """Add the trimmed sum to ``out``; return the counts of non-zero and of surviving entries, each shape (blocks, k)."""
+    """Add the coordinate-wise trimmed sum of k sign vectors, given as bitmaps ``plus`` and ``minus``, to ``out``.
+
+    For each block of ``sizes``, ``order`` ranks the vectors by scale and ``weights`` holds the sorted scales. ``cut`` values
+    are trimmed from each end. Returns the counts of non-zero and of untrimmed entries, each shape (blocks, k).
+    """
     add = kernels.kernel(f"add_uncut_f{8 * out.itemsize}")
     if add is None:
         return _add_with_numpy(out, plus, minus, sizes, order, weights, cut)
@@ -104,7 +108,7 @@ def _add_with_numpy(
     weights: Floats,
     cut: int,
 ) -> tuple[Integers, Integers]:
-    """Compute `_add` in NumPy, as the fallback when the C kernel is unavailable."""
+    """Add the trimmed sum of sign vectors to ``out`` as `_add` does, but in NumPy, for when the C kernel is unavailable."""
     above, below = bitmap_rows(plus), None if minus is None else bitmap_rows(minus)
     counts = np.zeros((2, *order.shape), np.int64)
     for block, count, start, size in alike(sizes, _WORDS):
@@ -122,12 +126,12 @@ def _add_with_numpy(
 
 
 def _ranked(words: Words, order: npt.NDArray[np.intp]) -> Words:
-    """Reorder the k vectors' bitmap words, shape (k, count, words), by each block's ranking in ``order``."""
+    """Sort k vectors' sign bitmaps, shape (k, blocks, 64-bit words), within each block by ``order``, shape (k, blocks)."""
     return np.asarray(np.take_along_axis(words, order[:, :, None], axis=0))
 
 
 class _Counters:
-    """Bit-sliced counters, 64 per word, that saturate at b + 1. ``full`` marks the saturated ones."""
+    """One counter per coordinate, bit-sliced 64 to a uint64, saturating at b + 1. The bitmap ``full`` marks saturated ones."""
 
     def __init__(self, b: int, shape: tuple[int, ...]) -> None:
         self._first = (1 << (b + 1).bit_length()) - (b + 1)  # from here b + 1 steps overflow
@@ -145,7 +149,7 @@ class _Counters:
         self.full |= self._carry
 
     def below(self, count: int) -> Words:
-        """Return a bitmap of the counters whose value is below ``count``, which must be at most b."""
+        """Return a bitmap of the counters whose value is below ``count``, which must be below their saturation value."""
         wanted, less, equal = self._first + count, np.zeros_like(self.full), ~self.full
         for k in reversed(range(len(self._digits))):
             if wanted >> k & 1:
@@ -157,7 +161,10 @@ class _Counters:
 
 
 def _uncut(positive: Words, negative: Words, cut: int, *, zeros: bool) -> tuple[Words, Words]:
-    """Return bitmaps of the positive and negative entries that survive trimming. Vectors are sorted by decreasing scale."""
+    """Return bitmaps of the positive and negative entries left after trimming ``cut`` values from each end of a coordinate.
+
+    The vectors must be sorted by decreasing scale. ``zeros`` says whether entries can be zero.
+    """
     if not cut:
         return positive, negative
     k, shape = len(positive), positive.shape[1:]
@@ -180,7 +187,7 @@ def _uncut(positive: Words, negative: Words, cut: int, *, zeros: bool) -> tuple[
 
 
 def _add_scales(out: Floats, weights: Floats, positive: Words, negative: Words) -> None:
-    """Add k sign vectors, given as bitmaps with block scales ``weights``, shape (count, k), to ``out``, (count, size)."""
+    """Add k sign vectors, given as bitmaps and scales ``weights``, shape (blocks, k), to ``out``, shape (blocks, size)."""
     count, size = out.shape
     for first in range(0, len(positive), GROUP):
         sums = subset_sums(weights[:, first : first + GROUP])  # (count, 256)

@@ -23,13 +23,13 @@ Floats = npt.NDArray[np.floating]
 
 
 def used_columns(compressor: Compressor, payloads: Sequence[Payload], coefficients: Matrix) -> tuple[Columns, Matrix]:
-    """Return the `Columns` and coefficients of the kept updates only, so that dropped ones affect neither basis nor mask."""
+    """Return a coordinate-wise view of the kept updates and their coefficients; dropped ones must not affect decoding."""
     used = np.flatnonzero(coefficients.any(axis=0)).tolist() or [0]
     return compressor.columns([payloads[i] for i in used]), coefficients[:, used]
 
 
 def add_trimmed_mean(out: Tensor, columns: Columns, coefficients: Matrix, cut: int) -> Mass:
-    """Add the coordinate-wise trimmed mean of k combinations of m packed vectors to ``out``; return the surviving l1 mass.
+    """Add the coordinate-wise trimmed mean of k combinations of m compressed vectors to ``out``; return the l1 norms kept.
 
     ``coefficients`` has shape (k, m) and is non-negative. ``cut`` < k / 2 values are trimmed from each end. Trimming happens in
     the vectors' shared basis, but ``out``, shape (d,), float32 or float64, is in the model's basis.
@@ -51,9 +51,9 @@ def add_trimmed_mean(out: Tensor, columns: Columns, coefficients: Matrix, cut: i
 
 
 def trimmed_columns(values: Floats, cut: int) -> tuple[Floats, Mass]:
-    """Return the trimmed mean of each column of a matrix, shape (k, c), and the l1 mass of each row that survived.
+    """Return each column's mean without its ``cut`` lowest and highest values, and each row's l1 norm before and after.
 
-    Values that tie at the trimming boundary all count as surviving.
+    ``values`` has shape (k, c). Values that tie at the trimming boundary all count as kept.
     """
     k, double = len(values), np.float64
     ordered = np.partition(values, sorted({cut, k - cut - 1}), axis=0) if cut else values
@@ -73,7 +73,7 @@ def _picked(coefficients: Matrix) -> tuple[npt.NDArray[np.intp], Matrix] | None:
 
 
 def _combined(coefficients: Matrix, chosen: tuple[npt.NDArray[np.intp], Matrix] | None, block: Floats) -> Floats:
-    """Return ``coefficients @ block``, shape (k, c), by indexing if each row selects a single vector (``chosen``)."""
+    """Return ``coefficients @ block``, shape (k, c); by indexing if ``chosen`` gives each row's only index and coefficient."""
     if chosen is None:
         return np.asarray(coefficients.astype(block.dtype) @ block)
     return np.asarray(block[chosen[0]] * chosen[1][:, None].astype(block.dtype))
@@ -115,7 +115,7 @@ class TrimmedMean(Rule):
     name: ClassVar[str] = "trimmed-mean"
 
     def cut(self, k: int, trim: int) -> int:
-        """Return ``trim``, limited so that at least one of the k values remains."""
+        """Return how many of k values to trim from each end: ``trim``, limited so that at least one value remains."""
         return min(trim, (k - 1) // 2)
 
     def combine(
@@ -147,7 +147,7 @@ class Median(Rule):
     name: ClassVar[str] = "median"
 
     def cut(self, k: int, trim: int) -> int:
-        """Return (k - 1) // 2, whatever ``trim`` is."""
+        """Return how many of k values the median trims from each end: (k - 1) // 2, whatever ``trim`` is."""
         return (k - 1) // 2
 
     def combine(

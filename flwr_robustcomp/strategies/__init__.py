@@ -1,4 +1,4 @@
-"""Server strategies for compressed updates. `RobustCompressed` is the default; `server` implements their common round."""
+"""Server strategies for compressed updates. `RobustCompressed` is the default; `server` holds the round logic they share."""
 
 from __future__ import annotations
 

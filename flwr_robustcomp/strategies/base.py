@@ -1,4 +1,4 @@
-"""`CompressedStrategy`, the base of the strategies that aggregate packed updates."""
+"""`CompressedStrategy`, the base of the strategies that aggregate updates in compressed form."""
 
 from __future__ import annotations
 
@@ -93,9 +93,9 @@ def _check_options(strategy: type, options: Iterable[str]) -> None:
 
 
 def _tracking(configure: Callable[..., Iterable[Message]], *, training: bool) -> Callable[..., Iterable[Message]]:
-    """Wrap a subclass's ``configure_*``, so that replies are validated against the messages that it returns.
+    """Wrap a subclass's ``configure_train`` or ``configure_evaluate``, to record which replies its messages ask for.
 
-    The subclass may edit or replace the messages of ``super()``, so the model is packed for the downlink only afterwards.
+    The subclass may edit or replace the messages of ``super()``, so the model in them is compressed only afterwards.
     """
 
     @functools.wraps(configure)
@@ -127,10 +127,10 @@ def _tracking(configure: Callable[..., Iterable[Message]], *, training: bool) ->
 
 @strategy_aliases
 class CompressedStrategy(PackedStrategy, FedAvg):
-    """Base class of the strategies that aggregate packed updates. Sampling, evaluation and callbacks work as in `FedAvg`.
+    """Base class of strategies that aggregate compressed updates. Sampling, evaluation and callbacks work as in `FedAvg`.
 
-    To write a strategy, implement `aggregate`, which maps a `Round` to an `Outcome`. This class screens the replies, checks the
-    quorum and that the new model is finite, and provides reports, metrics and checkpoint state.
+    To write a strategy, implement `aggregate`, which maps a `Round` to an `Outcome`. This class validates the replies, checks
+    the quorum and that the new model is finite, and provides reports, metrics and checkpoint state.
 
     Parameters
     ----------
@@ -160,7 +160,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
     reports : list of RoundReport
         One for each round so far.
     carried : mapping of str to Tensor
-        The `Outcome.state` of the last successful round: vectors of shape (d,).
+        Vectors of shape (d,) kept between rounds, such as momentum: the `Outcome.state` of the last successful round.
     trim : int or float
         The number or fraction of Byzantine nodes to tolerate; 0 if the strategy trims nothing.
     seed : int or None
@@ -181,10 +181,10 @@ class CompressedStrategy(PackedStrategy, FedAvg):
     """
 
     state_record: ClassVar[str] = "robustcomp.state"
-    """Name of the checkpoint record that stores `carried`."""
+    """Name of the checkpoint record that stores the vectors kept between rounds, such as momentum (`carried`)."""
 
     seed_record: ClassVar[str] = "robustcomp.draws"
-    """Name of the checkpoint record that stores `seed`."""
+    """Name of the checkpoint record that stores the strategy's random seed."""
 
     carried: Mapping[str, Tensor] = {}
     seed: int | None = None
@@ -240,14 +240,14 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         """
 
     def summary(self) -> None:
-        """Log the sampling options and record keys, unless a wrapped app strategy logs them itself."""
+        """Log the sampling options and record keys, unless this object wraps the app's own strategy, which logs them."""
         if self._server.host is None:
             super().summary()
 
     def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> tuple[ArrayRecord | None, MetricRecord | None]:
-        """Screen the replies, check the quorum, call `aggregate`, apply and project the step, and publish the report.
+        """Validate the replies, check the quorum, call `aggregate`, apply its step to the model, and publish the report.
 
-        Returns the new model (None if the round is skipped), and the metrics of the clients and of the report.
+        Returns the new model, projected if ``radius`` is set (None if the round is skipped), and client and report metrics.
         """
         result = self._server.aggregate_train(server_round, replies, self._defence())
         report, screened = result.report, result.screened
@@ -265,7 +265,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         return Defence(type(self).__name__, lambda round_: self.aggregate(round_, self.handed()), self.trim, radius=self.radius)
 
     def _publish(self, report: RoundReport, screened: Screened) -> MetricRecord:
-        """Publish the report of a successful round; return the aggregated client metrics plus the report's metrics."""
+        """Log and store a successful round's report, and call ``on_round``; return the client and report metrics."""
         round_metrics = self.history.publish(report, screened)
         if self.train_metrics_aggr_fn is median_metrics:
             metrics = medians([update.metrics for update in screened.accepted], self.weighted_by_key)
@@ -276,7 +276,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         return metrics
 
     def _skip(self, report: RoundReport, screened: Screened, why: str, *, quorum: bool = True) -> tuple[None, MetricRecord]:
-        """Publish the report of a skipped round; return no model, and the report's metrics."""
+        """Log and store the report of a round skipped because of ``why``; return no model, and the report's metrics."""
         if (skip := own_ending(self, "skip")) is not None:
             return skip(report, screened, why, quorum=quorum)
         return None, self.history.publish(replace(report, kept=(), skipped=why, quorum=quorum), screened)
@@ -329,7 +329,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         return messages
 
     def _need(self) -> Need:
-        """Return the check that a round has enough nodes for the trim, even if it waits only for the first replies."""
+        """Return the check that a round has enough nodes to tolerate ``trim`` attackers, even if it skips slow ones."""
 
         def check(strategy: CompressedStrategy, nodes: int) -> None:
             strategy.check_nodes(nodes)
@@ -350,7 +350,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         return Need(subject + waited, lambda nodes: check(self, nodes), largest_trim)
 
     def with_trim(self, trim: int) -> Self:
-        """Return a shallow copy with another ``trim``. Use it only to check node requirements, not to run rounds."""
+        """Return a shallow copy that expects ``trim`` Byzantine nodes: for checking node counts, not for running rounds."""
         (other := copy.copy(self)).trim = trim
         return other
 
@@ -374,11 +374,11 @@ class CompressedStrategy(PackedStrategy, FedAvg):
     # -- checkpoints -------------------------------------------------------------------------------------------------------
 
     def handed(self) -> dict[str, Tensor]:
-        """Return a copy of the `carried` state for `aggregate`, so that in-place edits in a skipped round do not persist."""
+        """Return a copy of the vectors kept between rounds, so that edits by `aggregate` in a skipped round do not last."""
         return {name: vector.clone() for name, vector in self.carried.items()}
 
     def state(self) -> RecordDict:
-        """Return the checkpoint state: the rejection ledger, the vectors in `carried`, and the random seed."""
+        """Return the checkpoint state: each node's rejection counts, the vectors kept between rounds, and the seed."""
         state = RecordDict({**self._server.transport.state(), self.state_record: wire.to_arrays(dict(self.carried))})
         if self.seed is not None:
             state[self.seed_record] = ConfigRecord({"seed": self.seed})
@@ -398,14 +398,14 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         self._seed_in(state)
 
     def check_carried(self, state: Mapping[str, Tensor], d: int | None = None, dtype: torch.dtype | None = None) -> None:
-        """Validate an `Outcome.state` loaded from a checkpoint; by default it must hold finite vectors of one length.
+        """Validate a checkpoint's state vectors, such as momentum; by default they must be finite and equally long.
 
         ``d`` and ``dtype`` are the model's dimension and working dtype, if known. Raises `ConfigurationError`.
         """
         check_vectors("the strategy's", state, d)
 
     def _seed_in(self, state: RecordDict) -> int | None:
-        """Return the checkpoint's seed, or the current one if the strategy has no seed or the checkpoint (0.1.0) lacks it."""
+        """Return the checkpoint's seed, or the current one if the strategy uses none or an old checkpoint lacks it."""
         if self.seed is None or not isinstance(record := state.get(self.seed_record), ConfigRecord):
             return self.seed
         if type(seed := record.get("seed")) is not int or not 0 <= seed < 2**64:

@@ -1,4 +1,4 @@
-"""A strategy that applies ByzFL's robust aggregation rules to screened updates. ByzFL is an optional dependency."""
+"""A strategy that applies the ByzFL library's robust aggregation rules to decompressed updates. ByzFL is optional."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from flwr_robustcomp.strategies.server_step import check_step_size, check_vector
 __all__ = ["ByzFL", "classes_of"]
 
 Rule = str | Mapping[str, Any]
-"""The name of one of ByzFL's classes, or a table of ``name`` and its parameters other than f."""
+"""A ByzFL rule: its class name, or a mapping of ``name`` and its parameters other than f, the Byzantine count."""
 
 _LONGEST = 2.0**60
 """The largest update norm passed to ByzFL. Beyond it, squared distances overflow float32 and some rules fail or return NaN."""
@@ -46,7 +46,7 @@ _CENTRED = "CenteredClipping"
 
 @dataclass(frozen=True)
 class _Part:
-    """The specification of a ByzFL rule. The rule is rebuilt in each round, because f can depend on the number of replies."""
+    """The specification of one ByzFL rule. It is rebuilt each round, as its Byzantine count f can depend on the replies."""
 
     component: Component
     registry: Mapping[str, Callable[..., Any]]
@@ -162,7 +162,7 @@ class ByzFL(CompressedStrategy):
         super().summary()
 
     def aggregate(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
-        """Drop the updates that fail the length screen, decompress the rest, and apply ByzFL's rules."""
+        """Drop the updates whose norm is far above the median, decompress the rest, and apply ByzFL's rules."""
         norms = dict(zip(round_.nodes, round_.norms(), strict=True))
         trim = round_.to_trim(self.trim)
         stopped = stopped_by_length(norms, trim, self.length_screen, _LONGEST)
@@ -178,7 +178,10 @@ class ByzFL(CompressedStrategy):
         return Outcome(mean.mul(self.step_size), weights, norms=norms, threshold=longest_left(norms, stopped), state=state)
 
     def _apply(self, rows: Tensor, f: int, server_round: int, centre: Tensor | None) -> tuple[Tensor, Tensor | None]:
-        """Apply the rules to ``rows``, shape (m, d), which they may overwrite; return the aggregate and the clipping centre."""
+        """Aggregate the updates ``rows``, shape (m, d), of which ``f`` may be Byzantine. The rules may overwrite them.
+
+        Returns the aggregate and the new ``centre``: CenteredClipping's state between rounds, or None without that rule.
+        """
         d = rows.shape[1]
         with seeded_torch(self.seed, "byzfl", round_=server_round):
             for part in self.parts:

@@ -37,10 +37,10 @@ __all__ = ["Decompressed"]
 
 @decompressed_aliases
 class Decompressed(StandsFor, PackedStrategy):
-    """Wrap a Flower strategy so that it works with compressed updates, which are screened and decompressed for it.
+    """Wrap a Flower strategy so that it works with compressed updates, which are validated and decompressed for it.
 
-    The inner strategy receives an ordinary dense reply, w_t - gamma Q(x), for each client that passed screening. It may build
-    its own messages; w_t is then the model that it sent to that client.
+    The inner strategy receives an ordinary dense reply, w_t - gamma Q(x), for each valid compressed update Q(x). It may build
+    its own messages; w_t, otherwise the global model, is then the model that it sent to that client.
 
     Parameters
     ----------
@@ -133,11 +133,11 @@ class Decompressed(StandsFor, PackedStrategy):
         return start_inside(self, self, self.strategy, grid, initial_arrays, *args, **kwargs)
 
     def state(self) -> RecordDict:
-        """Return the checkpoint state: the inner strategy's records and the rejection ledger."""
+        """Return the checkpoint state: the inner strategy's records, and each node's rejection counts."""
         return RecordDict({**stateful(self.strategy).state(), **self._server.transport.state()})
 
     def restore(self, state: RecordDict) -> None:
-        """Resume from a checkpoint made by `state`; raise `ConfigurationError` if its ledger is missing or invalid."""
+        """Resume from a checkpoint made by `state`; raise `ConfigurationError` if it lacks valid rejection counts."""
         stateful(self.strategy).restore(state)
         self._server.transport.restore(state)
 
@@ -164,7 +164,7 @@ class Decompressed(StandsFor, PackedStrategy):
         )
 
     def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> tuple[ArrayRecord | None, MetricRecord | None]:
-        """Screen, decompress, and let the inner strategy aggregate."""
+        """Validate and decompress the replies, and let the inner strategy aggregate them."""
         result = self._server.aggregate_train(server_round, replies, Defence("Decompressed", step_size=self.step_size))
         return result.arrays, MetricRecord({**(result.metrics or {}), **self.history.publish(result.report, result.screened)})
 

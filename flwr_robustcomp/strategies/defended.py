@@ -1,4 +1,4 @@
-"""Lazy decoding of a round's updates for aggregation, either as sent (`Decoded`) or after the defence (`Defended`)."""
+"""Lazy decompression of a round's updates: as sent (`Decoded`), or after Byzantine filtering and clipping (`Defended`)."""
 
 from __future__ import annotations
 
@@ -33,18 +33,18 @@ _NO_SUM = (
 
 
 def sizes_of(updates: Sequence[Update], counted: Mapping[int, float]) -> dict[int, int]:
-    """Return an integer example count for each node id: its entry in ``counted``, or else the median reported count."""
+    """Return each node's example count: the one that the defence used (``counted``), or else the median reported count."""
     median = statistics.median_low(update.weight for update in updates)
     return {update.node_id: max(1, round(counted.get(update.node_id, median))) for update in updates}
 
 
 @dataclass
 class Decoded:
-    """A round's accepted updates when no defence runs. Each is decoded on first access and cached.
+    """A round's accepted updates, without Byzantine filtering. Each is decompressed on first access and cached.
 
-    ``sizes`` are the example counts by node id. ``changed`` collects the arrays in which a decoded reply differs from w_t. With
-    ``differences``, a reply holds the node's update instead of its model. ``clipped`` is set if Flower's DP clipping will read
-    the replies.
+    ``sizes`` are the example counts by node id. ``changed`` collects the names of the arrays in which a decoded reply differs
+    from the global model. With ``differences``, a reply holds the node's update instead of its model. ``clipped`` is set if
+    Flower's differential privacy clipping will read the replies.
     """
 
     screened: Screened
@@ -65,11 +65,11 @@ class Decoded:
         return self.screened.accepted
 
     def mean(self) -> NextModel:
-        """Return the next model, computed from the packed updates."""
+        """Return the next model, computed from the compressed updates. Only the subclass `Defended` implements this."""
         raise NotImplementedError("without a defence the app's strategy combines the updates")
 
     def model_of(self, node: int, update: Update | None) -> dict[str, Tensor]:
-        """Return a node's decoded model in dtypes that NumPy supports. If ``update`` is None, the model is unchanged."""
+        """Return a node's local model, rebuilt from its update, in NumPy's dtypes; for None, the model that it was sent."""
         if node not in self.models:
             request = self.expected.of(node)
             model = self._decode(update) if update else self._unchanged(request)
@@ -91,10 +91,11 @@ class Decoded:
 
 @dataclass
 class Defended(Decoded):
-    """The updates that the defence kept, with its clipping applied. `mean` is their mean, weighted by ``sizes``.
+    """The updates that the Byzantine defence kept, clipped and decoded on demand. `mean` weights them by example count.
 
-    Every decoded reply gets the aggregated ``buffers`` and the majority's weight ties. Under differential privacy each node
-    keeps its buffers, because a median's sensitivity differs from the mean's; they then count towards its update's norm.
+    Every decoded reply gets the aggregated ``buffers`` (uncompressed arrays, such as BatchNorm statistics), and the tied
+    weights that most nodes report. Under differential privacy each node keeps its own buffers, because a median's sensitivity
+    differs from the mean's; they then count towards its update's norm.
     """
 
     outcome: Outcome
@@ -112,11 +113,11 @@ class Defended(Decoded):
 
     @property
     def is_whole(self) -> bool:
-        """Whether all updates that the defence kept are still accepted; the host can reject some afterwards."""
+        """Whether no update that the defence kept has been rejected since, as happens if it breaks the app's strategy."""
         return self._kept <= {update.node_id for update in self.screened.accepted}
 
     def mean(self) -> NextModel:
-        """Return the next model, by applying the defence's step; raise `SkippedRound` if it overflows."""
+        """Return the next model: the current one minus the defence's aggregate. Raise `SkippedRound` if it overflows."""
         round_ = self.finish.round_
         arrays = stepped(self.finish.start, round_.layout, round_.spans, self.outcome.step, self.step_size)
         if (model := self.finish(arrays, self.buffers)) is None:
@@ -124,7 +125,7 @@ class Defended(Decoded):
         return model
 
     def unfinished_mean(self) -> ArrayRecord:
-        """Return the mean model before `Finish`, for a server optimiser. It is at least float32: float16 loses small steps."""
+        """Return the raw mean of the kept models for a server optimiser, in at least float32: float16 loses small steps."""
         round_, start = self.finish.round_, self.finish.start
         arrays = stepped(start, round_.layout, round_.spans, self.outcome.step, self.step_size)
         moved = {name: array.clone() for name, array in arrays if name not in self.buffers}

@@ -25,7 +25,7 @@ __all__ = ["Handed"]
 
 
 class Handed:
-    """The lazily decoded replies for one call of the app's strategy, and the result of its inherited Flower aggregation.
+    """The dense replies, decoded on demand, for one call of the app's ``aggregate_train``, and Flower's result for them.
 
     Under differential privacy every sampled node gets a reply, because the noise is calibrated to a fixed number of them. A
     trimmed, rejected or missing update becomes the unchanged model, and missing metrics are filled with medians.
@@ -33,9 +33,9 @@ class Handed:
     Attributes
     ----------
     untouched : bool
-        Whether the inherited Flower method received exactly these replies, unmodified.
+        Whether the app passed exactly these replies, unmodified, to Flower's method (``super().aggregate_train``).
     finished : NextModel or None
-        That method's result, if it has already passed through `Finish`.
+        That method's result, if it has already been post-processed by `Finish`.
     """
 
     def __init__(self, decoded: Decoded) -> None:
@@ -91,7 +91,7 @@ class Handed:
         return key, metrics
 
     def errors(self) -> list[Message]:
-        """Return an error reply for each rejected node that has no other reply."""
+        """Return a Flower error reply for each rejected node, unless it already has one of the dense `replies`."""
         requests = self.decoded.expected.requests
         rejections = {rejection.node_id: rejection for rejection in self.decoded.screened.rejected}
         return [
@@ -101,7 +101,7 @@ class Handed:
         ]
 
     def correct(self, outliers: Iterable[Outlier]) -> None:
-        """Replace each outlier in the replies with its clipped value, or remove it. Indices refer to the accepted updates."""
+        """Clip or remove outlying metric and config values in the replies. Outliers index the accepted updates."""
         accepted = self.decoded.screened.accepted
         for outlier in outliers:
             node = accepted[outlier.index].node_id
@@ -128,10 +128,11 @@ class Handed:
         return True
 
     def as_sent(self, contents: Sequence[RecordDict] | None = None, *, bare: bool = False) -> list[RecordDict]:
-        """Return the input for a metrics function: the original records behind ``contents``, by default of all replies.
+        """Return the reply contents as the nodes sent them, for the app's metrics aggregation function.
 
-        Abstaining nodes are included, and so are trimmed nodes unless the strategy selected a subset. Metrics that the strategy
-        edited keep its edits. ``bare`` omits the models, for a function that does not read them.
+        ``contents`` are the decoded ones that the strategy selected; by default all. Nodes with zero examples are added, and so
+        are nodes that the defence dropped, unless the strategy selected a subset. Metrics that the strategy edited keep its
+        edits. ``bare`` omits the models, for a function that does not read them.
         """
         screened, expected = self.decoded.screened, self.decoded.expected
         updates: Sequence[Update] = screened.accepted
@@ -144,11 +145,11 @@ class Handed:
         return contents_as_sent([*updates, *screened.abstentions], expected, bare=bare)
 
     def note_result(self, arrays: ArrayRecord, finished: NextModel | None) -> None:
-        """Record the arrays that the inherited Flower method returned, and the matching finished model, if any."""
+        """Remember the arrays that Flower's own aggregation returned and, if any, their post-processed version."""
         self._result, self.finished = stored_bytes(arrays), finished
 
     def is_inherited(self, arrays: ArrayRecord) -> bool:
-        """Whether ``arrays`` are the unmodified result of the inherited Flower method, compared by identity."""
+        """Whether ``arrays`` are the very objects that Flower's own aggregation returned, unmodified by the app."""
         stored = stored_bytes(arrays)
         return stored.keys() == self._result.keys() and all(data is self._result[name] for name, data in stored.items())
 

@@ -45,14 +45,15 @@ Aggregate = tuple[ArrayRecord | None, Any]
 """The return value of a strategy's ``aggregate_train``: arrays and metrics."""
 
 _RETRIES = 2
-"""Retries of a failed aggregation: one without the replies that lack usual entries, one without those with extra entries."""
+"""How often a failed aggregation is retried: without the replies that lack usual entries, then without those with extras."""
 
 
 @dataclass(frozen=True)
 class Combined:
     """The result of aggregation: the next model, or the reason why the round is skipped.
 
-    With ``quorum``, `Policy.patience` counts the round as a success. With ``counted``, its updates are reported as kept.
+    If ``quorum`` is false, the round counts towards aborting the run (`Policy.patience`). If ``counted`` is false, the report
+    lists no update as kept.
     """
 
     model: NextModel | None = None
@@ -64,7 +65,10 @@ class Combined:
 
 @dataclass(frozen=True)
 class _Attempt:
-    """The result of one call of the app's strategy. A retry rejects the ``odd`` replies and clips the ``unbounded`` values."""
+    """The result of one call of the app's ``aggregate_train``, with what a retry would change.
+
+    A retry rejects the ``odd`` replies, which differ from the majority, and clips the outlying metrics in ``unbounded``.
+    """
 
     combined: Combined
     error: Exception | None = None
@@ -75,8 +79,8 @@ class _Attempt:
 class Host:
     """Runs the app's strategy (Message API), which samples, builds the messages, and aggregates updates and metrics.
 
-    Its ``aggregate_train`` receives lazily decoded replies (`Handed`). If it passes them unchanged to Flower's averaging, the
-    defence's mean of the packed updates is used instead.
+    Its ``aggregate_train`` receives replies that are decompressed when read (`Handed`). If it passes them unchanged to Flower's
+    averaging, the Byzantine defence's mean, computed on the compressed updates, is used instead.
 
     Attributes
     ----------
@@ -106,7 +110,7 @@ class Host:
             ledger.policy = replace(ledger.policy, quarantine_after=None)
 
     def __getstate__(self) -> dict[str, Any]:
-        """Leave out the current call, which may hold a Grid."""
+        """Return the state for pickling, without the arguments of the call in progress, which may hold a Grid."""
         return {**vars(self), "call": {}}
 
     @property
@@ -126,11 +130,11 @@ class Host:
 
     @property
     def may_sum(self) -> bool:
-        """Whether the app's aggregation code might accumulate the replies' arrays across rounds."""
+        """Whether the app's own aggregation code might add up the replies' arrays over rounds, as SCAFFOLD does."""
         return self.has_own_code and not (self.differences or self.replaced or self.private)
 
     def sampling(self) -> dict[str, Any]:
-        """Return the strategy's current sampling options and keys, by their names in the new API."""
+        """Return the strategy's current sampling options and record keys, by their names in Flower's Message API."""
         return {"min_train_nodes": 1, "min_available_nodes": 1} | sampling_of(self.core)
 
     def _run(self, strategy: Any, method: str, *args: Any) -> Any:
@@ -174,7 +178,7 @@ class Host:
             self._warn_once("further records", changed)
 
     def combine(self, decoded: Decoded, trim: int, reports: Sequence[RoundReport]) -> Combined:
-        """Aggregate with the app's strategy, and apply `Finish` to its model.
+        """Aggregate with the app's strategy, assuming ``trim`` Byzantine replies, and post-process its model (`Finish`).
 
         On failure, reject the replies whose records differ from the majority's, clip outlying metrics, and retry. A
         differential privacy wrapper is never retried, because its noise must be drawn once. If all attempts fail, the round is
@@ -205,10 +209,11 @@ class Host:
         return attempt.combined
 
     def _attempt(self, decoded: Decoded, trim: int, *, labels: bool) -> _Attempt:
-        """Call the app's strategy once, and roll back its attributes if the call fails.
+        """Call the app's ``aggregate_train`` once; restore the strategy's attributes if it fails or must be retried.
 
-        Outlying metrics are clipped first, unless the strategy last returned Flower's aggregate unchanged: a strategy that only
-        logs metrics sees them as sent. Outliers that may be ids or flags are clipped only with ``labels``, the last resort.
+        Outlying metrics are clipped before the call, because the app's code may weight by them. There are two exceptions. A
+        strategy that last returned Flower's own aggregate is taken only to log metrics, and gets them as sent. Small integers,
+        which may be ids or flags, are also left alone. ``labels``, the last resort, lifts both exceptions.
         """
         before = [(layer, _attributes(layer)) for layer in layers_of(self.strategy)]
         handed, all_outliers = Handed(decoded), self._outliers(decoded, trim)
@@ -242,9 +247,10 @@ class Host:
         return attempt
 
     def _odd_ones(self, decoded: Decoded, trim: int = 0) -> dict[int, str]:
-        """Describe, by node id, how replies differ from the majority in structure. Missing entries take priority over extra.
+        """Find the replies whose records are structured unlike the majority's; return a description by node id.
 
-        If all replies have the same structure, flag up to ``trim`` replies that hold a rare non-numeric value.
+        If some replies lack entries, only those are returned. If all have the same structure, up to ``trim`` replies that hold
+        a rare non-numeric value are returned.
         """
         replies = Handed(decoded).replies
         nodes, contents = list(replies), [reply.content for reply in replies.values()]
@@ -260,7 +266,7 @@ class Host:
         return self.has_own_code and not compares
 
     def _outliers(self, decoded: Decoded, trim: int) -> list[Outlier]:
-        """Return the outlying numbers in the replies' records, if the strategy might use any as aggregation weights."""
+        """Return the replies' outlying metric and config values, if the strategy might use any as aggregation weights."""
         core, accepted = self.core, decoded.screened.accepted
         # QFedAvg weights by the power q of the loss, and divides by the power q - 1. This factor changes either by 2 at most.
         weights = {core.train_loss_key: 2 ** (1 / max(1, core.q))} if isinstance(core, QFedAvg) else {}
@@ -306,7 +312,7 @@ class Host:
         return result
 
     def _twin(self, attributes: Mapping[str, Any], inherited: Inherited) -> Any:
-        """Return a `twin` of the strategy with these attributes and inherited methods replaced, if it derives from FedAvg."""
+        """Return a proxy of the strategy with these attributes and Flower methods replaced; a non-FedAvg one as it is."""
         *wrappers, core = layers_of(self.strategy)
         if not isinstance(core, self.base):
             return self.strategy
@@ -324,9 +330,10 @@ class Host:
     def _inherited(
         self, handed: Handed, run: Callable[[ArrayRecord | None], Aggregate], sum_up: Callable[[], Any]
     ) -> Aggregate:
-        """Replace the inherited Flower aggregation, and use the mean of the packed updates where possible.
+        """Run in place of Flower's ``aggregate_train`` when the app's strategy calls it; avoid decompression if possible.
 
-        ``run`` calls Flower's original method: on the replies if given None, and otherwise on a precomputed mean.
+        ``run`` calls Flower's original method: on the replies if given None, and otherwise on a mean computed from the
+        compressed updates. ``sum_up`` aggregates the metrics alone.
         """
         decoded, ancestors = cast("Defended", handed.decoded), type(self.core).__mro__
         flowers, defended = flower_class(ancestors[0]), decoded.defended and not self.private
@@ -348,7 +355,7 @@ class Host:
         return arrays, metrics
 
     def _finished(self, handed: Handed, arrays: ArrayRecord | None, metrics: Mapping[str, Any]) -> Combined:
-        """Validate and finish the strategy's result; skip the round if it is empty, or it or the state is not finite."""
+        """Post-process the strategy's model; skip the round if it is missing, or if it or the state is not finite."""
         expected, counted = handed.decoded.expected, self.wrapper is not None
         if not arrays:  # a strategy with a model for each group of nodes need not return a global one
             return Combined(None, metrics, "the inner strategy gave no result", bool(expected.personal), counted)
@@ -360,7 +367,7 @@ class Host:
         return Combined(model, metrics)
 
     def _finish(self, handed: Handed, arrays: ArrayRecord, buffers: Mapping[str, Any] | None = None) -> NextModel | None:
-        """Apply the round's `Finish`, unless the strategy changed array names or shapes. Return None for a non-finite model."""
+        """Post-process the strategy's model (`Finish`), unless it changed array names or shapes; None if not finite."""
         decoded, tensors = handed.decoded, {name: wire.view_dense(array) for name, array in arrays.items()}
         start, layout = decoded.finish.start, decoded.expected.layout
         if tensors.keys() != start.keys() or any(tensors[name].shape != start[name].shape for name in start):
@@ -412,7 +419,7 @@ class Host:
             LOG.warning("\t> outliers in these %s are clipped or removed for %s: %s", what, type(self.strategy).__name__, shown)
 
     def _log_way(self, decoded: Decoded) -> None:
-        """Log whether the strategy causes updates to be decompressed, in the first round and whenever that changes."""
+        """Log whether the app's strategy forces the updates to be decompressed: in the first round, and on any change."""
         name, dense = type(self.strategy).__name__, bool(decoded.models)
         if self._dense == dense:
             return

@@ -1,4 +1,4 @@
-"""signSGD with majority vote (Bernstein et al. 2019), the paper's comparison."""
+"""signSGD with majority vote (Bernstein et al. 2019), the baseline in Ghosh et al. 2020."""
 
 from __future__ import annotations
 
@@ -57,6 +57,6 @@ class SignMajorityVote(CompressedStrategy):
         super().summary()
 
     def aggregate(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
-        """Count votes, step by the majority's sign."""
+        """Return the majority's sign in each coordinate as the step."""
         ballots = [1.0] * len(round_)
         return Outcome(round_.sum(ballots).sign_(), ballots, self.step_size)

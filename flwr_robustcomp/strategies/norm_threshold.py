@@ -1,4 +1,4 @@
-"""Robust compressed gradient descent: Algorithms 1, 2 and 3 of the paper as one Flower strategy."""
+"""Robust compressed gradient descent: Algorithms 1, 2 and 3 of Ghosh et al. 2020 as one Flower strategy."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ __all__ = ["NormSource", "NormThreshold", "Weighting"]
 
 
 NormSource = Literal["compressed", "reported"]
-"""Sort by ||Q(x)||_q, which the server computes (Algorithm 2), or by the reported ||x||_q if that is larger (Algorithm 1)."""
+"""Which norm ranks an update: that of the compressed update (Algorithm 2), or the client's report if larger (Algorithm 1)."""
 
 
 class NormThreshold(CompressedStrategy):
     """Drop the updates of largest norm and average the rest in the compressed domain.
 
     With ``trim=0`` it is vanilla compressed gradient descent; with error feedback on the clients and ``trim=0`` it is
-    Algorithm 3; with both it is the thresholded error feedback of the paper's experiments.
+    Algorithm 3 of Ghosh et al. 2020; with error feedback and a positive ``trim`` it is the variant in their experiments.
 
     Parameters
     ----------
@@ -112,7 +112,7 @@ class NormThreshold(CompressedStrategy):
         return replace(super()._defence(), believes_sizes=self.weighting == "examples")
 
     def check_nodes(self, nodes: int) -> None:
-        """Raise `ConfigurationError` unless ``nodes`` exceeds twice the trim."""
+        """Raise `ConfigurationError` unless ``nodes`` exceeds twice the number of updates to drop."""
         super().check_nodes(nodes)
         require(2 * trim_of(self.trim, nodes) < nodes, "trim", self.trim, f"less than half of {nodes} replies")
 
@@ -121,7 +121,7 @@ class NormThreshold(CompressedStrategy):
         return trim_of(self.trim, nodes), self.norm_order
 
     def outside_theory(self, layout: Layout, nodes: int, adversary: Adversary = "arbitrary") -> tuple[int, str] | None:
-        """Return a log level and a message if the paper's theorem does not cover this run, else None (`guarantee_line`)."""
+        """Return a log level and a message if the theorem of Ghosh et al. 2020 does not cover this run; otherwise None."""
         return guarantee_line(
             self.packing,
             layout,
@@ -134,7 +134,7 @@ class NormThreshold(CompressedStrategy):
 
     @property
     def theorem(self) -> Theorem:
-        """The number of the paper's theorem that applies: 1 for reported norms, 2 for norms of compressed updates."""
+        """The theorem of Ghosh et al. 2020 that applies: 1 for client-reported norms, 2 for those of compressed updates."""
         return 1 if self.norm == "reported" else 2
 
     def summary(self) -> None:
@@ -156,7 +156,7 @@ class NormThreshold(CompressedStrategy):
 
     @in_content_order
     def aggregate(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
-        """Drop the ``trim`` updates of largest norm, and average the rest in packed form (line 6 of the paper's algorithm)."""
+        """Drop the ``trim`` updates of largest norm, and average the rest in compressed form (the algorithm's line 6)."""
         trim, m = round_.to_trim(self.trim), len(round_)
         if 2 * trim >= m:
             raise SkippedRound(f"trimming {trim} needs more than {2 * trim} accepted replies, got {m}")

@@ -20,7 +20,7 @@ Source = Literal["server", "nodes"]
 
 
 class EvaluationMetrics(dict[str, Any]):
-    """The metrics that an `Observer` receives, with their ``source``."""
+    """Evaluation metrics as an `Observer` receives them: a dict whose ``source`` attribute is "server" or "nodes"."""
 
     def __init__(self, metrics: Metrics, source: Source) -> None:
         super().__init__(metrics)
@@ -43,7 +43,7 @@ class MetricNames:
         self._owners: dict[str, Source] = {}
 
     def label(self, metrics: Metrics, source: Source) -> EvaluationMetrics:
-        """Return the metrics under names that the other source does not use."""
+        """Return the metrics, prefixing a name with ``source`` ("server" or "nodes") if the other one used it first."""
         labelled = {
             name if self._owners.setdefault(name, source) == source else f"{source}/{name}": value
             for name, value in metrics.items()

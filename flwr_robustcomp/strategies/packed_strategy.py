@@ -1,4 +1,4 @@
-"""`PackedStrategy`, the base of the Flower strategies that adapt a `Server`."""
+"""`PackedStrategy`, the base of the Flower strategies that receive compressed updates and delegate rounds to a `Server`."""
 
 from __future__ import annotations
 
@@ -47,7 +47,10 @@ def of_transport(name: str) -> Any:
 def _begun_arguments(
     server: PackedStrategy, start: Callable[..., Any], args: Sequence[Any], options: Mapping[str, Any], whole: bool | None
 ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Return the arguments for a user's ``start``, with the Grid wrapped by `begin` and ``evaluate_fn`` by `observed`."""
+    """Return the positional and keyword arguments for a user's ``start``, with the Grid and ``evaluate_fn`` wrapped.
+
+    The Grid then enforces deadlines and download limits (`begin`, which takes ``whole``), and metrics reach the `Observer`.
+    """
     named = start_arguments(start, args, options)
     for name, value in named.items():
         if name == "evaluate_fn" and callable(value):
@@ -70,7 +73,7 @@ def _begun(start: Callable[..., Result]) -> Callable[..., Result]:
 
 
 def start_inside(outer: Strategy, server: PackedStrategy, inner: Strategy, *args: Any, **options: Any) -> Result:
-    """Call the ``inner`` strategy's ``start``, with its configure, aggregate and summary methods taken from ``outer``."""
+    """Run ``inner``'s ``start`` with the round methods of ``outer``, and the deadlines and observer of ``server``."""
     start = twin(inner, {name: getattr(outer, name) for name in _OF_A_ROUND}).start
     whole = is_overridden(inner, "start") or is_overridden(outer, "aggregate_train", "aggregate_evaluate")
     args, options = _begun_arguments(server, start, args, options, whole)
@@ -89,7 +92,7 @@ def _with_final_model(result: Result, initial: ArrayRecord) -> Result:
 
 
 class StandsFor:
-    """Mixin for wrappers: once ``_host`` is set, reads and writes of unknown attributes go to the app's strategy."""
+    """Mixin for strategy wrappers: once constructed, they forward reads and writes of unknown attributes to the wrapped one."""
 
     strategy: Any
     _host: Host
@@ -112,7 +115,7 @@ class StandsFor:
 
 
 class PackedStrategy(Strategy):
-    """Common interface of the strategies that receive packed updates: `CompressedStrategy` and `Decompressed`."""
+    """Common interface of the strategies that receive compressed updates: `CompressedStrategy` and `Decompressed`."""
 
     packing: Packing = of_transport("packing")
     arrivals: Arrivals = of_transport("arrivals")
@@ -122,7 +125,7 @@ class PackedStrategy(Strategy):
     _train_config: Mapping[str, float] = {}  # joins the config of every training round
 
     def __init_subclass__(cls, **options: Any) -> None:
-        """Wrap a subclass's ``start`` so that it runs on the Grid from `begin`, even if it never calls ``super()``."""
+        """Wrap a subclass's ``start``, so that deadlines and download limits apply even if it never calls ``super()``."""
         super().__init_subclass__(**options)
         if is_user_code(cls.start):
             cls.start = _begun(cls.start)  # type: ignore[method-assign]
@@ -132,7 +135,7 @@ class PackedStrategy(Strategy):
         self.ledger, self.reports = transport.history.ledger, transport.history.reports
 
     def begin(self, grid: Grid, timeout: float | None = 3600, *, whole: bool | None = None) -> Grid:
-        """Prepare a run, as `start` does, and return a Grid that enforces `Arrivals` and the download limits.
+        """Prepare a run, as `start` does, and return a Grid that enforces reply deadlines and download limits.
 
         Call this if a wrapper or your own loop runs the rounds: ``wrapper.start(strategy.begin(grid), ...)``. To wrap the Grid,
         wrap the result: ``strategy.start(MyGrid(strategy.begin(grid)), ...)``. ``timeout`` is in seconds per round.
@@ -180,11 +183,11 @@ class PackedStrategy(Strategy):
         return evaluate
 
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> MetricRecord | None:
-        """Aggregate the metrics of the replies that pass screening, and add the numbers of accepted and rejected replies."""
+        """Aggregate the metrics of the valid evaluation replies, and add the numbers of accepted and rejected replies."""
         return self._server.aggregate_evaluate(server_round, replies, self._summed_up)
 
     def _summed_up(self, server_round: int, accepted: Sequence[Evaluation]) -> MetricRecord:
-        """Aggregate the evaluation metrics. Used only if no app strategy is wrapped."""
+        """Aggregate the evaluation metrics. Not called if this object wraps the app's own strategy, which then does so."""
         return MetricRecord()
 
     # -- optional hooks, with their defaults ---------------------------------------------------------------------------------
@@ -200,14 +203,14 @@ class PackedStrategy(Strategy):
         """Seed the strategy's randomness, if it has any, to make a run reproducible."""
 
     def trimmed_by_norm(self, nodes: int) -> tuple[int, float] | None:
-        """Return how many of ``nodes`` replies are trimmed by norm, and the norm's order; None if norms trim nothing.
+        """Return how many of ``nodes`` replies the strategy drops by norm, and the norm's order; None if it never does.
 
         Simulated attacks need both values to stay below the threshold.
         """
         return None
 
     def estimate_of(self, node_id: int) -> Tensor | None:
-        """Return the running estimate, shape (d,), to which a node's next reply is added; None if the server keeps none."""
+        """Return the server's running estimate of a node's update, as in EF21, shape (d,); None if it keeps none."""
         return None
 
     def outside_theory(self, layout: Layout, nodes: int, adversary: Adversary = "arbitrary") -> tuple[int, str] | None:

@@ -1,4 +1,4 @@
-"""`Policy`: quorum, patience and quarantine."""
+"""`Policy`: how many valid replies a round needs, when to abort a run, and when to stop sampling a faulty node."""
 
 from __future__ import annotations
 
@@ -79,9 +79,10 @@ class Policy:
         return None if accepted >= needed else f"the quorum is {needed} of {asked} nodes, and {accepted} replies were accepted"
 
     def to_trim(self, trim: int | float, rejected: Sequence[Rejection], accepted: int, left_out: int = 0) -> int:
-        """Return how many of the accepted replies to trim.
+        """Return how many of the ``accepted`` replies to drop as Byzantine, for a configured count or fraction ``trim``.
 
-        If that would be half or more, malformed replies are deducted from an integer trim, so that they cannot stall the run.
+        If that would be half or more, an integer ``trim`` is lowered by the malformed replies and by ``left_out`` further
+        faulty nodes, so that they cannot stall the run.
         """
         count = trim_of(self.left_to_trim(trim, rejected, left_out=left_out), accepted)
         short = 2 * count >= accepted
@@ -90,9 +91,9 @@ class Policy:
     def left_to_trim(
         self, trim: int | float, rejected: Sequence[Rejection], left_out: int = 0, *, short: bool = False
     ) -> int | float:
-        """Return an integer ``trim`` minus the senders of malformed replies, and minus ``left_out`` further faulty nodes.
+        """Return the Byzantine count ``trim``, minus the senders of malformed replies and ``left_out`` other faulty nodes.
 
-        This applies only with ``rejected_spend_trim``, or if a filter is ``short`` of replies. A fraction is never reduced.
+        This happens only with ``rejected_spend_trim``, or if a filter is ``short`` of replies. A fraction is never reduced.
         """
         if not (self.rejected_spend_trim or short) or isinstance(trim, float):
             return trim

@@ -1,4 +1,4 @@
-"""`Protected`: the app's strategy behind compression and a defence, as `configured_strategy` builds it."""
+"""`Protected`, which adds compression and a Byzantine defence to the app's own strategy. `configured_strategy` builds it."""
 
 from __future__ import annotations
 
@@ -23,12 +23,15 @@ T = TypeVar("T")
 
 
 class Facade(StandsFor):
-    """Proxy for the app's strategy. Attributes are looked up on that strategy first, and then on its defence."""
+    """Proxy for the app's strategy. Attributes that it lacks are looked up on the robust strategy that defends it."""
 
     defence: CompressedStrategy
 
     def _stand_for(self, host: Host, defence: CompressedStrategy) -> None:
-        """Attach the host to the defence. Evaluation replies need example counts only if Flower's code weights by them."""
+        """Become the proxy of the app's strategy, which ``host`` runs, and put ``defence`` in front of that strategy.
+
+        Evaluation replies then need example counts only if Flower's code weights by them.
+        """
         function = getattr(host.core, "evaluate_metrics_aggr_fn", None)
         custom_evaluation = any(is_overridden(layer, "aggregate_evaluate") for layer in layers_of(host.strategy))
         defence._server.transport.evaluation.weight_required = not custom_evaluation and function is not median_metrics
@@ -42,9 +45,9 @@ class Facade(StandsFor):
 class Protected(Facade, Strategy):
     """Wrap the app's strategy in a Byzantine defence, so that it aggregates only filtered and clipped updates.
 
-    The defence receives, screens and filters the replies. The strategy's ``aggregate_train`` then gets the kept replies, with
+    The defence receives, validates and filters the replies. The strategy's ``aggregate_train`` then gets the kept replies, with
     the defence's weights as example counts, and an error reply for each rejected one. Arrays are decoded and clipped when they
-    are read. If the replies reach Flower's averaging unchanged, the defence's mean of the packed updates is used instead.
+    are read. If the replies reach Flower's averaging unchanged, the defence's mean of the compressed updates is used instead.
 
     Parameters
     ----------
@@ -61,7 +64,7 @@ class Protected(Facade, Strategy):
 
     @property  # type: ignore[misc]
     def __class__(self) -> type:
-        """The defence's class, so that ``isinstance`` also matches it. This object proxies the defence's attributes."""
+        """The class of the robust strategy inside, whose attributes this object proxies, so that ``isinstance`` matches."""
         return type(vars(self).get("defence", self))
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -77,7 +80,7 @@ class Protected(Facade, Strategy):
         self.defence.summary()
 
     def _through(self, method: Callable[..., T], arguments: tuple[Any, ...], args: Any, options: Any) -> T:
-        """Call a method of the defence, and forward the extra ``args`` and ``options`` to the app strategy's method."""
+        """Call the defence's ``method`` with ``arguments``; ``args`` and ``options`` go on to the app strategy's method."""
         self._host.call = {"args": args, "options": options}
         try:
             return method(*arguments)
@@ -87,7 +90,7 @@ class Protected(Facade, Strategy):
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid, *args: Any, **options: Any
     ) -> Iterable[Message]:
-        """Return the app strategy's training messages, with the model packed for the downlink."""
+        """Return the app strategy's training messages, with the model compressed for sending."""
         return self._through(self.defence.configure_train, (server_round, arrays, config, grid), args, options)
 
     def aggregate_train(
@@ -99,13 +102,13 @@ class Protected(Facade, Strategy):
     def configure_evaluate(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid, *args: Any, **options: Any
     ) -> Iterable[Message]:
-        """Return the app strategy's evaluation messages, with the model packed for the downlink."""
+        """Return the app strategy's evaluation messages, with the model compressed for sending."""
         return self._through(self.defence.configure_evaluate, (server_round, arrays, config, grid), args, options)
 
     def aggregate_evaluate(
         self, server_round: int, replies: Iterable[Message], *args: Any, **options: Any
     ) -> MetricRecord | None:
-        """Screen the evaluation replies, and let the app's strategy aggregate their metrics."""
+        """Validate the evaluation replies, and let the app's strategy aggregate their metrics."""
         return self._through(self.defence.aggregate_evaluate, (server_round, replies), args, options)
 
     def state(self) -> RecordDict:
@@ -113,7 +116,7 @@ class Protected(Facade, Strategy):
         return RecordDict({**stateful(self.strategy).state(), **self.defence.state(), **combining_record(self)})
 
     def restore(self, state: RecordDict) -> None:
-        """Resume from `state`."""
+        """Resume the app's strategy and the defence from a checkpoint made by `state`."""
         with as_released(self, state, keep=True):
             stateful(self.strategy).restore(state)
             self.defence.restore(state)
@@ -126,5 +129,5 @@ class Protected(Facade, Strategy):
 
 
 def server_of(strategy: Strategy) -> Strategy:
-    """Return the strategy that handles the messages: the defence of a `Protected`, or else ``strategy`` itself."""
+    """Return the strategy that handles the messages: the robust one inside a `Protected` wrapper, or else ``strategy``."""
     return strategy.defence if isinstance(strategy, Protected) else strategy

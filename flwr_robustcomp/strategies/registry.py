@@ -64,7 +64,7 @@ STEPS: dict[str, type[ServerStep]] = {"adam": Adam, "damped-newton": DampedNewto
 
 
 def find_strategy(field: str, name: str) -> Callable[..., FedAvg]:
-    """Return the strategy class for a name or an import path; raise `ConfigurationError` if there is none."""
+    """Return the strategy class for a name or an import path, or raise a `ConfigurationError` that names the key ``field``."""
     if name in TREE_NAMES:
         raise ConfigurationError(f"{field} must average arrays, got {name!r}: {TREES_REFUSED}")
     return resolve(field, ChainMap[str, Any](OURS, FLOWER_STRATEGIES), name, base=FedAvg)
@@ -132,16 +132,16 @@ def build_strategy(
 
 @functools.cache
 def _reserved(factory: Callable[..., FedAvg]) -> set[str]:
-    """Return the constructor parameters that a config table may not set.
+    """Return the strategy's constructor parameters that its table in a run config or a scenario may not set.
 
-    They include ``norm_order`` unless the subclass declares it: otherwise every reply would be rejected for lacking a norm.
+    They include ``norm_order`` unless the subclass declares it: setting it would reject every reply that reports no norm.
     """
     owners = [cls for cls in factory.__mro__ if "norm_order" in inspect.signature(cls.__init__).parameters]  # type: ignore[attr-defined]
     return {*_RESERVED, "norm_order"} if owners[:1] == [CompressedStrategy] else _RESERVED
 
 
 def _check_root(name: str, factory: Callable[..., FedAvg], options: Mapping[str, Any]) -> None:
-    """Raise `ConfigurationError` if a trusted ``root`` is given to a strategy that does not accept one."""
+    """Raise `ConfigurationError` if ``options`` hold a ``root`` (FLTrust's server training) that the strategy cannot take."""
     if "root" in options:
         allowed = f"left out with the strategy {name!r} (robust-compressed has filters that look at one)"
         require("root" in inspect.signature(factory).parameters, "root", options["root"], allowed)

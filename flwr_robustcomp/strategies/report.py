@@ -1,4 +1,4 @@
-"""`RoundReport`: the nodes that a round kept, trimmed and rejected, with the reasons."""
+"""`RoundReport`: whose updates a round kept, dropped as suspect (trimmed) or rejected as invalid, with the reasons."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _Key = TypeVar("_Key", int, str)
 
 
 def node_label(node: int, names: Mapping[int, str] | None) -> str:
-    """Return a node's name in the roster, or else its id."""
+    """Return a node's display name from ``names``, or else its id."""
     return printable(names[node]) if names and node in names else str(node)
 
 
@@ -66,7 +66,7 @@ _HEAD, _TAIL = 160, 280
 
 
 class Reason(StrEnum):
-    """The reasons for which screening rejects a reply.
+    """The reasons for which the server rejects a reply as invalid.
 
     Examples
     --------
@@ -97,7 +97,7 @@ UNAVAILABLE = frozenset({3, 4, 5})
 
 @dataclass(frozen=True, slots=True)
 class Rejection:
-    r"""A reply that failed screening, with its sender and the reason.
+    r"""A reply that failed validation, with its sender and the reason.
 
     Attributes
     ----------
@@ -182,7 +182,7 @@ class RoundReport:
     trimmed : dict of int to float
         The norms of the updates that filters dropped, by node id.
     rejected : tuple of Rejection
-        Replies that failed screening.
+        Replies that failed validation.
     threshold : float or None
         The largest kept norm, if updates were selected by norm; otherwise None.
     bytes_received : int
@@ -192,7 +192,7 @@ class RoundReport:
     quorum : bool
         Whether enough replies were accepted for the `Policy` and the filters.
     delta : float or None
-        Median of 1 - ||Q(p) - p||^2 / ||p||^2, as reported by accepted replies (``CompressionMod(report_delta=True)``).
+        Median contraction factor 1 - ||Q(p) - p||^2 / ||p||^2 that accepted replies report (``report_delta=True`` on the mod).
     norms : dict of int to float
         The norm of each accepted update, as the filters saw it; empty if no norms were computed.
     step : float or None
@@ -200,13 +200,13 @@ class RoundReport:
     alarm : str or None
         A warning that the step is zero, or a thousand times as long as recent steps (`StepWatch`).
     weakened : str or None
-        A description of the filters' reduced trims, if too few replies came for the configured ones.
+        Which filters assumed fewer attackers than configured, because too few replies came.
     survived : dict of int to float
         The fraction of each accepted update that entered the step, by l1 norm: 0 if dropped, below 1 if clipped or partly
         trimmed. If filters mix updates, 1 is an equal share (`surviving_shares`), and above 1 is upweighted or scaled up. Empty
         if the strategy does not report it.
     spread : VectorSpread or None
-        The heterogeneity of the accepted updates; None if no filter used inner products.
+        How far the accepted updates differ from each other; None if no filter used inner products.
     minority_warning : str or None
         A warning, once per run, that the filters drop nodes but none more often than by chance.
     bytes_sent : int
@@ -214,7 +214,7 @@ class RoundReport:
     bytes_dense : int
         The bytes that these messages would have taken with the dense model.
     forms : dict of str to int
-        The number of nodes that received the model in each `Form`; empty without a `Downlink`.
+        The number of nodes that received the model in each encoding (`Form`); empty without a `Downlink`.
     resent : dict of int to str
         The nodes that were sent the model again because they could not read it, and why.
     dropped_metrics : dict of str to int
@@ -238,7 +238,7 @@ class RoundReport:
     examples : dict of int to float
         How many examples each node reports, unchecked.
     names : dict of int to str
-        The roster's names of the round's nodes.
+        The names that the roster, the operator's list of nodes, gives to the round's nodes.
     roster_warning : str or None
         A warning, once per run, that names persistently filtered nodes, their share of the data, and the setting to change.
     weights : mapping of int to float
@@ -336,7 +336,7 @@ class RoundReport:
     def log(self, before: RoundReport | None = None) -> None:
         """Write the report to Flower's log: a summary line, then details such as rejections, alarms and a skipped round.
 
-        Reduced trims are logged as a warning, or as info if they equal those in the previous report, ``before``.
+        Assuming fewer attackers than configured is a warning, or info if the previous report, ``before``, said the same.
         """
         label = functools.partial(node_label, names=self.names)
         threshold = "" if self.threshold is None else f" (norm threshold {self.threshold:.4g})"

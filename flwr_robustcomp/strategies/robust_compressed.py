@@ -1,4 +1,4 @@
-"""`RobustCompressed`, the default strategy: its settings, and the stages that it runs on packed updates."""
+"""`RobustCompressed`, the default strategy: its settings, and the defence stages that it runs on compressed updates."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ from flwr_robustcomp.strategies.trusted_root import RootFunction, TrustedRoot, c
 __all__ = ["DEFENCE", "FORMER", "RECIPE", "RobustCompressed", "default_filters"]
 
 RECIPE = "loose-clipping+directions+spectral"
-"""The default filter chain for rules other than the mean, and for strategies that filter dense vectors."""
+"""The default filters where the aggregation rule is not the mean, and for strategies that filter dense vectors."""
 
 DEFENCE = "+".join(stage.name for stage in default_defence())
 """The default chain of filters and stages, as names joined by "+"."""
@@ -99,11 +99,11 @@ _UNDEFENDED = (
 )
 
 _MANY = 1000
-"""A large round size, used to test whether a filter with a fractional trim drops updates or only clips them."""
+"""An arbitrary large number of nodes, at which to test whether a filter drops updates or only clips them."""
 
 
 def default_filters(compressors: Iterable[Compressor]) -> str:
-    """Return the default chain for these compressors. It omits coordinate clipping if all of them are too sparse for it."""
+    """Return the default filter names, joined by "+"; without coordinate clipping if all compressors are too sparse for it."""
     return DEFENCE if any(map(has_ranges, compressors)) else DEFENCE.replace(f"+{CoordinateClipping.name}", "")
 
 
@@ -112,8 +112,8 @@ def default_filters(compressors: Iterable[Compressor]) -> str:
 class RobustCompressed(CompressedStrategy):
     """The default Byzantine-robust strategy: it filters, clips and aggregates compressed updates, then takes a server step.
 
-    Updates are never fully decompressed. Filters use norms and the m x m Gram matrix, computed from the packed form, and the
-    sum decodes a few blocks at a time.
+    Updates are never fully decompressed. Filters use norms and the m x m Gram matrix, computed on the compressed data, and
+    the sum decodes a few blocks at a time.
 
     Parameters
     ----------
@@ -266,7 +266,7 @@ class RobustCompressed(CompressedStrategy):
         return [stage for stage in default_defence() if stage.name in names]
 
     def _use(self, chain: Chain) -> None:
-        """Parse a chain, and set the filters and the clipping stages that follow them."""
+        """Parse a defence specification, such as names joined by "+", and set the filters and clipping stages from it."""
         self.filters, self.clipping = parse_chain(chain, self.trim)
         names = "+".join(stage.name for stage in self.clipping)
         require(not names or type(self.rule) is Mean, "rule", self.rule.name, f"mean with the filters {names}")
@@ -296,11 +296,11 @@ class RobustCompressed(CompressedStrategy):
 
     @property
     def _trims(self) -> list[int | float]:
-        """The non-zero trims of the strategy and of its filters."""
+        """The non-zero ``trim`` settings (Byzantine counts or fractions) of the strategy and of its filters."""
         return [trim for trim in (self.trim, *(filter_.trim for filter_ in self.filters)) if trim]
 
     def shows(self) -> tuple[str, ...]:
-        """Return the names of the optional filter inputs (fields of `Beside`) that this configuration provides."""
+        """Return the names of the side information that filters can use here, such as "signs" or "history" (`Beside`)."""
         return ("signs", *(() if self.memory is None else ("history",)), *(() if self.root is None else self.root.shows))
 
     def check_nodes(self, nodes: int) -> None:
@@ -316,11 +316,11 @@ class RobustCompressed(CompressedStrategy):
         require(not idle, "rule", self.rule.name, "mean behind filters that leave a single vector")
 
     def trimmed_by_norm(self, nodes: int) -> tuple[int, float]:
-        """Return how many of ``nodes`` replies may be trimmed, and the order of the norm, which is always 2."""
+        """Return how many of ``nodes`` replies may be dropped as Byzantine, and the order of the norm, always 2."""
         return trim_of(self.trim, nodes), 2
 
     def with_trim(self, trim: int) -> Self:
-        """Return a copy in which the strategy, its filters and its stages all have this ``trim``."""
+        """Return a copy in which the strategy, its filters and its stages all expect ``trim`` Byzantine nodes."""
         other = super().with_trim(trim)
         other.filters = tuple(replace(stage, trim=trim) for stage in self.filters)
         other.clipping = tuple(replace(stage, trim=trim) for stage in self.clipping)
@@ -329,10 +329,12 @@ class RobustCompressed(CompressedStrategy):
     def norm_bound(self, nodes: int) -> float:
         """Return the worst-case ratio of the aggregate's norm to the largest honest norm, in a round of ``nodes`` replies.
 
-        The bound assumes that the Byzantine nodes do not exceed the filters' trim, and that the length screen drops no honest
-        update. It covers equal and vouched weights; see docs/threat-model.md for declared sizes. With a sketch, inner products
-        are estimates, and only the screen's bound holds. With "length-clipping", the largest honest norm may be from an earlier
-        round. Raises `ConfigurationError` if the filters need more replies.
+        It assumes no more Byzantine nodes than the filters expect, and that the length screen (the initial norm cut-off)
+        drops no honest update. It covers equal and capped ("vouched") weights; see docs/threat-model.md for sizes that the
+        operator declares. With a ``sketch``, inner products are estimates, and only the screen's bound holds. With
+        "length-clipping", the largest honest norm may be from an earlier round.
+
+        Raises `ConfigurationError` if the filters need more replies.
         """
         self.check_nodes(nodes)
         trim = trim_of(self.trim, nodes)
@@ -346,7 +348,7 @@ class RobustCompressed(CompressedStrategy):
         )
 
     def outside_theory(self, layout: Layout, nodes: int, adversary: Adversary = "arbitrary") -> tuple[int, str] | None:
-        """Return a log level and a message on the run's guarantees; None for `Norm` with a mean, the paper's Algorithm 2."""
+        """Return a log level and a message on what is proved for this run; None for Algorithm 2 of Ghosh et al. 2020."""
         if self.roster.smallest or self.weighting == "examples":
             return INFO, "no theorem covers unequal weights: the default filters bound lengths only (docs/threat-model.md)"
         if len(self.filters) == 1 and type(self.filters[0]) is FILTERS["norm"] and isinstance(self.rule, Mean):
@@ -376,7 +378,7 @@ class RobustCompressed(CompressedStrategy):
         super().summary()
 
     def configure_train(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> Iterable[Message]:
-        """Sample as `FedAvg` does; warn once of nodes that the roster lacks or the defence does not cover."""
+        """Sample as `FedAvg` does; warn once of nodes that the operator has not listed, or too large to outvote."""
         messages = list(super().configure_train(server_round, arrays, config, grid))
         self.roster = self.history.roster = resolved_on(self.roster, grid)
         self.history.believed = believed = self.weighting == "examples"
@@ -434,7 +436,7 @@ class RobustCompressed(CompressedStrategy):
         return survivors
 
     def _outcome(self, survivors: Survivors, lengths: dict[int, float], trim: int, state: StepState) -> Outcome:
-        """Aggregate the survivors, apply the server optimiser, and record each node's weight and verdict."""
+        """Aggregate the remaining updates, apply the server optimiser, and record who was dropped or clipped, and why."""
         left, root, rows = survivors.round_, survivors.root, survivors.combinations
         total: Tensor | None = None
         terms = None
@@ -478,7 +480,10 @@ class RobustCompressed(CompressedStrategy):
         return {node: term.mul_(self.step.step_size) for node, term in clipped_terms(survivors).items()}
 
     def remember(self, round_: Round) -> Callable[[], Matrix] | None:
-        """Add the updates to the node histories; return a function for their Gram matrix, or None without a `Memory`."""
+        """Add the round's updates to the nodes' histories (moving averages of their sketched updates).
+
+        Returns a function that computes the histories' Gram matrix, or None if the strategy keeps no histories.
+        """
         if self.memory is None:
             return None
         memory = self.memory = self.memory.after_round(round_, self.seed)
@@ -487,7 +492,7 @@ class RobustCompressed(CompressedStrategy):
     # -- checkpoints -------------------------------------------------------------------------------------------------------
 
     def state(self) -> RecordDict:
-        """Return the checkpoint state, including that of the stages and the node histories."""
+        """Return the checkpoint state, including the defence stages' and each node's moving average of updates, if kept."""
         state = super().state()
         if self.memory is not None:
             state[self.memory_record] = wire.to_arrays(self.memory.state())
@@ -496,7 +501,10 @@ class RobustCompressed(CompressedStrategy):
         return state
 
     def restore(self, state: RecordDict) -> None:
-        """Resume from a checkpoint. Missing node histories start empty, and the run keeps its original default filters."""
+        """Resume from a checkpoint. With default filters, the run keeps those of the release that it began with.
+
+        The nodes' moving averages of updates start empty if the checkpoint has none.
+        """
         memory = memory_in(state, self.memory_record, self.seed_record, self.memory)
         for stage in self._stages():
             stage.load(state)  # validate first: a damaged checkpoint must change nothing

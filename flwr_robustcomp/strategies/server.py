@@ -1,4 +1,4 @@
-"""`Server`, the round logic that all strategies share: receive, defend, combine, finish. It is not a Flower strategy."""
+"""`Server`, the round logic that all strategies share: receive, filter, aggregate, post-process. It is no Flower strategy."""
 
 from __future__ import annotations
 
@@ -36,11 +36,11 @@ class Defence:
     aggregate : callable or None
         Runs the defence stages. If None, the app's strategy gets every accepted update, times ``step_size``.
     trim, trims
-        The strategy's trim, and the non-zero trims of its stages.
+        The count or fraction of Byzantine nodes that the strategy expects, and the non-zero ones of its stages.
     radius : float or None
         The radius of the l2 ball that the model is projected onto.
     believes_sizes : bool
-        Whether reported example counts serve as weights when there is no trim.
+        Whether reported example counts serve as weights when no Byzantine nodes are expected.
     """
 
     name: str
@@ -65,7 +65,7 @@ class RoundResult:
 
 @dataclass(eq=False)
 class Server:
-    """Runs rounds over a transport. The app's strategy aggregates if there is a ``host``; otherwise the defence does."""
+    """Runs the rounds. The app's own strategy aggregates if there is one (``host``); otherwise the Byzantine defence does."""
 
     transport: Transport
     host: Host | None = None
@@ -136,7 +136,7 @@ class Server:
         )
 
     def _decoded(self, round_: Round, screened: Screened, defence: Defence, outcome: Outcome | None) -> Decoded:
-        """Wrap the updates for lazy decoding, with the defence's outcome, if any, and the round's `Finish`."""
+        """Wrap the updates so that they decompress on demand, filtered and clipped as in ``outcome`` unless it is None."""
         expected, start = self.transport.receiver.expected, round_.model
         ranged = not (expected.personal or round_.private or self.transport.outgoing.private)
         trim = round_.to_trim(defence.trim) if ranged else None
@@ -165,7 +165,10 @@ class Server:
     def aggregate_evaluate(
         self, server_round: int, replies: Iterable[Message], sum_up: Callable[[int, Sequence[Evaluation]], MetricRecord]
     ) -> MetricRecord | None:
-        """Screen the evaluation replies, aggregate their metrics by the host or else ``sum_up``, and add reply counts."""
+        """Validate the evaluation replies, and return their aggregated metrics with reply counts; None if none came.
+
+        The app's own strategy aggregates if there is one, and otherwise ``sum_up``.
+        """
         accepted, evaluation = self.transport.receive_evaluations(replies), self.transport.evaluation
         if not accepted and not evaluation.rejected:
             return None

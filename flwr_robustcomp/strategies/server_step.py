@@ -108,7 +108,7 @@ class ServerStep(ABC):
 
 @dataclass(frozen=True)
 class Plain(ServerStep):
-    """Server SGD without momentum: w_{t+1} = w_t - gamma x.
+    """Server SGD without momentum: w_{t+1} = w_t - gamma x, for the aggregated update x and the step size gamma.
 
     Examples
     --------
@@ -129,7 +129,7 @@ class Plain(ServerStep):
 class Momentum(ServerStep):
     """Server momentum, as in Flower's FedAvgM (Hsu et al. 2019).
 
-    u <- beta u + x, and w_{t+1} = w_t - gamma u. u starts as the first round's x.
+    u <- beta u + x, and w_{t+1} = w_t - gamma u, for the aggregated update x and step size gamma. u starts as the first x.
 
     Parameters
     ----------
@@ -161,7 +161,7 @@ class Momentum(ServerStep):
 class Adam(ServerStep):
     """Server Adam, as in Flower's FedAdam (Reddi et al. 2021, Algorithm 2).
 
-    m <- b1 m + (1 - b1) x, v <- b2 v + (1 - b2) x^2, and w_{t+1} = w_t - gamma_t m / (sqrt(v) + tau).
+    m <- b1 m + (1 - b1) x, v <- b2 v + (1 - b2) x^2, and w_{t+1} = w_t - gamma_t m / (sqrt(v) + tau); x is the aggregate.
 
     Parameters
     ----------
@@ -209,7 +209,7 @@ class Adam(ServerStep):
 
 @dataclass(frozen=True)
 class Adagrad(Adam):
-    """Flower's FedAdagrad (Reddi et al. 2021, Algorithm 2): v sums the squares, and there is no bias correction."""
+    """Flower's FedAdagrad (Reddi et al. 2021, Algorithm 2): the second moment sums squared updates; no bias correction."""
 
     def apply(self, update: Tensor, state: StepState, round_: int) -> tuple[Tensor, StepState]:
         """Update both moments; return the step, without bias correction, and the new state."""
@@ -222,7 +222,7 @@ class Adagrad(Adam):
 
 
 class Yogi(Adagrad):
-    """Flower's FedYogi: the second moment v moves towards x^2 by (1 - b2) x^2 in each round."""
+    """Flower's FedYogi: each round, the second moment moves towards the squared update x^2 by (1 - beta_2) x^2."""
 
     def _second_moment(self, previous: Tensor | float, square: Tensor) -> Tensor:
         return (1 - self.beta_2) * square * (square - previous).sign() + previous
@@ -267,6 +267,6 @@ class DampedNewton(ServerStep):
         require(0 < self.smoothness < math.inf, "smoothness", self.smoothness, "positive and finite")
 
     def apply(self, update: Tensor, state: StepState, round_: int) -> tuple[Tensor, StepState]:
-        """Return the update times the step size and the damping factor ln(1 + r) / r, and the unchanged state."""
+        """Return step_size * ln(1 + r) / r * update, where r = smoothness * ||update||, and the unchanged state."""
         r = self.smoothness * vector_norm(update, 2)
         return update.mul_(self.step_size * (math.log1p(r) / r if r > 0 else 1.0)), state

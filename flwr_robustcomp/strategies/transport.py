@@ -1,4 +1,4 @@
-"""`Transport`: sends a round's messages, and collects and screens the replies."""
+"""`Transport`: sends a round's messages, and collects and validates the replies."""
 
 from __future__ import annotations
 
@@ -42,16 +42,16 @@ if TYPE_CHECKING:
 __all__ = ["Transport"]
 
 _OFFERS = "robustcomp.offers"
-"""Name of the checkpoint record which marks that the server offered clients the `Arraywise` compressor."""
+"""Name of the checkpoint record which marks that the server told clients that it can decode the `Arraywise` compressor."""
 
 _PRIVATE = "under a wrapper for differential privacy, whose noise is meant for an update that counts once"
 
 Reader = Callable[[str], str | None]
-"""Maps a message kind ("train" or "evaluate") to the name of the user class that reads its unscreened replies, or None."""
+"""Maps "train" or "evaluate" to the name of the user's class whose code reads those replies unvalidated, or to None."""
 
 
 class Transport:
-    """The server's communication: it samples nodes, packs the model, waits for the replies, and screens them."""
+    """The server's communication: it samples nodes, compresses the model, waits for the replies, and validates them."""
 
     _configured: tuple[Packing, Outgoing] | None = None  # the original pair, while a checkpoint overrides it
     _overdue: Overdue | None = None
@@ -88,7 +88,7 @@ class Transport:
         return {name: value for name, value in vars(self).items() if name not in of_the_run}
 
     def begin(self, grid: Grid, timeout: float | None, *, whole: bool | None, reader: Reader) -> Grid:
-        """Return a Grid that applies `Arrivals` and the download limits; see `PackedStrategy.begin`."""
+        """Return a Grid that enforces reply deadlines and download limits; see `PackedStrategy.begin` for the options."""
         if any(isinstance(layer, StreamingGrid) and layer.overdue is self._overdue for layer in grids_in(grid)):
             self.outgoing.timeout = self.arrivals.limit(timeout)
             return grid
@@ -110,7 +110,7 @@ class Transport:
         return streaming
 
     def _deliver(self, stream: GridStream, *, whole: bool, reader: Reader) -> Iterable[Message]:
-        """Return the replies as a stream if only this class reads them, and otherwise as a list, as Flower does."""
+        """Return the replies as a stream; or as a list, as Flower does, if ``whole`` is set or user code reads them."""
         if (kind := self._asking) is None or kind not in stream.kinds:  # the user's own messages
             return list(stream)
         self._asking, self._stream = None, stream
@@ -132,7 +132,7 @@ class Transport:
         return replies
 
     def _expect_late(self, stream: GridStream, kind: str, stand_ins: StandIns) -> None:
-        """Configure the stream for late replies: how long to wait for each node, and the callback that receives them."""
+        """Configure the stream for late replies: how long to wait for each node, and the callback that takes them later."""
         round_ = self.receiver.round_
 
         def on_late(request: Metadata, reply: Message) -> bool:
@@ -146,7 +146,10 @@ class Transport:
             stream.patience, stream.on_late = lambda node: GRACE, on_late
 
     def check_begun(self, grid: Grid, strategy: str, *, private: bool) -> None:
-        """Warn or raise if `Arrivals` cannot apply: `begin` was not called, or a ``private`` (DP) run is asynchronous."""
+        """Warn or raise if reply deadlines cannot apply, because the run does not use the Grid from `begin`.
+
+        Also raise for asynchronous rounds under differential privacy (``private``). ``strategy`` is a name for the message.
+        """
         self._refuse_asynchronous(private, _PRIVATE)
         self._refuse_asynchronous(self._overdue is None, "unless the rounds run on strategy.begin(grid), in the new API")
         if self._overdue is not None or self.history.reports or not isinstance(grid, Grid):
@@ -172,7 +175,7 @@ class Transport:
         sample: Callable[[Grid], Iterable[Message]],
         need: Need,
     ) -> list[Message]:
-        """Return the training messages with the model packed, and record the model and the sampled nodes."""
+        """Return the messages that ``sample`` builds, with the model compressed; record the model and the sampled nodes."""
         asked = self.history.ask(server_round, grid, sampling, sample, need)
         if self.packing.may_be_unbiased:
             mark_rare_sampling(asked, len(list(grid.get_node_ids())), sampling.configrecord_key)
@@ -187,7 +190,7 @@ class Transport:
         return self.outgoing.pack(arrays, asked, grid)
 
     def ask_to_evaluate(self, arrays: ArrayRecord, grid: Grid, sample: Callable[[], Iterable[Message]]) -> list[Message]:
-        """Return the evaluation messages with the model packed. Raise if training can never succeed (`RunHistory.check`).
+        """Return the evaluation messages with the model compressed. Raise if all nodes have failed alike from the start.
 
         An asynchronous run skips the nodes that were late in this round, because evaluation would delay their training.
         """
@@ -199,7 +202,7 @@ class Transport:
         return self.outgoing.pack(arrays, asked, grid)
 
     def receive(self, replies: Iterable[Message]) -> Screened:
-        """Screen the replies of a training round as they come. Nodes with zero examples in the roster abstain."""
+        """Validate the training replies as they come. Nodes that the operator lists with zero examples are set aside."""
         screened = self.receiver.screen(self._collect(replies), self.arrivals)
         arrived = self.close_stream()
         screened.came = {node: arrived.get(node, read_at) for node, read_at in screened.came.items()}
@@ -214,15 +217,15 @@ class Transport:
         return screened
 
     def rebase(self, screened: Screened) -> None:
-        """Apply `UpdateReceiver.rebase` to the updates. If it changes them, stop reusing stale updates for late nodes.
+        """Recompute, in place, the updates of arrays that most nodes overwrite rather than train, such as SCAFFOLD's.
 
-        Rebasing needs the model that each node received.
+        This needs the model that each node received. So if there are such arrays, stop reusing stale updates for late nodes.
         """
         if self.receiver.rebase(screened, self.outgoing.model_of) and self._stand_ins is not None:
             self._stand_ins.suspend("the nodes replace some of the model's arrays")
 
     def receive_evaluations(self, replies: Iterable[Message]) -> list[Evaluation]:
-        """Return the replies to evaluation that pass screening."""
+        """Return the evaluation replies that pass validation."""
         accepted = self.evaluation.screen(self._collect(replies), self.arrivals)
         self.close_stream()
         return accepted
@@ -247,14 +250,14 @@ class Transport:
         return stream.arrived
 
     def state(self) -> RecordDict:
-        """Return the checkpoint state: the rejection ledger, the downlink's state, and the offered compressor formats."""
+        """Return the checkpoint state: rejection counts, downlink state, and the compressors that clients may use."""
         state = RecordDict({LEDGER_RECORD: self.history.state(), **self.outgoing.state()})
         if reads := self.receiver.offer.get(wire.offer.READS):
             state[_OFFERS] = ConfigRecord({"reads": reads})
         return state
 
     def restore(self, state: RecordDict) -> None:
-        """Resume from a checkpoint. A run that began without `Arraywise` continues with `Drive` and no negotiated downlink."""
+        """Resume from `state`. A run begun without the `Arraywise` compressor keeps `Drive`, and negotiates no downlink."""
         packing, outgoing = configured = self._configured or (self.packing, self.outgoing)
         if packing.fallback is not packing and _OFFERS not in state:
             LOG.warning("The checkpoint's run began without the compressor arraywise, so it goes on with drive")
@@ -268,5 +271,5 @@ class Transport:
 
 
 def _header(message: Message) -> Header:
-    """Return the downlink header of an outgoing message; without one, the model is dense."""
+    """Return the header that says how the model in an outgoing message is encoded; by default, uncompressed."""
     return Header.read(message.content[HEADER]) if HEADER in message.content else Header(form=Form.DENSE, key="")

@@ -28,7 +28,7 @@ RootFunction = Callable[[int, ArrayRecord], ArrayRecord | Mapping[str, Any]]
 
 
 _HALVINGS = 4
-"""How often a step that raises the root's loss is halved at most. It is then taken anyway, because that loss is noisy."""
+"""The most halvings of a step that raises the loss on the server's clean data. It is then taken, as that loss is noisy."""
 
 
 @dataclass(frozen=True)
@@ -99,11 +99,11 @@ class TrustedRoot:
 
     @property
     def shows(self) -> tuple[str, ...]:
-        """The names of the filter inputs (fields of `Beside`) that this root provides."""
+        """What this offers the filters: "root" (the server's own update) and, with a loss function, "losses"."""
         return ("root",) if self.loss is None else ("root", "losses")
 
     def asked(self, round_: Round, filters: Sequence[Filter], longest: float) -> AskedRoot:
-        """Compute and validate the root's update and buffers for a round, as far as the ``filters`` need them.
+        """Train on the server's clean data if the ``filters`` need it; return the validated update and buffers.
 
         ``longest`` is the largest allowed norm of that update. Raises `ConfigurationError` if training or the loss fails.
         """
@@ -123,11 +123,11 @@ class TrustedRoot:
         return AskedRoot(self, round_, x, buffers if trusted else None)
 
     def _statistics(self, round_: Round) -> set[str]:
-        """Return the names of the running statistics among the compressed arrays, which clients send exactly instead."""
+        """Return the names of running means and variances that the layout would compress, but clients send losslessly."""
         return statistics_of(round_.model) if self.reply == "weights" and round_.packing.uncompressed else set()
 
     def _update(self, round_: Round) -> tuple[Tensor, dict[str, Tensor]]:
-        """Train the root; return its update, shape (d,), and its uncompressed buffers."""
+        """Train on the server's clean data; return the update, shape (d,), and the arrays that are not compressed."""
         layout = round_.layout
         try:
             trained = self.train(round_.number, wire.to_arrays(round_.model))
@@ -172,7 +172,7 @@ def checked_root(root: RootFunction | TrustedRoot | None, filters: Sequence[Filt
 
 @dataclass(frozen=True)
 class AskedRoot:
-    """The trusted root's update and buffers for one round."""
+    """One round's result of training on the server's clean data: a reference update, and the uncompressed arrays."""
 
     root: TrustedRoot
     round_: Round  # with the updates that filters see
@@ -180,13 +180,13 @@ class AskedRoot:
     aside: Mapping[str, Tensor] | None  # its values of the uncompressed buffers, where a filter trusts it
 
     def beside(self, other: Beside) -> Beside:
-        """Return the filter inputs ``other``, extended by the root's update and loss function."""
+        """Return the filters' side information ``other``, plus the server's reference update and its loss function."""
         x = self.x
         root_view = None if x is None else (lambda: Root(vector_norm(x, 2), self.round_.dot(x)))
         return replace(other, root=root_view, losses=None if self.root.loss is None else self._losses)
 
     def joined(self, aggregate: Tensor) -> Tensor:
-        """Mix the root's update into the aggregate, shape (d,), and halve the result while it raises the root's loss."""
+        """Mix the server's update into the aggregate, shape (d,); halve the result while it raises the server's loss."""
         if self.x is None:
             return aggregate
         share = self.root.share
@@ -201,7 +201,7 @@ class AskedRoot:
         return joined
 
     def _losses(self, mixing: Matrix) -> Matrix:
-        """Return the root's loss after each of k steps, shape (k,). Each row of ``mixing`` weights the updates of one step."""
+        """Return the loss on the server's data for each row of ``mixing``, which weights the updates in a trial step."""
         return np.array([self._loss_less(row) for row in mixing])
 
     def _loss_less(self, weights: Matrix) -> float:
@@ -209,7 +209,7 @@ class AskedRoot:
             return self._loss_at(self.round_.sum(weights.tolist()))
 
     def _loss_at(self, step: Tensor) -> float:
-        """Return the root's loss after subtracting ``step``, shape (d,), from the model; infinity if it cannot be computed."""
+        """Return the loss on the server's data after subtracting ``step``, shape (d,), from the model; inf on failure."""
         round_ = self.round_
         flat = round_.layout.flatten(round_.model).sub_(step)
         model = {**round_.model, **round_.layout.split(flat)}
@@ -222,7 +222,7 @@ class AskedRoot:
 
 
 def _tensors(returned: object) -> dict[str, Tensor]:
-    """Convert the return value of the root's ``train`` to CPU tensors by name."""
+    """Convert the result of the user's server-side training function to CPU tensors by name."""
     if isinstance(returned, ArrayRecord):
         try:
             return wire.from_arrays(returned)

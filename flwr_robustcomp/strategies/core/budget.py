@@ -18,14 +18,16 @@ FEWEST_DEFENDED = 3
 
 @dataclass(frozen=True)
 class Budget:
-    """Converts a configured ``trim`` into the number of Byzantine updates to assume in a round, for all stages and rules.
+    """Converts a configured count or fraction of Byzantine nodes (``trim``) into the number to assume in one round.
 
     Attributes
     ----------
     accepted : int
         The number of updates.
-    missing, absent, rejected, policy
-        As in `Round`.
+    missing, absent : int
+        The numbers of nodes that the round did not wait for, and of others that sent no update.
+    rejected, policy
+        The invalid replies, and how they are handled.
     spent : int
         The number of updates that stages have already dropped; they count as Byzantine.
     rounds_down : bool
@@ -42,7 +44,7 @@ class Budget:
 
     @property
     def nodes(self) -> int:
-        """The number of nodes that a fractional trim applies to: all except the senders of malformed replies."""
+        """The number of nodes that a Byzantine fraction applies to: all except the senders of malformed replies."""
         return self.accepted + self.missing + self.absent
 
     def _rounded(self, trim: int | float) -> int | float:
@@ -50,9 +52,10 @@ class Budget:
         return down / self.nodes if down and 3 * trim_of(trim, self.nodes) >= self.nodes else trim
 
     def counted(self, trim: int | float) -> int | float:
-        """Return ``trim`` adjusted for nodes that sent no update, on the assumption that all attackers did reply.
+        """Adjust the Byzantine count or fraction ``trim`` for silent nodes, assuming that all attackers did reply.
 
-        A fraction applies to those nodes too. ``absent`` nodes raise the result only while it stays below half of the updates.
+        A fraction applies to the silent nodes too, and so becomes a count. Those that were not merely late (``absent``) raise
+        it only while it stays below half of the updates.
         """
         trim = self._rounded(trim)
         if not self.missing and not self.absent:
@@ -60,7 +63,7 @@ class Budget:
         return max(trim_of(trim, self.accepted + self.missing), min(self.wanted(trim), (self.accepted - 1) // 2))
 
     def wanted(self, trim: int | float) -> int:
-        """Return ``trim`` as a count out of all `nodes`, including those that sent no update."""
+        """Return the Byzantine count or fraction ``trim`` as a count out of all nodes, even those that sent no update."""
         return trim_of(self._rounded(trim), self.nodes)
 
     def expected(self, trim: int | float) -> int:
@@ -68,15 +71,15 @@ class Budget:
         return trim_of(self.counted(trim), self.accepted)
 
     def left(self, trim: int | float, *, scarce: bool = False) -> int:
-        """Return how many remaining updates may be Byzantine. ``scarce`` deducts malformed replies under any policy."""
+        """Return how many remaining updates may be Byzantine. With ``scarce``, malformed replies always lower that."""
         charged = trim_of(self.policy.left_to_trim(self.counted(trim), self.rejected, short=scarce), self.accepted)
         return max(0, charged - self.spent)
 
     def shortfall(self, trim: int | float) -> str | None:
-        """Return a message if absent nodes force a smaller trim than configured; otherwise None."""
+        """Return a message if so many nodes sent no update that fewer attackers than ``trim`` are tolerated; else None."""
         expected, wanted = self.expected(trim), self.wanted(trim)
         return f"trim {expected} of {wanted}, because {self.absent} nodes sent no update" if expected < wanted else None
 
     def charged(self, count: int) -> Budget:
-        """Return the budget after ``count`` more updates have been dropped as Byzantine."""
+        """Return a copy in which ``count`` more updates have been dropped as Byzantine, so fewer attackers remain."""
         return replace(self, spent=self.spent + count)

@@ -1,4 +1,4 @@
-"""Helpers for the defence stages: update weights, length screening, running a filter chain, and validating the rule."""
+"""Helpers for the Byzantine defence: update weights, dropping overlong updates, running filters, and checking the rule."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ __all__ = [
 
 
 def checked_length_screen(factor: float | None) -> float | None:
-    """Validate and return the factor for `filters.Length`. None and 0 (TOML has no None) disable the screen and give None."""
+    """Validate and return the multiple of the median norm above which updates are dropped; None (off) for None or 0."""
     number = isinstance(factor, int | float) and not isinstance(factor, bool)
     ok = factor is None or (number and (factor == 0 or 1 < factor < math.inf))
     require(ok, "length_screen", factor, "above 1 and finite, or 0 for none")
@@ -52,7 +52,7 @@ def checked_length_screen(factor: float | None) -> float | None:
 
 
 def stopped_by_length(norms: dict[int, float], trim: int, factor: float | None, longest: float) -> dict[int, float]:
-    """Return the l2 norms, by node id, of the updates that the length screen drops.
+    """Return the l2 norms, by node id, of the updates that are dropped for being too long.
 
     A norm fails if it exceeds the overflow limit ``longest``, or ``factor`` times the median (`filters.Length`, with ``trim``
     Byzantine updates expected). With a ``factor`` of None only the first test applies.
@@ -83,7 +83,7 @@ LONGEST = 2.0**480
 
 
 def federation_sizes(connected: Iterable[int], roster: Roster) -> dict[int, float]:
-    """Return each connected node's example count from the roster. Nodes without one get the smallest declared count."""
+    """Return each connected node's example count as the operator's ``roster`` declares it, or else the smallest declared."""
     return {node: roster.weight(node) for node in sorted(set(connected))}
 
 
@@ -124,31 +124,32 @@ class WeightedUpdates:
             return np.minimum(self.norms / self.scales, np.finfo(float).max)
 
     def without(self, nodes: Container[int]) -> WeightedUpdates:
-        """Return a copy without the updates of ``nodes``, whose weight is deducted from the Byzantine budget."""
+        """Return a copy without the updates of ``nodes``. Their weight is deducted from what attackers may hold."""
         kept = np.flatnonzero([node not in nodes for node in self.nodes])
         weights = self.weights and self.weights.subset(kept)
         nodes = [self.nodes[i] for i in kept]
         return WeightedUpdates(nodes, self.norms[kept], self.scales[kept], self.sizes[kept], self.believed[kept], weights)
 
     def evened(self, belief: float) -> WeightedUpdates:
-        """Return a copy with unverified sizes shrunk towards their mean: fully for a ``belief`` of 0, not at all for 1."""
+        """Return a copy with self-reported example counts shrunk to their mean: fully at ``belief`` 0, not at all at 1."""
         if self.weights is None or self.believed.all() or belief == 1:
             return self
         sizes = np.where(self.believed, self.sizes, belief * self.sizes + (1 - belief) * self.sizes[~self.believed].mean())
         return replace(self, sizes=sizes, weights=replace(self.weights, shares=sizes / sizes.sum() * self.weights.shares.sum()))
 
     def rescaled(self, vectors: Vectors) -> Vectors:
-        """Return the vectors divided by ``scales``, so that filters do not penalise a node for its data size."""
+        """Return the vectors as if every node had the median data size, so that filters do not penalise large nodes."""
         return vectors if self.weights is None else vectors.scaled(1 / self.scales)
 
 
 def run_filters(filters: Sequence[Filter], vectors: Vectors, budget: Budget, asked: int) -> tuple[Walk, str | None]:
-    """Apply a filter chain to the updates; return the result, and a description of any trims that had to be reduced.
+    """Apply the filters in order; return their result, and a description of any that ran with a reduced trim, or None.
 
-    If a filter has too few updates, its trim is reduced, first by the number of malformed replies. A fractional trim is reduced
-    further as long as some filter keeps a non-zero trim, or its full trim if nodes are late. An integer trim is reduced further
-    only if enough updates came and an earlier filter left too few; otherwise an attacker could stall the run through that
-    filter. A round of at most three nodes has no reply to spare, and continues undefended.
+    A filter's trim is the count or fraction of attackers that it expects. With too few updates it is reduced, first by the
+    number of malformed replies. A fraction is reduced further as long as some filter keeps a non-zero trim (its full trim, if
+    nodes are late). A count is reduced further only if enough updates came and an earlier filter left too few; otherwise an
+    attacker could stall the run through that filter. A round of at most three nodes has no reply to spare, and continues
+    undefended.
 
     ``asked`` counts the sampled nodes that did not abstain. Raises `ConfigurationError` if the filters need more updates.
     """
@@ -167,12 +168,12 @@ def run_filters(filters: Sequence[Filter], vectors: Vectors, budget: Budget, ask
 
 
 def _are_enough(m: int, filters: Sequence[Filter]) -> bool:
-    """Whether m updates without outliers are enough for the filters at their full trims."""
+    """Whether m updates without outliers are enough for each filter to tolerate as many attackers as it is set to."""
     return not walk(filters, specimen(m), [True] * len(filters)).needs
 
 
 def distances(vectors: Vectors, survived: Matrix) -> Matrix | None:
-    """Return each update's distance from the survivors' mean, over the median distance; None without a Gram matrix."""
+    """Return each update's distance from the kept ones' mean, in median distances; None without a Gram matrix."""
     if not vectors.has_gram or not survived.any():
         return None
     apart = np.sqrt(np.maximum(np.diag(centred(vectors.gram, survived / np.count_nonzero(survived))), 0.0))
@@ -183,7 +184,10 @@ def distances(vectors: Vectors, survived: Matrix) -> Matrix | None:
 def verdicts(
     causes: Mapping[int, str], lengths: Mapping[int, float], survived: Mapping[int, float], apart: Mapping[int, float]
 ) -> dict[int, Verdict]:
-    """Return a `Verdict` for each node in ``causes`` whose update was dropped or clipped. All arguments are by node id."""
+    """Return, for the round's report, a `Verdict` on each node in ``causes`` whose update was dropped or clipped.
+
+    By node id, the arguments give the responsible stage, the norm, the fraction kept, and the distance from the mean.
+    """
     median = statistics.median_low(lengths.values())
     return {
         node: Verdict(cause, survived.get(node, 0.0), lengths[node] / median if median else None, apart.get(node))
@@ -193,14 +197,14 @@ def verdicts(
 
 
 _MANY = 1000
-"""A round size large enough that a fractional trim amounts to at least one update."""
+"""A number of nodes so large that any practical Byzantine fraction amounts to at least one update."""
 
 
 def check_served(rule: Rule, packing: Packing, trim: int | float, *, dense: bool = False) -> None:
     """Raise `ConfigurationError` for a coordinate-wise rule with a sparse compressor; warn if such a rule trims nothing.
 
-    With ``dense``, the rule sees dense vectors, so any compressor is allowed. A zero ``trim`` is only a warning, because
-    experiments set it to the number of attackers and include a baseline without any.
+    With ``dense``, the rule sees dense vectors, so any compressor is allowed. A ``trim`` of 0 expected attackers only
+    warns, because experiments set it to their true number and include a baseline without any.
     """
     sparse = [compressor.name for compressor in packing.compressors if compressor.sparse and not dense]
     allowed = f"mean with {', '.join(sparse)}, whose updates are mostly zeros (drive and l1-sign serve every rule)"

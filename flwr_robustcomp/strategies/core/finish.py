@@ -1,4 +1,4 @@
-"""Post-processing of every aggregated model: dtypes, frozen arrays, non-negative arrays and tied weights."""
+"""Post-processing of every aggregated model: restore its dtypes, frozen arrays, non-negative arrays and tied weights."""
 
 from __future__ import annotations
 
@@ -36,14 +36,14 @@ class NextModel:
 
 @dataclass(frozen=True)
 class Finish:
-    """Post-processes aggregated arrays into the next model: projection, dtypes, frozen arrays, non-negativity and ties.
+    """Makes aggregated arrays the next model: projects it; restores dtypes, frozen arrays, non-negativity and tied weights.
 
     Attributes
     ----------
     round_ : Round
         The round, with all accepted updates.
     start : mapping of str to Tensor
-        w_t, or the mean of the models that the nodes were sent.
+        The current global model, or the mean of the models that the nodes were sent.
     trim : int or None
         How many nodes may disagree that an array is non-negative. None disables that repair: personalised models have no common
         range, and under differential privacy a median's sensitivity differs from the mean's.
@@ -66,7 +66,7 @@ class Finish:
         arrays : iterable of (str, Tensor)
             The combined arrays, in any precision. Each is overwritten before the next is read.
         buffers : mapping of str to Tensor
-            Arrays that take the place of the combined ones.
+            Separately aggregated arrays, such as BatchNorm statistics; they replace the combined ones of the same name.
         moved : container of str, optional
             If dense replies were averaged, the arrays that some reply changed. Rounding errors in the others are undone.
         """
@@ -121,7 +121,10 @@ class Finish:
         return torch.from_numpy(repaired).reshape(after.shape).to(after.dtype)
 
     def _exact_values(self, index: int, name: str, number: int | None, before: np.ndarray) -> np.ndarray | None:
-        """Return a node's flattened values of an array, or None unless the node sent that array losslessly."""
+        """Return array ``name`` of update ``index``'s local model, flattened; None unless it was sent losslessly.
+
+        ``number`` is its position among the compressed arrays (None for others); ``before`` is the global model's array.
+        """
         round_, update = self.round_, self.round_.updates[index]
         if number is None or name in update.exact:
             return as_numpy((update.buffers | update.exact)[name]).ravel()
@@ -134,7 +137,7 @@ class Finish:
 
 
 def _in_dtype_of(before: Tensor, after: Tensor) -> Tensor:
-    """Cast an aggregate back: Flower's means of float16 and of integers are wider than the model."""
+    """Cast ``after`` to the dtype of ``before``, because Flower's means of float16 and of integers have wider dtypes."""
     return (after.round() if after.is_floating_point() and not before.is_floating_point() else after).to(before.dtype)
 
 

@@ -21,7 +21,7 @@ _USUAL = "outside the proven range, as most deployments are"
 
 
 def delta_of_spans(spans: Sequence[Span]) -> float | None:
-    """Return the model's guaranteed compression quality delta: the minimum over its spans, or None if any is unknown.
+    """Return the model's contraction factor delta: the least among its separately compressed vectors; None if one has none.
 
     sum_a ||Q(x_a) - x_a||^2 <= sum_a (1 - delta_a) ||x_a||^2 <= (1 - min_a delta_a) ||x||^2.
     """
@@ -40,11 +40,11 @@ def guarantee_line(
     norm_order: float = 2,
     adversary: Adversary = "arbitrary",
 ) -> tuple[int, str] | None:
-    """Return a log level and a message that explains why the paper's theorem does not cover a run; None if it does.
+    """Return a log level and a message on why the theorem of Ghosh et al. 2020 does not cover a run; None if it does.
 
     ``theorem`` is 1 if updates are ranked by reported norm, and 2 if by compressed norm. The check assumes that ``trim`` of the
-    first round's ``nodes`` are Byzantine (alpha = beta), and tests each compressor with the smallest delta of all spans. A
-    "restricted" ``adversary`` compresses honestly, which only a simulation can know.
+    first round's ``nodes`` are Byzantine and as many are dropped, and uses the smallest contraction factor delta in the model.
+    A "restricted" ``adversary`` compresses honestly, which only a simulation can know.
 
     The level is WARNING if no delta would satisfy the theorem. It is INFO if only the worst-case delta is too small, as typical
     vectors may do better: the scaled sign guarantees 1/d, but achieves 2/pi on Gaussian vectors.
@@ -78,7 +78,7 @@ def guarantee_line(
 
 
 def length_line(filters: Sequence[Filter], rule: Rule, nodes: int, trim: int, reach: float) -> str:
-    """Return a log message that states the norm bound for filters and a rule that the paper's theorems do not cover.
+    """Return a log message that states the bound on the aggregate's norm, for filters and a rule that no theorem covers.
 
     ``reach`` bounds the ratio of the aggregate's norm to the largest honest norm when at most ``trim`` of the ``nodes`` are
     Byzantine. It is infinite if no bound is proved.

@@ -22,10 +22,10 @@ from flwr_robustcomp.strategies.flower.stateful import tensors_in
 __all__ = ["MOST_NODES", "Memory", "checked_memory", "memory_in"]
 
 MOST_NODES = 1024
-"""The maximum number of node histories. At 4,096 float64 values each, they take 32 MB in memory and in a checkpoint."""
+"""The most nodes to keep a moving average of updates for. At 4,096 float64 values each, that is 32 MB, in checkpoints too."""
 
 _NEGLIGIBLE = 0.01
-"""A node's history is discarded when its weight decays below this. A new update has weight 1."""
+"""A node's moving average of updates is discarded when its total weight decays below this. A new update has weight 1."""
 
 
 @dataclass(frozen=True)
@@ -67,7 +67,7 @@ class Memory:
         return len(self.sums)
 
     def after(self, sketches: Mapping[int, Matrix]) -> Self:
-        """Return a new memory with a round's sketches added. Histories of another length, from another model, are dropped."""
+        """Return a copy with each node's new sketch added to its moving average. Averages of another length are dropped."""
         size = next(iter(sketches.values())).size if sketches else None
         sums, weights = {}, {}
         for node, weight in self.weights.items():
@@ -82,23 +82,23 @@ class Memory:
         return replace(self, sums=sums, weights=weights)
 
     def after_round(self, round_: Round, seed: int) -> Self:
-        """Sketch a round's updates, and return a new memory that includes them.
+        """Return a copy in which the count sketch of each of the round's updates is added to its node's moving average.
 
-        Updates are decoded one at a time, because rotations differ between rounds. A client that knows ``seed`` can hide
-        from the sketch.
+        Updates are decoded one at a time, because the compressor's random rotation differs between rounds. A client that
+        knows ``seed`` can hide from the sketch.
         """
         sketch, dtype = CountSketch(round_.layout.dim, _SIZE, seed), round_.layout.working_dtype
         decoded = (decompress_spans(update.payloads, round_.spans, dtype).numpy() for update in round_.updates)
         return self.after(dict(zip(round_.nodes, map(sketch, decoded), strict=True)))
 
     def gram(self, nodes: Sequence[int]) -> Matrix:
-        """Return the Gram matrix of the nodes' histories, shape (m, m). Every node must have a history."""
+        """Return the Gram matrix, shape (m, m), of the nodes' moving averages of sketched updates; each must have one."""
         rows = np.stack([self.sums[node] / self.weights[node] for node in nodes])  # (m, k)
         gram = rows @ rows.T
         return np.asarray((gram + gram.T) / 2)
 
     def state(self) -> dict[str, Tensor]:
-        """Return the checkpoint state: for each node, its weight followed by its sum, shape (1 + k,)."""
+        """Return the checkpoint state by node: its total weight, then the decayed sum of its sketches; shape (1 + k,)."""
         return {str(node): torch.from_numpy(np.append(weight, self.sums[node])) for node, weight in self.weights.items()}
 
     def restored(self, state: Mapping[str, Tensor], size: int | None = None) -> Self:
@@ -129,7 +129,10 @@ _SIZE = 4096
 
 
 def checked_memory(memory: float | None, filters: Sequence[Filter]) -> Memory | None:
-    """Return an empty `Memory` with this decay, or None for 0 or None. Raise if the decay is invalid or no filter uses it."""
+    """Return an empty `Memory` (each node's moving average of updates) that decays by ``memory``; None for 0 or None.
+
+    Raises `ConfigurationError` if the decay is invalid, or if no filter uses the averages.
+    """
     require(memory is None or (is_number(memory) and 0 <= memory < 1), "memory", memory, "in (0, 1), or None or 0 for none")
     if not memory:
         return None
@@ -140,7 +143,11 @@ def checked_memory(memory: float | None, filters: Sequence[Filter]) -> Memory | 
 
 
 def memory_in(state: RecordDict, name: str, seed_name: str, configured: Memory | None, d: int | None = None) -> Memory | None:
-    """Load the node histories from the checkpoint record ``name``, if present; raise `ConfigurationError` on a mismatch."""
+    """Load the nodes' moving averages of updates from the checkpoint record ``name``; without it, they start empty.
+
+    ``configured`` is the strategy's `Memory`; if that is None, so is the result. Raises `ConfigurationError` if the record does
+    not fit it or the model's dimension ``d``, or if the record ``seed_name``, with the sketches' seed, is missing.
+    """
     if name not in state:
         return None if configured is None else Memory(configured.keep)
     if configured is None:

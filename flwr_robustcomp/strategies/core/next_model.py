@@ -1,4 +1,4 @@
-"""From w_t to w_{t+1}: the weighted sum of packed updates, the buffers, and the projection."""
+"""Computes the next global model: the weighted sum of compressed updates, the uncompressed arrays, and the projection."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ __all__ = [
 
 @dataclass(frozen=True)
 class PackedSum:
-    """The lazy sum scale * sum_i weights[i] Q(x_i) of m packed updates, shape (d,), which can be computed part by part.
+    """The sum scale * sum_i weights[i] Q(x_i) of m compressed updates, shape (d,), computed on demand and slice by slice.
 
     Updates of weight 0 are not decoded. ``layout`` describes the model, and ``spans`` the separately compressed vectors.
     """
@@ -46,7 +46,7 @@ class PackedSum:
     scale: float = 1.0
 
     def part(self, part: Part, out: Tensor | None = None) -> Tensor:
-        """Compute the sum over one part's coordinates, in the working dtype; write it to ``out`` or to a new vector."""
+        """Compute the slice of the sum for one group of arrays (``part``), in the working dtype, into ``out`` if given."""
         size, dtype = part.stop - part.start, self.layout.working_dtype
         total = torch.zeros(size, dtype=dtype) if out is None else out.zero_()
         used = [i for i, weight in enumerate(self.weights) if weight != 0]
@@ -64,7 +64,7 @@ class PackedSum:
 def new_buffers(
     updates: Sequence[Update], layout: Layout, model: Mapping[str, Tensor], weights: Sequence[float] | None = None
 ) -> dict[str, Tensor]:
-    """Aggregate the uncompressed buffers, and the arrays that most nodes sent losslessly.
+    """Aggregate the arrays that are never compressed, such as BatchNorm statistics, and those most nodes sent losslessly.
 
     The result is the element-wise lower median, which keeps the dtype and lies in the honest range; with ``weights`` it is the
     weighted mean. Pass all accepted updates: if a filter drops honest ones, Byzantine clients can be a majority of the rest.
@@ -99,7 +99,7 @@ def weighted_mean(values: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
 
 
 def median_delta(updates: Sequence[Update]) -> float | None:
-    """Return the lower median of the compression quality (delta) that clients report; None if none reports it.
+    """Return the lower median of the contraction factors that clients measured for their compression; None without any.
 
     The values are unverified and purely diagnostic. A minority can move the median only within the others' range.
     """
@@ -139,7 +139,7 @@ def project(w: Tensor, radius: float | None) -> Tensor:
 def stepped(
     model: Mapping[str, Tensor], layout: Layout, spans: Sequence[Span], step: Tensor | PackedSum, step_size: float
 ) -> Iterator[tuple[str, Tensor]]:
-    """Yield the name and value of each compressed array of w_t - step_size * step. Each is valid until the next is read."""
+    """Yield each compressed array's name and new value, ``model - step_size * step``; valid until the next is read."""
     parts = parts_of(spans, layout.compressed, whole=False)
     if not isinstance(step, PackedSum):  # no need for a second whole vector
         parts = [Part(0, slot.start, slot.stop, (), (slot,)) for slot in layout.compressed]

@@ -23,7 +23,7 @@ __all__ = ["by_content", "in_content_order"]
 S = TypeVar("S")
 
 _SAMPLE = 256
-"""The approximate number of bytes hashed per payload. The whole payload is hashed only if two samples collide."""
+"""About how many bytes of a payload are hashed to sort the updates. All bytes are hashed only if two such hashes collide."""
 
 
 def by_content(updates: Sequence[Update], *, private: bool = False) -> list[Update]:
@@ -52,7 +52,7 @@ def _digest(update: Update, *, sampled: bool) -> bytes:
 def in_content_order(
     aggregate: Callable[[S, Round, Mapping[str, Tensor]], Outcome],
 ) -> Callable[[S, Round, Mapping[str, Tensor]], Outcome]:
-    """Decorate ``aggregate`` to receive the updates sorted `by_content`. The outcome is returned in node id order."""
+    """Decorate ``aggregate`` to receive the updates sorted by payload hash. Its outcome is put back in node id order."""
 
     @functools.wraps(aggregate)
     def reordered(self: S, round_: Round, state: Mapping[str, Tensor]) -> Outcome:

@@ -36,7 +36,7 @@ __all__ = ["Outcome", "Round", "SkippedRound", "check_outcome"]
 class Round:
     """The input of `CompressedStrategy.aggregate`: a round's accepted updates, with norms, inner products and sums over them.
 
-    The updates have passed screening and meet the quorum, so there is at least one.
+    The updates have passed validation and meet the quorum, so there is at least one.
 
     Attributes
     ----------
@@ -53,7 +53,7 @@ class Round:
     updates : sequence of Update
         The m accepted updates, sorted by node id.
     rejected : sequence of Rejection
-        The replies that failed screening.
+        The replies that failed validation.
     policy : Policy
         The strategy's handling of rejected replies.
     left_out : int
@@ -61,7 +61,7 @@ class Round:
     missing : int
         The number of sampled nodes that the round did not wait for (`Arrivals`).
     known_norms : mapping of float to mapping of int to float
-        Norms cached during screening, by norm order and then by node id.
+        Norms cached during validation, by norm order and then by node id.
     absent : int
         The number of other nodes without an update or a malformed reply: abstaining, failed, lost or quarantined.
     asked : int
@@ -110,25 +110,28 @@ class Round:
 
     @property
     def budget(self) -> Budget:
-        """The `Budget`, which converts a trim into this round's number of Byzantine updates."""
+        """The `Budget`, which converts a configured count or fraction of Byzantine nodes into a number for this round."""
         return Budget(len(self), self.missing, self.absent, self.rejected, self.policy)
 
     def counted(self, trim: int | float) -> int | float:
-        """Return ``trim`` adjusted so that a fraction also covers the nodes that sent no update (`Budget.counted`)."""
+        """Adjust the Byzantine count or fraction ``trim`` for nodes that sent no update, assuming all attackers replied."""
         return self.budget.counted(trim)
 
     def to_trim(self, trim: int | float) -> int:
-        """Return how many of this round's updates to trim, given a configured count or fraction (`Policy.to_trim`)."""
+        """Return how many of this round's updates to drop as Byzantine, for a configured count or fraction ``trim``."""
         return self.policy.to_trim(self.counted(trim), self.rejected, len(self), self.left_out)
 
     def left_to_trim(self, trim: int | float, *, short: bool = False) -> int | float:
-        """Return ``trim`` minus the malformed replies, if the policy deducts them (`Policy.left_to_trim`)."""
+        """Return the Byzantine count or fraction ``trim`` that remains after the senders of malformed replies.
+
+        They are deducted only from a count, and only if the policy says so or a filter is ``short`` of replies.
+        """
         return self.policy.left_to_trim(self.counted(trim), self.rejected, left_out=self.left_out, short=short)
 
     def norms(self, order: float = 2) -> list[float]:
-        """Return the norm ||Q(x)||_q of each update, for the ``order`` q = 1, 2 or inf.
+        """Return the norm of each compressed update, of ``order`` 1, 2 or inf.
 
-        If clients report ||x||_q, ``order`` must match theirs, and `sort_norm` combines both norms.
+        If clients report their norm before compression, the larger of the two is returned, and ``order`` must match theirs.
         """
         compressors = [span.compressor for span in self.spans]
         known = self.known_norms.get(order, {})
@@ -141,7 +144,7 @@ class Round:
 
     @property
     def arrays_by_span(self) -> list[slice]:
-        """For each span, the slice of ``layout.compressed`` that holds its arrays."""
+        """For each payload of an update, the slice of the model's list of compressed arrays that it covers: all, or one."""
         whole = self.spans[0].name is None
         return [slice(None)] if whole else [slice(i, i + 1) for i in range(len(self.spans))]
 
@@ -164,9 +167,9 @@ class Round:
         )
 
     def gram(self, runs: Sequence[Runs | None] | None = None) -> Matrix:
-        """Return the Gram matrix of the updates, shape (m, m), float64, computed from the packed form.
+        """Return the Gram matrix of the updates, shape (m, m), float64, computed in compressed form.
 
-        ``runs`` estimates it from sampled coordinates: one entry per span, None for the whole span (`sketch.choose_runs`).
+        ``runs`` estimates it from sampled blocks of coordinates: for each payload of an update, their indices or None for all.
         """
         chosen = [None] * len(self.spans) if runs is None else runs
         parts = [
@@ -176,7 +179,7 @@ class Round:
         return np.asarray(np.sum(parts, axis=0))
 
     def signs(self) -> Matrix:
-        """Return each update's fractions of negative, zero and positive coordinates, shape (m, 3), from the packed form."""
+        """Return each update's fractions of negative, zero and positive coordinates, shape (m, 3)."""
         counts = [
             [span.compressor.sign_counts(payload) for span, payload in zip(self.spans, update.payloads, strict=True)]
             for update in self.updates
@@ -184,7 +187,7 @@ class Round:
         return np.asarray(np.sum(counts, axis=1) / self.layout.dim, np.float64)
 
     def dot(self, x: Tensor) -> Matrix:
-        """Return the inner products of the updates with a vector, shape (d,), from the packed form: shape (m,), float64."""
+        """Return the inner product of each compressed update with ``x``, shape (d,); the result is shape (m,), float64."""
         parts = [
             span.compressor.dot([update.payloads[i] for update in self.updates], x[span.start : span.stop])
             for i, span in enumerate(self.spans)
@@ -192,11 +195,11 @@ class Round:
         return np.asarray(np.sum(parts, axis=0))
 
     def sum(self, weights: Sequence[float]) -> Tensor:
-        """Return sum_i weights[i] Q(x_i), shape (d,), from the packed form, as a new vector."""
+        """Return the weighted sum of the compressed updates as a new dense vector, shape (d,)."""
         return self.packed_sum(weights).dense()
 
     def packed_sum(self, weights: Sequence[float], scale: float = 1.0) -> PackedSum:
-        """Return scale * sum_i weights[i] Q(x_i) as a lazy `Outcome.step`, which avoids a second model-sized vector.
+        """Return ``scale`` times the updates' weighted sum as a lazy `Outcome.step`, which saves a model-sized vector.
 
         Raises `SkippedRound` if a weight overflows float32, as can happen after dividing by a client's tiny norm.
         """
@@ -205,7 +208,7 @@ class Round:
         return PackedSum(self.updates, weights, self.layout, self.spans, scale)
 
     def combine(self, rule: Rule, coefficients: Matrix, trim: int) -> tuple[Tensor, Matrix]:
-        """Aggregate k linear combinations of the packed updates with a rule; up to ``trim`` of them may be Byzantine.
+        """Aggregate k linear combinations of the updates with ``rule``, such as the median; ``trim`` may be Byzantine.
 
         ``coefficients`` is the filters' output (`chain_rows`), shape (k, m), float64. Returns the aggregate, shape (d,), and
         the fraction of each combination's l1 norm that the rule kept, shape (k,).
@@ -245,7 +248,7 @@ class Outcome:
     state : mapping of str to Tensor
         Vectors of shape (d,) that are passed to the next round and saved in checkpoints.
     weakened : str or None
-        A description of the reduced trim, if too few updates came for the configured one.
+        A message, if too few updates came to tolerate the configured number of Byzantine nodes.
     survived : mapping of int to float
         The fraction of each update that entered the step, by node id, as in `RoundReport`; may be empty.
     spread : VectorSpread or None
@@ -323,7 +326,7 @@ class SkippedRound(Exception):
 
 
 def check_outcome(outcome: object, round_: Round, rule: str) -> str | None:
-    """Validate the result of ``aggregate``; return a reason to skip the round (a weight or step size overflows), or None.
+    """Validate the result of the strategy named ``rule``; return why to skip the round (an overflow), or None.
 
     Raises `ConfigurationError` for bugs that no client can cause: a wrong type, shape or count, or a negative weight.
     """

@@ -1,4 +1,4 @@
-"""Sketched inner products: the sampled coordinates, and the updates that they misrepresent."""
+"""Estimating inner products from sampled coordinates (a sketch), and detecting updates that the sample misrepresents."""
 
 from __future__ import annotations
 
@@ -17,26 +17,29 @@ from flwr_robustcomp.randomness import generator
 __all__ = ["Runs", "Shown", "choose_runs", "misleading", "shown"]
 
 Runs = npt.NDArray[np.intp]
-"""The indices of the runs (blocks of consecutive coordinates) that a sketch samples from one span."""
+"""The indices of the blocks of consecutive coordinates that are sampled from one compressed vector."""
 
 _DEVIATIONS = 5.0
-"""The sampling error tolerated in a sketched norm, in standard errors. A normal error exceeds it once in 1.5 million."""
+"""The error tolerated in a norm estimated by sampling, in standard errors. A normal error exceeds it once in 1.5 million."""
 _HIDDEN = 8.0
-"""The largest tolerated ratio, in either direction, of an update's true and sketched squared norms, beyond sampling error."""
+"""An update is flagged if its true squared norm and the sampled estimate differ by more than this factor, beyond noise."""
 _TYPICAL = 2.0
-"""The largest tolerated median ratio of sketched and true squared norms, in either direction; beyond it no sketch is used."""
+"""Coordinate sampling is not used if the median update's estimated and true squared norms differ by more than this factor."""
 
 
 @dataclass(frozen=True)
 class Shown:
-    """A sketch's unbiased estimates of m squared norms, and their standard errors; each of shape (m,)."""
+    """Unbiased estimates of m updates' squared norms from sampled coordinates, and their standard errors; each shape (m,)."""
 
     squares: Matrix
     errors: Matrix
 
 
 def choose_runs(sizes: Sequence[int], size: int | None, seed: int, server_round: int) -> list[Runs] | None:
-    """Sample runs of about ``size`` coordinates in total from spans of these ``sizes``; return None to use all coordinates."""
+    """Sample blocks of consecutive coordinates, about ``size`` coordinates in all, from vectors of lengths ``sizes``.
+
+    Returns the block indices for each vector, or None (use all coordinates) if ``size`` is None or covers them all.
+    """
     share = 1.0 if size is None else size / sum(sizes)
     if share >= 1:
         return None
@@ -46,7 +49,7 @@ def choose_runs(sizes: Sequence[int], size: int | None, seed: int, server_round:
 
 
 def shown(compressors: Sequence[Compressor], vectors: Sequence[Sequence[Payload]], runs: Sequence[Runs]) -> Shown:
-    """Estimate the updates' squared norms from the sampled ``runs``. Each update is given as one payload per span."""
+    """Estimate each update's squared norm from sampled blocks of coordinates: one array of ``runs`` for each payload."""
     squares, variances = np.zeros(len(vectors)), np.zeros(len(vectors))
     for i, payloads in enumerate(vectors):
         for compressor, payload, chosen in zip(compressors, payloads, runs, strict=True):
@@ -59,12 +62,12 @@ def shown(compressors: Sequence[Compressor], vectors: Sequence[Sequence[Payload]
 
 
 def misleading(norms: Matrix, seen: Shown) -> npt.NDArray[np.bool_] | None:
-    """Flag the updates whose sketched norm contradicts their exact l2 norm, shape (m,); None if the sketch is unusable.
+    """Flag the updates whose exact l2 norm contradicts the sampled estimate ``seen``, shape (m,); None if it is unusable.
 
-    Filters cannot see energy in unsampled coordinates. An update is flagged if its true and sketched squared norms differ by
+    Filters cannot see energy in unsampled coordinates. An update is flagged if its true and estimated squared norms differ by
     more than a factor of 8, after allowing 5 standard errors. The errors come from the sampled coordinates only, so hidden
     energy cannot widen them. The factor leaves room for honest updates with uneven arrays. Up to sampling error, an unflagged
-    update is less than three times as long as it appears. The sketch is unusable if the median ratio is outside [1/2, 2].
+    update is less than three times as long as it appears. The sample is unusable if the median ratio is outside [1/2, 2].
     """
     squares = np.square(norms)
     nonzero = squares > 0

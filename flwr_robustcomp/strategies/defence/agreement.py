@@ -1,4 +1,4 @@
-"""Each node's agreement with the majority, averaged over the last rounds, for the filter `Opposition`."""
+"""Each node's cosine similarity with the majority's updates, averaged over recent rounds, for the filter `Opposition`."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ from flwr_robustcomp.filters.vectors import agreement_of
 __all__ = ["RECORD", "SUDDEN", "Agreement"]
 
 RECORD = "robustcomp.agreement"
-"""Name of the checkpoint record that stores the `Agreement` history."""
+"""Name of the checkpoint record that stores each node's average cosine similarity with the majority (`Agreement`)."""
 
 _KEEP = 0.9
-"""The decay factor per round of a node's agreement history."""
+"""The decay per round of the moving average of a node's cosine similarity with the majority."""
 
 _DISCOUNT = 1 / 3
-"""Scales the negative agreement of a node that once agreed: an honest non-IID node opposes the others near the optimum."""
+"""Shrinks a node's negative mean cosine with the majority if it was once positive: honest non-IID nodes clash near optima."""
 
 SUDDEN = 5.0
-"""The threshold, in standard deviations, above which a node's opposition in a single round resets its history."""
+"""A node's average cosine with the majority is reset if one update opposes them by more than this many standard deviations."""
 
 _UNKNOWN = (0.0, 0.0, False)
 
 _NEGLIGIBLE = 0.1
-"""A node's history is dropped when its weight decays to this, so that memory does not grow with the federation."""
+"""A node's average is forgotten when its total weight decays to this, so that memory does not grow with the federation."""
 
 
 class Agreement(BaseModel, frozen=True):
@@ -44,9 +44,10 @@ class Agreement(BaseModel, frozen=True):
     nodes: dict[int, tuple[Annotated[float, Field(ge=-2, le=2)], Annotated[float, Field(gt=0, le=11)], bool]] = {}
 
     def after(self, round_: int, nodes: Sequence[int], vectors: Vectors, trim: int, dimension: int) -> Self:
-        """Return the history with a round's updates added. It restarts unless ``round_`` is later than the last round.
+        """Return a copy with each update's cosine with the majority (all but ``trim``) added to its node's average.
 
-        A node that used to agree and suddenly opposes the majority has its history reset, because that would mask the attack.
+        A node that used to agree and suddenly opposes the majority has its average reset, because that would mask the attack.
+        All averages restart unless ``round_`` is later than the last round.
         """
         past = self.nodes if round_ > self.last_round else {}
         faded = {node: (mean, _KEEP * weight, agreed) for node, (mean, weight, agreed) in past.items() if weight > _NEGLIGIBLE}
@@ -62,21 +63,22 @@ class Agreement(BaseModel, frozen=True):
         return self.model_construct(last_round=round_, nodes=faded)
 
     def of(self, nodes: Sequence[int]) -> Matrix:
-        """Return the agreement scores of known nodes, shape (m,). Negative scores are discounted if the node once agreed.
+        """Return each known node's score, shape (m,): its average cosine with the majority, with two corrections.
 
-        When updates cancel, all honest nodes score below zero, and long updates most. So a negative median is subtracted twice.
+        When updates cancel, all honest nodes score below zero, and long updates most; so a negative median is subtracted twice.
+        Scores that are still negative are then shrunk if the node once agreed.
         """
         means, _, agreed = np.array([self.nodes[node] for node in nodes]).T
         means -= 2 * min(0.0, float(np.median(means)))
         return np.asarray(np.where((agreed > 0) & (means < 0), _DISCOUNT * means, means))
 
     def record(self) -> ConfigRecord:
-        """Serialise the history for a checkpoint."""
+        """Serialise the nodes' average cosines with the majority for a checkpoint."""
         return ConfigRecord({"json": self.model_dump_json()})
 
     @classmethod
     def restored(cls, state: RecordDict) -> Self:
-        """Return the history in a checkpoint, or an empty one; `ConfigurationError` if it is damaged."""
+        """Load the nodes' average cosines from a checkpoint; empty if it has none, `ConfigurationError` if damaged."""
         if RECORD not in state:
             return cls()
         try:

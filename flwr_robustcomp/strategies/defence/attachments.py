@@ -1,7 +1,7 @@
 """Byzantine defence for a reply's contents other than the model: extra arrays, and numbers that may serve as weights.
 
-Any t + 1 nodes include an honest one. So entries that at most t nodes send are removed, and the others are clipped to a
-multiple of the (t + 1)-th most extreme value.
+With t Byzantine nodes, any t + 1 include an honest one. So entries that at most t nodes send are removed, and the others are
+clipped to a multiple of the (t + 1)-th most extreme value.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ from flwr_robustcomp.strategies.replies.common import are_finite
 __all__ = ["FACTOR", "Outlier", "clip_further_arrays", "outliers", "rare_texts"]
 
 FACTOR = 5.0
-"""The factor by which a value may exceed the majority's range before it is clipped; equal to the default length screen."""
+"""The factor by which a metric or extra array may exceed the majority's range before it is clipped; as for update norms."""
 
 
 def clip_further_arrays(contents: Sequence[RecordDict], trim: int) -> tuple[set[str], dict[int, str]]:
-    """Clip the replies' extra arrays in place, remove those in at most ``trim`` replies, and use the majority's array order.
+    """Clip the replies' non-model arrays in place, remove those in at most ``trim`` replies, and order them as most do.
 
-    An array's root mean square is clipped to `FACTOR` times the (t + 1)-th largest. Unlike a norm, that also bounds a smaller
+    An array's root mean square is clipped to 5 times the (``trim`` + 1)-th largest. Unlike a norm, that also bounds a smaller
     array after broadcasting. An array that is unreadable in more than ``trim`` replies is taken as non-numeric, and kept. If at
     most ``trim`` replies have negative entries in an array, it may hold weights, so those entries are set to zero.
 
@@ -102,8 +102,9 @@ class Outlier:
 def outliers(contents: Sequence[RecordDict], trim: int, nodes: int, weights: Mapping[str, float]) -> list[Outlier]:
     """Find the outlying numbers in the replies' metric and config records, and return them with replacement values.
 
-    The allowed range runs from the (t + 1)-th smallest to the (t + 1)-th largest value, widened by `FACTOR`; lists count by
-    their extremes. Non-finite and non-numeric values get the median. ``weights`` overrides the factor for known weight metrics.
+    The allowed range runs from the (``trim`` + 1)-th smallest to the (``trim`` + 1)-th largest value, widened by `FACTOR`;
+    lists count by their extremes. Non-finite and non-numeric values get the median. ``weights`` maps metrics known to serve as
+    weights to their own factors. Integers from 0 to ``nodes`` are marked as possible ids.
     """
     entries: defaultdict[str, list[tuple[int, str, Any]]] = defaultdict(list)
     for index, content in enumerate(contents):
@@ -135,7 +136,10 @@ def outliers(contents: Sequence[RecordDict], trim: int, nodes: int, weights: Map
 
 
 def rare_texts(contents: Sequence[RecordDict], trim: int) -> dict[int, str]:
-    """Flag, by index, the replies with a rare non-numeric config value, if at most ``trim`` replies have one in that entry."""
+    """Return a message, by reply index, for replies with a non-numeric config value that at most ``trim`` replies share.
+
+    An entry is ignored if more than ``trim`` replies have such rare values in it, because some of them must be honest.
+    """
     entries: defaultdict[tuple[str, str], dict[int, str]] = defaultdict(dict)
     for index, content in enumerate(contents):
         for key, record in content.config_records.items():

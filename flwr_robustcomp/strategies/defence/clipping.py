@@ -1,4 +1,4 @@
-"""The stages that bound each array and each coordinate, and the sum that applies them."""
+"""The defence stages that clip each array and each coordinate of the updates, and the sum that applies this clipping."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ REPORTED = 0.5
 class ArrayClipping(Stage):
     """Clip each array of each update to a multiple of that array's (t + 1)-th largest norm, which is at most an honest norm.
 
-    So an attacker cannot concentrate a whole update's norm in one sensitive array, and t nodes alone cannot move an array. The
-    multiple adapts to the honest spread: it is the squared ratio of that norm to the median, limited to ``margins``. If at most
-    t updates are non-zero, the previous round's radii are reused.
+    Here t is the expected number of attackers. They cannot concentrate an update's norm in one sensitive array, nor move an
+    array by themselves. The multiple adapts to the honest spread: it is the squared ratio of that norm to the median, limited
+    to ``margins``. If at most t updates are non-zero, the previous round's radii are reused.
 
     A small model uses ``small_model_margin``. It is often linear, with coefficients of raw features that an intercept must
     cancel, and clipping either one breaks that balance.
@@ -66,7 +66,7 @@ class ArrayClipping(Stage):
 
 @dataclass(frozen=True)
 class CoordinateClipping(Stage):
-    """Clip each unrotated coordinate of the updates to the range of the majority's values (`ClippedSum`).
+    """Clip each coordinate of the updates, in the model's own basis, to the range of the majority's values (`ClippedSum`).
 
     An attacker can match every norm and inner product and still push the loss uphill; only the coordinates reveal that. For IID
     nodes the range is that of a trimmed mean, because the extremes are noise. For non-IID nodes the extremes carry signal, so
@@ -83,7 +83,7 @@ class CoordinateClipping(Stage):
     name: ClassVar[str] = "coordinate-clipping"
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
-        """Choose the trim and the margin for coordinate clipping; `clipped_sum` applies them later."""
+        """Choose how many extreme values the clipping range excludes, and its widening; `clipped_sum` clips later."""
         kept = np.flatnonzero(survivors.weights)
         if not (trim := survivors.attackers(self.trim, kept.size)) or _is_small(survivors):
             return survivors, state
@@ -96,9 +96,11 @@ class CoordinateClipping(Stage):
 class Excess(Stage):
     """Drop the updates that lose far more than the others to array and coordinate clipping.
 
-    Honest updates lose similar fractions of their squared norm. An update is dropped if its fraction exceeds the (t + 1)-th
-    largest by ``share``. Such an update concentrates on a sensitive array, a few weights or a backdoor trigger, and even when
-    clipped would push those weights the same way in every round. This stage and the filters together drop at most t updates.
+    Honest updates lose similar fractions of their squared norm. With t expected attackers, an update is dropped if its fraction
+    exceeds the (t + 1)-th largest by ``share``. Such an update concentrates on a sensitive array, a few weights or a backdoor
+    trigger, and even when clipped would push those weights the same way in every round.
+
+    This stage and the filters together drop at most t updates.
     """
 
     share: float = 0.15
@@ -106,7 +108,7 @@ class Excess(Stage):
     name: ClassVar[str] = "excess"
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
-        """Measure each update's loss in the clipped sum, and drop the outliers. If none is dropped, that sum is reused."""
+        """Measure how much clipping cuts off each update, and drop the outliers. Without any, the clipped sum is reused."""
         kept, trim = np.flatnonzero(survivors.weights), survivors.attackers(self.trim)
         if (left := trim - (len(survivors.round_) - kept.size)) <= 0 or not survivors.is_clipped:
             return survivors, state
@@ -138,7 +140,10 @@ def _widening(cosines: Matrix, trim: int) -> float:
 
 
 def _unmasked(survivors: Survivors) -> Matrix:
-    """Return each update's per-array norms without its row mask (`unmasked_norms`), after filtering; shape (m, arrays)."""
+    """Return the per-array norms, shape (m, arrays), that `MaskedDrive` updates have before unchanged rows are zeroed.
+
+    They are scaled as the filters and norm clipping scaled the updates, and are zero for other compressors.
+    """
     round_ = survivors.round_
     by_span = [
         [unmasked_norms(span.compressor, update.payloads[i], round_.layout.shapes[arrays]) for update in round_.updates]
@@ -148,7 +153,7 @@ def _unmasked(survivors: Survivors) -> Matrix:
 
 
 def clipped_terms(survivors: Survivors) -> dict[int, Tensor]:
-    """Return the terms of `clipped_sum` as dense vectors, shape (d,), by node id."""
+    """Return each kept update's weighted and clipped contribution to the mean, as a dense vector of shape (d,), by node id."""
     round_, kept = survivors.round_, np.flatnonzero(survivors.weights).tolist()
     terms = torch.zeros(len(kept), round_.layout.dim, dtype=round_.layout.working_dtype)
     _summed(survivors, terms)
@@ -163,7 +168,7 @@ def clipped_sum(survivors: Survivors) -> Clipped:
 
 
 def _summed(survivors: Survivors, terms: Tensor | None) -> Clipped:
-    """Compute `clipped_sum`. If ``terms`` is given, write each kept update's contribution into its zeroed row."""
+    """Compute the weighted mean of the clipped updates. A zeroed matrix ``terms``, if given, gets each one's term as a row."""
     round_, kept = survivors.round_, np.flatnonzero(survivors.weights)
     norms, weights, judged = round_.array_norms(), survivors.weights[kept], survivors.length_factors[kept]
     by_array, by_coordinate, cut = survivors.factors, np.ones_like(norms), np.zeros_like(norms)
@@ -201,11 +206,11 @@ def _summed(survivors: Survivors, terms: Tensor | None) -> Clipped:
 
 
 def _shortening(survivors: Survivors, length: float, trim: int) -> float:
-    """Return the factor, at most 1, that scales the coordinate-clipped sum down to the norm of the unclipped mean.
+    """Return the factor, at most 1, that scales the coordinate-clipped sum, of norm ``length``, to the unclipped mean's.
 
     Adam moves most weights by about its full learning rate, so clipping a minority's sign to zero lengthens the mean by a
-    tenth. BatchNorm's statistics then lag behind the weights. The ``trim`` lowest agreements are raised to the next lowest, so
-    that attackers who cancel the mean shorten the step less.
+    tenth. BatchNorm's statistics then lag behind the weights. In computing the mean's norm, the ``trim`` lowest inner products
+    of an update with the rest are raised to the next lowest, so that attackers who cancel the mean shorten the step less.
     """
     kept = np.flatnonzero(survivors.weights)
     weights, gram = (survivors.weights * survivors.updates.scales)[kept], cast("Vectors", survivors.vectors).gram

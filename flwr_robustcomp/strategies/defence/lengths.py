@@ -25,10 +25,10 @@ __all__ = ["LengthClipping", "LengthScreen"]
 class LengthScreen(Stage):
     """Drop updates whose norm exceeds ``factor`` times the median; without a factor, only those that would overflow.
 
-    Two nodes have no honest majority, so ``factor_of_two``, if given, applies instead and catches only a diverged update.
+    Two nodes have no honest majority, so for them ``factor_of_two``, if given, applies instead and catches only divergence.
 
-    The screen is ``lenient`` if `LengthClipping` follows. It then uses the largest median so far, so nodes that keep training
-    are not dropped when others stop. An update whose norm is explained by its node's reported size passes, to be clipped.
+    ``lenient`` is set if `LengthClipping` follows. The stage then uses the largest median so far, so nodes that keep training
+    are not dropped when others stop. An update whose norm is explained by its node's example count passes, to be clipped.
     """
 
     factor: float | None = 5.0
@@ -38,7 +38,7 @@ class LengthScreen(Stage):
     name: ClassVar[str] = "length-screen"
 
     def factor_for(self, nodes: int) -> float | None:
-        """Return the screening factor for a round with this number of nodes; None if the screen is off."""
+        """Return the multiple of the median norm above which a round of ``nodes`` drops updates; None for no limit."""
         return self.factor_of_two if self.factor and self.factor_of_two and nodes < FEWEST_DEFENDED else self.factor
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
@@ -65,7 +65,7 @@ class LengthScreen(Stage):
 
 @dataclass(frozen=True)
 class LengthClipping(Stage):
-    """Clip updates to ``margin`` times the (t + 1)-th largest norm, and limit the joint influence of any t nodes.
+    """Clip updates to ``margin`` times the (t + 1)-th largest norm, and limit the joint influence of t expected attackers.
 
     An update's influence, or pull, is its weight times its norm. The largest pulls are `capped`, and the others are scaled up
     to preserve their sum. Later stages see each update clipped to the median norm, so they judge a large node by its direction.
@@ -87,7 +87,10 @@ class LengthClipping(Stage):
     name: ClassVar[str] = "length-clipping"
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
-        """Compute each update's clipping factor. The state holds the last radius, the allowance and the coherence."""
+        """Compute the factor that clips each update's norm.
+
+        The state holds the last clipping radius, the decaying largest radius, and the lowest recent ||sum x||^2 / sum ||x||^2.
+        """
         if not self.trim:
             return survivors, state
         trim, (radius, allowance) = survivors.expected(self.trim), state["radii"].tolist()
@@ -119,10 +122,10 @@ def _claims(survivors: Survivors) -> Matrix:
 
 
 def _shortfall(survivors: Survivors, counted: Matrix, trim: int) -> float:
-    """Return the factor, at least 1, by which capping the sizes and clipping have reduced the weighted mean norm.
+    """Return the factor, at least 1, by which capping example counts and clipping reduced the updates' weighted mean norm.
 
-    The factor is at most the (t + 1)-th largest size over the median, and at most the same ratio of the norms. So it is 1 where
-    the honest nodes have equal sizes, or their updates equal norms.
+    ``counted`` are the clipping factors. The result is at most the (``trim`` + 1)-th largest count over the median, and at most
+    the same ratio of the norms. So it is 1 where the honest nodes have equal counts, or their updates equal norms.
     """
     updates, kept = survivors.updates, np.flatnonzero(survivors.weights * survivors.updates.norms)
     if updates.believed.all() or kept.size <= 2 * trim:

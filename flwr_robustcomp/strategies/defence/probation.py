@@ -1,4 +1,4 @@
-"""`Probation`, a stricter `Agreement` history for noisy compressors and error feedback."""
+"""`Probation`, a stricter record of each node's agreement with the majority, for noisy compressors and error feedback."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ _RECENT = 3
 """The number of rounds over which error feedback can smear a node's change of direction."""
 
 _FADING = 0.98
-"""The decay per round of a node's lowest recorded agreement, so that an honest node is not excluded for ever."""
+"""The decay per round of a suspect's lowest recorded cosine with the majority, so that no honest node is excluded for ever."""
 
 
 class Probation(Agreement, frozen=True):
-    """An `Agreement` history that detects gradual attacks, and keeps suspects on probation until they clearly agree again.
+    """Averages each node's cosine with the majority, like `Agreement`, but detects gradual attacks and remembers suspects.
 
     Error feedback mixes a node's earlier honest updates into its attack, so no single round shows a sudden change. A node's
-    history is therefore reset if it opposes the majority strongly within `_RECENT` rounds of agreeing with it.
+    average is therefore reset if it opposes the majority strongly within `_RECENT` rounds of agreeing with it.
 
     Once attackers are dropped, the honest updates soon cancel, and all scores fade into compression noise. Readmitted attackers
     would quickly undo many rounds. So a node that opposed in two rounds keeps its lowest score, which decays slowly, until its
@@ -36,14 +36,14 @@ class Probation(Agreement, frozen=True):
     agreed_in : dict
         By node id, the last round in which it agreed at least half as much as the median node.
     opposed : dict
-        By node id, its lowest mean, without a discount, and whether it has opposed more than once.
+        By node id, its lowest average cosine, before any discount, and whether it has opposed more than once.
     """
 
     agreed_in: dict[int, int] = Field(default_factory=dict)
     opposed: dict[int, tuple[Annotated[float, Field(ge=-2, le=0)], bool]] = Field(default_factory=dict)
 
     def after(self, round_: int, nodes: Sequence[int], vectors: Vectors, trim: int, dimension: int) -> Self:
-        """Return the history with a round's updates added. It restarts unless ``round_`` is later than the last round."""
+        """Return a copy with this round's cosines and suspects added; start afresh unless ``round_`` is a later one."""
         past = self if round_ > self.last_round else type(self)()
         ids, cosines = np.array(nodes, object), np.clip(agreement_of(vectors.cosines, trim), -1, 1)
         agreed_in = {node: last for node, last in past.agreed_in.items() if round_ - last <= _RECENT}
@@ -63,6 +63,6 @@ class Probation(Agreement, frozen=True):
         return history.model_copy(update={"agreed_in": agreed_in, "opposed": opposed})
 
     def of(self, nodes: Sequence[int]) -> Matrix:
-        """Return the nodes' agreement scores, shape (m,). A node on probation gets at most its lowest recorded score."""
+        """Return each node's mean cosine with the majority, shape (m,); a repeat suspect gets at most its lowest so far."""
         lowest = {node: agreement for node, (agreement, repeatedly) in self.opposed.items() if repeatedly}
         return np.minimum(super().of(nodes), [lowest.get(node, np.inf) for node in nodes])

@@ -1,4 +1,4 @@
-"""`Sizes`, the first stage, which gives every update its weight."""
+"""`Sizes`, the first stage of the defence, which weights every update by its node's example count."""
 
 from __future__ import annotations
 
@@ -21,13 +21,14 @@ __all__ = ["Sizes"]
 
 @dataclass(frozen=True)
 class Sizes(Stage):
-    """Weight the updates by example counts: those that the roster declares, or else those that the nodes report.
+    """Weight the updates by example counts: those that the operator declares in the ``roster``, or else those reported.
 
-    With "vouched", a reported count is limited to the (t + 1)-th largest, which is at most an honest count, and then `capped`.
-    With "examples" it is used in full, but above that limit it may grow only by the factor ``growth`` per reply. In both modes
-    the trim counts nodes, so a large count gives no protection from the filters. A trusted node's count is never limited.
+    Let t be the expected number of attackers. With the ``weighting`` "vouched", a reported count is limited to the (t + 1)-th
+    largest, which is at most an honest count, and the joint weight of any t nodes is `capped`. With "examples" it is used in
+    full, but above that limit it may grow only by the factor ``growth`` per reply. In both modes t counts nodes, so a large
+    count gives no protection from the filters. A trusted node's count is never limited.
 
-    With declared sizes, a trim of t among m updates means t/m of the weight of all ``connected`` nodes, not of the round's.
+    With declared sizes, t attackers among m updates mean t/m of the weight of all ``connected`` nodes, not of the round's.
     Under sampling, or while a large node is late, one Byzantine node can hold most of a round's weight.
     """
 
@@ -40,7 +41,7 @@ class Sizes(Stage):
     name: ClassVar[str] = "sizes"
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
-        """Compute the updates' weights. With "examples", the state holds each node's last effective example count."""
+        """Compute the updates' weights. With "examples" weighting, the state holds the last count used for each node."""
         round_, roster, norms = survivors.round_, self.roster, survivors.updates.norms
         nodes, trim = round_.nodes, survivors.expected(self.trim)
         trusted = np.array([roster[node].trusted for node in nodes])
@@ -66,7 +67,7 @@ class Sizes(Stage):
         return replace(survivors, updates=updates), state
 
     def _without_jumps(self, sizes: Matrix, fixed: Any, nodes: Sequence[int], trim: int, state: Any) -> tuple[Matrix, Any]:
-        """Limit the growth of each reported example count since the node's last reply; return the counts and the new state."""
+        """Limit how fast each example count grows between replies, unless it is ``fixed``; return counts and new state."""
         known = state["nodes"].astype(np.uint8).view("<u8").ravel().tolist() if state else []
         last = dict(zip(known, state.get("sizes", ()), strict=True))
         limits = np.maximum(np.sort(sizes)[-1 - trim], [self.growth * last.get(node, np.inf) for node in nodes])

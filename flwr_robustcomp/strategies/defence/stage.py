@@ -54,7 +54,7 @@ class Stage(ABC):
 
     @abstractmethod
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
-        """Process a round's updates; return the survivors, and the state for the next round."""
+        """Drop or scale some of a round's updates; return what remains, and the stage's state for the next round."""
 
     def run(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
         """Call the stage, and raise `ConfigurationError` unless it returns `Survivors` and a state that `save` can store."""

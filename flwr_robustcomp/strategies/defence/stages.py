@@ -53,8 +53,8 @@ class Sketch(Stage):
 class FilterChain(Stage):
     """The stage that runs the configured filters on the updates' norms and inner products.
 
-    Its state is an instance of ``history``, updated only if a filter uses agreement scores. ``remember`` adds a round to the
-    node histories, and returns a function for their Gram matrix, or None.
+    Its state, of the class ``history``, averages each node's cosine with the majority, if a filter uses that. ``remember`` adds
+    a round to the nodes' moving averages of updates, and returns a function for their Gram matrix, or None if none are kept.
     """
 
     filters: Sequence[Filter] = ()
@@ -65,7 +65,7 @@ class FilterChain(Stage):
     name: ClassVar[str] = "filters"
 
     def __call__(self, survivors: Survivors, state: Agreement) -> tuple[Survivors, Agreement]:
-        """Run the filters, and record their output coefficients and which filter reduced each update."""
+        """Run the filters, and record the resulting weights and which filter dropped or clipped each update."""
         round_, updates, runs = survivors.round_, survivors.updates, survivors.runs
         require(len(round_) > 0, "updates left by the length screen", 0, "at least 1")
         root = None if self.root is None else self.root.asked(round_, self.filters, LONGEST)
@@ -94,9 +94,9 @@ class FilterChain(Stage):
         return replace(survivors, causes={**survivors.causes, **causes}), state
 
     def save(self, state: Agreement) -> RecordDict:
-        """Serialise the agreement history for a checkpoint, if a filter uses it."""
+        """Serialise the nodes' average cosines with the majority for a checkpoint, if a filter uses them."""
         return RecordDict({RECORD: state.record()} if any("agreement" in stage.looks_at for stage in self.filters) else {})
 
     def load(self, records: RecordDict) -> Agreement:
-        """Load the agreement history from a checkpoint; return an empty one if there is none."""
+        """Load the nodes' average cosines with the majority from a checkpoint; they start empty if it has none."""
         return self.history.restored(records)

@@ -24,7 +24,7 @@ from flwr_robustcomp.strategies.trusted_root import AskedRoot
 __all__ = ["Cause", "Clipped", "ClippedLengths", "Survivors"]
 
 _MOST_STRETCH = 10.0
-"""The largest factor by which updates are scaled up to offset capped ones. A tiny update is mostly rounding error."""
+"""The most that updates are scaled up to make up for capping the largest ones. A tiny update is mostly rounding error."""
 
 
 @dataclass(frozen=True)
@@ -37,9 +37,9 @@ class Cause:
 
 @dataclass(frozen=True)
 class ClippedLengths:
-    """The scale factors from `LengthClipping`, shape (m,): ``counted`` for the sum, and ``judged`` for later stages.
+    """The factors by which `LengthClipping` scales m updates: ``counted`` in the sum, ``judged`` as later stages see them.
 
-    An update's pull is its weight times its norm. The joint pull of any ``trim`` updates is capped. The total pull is then
+    An update's influence is its weight times its norm. The joint influence of any ``trim`` updates is capped. The total is then
     multiplied by ``stretch``, but not beyond ``radius``.
     """
 
@@ -106,7 +106,7 @@ class Survivors:
         return self.round_.array_norms() * self.length_factors[:, None] * self.factors
 
     def expected(self, trim: int | float) -> int:
-        """Return the number of Byzantine updates to assume, without deducting dropped ones; always below m / 2."""
+        """Return the Byzantine count or fraction ``trim`` as a count below m / 2, without deducting dropped updates."""
         return max(0, min(self.budget.expected(trim), (len(self.round_) - 1) // 2))
 
     def attackers(self, trim: int | float, among: int | None = None) -> int:
@@ -119,7 +119,7 @@ class Survivors:
     def scaled(self, factors: Matrix, stage: str) -> Survivors:
         """Scale each update's arrays by ``factors`` in [0, 1], shape (m, arrays). Reports attribute this to ``stage``.
 
-        Nodes that are trusted, or whose weight exceeds the Byzantine budget, are not scaled.
+        Nodes that are trusted, or that weigh more than all attackers together are assumed to, are not scaled.
         """
         shape = (len(self.round_), len(self.round_.layout.compressed))
         require(np.shape(factors) == shape, f"shape of the factors of {stage!r}", np.shape(factors), str(shape))
@@ -130,7 +130,7 @@ class Survivors:
         return replace(self, array_factors={**self.array_factors, stage: factors * self.array_factors.get(stage, 1)})
 
     def without(self, nodes: Collection[int], stage: str) -> Survivors:
-        """Drop the updates of ``nodes``, and report ``stage`` as the cause. They count as Byzantine and lower later trims."""
+        """Drop the updates of ``nodes``, with ``stage`` as the cause. Later stages expect that many fewer attackers."""
         unknown = [node for node in nodes if node not in self.round_.nodes]
         require(not unknown, f"nodes that {stage!r} drops", unknown[:1], "ids from survivors.round_.nodes")
         kept = np.flatnonzero([node not in nodes for node in self.round_.nodes])
@@ -149,7 +149,7 @@ class Survivors:
 
     @property
     def is_clipped(self) -> bool:
-        """Whether the sum clips arrays or coordinates."""
+        """Whether a stage has chosen to clip single arrays or coordinates when the updates are summed."""
         return bool(self.array_factors) or self.coordinate_clipping is not None
 
     @property
@@ -159,19 +159,19 @@ class Survivors:
 
     @property
     def length_factors(self) -> Matrix:
-        """The scale of each update as array and coordinate clipping see it, after filters and norm clipping; shape (m,)."""
+        """The factor by which filters, norm clipping and data size scale each update before finer clipping; shape (m,)."""
         filtered = np.where(self.shares > 0, np.minimum(self.shares, 1), 1) / self.updates.scales
         return filtered if self.lengths is None else filtered * self.lengths.judged
 
     @property
     def spared(self) -> npt.NDArray[np.bool_]:
-        """A mask of the updates exempt from clipping, shape (m,): trusted, or with more weight than the Byzantine budget."""
+        """A mask of the updates exempt from clipping, shape (m,): trusted, or weighing more than all attackers may hold."""
         weights = self.updates.weights
         return np.array([weights is not None and not weights.may_drop([i]) for i in range(len(self.round_))])
 
     @functools.cached_property
     def combinations(self) -> Matrix:
-        """The coefficients of the k vectors that the rule aggregates, shape (k, m); k is 1 with weights or norm clipping."""
+        """The (k, m) coefficients of the k sums of updates that the rule aggregates; k = 1 if weighted or norm-clipped."""
         if self.lengths is None:
             return self._filtered
         weights = self._filtered.mean(axis=0) * self.lengths.counted
