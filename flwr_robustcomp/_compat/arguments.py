@@ -39,7 +39,7 @@ def _coerced(name: str, value: Any) -> Any:
 
 
 def optional_measured(cls: Class) -> Class:
-    """Let `theory.Coverage` be constructed without ``measured``, as in 0.1.0, with a deprecation warning."""
+    """Patch `theory.Coverage` to be constructible without its ``measured`` field, as in 0.1.0, with a deprecation warning."""
     construct = vars(cls)["__init__"]
 
     @functools.wraps(construct)

@@ -80,7 +80,7 @@ def _with_bytes(method: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _delegate(cls: type, names: Sequence[str], choose: Callable[[Any, Any], Any]) -> None:
-    """Patch the named methods and `accumulate` to run on the compressor that ``choose(self, first_argument)`` returns."""
+    """Patch ``cls`` so that the named methods and `accumulate` forward to the compressor ``choose(self, first_argument)``."""
 
     def delegating(method: Callable[..., Any]) -> Callable[..., Any]:
         parameter = method.__code__.co_varnames[1]
@@ -110,8 +110,8 @@ def _delegate(cls: type, names: Sequence[str], choose: Callable[[Any, Any], Any]
 def reads_unbucketed(*helpers: str) -> Callable[[Class], Class]:
     """Return a class decorator that lets `QSGD` or `TernGrad` decode payloads from 0.1.0 clients with the same configuration.
 
-    That version has no buckets, and defaults to 16 levels and a contraction; payloads with other parameters are still rejected.
-    ``helpers`` names further methods that take a payload.
+    That version has one scale for the whole vector, and defaults to 16 levels and ``contraction=True``. Payloads with other
+    parameters are still rejected. ``helpers`` names further methods that take a payload.
     """
 
     def decorate(cls: Class) -> Class:

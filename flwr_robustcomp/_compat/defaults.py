@@ -1,4 +1,4 @@
-"""Defaults of the releases whose records and checkpoints did not store their settings."""
+"""Default settings of versions 0.1.0 and 0.2.0, for reading their run records and checkpoints, which did not store them."""
 
 from __future__ import annotations
 

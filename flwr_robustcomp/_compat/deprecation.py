@@ -111,11 +111,14 @@ REMOVED_NAMES = {
         "Metrics": "strategies.replies.common:Metrics",
     },
 }
-"""Names removed from released modules: {module: {name: "current:path [replacement to name in the warning]"}}."""
+"""Names removed from released modules, as {old module: {old name: target}}.
+
+A target is the ``module:attribute`` to return, optionally followed by a space and the replacement that the warning recommends.
+"""
 
 
 def warn(old: str, new: str) -> None:
-    """Issue a `DeprecationWarning` at the first caller outside this package."""
+    """Warn that ``old`` is deprecated in favour of ``new``, pointing at the first caller outside this package."""
     frame, level = inspect.currentframe(), 1
     while frame is not None and _package(frame) in ("flwr_robustcomp", "abc", "importlib", "pydantic"):
         level += "importlib._bootstrap" not in frame.f_code.co_filename  # `warnings` does not count these
@@ -128,7 +131,7 @@ def _package(frame: FrameType) -> str:
 
 
 class Alias:
-    """Descriptor for a deprecated attribute: it warns and forwards. A user's subclass may still store a value by that name."""
+    """Descriptor that warns of a deprecated attribute and forwards to its successor. Users' subclasses may still assign it."""
 
     name: str
 
@@ -165,7 +168,7 @@ def with_members(**members: object) -> Callable[[Class], Class]:
 
 
 def removed_names(module: str) -> dict[str, Callable[[str], Any]]:
-    """Return the namespace entry (a ``__getattr__``) that serves a module's removed names with a warning; {} if it has none."""
+    """Return ``{"__getattr__": ...}`` for a module's globals, to serve its removed names with a warning; {} if it has none."""
 
     def find(name: str) -> Any:
         if name not in REMOVED_NAMES[module]:

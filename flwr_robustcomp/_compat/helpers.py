@@ -55,7 +55,7 @@ def state_of(strategy: Strategy) -> RecordDict:
 
 
 def check_granularity(value: Granularity, compressor: Compressor) -> None:
-    """Raise unless the granularity suits the compressor."""
+    """Raise unless the compressor supports this granularity: the whole model as one vector, or each array separately."""
     Packing(compressor, value)
 
 

@@ -1,4 +1,4 @@
-"""Mixins of earlier releases, rebuilt from the classes into which their methods were merged."""
+"""Mixins of earlier releases, rebuilt for old imports from the classes that now hold their methods."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ __all__ = ["Form", "Queries", "Remembering", "Resumable", "ResumableWrapper", "S
 
 
 def _part_of(owner: type, name: str, members: str) -> Any:
-    """Build a mixin from the named members of ``owner``, and register ``owner`` as its virtual subclass."""
+    """Build a mixin class ``name`` from the space-separated ``members`` of ``owner``, which becomes its virtual subclass."""
     mixin = ABCMeta(name, (), {"__module__": __name__, **{member: vars(owner)[member] for member in members.split()}})
     mixin.register(owner)
     return mixin
@@ -42,21 +42,21 @@ ResumableWrapper = _part_of(Decompressed, "ResumableWrapper", "state restore che
 
 
 class Remembering(Resumable):  # type: ignore[misc, valid-type]
-    """Mixin that gives another `CompressedStrategy` the checkpointed per-node memory of `RobustCompressed`."""
+    """Mixin that lets a strategy keep and checkpoint a moving average of each node's updates, as `RobustCompressed` does."""
 
     memory_record = RobustCompressed.memory_record
     memory: Memory | None = None
     remember = RobustCompressed.remember
 
     def state(self) -> RecordDict:
-        """Return the state for a checkpoint, the memory included."""
+        """Return the strategy's state for a checkpoint, including the moving averages of each node's updates."""
         state: RecordDict = super().state()
         if self.memory is not None:
             state[self.memory_record] = wire.to_arrays(self.memory.state())
         return state
 
     def restore(self, state: RecordDict) -> None:
-        """Resume from `state`; a checkpoint without a memory gives an empty one."""
+        """Restore the strategy from a checkpoint; the per-node moving averages start empty if the checkpoint has none."""
         memory = memory_in(state, self.memory_record, self.seed_record, self.memory)
         super().restore(state)
         self.memory = memory

@@ -239,7 +239,7 @@ _SUCCESSORS = {"strategies.account": "strategies.nodes.history", "strategies.nor
 
 
 class _Compatible(SourceFileLoader):
-    """Loader for a module that has not moved: it adds the module's removed names, and its upgrades for old pickles."""
+    """Module loader that adds backward compatibility after import: aliases for removed names, and support for old pickles."""
 
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)

@@ -16,9 +16,9 @@ GROWN: dict[tuple[type, str], tuple[str, ...]] = {}
 
 
 def grown_method(name: str, *parameters: str) -> Callable[[Class], Class]:
-    """Return a class decorator that omits a method's new parameters in calls to overrides that do not accept them.
+    """Return a decorator for a base class whose method ``name`` gained ``parameters``, so that older overrides still work.
 
-    Callers must pass these parameters by keyword.
+    An override that does not accept the new parameters is called without them. Callers must pass them by keyword.
     """
 
     def decorate(owner: Class) -> Class:

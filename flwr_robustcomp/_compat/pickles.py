@@ -1,6 +1,6 @@
 """Upgrades for objects pickled by earlier releases: missing attributes get values that preserve the old behaviour.
 
-`moved` calls `prepare` when it imports a module. Copies of current objects also pass through the upgrades, unchanged.
+The import hook in `moved` installs them with `prepare`. Copies of current objects also pass through the upgrades, unchanged.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ _Upgrade = Callable[[Any], None]
 
 
 class Account:
-    """Unpickling stand-in that keeps the attributes of a removed class, such as the 0.1.0 predecessor of the run history."""
+    """Placeholder that old pickles load in place of a removed class; it keeps the attributes so that they can be migrated."""
 
 
 class Discarded:
-    """Unpickling stand-in for a removed class whose state is no longer needed, such as a 0.1.0 strategy's last-round data."""
+    """Placeholder that old pickles load in place of a removed class whose state is no longer needed; it drops that state."""
 
     def __setstate__(self, state: object) -> None:
         pass
@@ -39,12 +39,12 @@ def _add(target: Any, **values: object) -> None:
 
 
 def _adding(**values: object) -> _Upgrade:
-    """Return an upgrade that adds these attributes. All objects share the values, which must not be mutable."""
+    """Return a function that sets these attributes on an unpickled object if missing. The values are shared: use immutables."""
     return lambda target: _add(target, **values)
 
 
 def _default_fields(value: Any) -> None:
-    """Give a slotted dataclass's missing fields their defaults. It is pickled as a list, so new fields must come last."""
+    """Give an unpickled slotted dataclass's missing fields their defaults. It pickles as a list, so new ones must come last."""
     for field in dataclasses.fields(value):
         if not hasattr(value, field.name):
             default = field.default if field.default_factory is dataclasses.MISSING else field.default_factory()
@@ -101,7 +101,7 @@ def _history(history: Any) -> None:
 
 
 def _transport(state: dict[str, Any]) -> Any:
-    """Build a `Transport` from an old strategy's unpickled attributes, and remove those attributes from ``state``."""
+    """Move an old pickled strategy's attributes for sampling, sending and receiving from ``state`` into a new `Transport`."""
     if isinstance(state.get("account"), Account):
         account, former = vars(state.pop("account")), vars(state.pop("receiver"))
         sampling = state["strategy"] if "strategy" in state else SimpleNamespace(**state)
@@ -202,11 +202,11 @@ UPGRADES: dict[str, dict[str, _Upgrade]] = {
     "strategies.report": dict.fromkeys(("Rejection", "RoundReport", "Verdict"), _default_fields),
     "strategies.robust_compressed": {"RobustCompressed": _robust_compressed},
 }
-"""The upgrade for each unpickled class, by module and class name. Upgrades of base classes run first."""
+"""The functions that add missing attributes to old pickles, by module and class name. Those of base classes run first."""
 
 
 def prepare(module: ModuleType) -> None:
-    """Install the pickle upgrades on the classes of a newly imported module."""
+    """Patch ``__setstate__`` on a newly imported module's classes, so that old pickles get the attributes that they lack."""
     for name, upgrade in UPGRADES.get(module.__name__.removeprefix("flwr_robustcomp."), {}).items():
         _upgrade_on_load(getattr(module, name), upgrade)
 

@@ -1,4 +1,4 @@
-"""Class decorators that keep the released name of a renamed member, without a warning."""
+"""Class decorators that keep the old name of a renamed method or field working, without a warning."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def renamed_method(old: str, new: str) -> Callable[[Class], Class]:
 
 
 def renamed_field(old: str, new: str) -> Callable[[Class], Class]:
-    """Keep a frozen dataclass field's old name as attribute and keyword (`dataclasses.replace` too)."""
+    """Return a class decorator that keeps a frozen dataclass field's old name as attribute and keyword, also in ``replace``."""
 
     def decorate(owner: Any) -> Any:
         init = owner.__init__

@@ -1,7 +1,7 @@
 """Resumption of checkpoints from earlier releases with the aggregation that their run started with.
 
 Up to 0.3.0, `configured_strategy` replaced Flower's optimisers with this package's server step, whose moments are in the
-checkpoint. 0.2.0 also replaced Flower's robust rules with the filtered mean. A resumed run keeps these replacements.
+checkpoint. 0.2.0 also replaced Flower's robust rules with a mean of the filtered updates. A resumed run keeps both.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ __all__ = ["as_released", "combining_record"]
 
 _RECORD = "robustcomp.combining"
 _CHOSEN = ("trim", "filters", "clipping", "length_screen", "_auto_screen", "step")
-"""The attributes of a defence that depend on the app's strategy."""
+"""The defence's attributes that depend on the app's strategy, and that resuming an older release's checkpoint may override."""
 
 
 def _ours(path: str) -> Any:
@@ -27,7 +27,7 @@ def _ours(path: str) -> Any:
 
 
 def combining_record(protected: Any) -> dict[str, ConfigRecord]:
-    """Return the checkpoint record that says whether the filtered mean replaces the strategy's rule, as it did in 0.2.0."""
+    """Return a checkpoint flag: whether the run replaces Flower's robust rule by a mean of filtered updates, as 0.2.0 did."""
     return {_RECORD: ConfigRecord({"former_mean": bool(vars(protected).get("_former_mean"))})}
 
 
@@ -42,7 +42,7 @@ def _put_back(protected: Any, snapshot: tuple[dict[str, Any], bool, bool]) -> No
 
 
 def _had_the_mean(protected: Any, state: RecordDict) -> bool:
-    """Whether the checkpoint's run began under 0.2.0, which replaced Flower's robust rule with the filtered mean.
+    """Whether the checkpoint's run began under 0.2.0, which replaced Flower's robust rule by a mean of filtered updates.
 
     Without an explicit flag, such a checkpoint is recognised by a missing record that 0.3.0 would have written.
     """
@@ -56,7 +56,7 @@ def _had_the_mean(protected: Any, state: RecordDict) -> bool:
 
 @contextlib.contextmanager
 def as_released(protected: Any, state: RecordDict, *, keep: bool) -> Iterator[None]:
-    """Temporarily give a `Protected` the aggregation of the release that started the checkpoint's run.
+    """Make the strategy wrapper ``protected`` aggregate as did the release that began the run in the checkpoint ``state``.
 
     The change is undone on exit, unless the block succeeds and ``keep`` is set.
     """

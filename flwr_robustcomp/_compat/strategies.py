@@ -1,4 +1,4 @@
-"""Support for 0.1.0 strategies, whose ``aggregate_train`` screens and sums replies, then calls ``conclude`` or ``skip``."""
+"""Support for strategies written for 0.1.0, which override ``aggregate_train`` and end it with ``conclude`` or ``skip``."""
 
 from __future__ import annotations
 
@@ -38,14 +38,17 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 
 
 def _strategies(path: str) -> Any:
-    """Import from `strategies` on use, because its modules import this one."""
+    """Import the object at ``path`` in the `strategies` package; done lazily because that package imports this module."""
     return pkgutil.resolve_name(f"flwr_robustcomp.strategies.{path}")
 
 
 def weighted_sum(
     updates: Sequence[Any], weights: Sequence[float], layout: Layout, spans: Sequence[Span], compressor: Compressor
 ) -> Tensor:
-    """Return the weighted sum of the decoded updates, shape (d,). ``compressor`` is ignored, since each span has one."""
+    """Return the weighted sum of the decoded updates as one flat vector.
+
+    ``spans`` are the vector's separately compressed slices. Each has its own compressor, so ``compressor`` is ignored.
+    """
     total = torch.zeros(layout.dim, dtype=layout.working_dtype)
     for index, span in enumerate(spans):
         span.compressor.accumulate(total[span.start : span.stop], [update.payloads[index] for update in updates], weights)
@@ -96,7 +99,7 @@ def _skip(self: Any, report: Any, screened: Any, why: str, *, quorum: bool = Fal
 
 
 def own_ending(strategy: object, name: str) -> Callable[..., tuple[Any, Any]] | None:
-    """Return a subclass's bound override of the 0.1.0 ``conclude`` or ``skip``; None if absent or of another signature."""
+    """Return a strategy's override of the 0.1.0 method ``name`` (conclude or skip); None if absent or of another signature."""
     method = getattr(type(strategy), name)
     if method in (_conclude, _skip) or not inspect.isfunction(method):
         return None
@@ -108,7 +111,10 @@ def own_ending(strategy: object, name: str) -> Callable[..., tuple[Any, Any]] | 
 
 
 def _one_compressor(request: Any) -> Any:
-    """Return a single compressor that decodes all spans of a request, for the 0.1.0 API; only `LowRank` used two."""
+    """Return one compressor that decodes every array of a round's updates, as the 0.1.0 API expects.
+
+    Only `LowRank` used two, for matrices and for vectors; the result is then a copy of it that delegates the vectors.
+    """
     by_kind = {span.compressor.wants_matrices: span.compressor for span in request.spans}
     if len(by_kind) == 1:
         return request.spans[0].compressor
@@ -118,7 +124,7 @@ def _one_compressor(request: Any) -> Any:
 
 
 def takes_compressor(build_strategy: Function) -> Function:
-    """Let `build_strategy` take ``compressor`` and ``granularity`` in place of ``packing``."""
+    """Decorate `build_strategy` to accept the deprecated ``compressor`` and ``granularity`` in place of ``packing``."""
 
     @functools.wraps(build_strategy)
     def build(*args: Any, **options: Any) -> Any:

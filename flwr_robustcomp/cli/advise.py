@@ -84,7 +84,7 @@ def advise_command(
 
 
 def _of_filters(advice: Advice, filters: str | None, rule: str) -> str | None:
-    """Return a sentence on the guarantee of the given filters and rule; None if the paper's theorems apply to them."""
+    """Return a sentence on what is proved for these filters and aggregation rule; None if the paper's theorems apply."""
     if filters is None and rule == "mean":
         return None
     allowed = f"at most {_MAX_FILTERED_NODES:,} with --filters or --rule (the nodes of one round)"
@@ -106,7 +106,7 @@ def _of_filters(advice: Advice, filters: str | None, rule: str) -> str | None:
 
 
 def _table(advice: Advice) -> Table:
-    """Return a table of the delta that each theorem requires, and whether the guaranteed and Gaussian deltas meet it."""
+    """Return a table of the contraction factor that each theorem needs, and whether the guaranteed and typical ones suffice."""
     guarantee = "none" if advice.guaranteed is None else f"{advice.guaranteed:.3g}"
     kind = "guaranteed" if advice.compressor.pointwise else "guaranteed in expectation"
     table = Table("delta needed", "as stated", "by its proof", "at the least", f"{kind}: {guarantee}", box=box.SIMPLE)
@@ -136,7 +136,7 @@ def _verdict(coverage: Coverage, advice: Advice) -> str:
 
 
 def _changes(advice: Advice) -> list[str]:
-    """Return lines of advice: the Byzantine counts, trims and compressors that are covered, or the error-feedback result."""
+    """Return lines on the Byzantine counts, trim counts and compressors that the theorems allow, or on error feedback."""
     if advice.error_feedback and not advice.byzantine:
         return [
             "",
@@ -186,7 +186,7 @@ def _cost(advice: Advice) -> list[str]:
 
 
 def _both_ways(advice: Advice) -> Table:
-    """Return a table of the three kinds of downlink, with a round's bytes down and in both directions."""
+    """Return a table of a round's bytes for each downlink: dense model, compressed model and compressed model differences."""
     down = advice.down
     table = Table(box=box.SIMPLE)
     table.add_column("down")
@@ -204,7 +204,7 @@ def _both_ways(advice: Advice) -> Table:
 
 
 def _catching_up(advice: Advice) -> list[str]:
-    """Return lines on a replica's worst-case lag, and on the number of missed rounds that a node can catch up on."""
+    """Return lines on how far the nodes' copy of the model can lag, and how many missed rounds a node can catch up on."""
     (guaranteed, typical), rounds = advice.down.lags, advice.down.shared.down.worth_sending
     bounds = ["no bound" if lag is None else f"at most {lag:.3g}" for lag in (guaranteed, typical)]
     return [
@@ -215,7 +215,7 @@ def _catching_up(advice: Advice) -> list[str]:
 
 
 def _compressor(field: str, text: str, options: Sequence[str] = ()) -> Compressor:
-    """Build a compressor from a name or an inline table, and KEY=VALUE options."""
+    """Build a compressor from a name or inline TOML table, plus KEY=VALUE options; ``field`` names the option in errors."""
     data: Any = toml_value(field, text) if text.lstrip().startswith("{") else {"name": text}
     data |= assignments(f"{field}-option", options)
     try:

@@ -1,4 +1,4 @@
-"""Options of the form KEY=VALUE."""
+"""Parsing of command-line options of the form KEY=VALUE."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def assignments(option: str, given: Sequence[str]) -> dict[str, Any]:
 
 
 def toml_value(field: str, text: str) -> Any:
-    """Parse a TOML value; a bare word, such as a component's name or a path, is read as a string."""
+    """Parse a TOML value; a bare word, such as a name or a path, is read as a string. ``field`` names the option in errors."""
     try:
         return parse_toml(f"value = {text}")["value"]
     except ValueError as error:

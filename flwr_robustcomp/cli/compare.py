@@ -1,4 +1,4 @@
-"""`robustcomp compare`: run suites of scenarios and compare their results."""
+"""`robustcomp compare`: run suites (grids of simulation settings) and compare their results."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def compare_command(
 
 
 def _say_what_would_run(cells: Mapping[str, Sequence[SuiteCell]], out: Path) -> None:
-    """Print, for each suite, how many runs remain and how many are already complete in the output folder."""
+    """Print how many runs of each suite remain, and how many are complete in ``out``; ``cells`` lists the runs by suite."""
     from flwr_robustcomp.records.curves import read_curves
 
     known = read_curves(out)

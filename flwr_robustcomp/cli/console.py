@@ -53,10 +53,10 @@ SET = typer.Option("--set", help="KEY=VALUE in the place of the file's, such as 
 DRY_RUN = typer.Option("--dry-run", help="Check everything, say what would run, and run nothing.")
 QUIET = typer.Option("-q", "--quiet", help="Print errors only.")
 VERBOSE = typer.Option("-v", "--verbose", help="Also print a line for every finished run.")
-"""Options shared by the commands that run simulations or write files."""
+"""The ``--verbose`` option; like those above it, it is shared by the commands that run simulations or write files."""
 
 CONFIGURATION, FAILED, INTERRUPTED = 2, 1, 130
-"""Exit statuses."""
+"""Exit statuses for an invalid setting, a failed run, and Ctrl-C."""
 
 _LOG_SECONDS = 5.0
 """Seconds between progress lines when the output is not a terminal and cannot show a bar."""
@@ -81,7 +81,7 @@ class Command(TyperCommand):
     """A command that expands ``~`` in path arguments, and escapes characters that stdout cannot encode."""
 
     def invoke(self, ctx: Any) -> Any:
-        """Run the command."""
+        """Expand ``~`` in path arguments, make stdout escape what it cannot encode, and run the command."""
         for param in self.params:
             if param.type.name in ("path", "file", "directory") and param.name and (value := ctx.params.get(param.name)):
                 ctx.params[param.name] = list(map(user_path, value)) if isinstance(value, list | tuple) else user_path(value)
@@ -149,7 +149,7 @@ def number(value: float | None) -> float:
 
 @contextmanager
 def interruptible(folder: Path, *, resumes: bool = False) -> Iterator[None]:
-    """On Ctrl-C, exit with one line that names the file of the rounds recorded so far."""
+    """On Ctrl-C, exit with a line naming the file of rounds recorded in ``folder``; ``resumes`` adds that a rerun resumes."""
     from flwr_robustcomp.records.curves import ROUNDS_FILE
 
     try:

@@ -1,4 +1,4 @@
-"""The example scenarios, suites and apps that ship with the package."""
+"""Paths of the example simulation files and Flower apps that ship with the package."""
 
 from __future__ import annotations
 

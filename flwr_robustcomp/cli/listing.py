@@ -1,4 +1,4 @@
-"""`robustcomp list`: list the components that a scenario can name."""
+"""`robustcomp list`: list the attacks, compressors, defences, filters and problems that a simulation file can name."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ KINDS: dict[str, Mapping[str, object]] = {
     "filters": FILTERS,
     "problems": PROBLEMS,
 }
-"""The registries that can be listed, by kind. The filters belong to the defence ``robust-compressed``."""
+"""The components that `robustcomp list` shows, by kind and name. The filters belong to the defence ``robust-compressed``."""
 
 _ALSO = {"strategies": "defences"}
-"""Aliases for keys of `KINDS`: the names that scenario files use."""
+"""Other names that `robustcomp list` accepts for a kind of component: those that scenario files use."""
 
 
 def list_command(

@@ -20,7 +20,7 @@ from flwr_robustcomp.flower import flower_version
 __all__ = ["FRAMEWORKS", "new_command"]
 
 FRAMEWORKS = {"pytorch": "examples/quickstart-robust", "numpy": "examples/apps/numpy/robust"}
-"""The example app that serves as the template, by framework."""
+"""The example app that `robustcomp new` copies as its template, by ML framework."""
 
 _RUN = "flwr run {folder} --stream --federation-config num-supernodes=5"
 

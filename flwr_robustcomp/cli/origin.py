@@ -1,4 +1,4 @@
-"""A direct reference to this package, for an app's dependencies and for pip.
+"""A pip requirement that points to this package by URL, for an app's dependencies.
 
 The package is on no index. Its bare name would make Flower or pip fail, or install a stranger's package.
 """
@@ -17,14 +17,14 @@ _CLONE = Path(__file__).resolve().parents[2]
 
 
 def requirement(extra: str = "") -> str | None:
-    """Return ``flwr-robustcomp[extra] @ URL`` for the clone, wheel or git commit in use; None if it is unknown or gone."""
+    """Return ``flwr-robustcomp[extra] @ URL`` for the clone, wheel or git commit in use; None if unknown or since deleted."""
     url = _CLONE.as_uri() if (_CLONE / "hatch_build.py").is_file() else _installed_from()
     name = f"flwr-robustcomp[{extra}]" if extra else "flwr-robustcomp"
     return f"{name} @ {url}" if url else None
 
 
 def _installed_from() -> str | None:
-    """Return the URL that the installer recorded (PEP 610)."""
+    """Return the URL that this package was installed from (PEP 610); None if none was recorded, or its local path is gone."""
     try:
         origin = json.loads(importlib.metadata.distribution("flwr-robustcomp").read_text("direct_url.json") or "{}")
     except importlib.metadata.PackageNotFoundError:

@@ -1,4 +1,4 @@
-"""`robustcomp roster`: a draft roster from the record of a run."""
+"""`robustcomp roster`: draft a roster (the operator's list of node names, data sizes and trust) from a recorded run."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _HEADER = """\
 def roster_command(
     folder: Annotated[Path, typer.Argument(help="Folder that run or a deployment's Recorder wrote to.")],
 ) -> None:
-    """Print a roster in TOML with the sizes that nodes reported in the last recorded run, for you to check."""
+    """Print a TOML roster (node list) with the example counts reported in the last recorded run, to check."""
     runs = [records for records in read_curves(folder).values() if records[-1]["round"] > 0]
     if not runs:
         raise ConfigurationError(f"{folder} must hold a run's record, got none: give the strategy on_round=Recorder(folder)")
@@ -37,7 +37,7 @@ def roster_command(
 
 
 def _entries(records: Sequence[RoundRecord]) -> list[str]:
-    """Return a TOML table for each node of a run."""
+    """Return a TOML table per node of a run: its name, median reported example count, and ``trusted = false``."""
     reported: dict[int, list[int]] = defaultdict(list)
     for record in records:
         for node, size in record.get("node_examples", {}).items():

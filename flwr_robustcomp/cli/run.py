@@ -1,4 +1,4 @@
-"""`robustcomp run`: one scenario."""
+"""`robustcomp run`: run one simulation from its TOML scenario file."""
 
 from __future__ import annotations
 
@@ -130,7 +130,7 @@ def run(
 
 
 def _notes(scenario: Scenario) -> list[str]:
-    """Return the warnings and notes to print before a run: unused settings, too small a trim, no theoretical guarantee."""
+    """Return the warnings to print before a run: unused settings, fewer trimmed than Byzantine nodes, no theorem applies."""
     from flwr_robustcomp.simulations.scenario.setup import outside_theory, too_small_a_trim
     from flwr_robustcomp.simulations.scenario.unused import unused_settings
 
@@ -148,7 +148,7 @@ def _traffic(volume: Volume) -> str:
 
 
 def _rounds_table(metric: str, records: list[RoundRecord]) -> Table:
-    """Return about ten rounds of a run as a table."""
+    """Return a table of about ten evenly spaced rounds of a run: the metric, kept and dropped updates, and traffic."""
     from flwr_robustcomp.simulations.comparison.summary import format_metric
 
     table = Table("round", metric, "kept", "trimmed", "rejected", "threshold", "delta", "bytes up", "bytes down")

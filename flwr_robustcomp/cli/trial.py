@@ -105,7 +105,7 @@ def trial_command(
 
 
 def _repeat(trial: Trial, out: Path, run_seconds: float, jobs: int | None, ray_address: str | None) -> None:
-    """Run the remaining seeds for the default recipe, and for each recipe that then appears to beat it."""
+    """Run the further seeds for the default plugin configuration, and for each other one that then appears to beat it."""
     from flwr_robustcomp.simulations.records.provenance import note_start
     from flwr_robustcomp.simulations.report.study import read_study
     from flwr_robustcomp.simulations.report.trial_results import REPEATS, results_of
@@ -132,7 +132,10 @@ def _parallel(seconds: float, jobs: int | None) -> int:
 
 
 def _announce(runs: int, run_seconds: float, jobs: int | None, basis: str) -> int:
-    """Print the estimated duration of the remaining runs; return the number of parallel jobs."""
+    """Print how long the remaining ``runs`` should take at ``run_seconds`` each; return the number to run in parallel.
+
+    ``basis`` is what was timed for the estimate: the first "round" or the first "run". ``jobs=None`` chooses automatically.
+    """
     from flwr_robustcomp.simulations.report.trial import duration
 
     jobs = _parallel(runs * run_seconds, jobs)
@@ -143,7 +146,7 @@ def _announce(runs: int, run_seconds: float, jobs: int | None, basis: str) -> in
 
 
 def _print_verdict(verdict: Verdict) -> None:
-    """Print a trial's diff, tables and verdict; the verdict comes last so that it stays on screen."""
+    """Print the patch that adds the plugin to the app, the result tables and, last so that it stays on screen, the verdict."""
     if verdict.diff:
         typer.echo()
         for line in verdict.diff.removesuffix("\n").split("\n"):  # not through rich, which would expand tabs

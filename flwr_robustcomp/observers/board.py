@@ -36,11 +36,11 @@ class Board(Observer):
         """
 
     def __call__(self, report: RoundReport) -> None:
-        """Write a training round."""
+        """Log a training round's statistics as named scalars."""
         self.write(report.round_, dict(scalars(deployed_record(report))))
 
     def evaluated(self, server_round: int, metrics: Metrics, seconds: float | None) -> None:
-        """Write an evaluation."""
+        """Log an evaluation's numeric metrics, and its duration if known."""
         numbers = {name: value for name, value in metrics.items() if isinstance(value, int | float)}
         if seconds is not None:
             numbers |= self._duration_names.label({"seconds/evaluation": seconds}, getattr(metrics, "source", "server"))

@@ -14,7 +14,7 @@ from flwr_robustcomp.strategies.report import Reason, RoundReport
 __all__ = ["INSTRUMENTS", "MODEL_METRIC", "ROUND_DURATION", "Instrument", "Meters", "Sample"]
 
 Sample = tuple[tuple[str, ...], float]
-"""One measurement of an instrument: (label values, value)."""
+"""One measurement of an exported metric: (label values, value)."""
 
 _SECONDS = (0.01, 0.1, 0.5, 1, 2.5, 5, 10, 30, 60, 120, 300, 600, 1800, 3600)
 _RATIOS = (0.5, 1, 1.05, 1.1, 1.25, 1.5, 2, 3, 5, 10, 20, 100)
@@ -139,7 +139,7 @@ INSTRUMENTS = (
 
 
 class Meters(Observer):
-    """Base of the exporters for monitoring systems.
+    """Base class of the observers that export round metrics to monitoring systems (Prometheus, OpenTelemetry).
 
     Parameters
     ----------
@@ -155,13 +155,13 @@ class Meters(Observer):
         """Add to a counter, set a gauge, or enter a value into a histogram."""
 
     def __call__(self, report: RoundReport) -> None:
-        """Record a training round."""
+        """Update the exported metrics from a training round's report."""
         for instrument in self.instruments:
             for labels, value in instrument.samples(report):
                 self.record(instrument, labels, value)
 
     def evaluated(self, server_round: int, metrics: Metrics, seconds: float | None) -> None:
-        """Record an evaluation."""
+        """Export an evaluation's numeric metrics, and its duration if known."""
         for name, value in metrics.items():
             if isinstance(value, int | float):
                 self.record(MODEL_METRIC, (name,), float(value))

@@ -54,7 +54,7 @@ class JsonLog(Observer):
                 LOG.addHandler(_like(handler))
 
     def __call__(self, report: RoundReport) -> None:
-        """Log a training round's record."""
+        """Log a training round's statistics as one JSON line."""
         self._write("round", {"round": report.round_, **deployed_record(report)})
 
     def evaluated(self, server_round: int, metrics: Metrics, seconds: float | None) -> None:

@@ -24,7 +24,7 @@ class OpenTelemetry(Meters):
     provider : opentelemetry.metrics.MeterProvider, optional
         By default the global one, which ``opentelemetry.metrics.set_meter_provider`` or ``opentelemetry-instrument`` sets.
     by_node : bool
-        As for `Meters`.
+        Whether to export per-node counts of dropped updates.
 
     Raises
     ------
@@ -58,5 +58,5 @@ class OpenTelemetry(Meters):
                     self._record[instrument] = histogram.record
 
     def record(self, instrument: Instrument, labels: tuple[str, ...], value: float) -> None:
-        """Record one value."""
+        """Add the value to a counter, set a gauge to it, or enter it into a histogram, by the instrument's kind."""
         self._record[instrument](value, dict(zip(instrument.labels, labels, strict=True)))

@@ -32,7 +32,7 @@ class Prometheus(Meters):
     host : str
         The address to listen on. By default only this machine reaches it.
     by_node : bool
-        As for `Meters`.
+        Whether to export per-node counts of dropped updates.
 
     Attributes
     ----------
@@ -80,7 +80,7 @@ class Prometheus(Meters):
             self.port = self._server.server_port
 
     def record(self, instrument: Instrument, labels: tuple[str, ...], value: float) -> None:
-        """Record one value."""
+        """Add the value to a counter, set a gauge to it, or enter it into a histogram, by the instrument's kind."""
         metric = self._families[instrument]
         if labels:
             metric = metric.labels(*labels)

@@ -56,7 +56,7 @@ def _labels(attack: LabelAttack, count: int, seed: int) -> None:
 
 
 def _seen(honest: Tensor, byzantine: int, seed: int) -> Seen:
-    """Return the colluders' view of a test round in which all updates are uncompressed."""
+    """Build a colluding attack's input for a test round: uncompressed ``honest`` updates, and ``byzantine`` random ones."""
     byzantine_rows = torch.stack([gaussian(honest.shape[1], honest.dtype, seed + i) for i in range(byzantine)])
     norms = tuple(vector_norm(x, 2) for x in honest)
     nodes = tuple(range(100, 100 + len(honest)))
@@ -84,14 +84,14 @@ def _collusion(attack: Collusion, h: int, d: int, b: int, seed: int) -> None:
 
 
 ATTACK_PROMISES: tuple[Promise[Attack], ...] = (_update, _labels, _collusion)
-"""The contract checks for attacks: one each for update attacks, label attacks and collusions."""
+"""The contract checks for attacks: one each for attacks on a node's update, on its labels, and by colluding nodes."""
 
 
 def check_attack(attack: Attack, *, besides: Collection[str] = (), examples: int = 50) -> None:
     """Test an attack on generated inputs: its output must be valid for a simulation.
 
-    Tries ``examples`` inputs, and skips the `ATTACK_PROMISES` named in ``besides``. A failure raises `BrokenPromise` with the
-    violated property, the observed behaviour and the smallest failing input.
+    Tries ``examples`` inputs, and skips the checks named in ``besides`` (`ATTACK_PROMISES`). A failure raises `BrokenPromise`
+    with the violated property, the observed behaviour and the smallest failing input.
 
     Examples
     --------

@@ -40,7 +40,7 @@ def _bit_exact(q: Compressor, x: Tensor) -> None:
 
 
 def _read_or_refuse(q: Compressor, data: bytes, like: Payload) -> None:
-    """Assert that ``data`` either raises `WireError`, or decodes to finite values and serialises back to the same bytes."""
+    """Assert that ``data``, read in place of the payload ``like``, raises `WireError` or is finite and round-trips exactly."""
     array = wire.pack(like, q)
     array.data = data
     try:

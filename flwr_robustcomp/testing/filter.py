@@ -1,4 +1,4 @@
-"""Contract checks for filters."""
+"""Contract checks for filters, the defences that weight or drop updates before averaging."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ from flwr_robustcomp.testing.promise import Promise, hold, hold_all, promise, rn
 __all__ = ["FILTER_PROMISES", "check_filter"]
 
 _more = st.integers(0, 20)
-"""Hypothesis strategy for the number of test vectors beyond the filter's minimum."""
+"""Hypothesis strategy for how many test vectors to add to the fewest that a filter needs."""
 _d = st.integers(1, 40)
 _seeds = st.integers(0, 100)
 _exponents = st.integers(-30, 60)
 
 
 def _rows(filter_: Filter, more: int, d: int, seed: int) -> Matrix:
-    """Return Gaussian test vectors as rows: as many as the filter needs for its trim (at least nine), plus ``more``."""
+    """Return Gaussian test vectors of length d as rows: the fewest that the filter accepts (at least nine), plus ``more``."""
     trim = filter_.trim if isinstance(filter_.trim, int) else 1
     return rng(seed).standard_normal((max(9, filter_.least(trim)) + more, d))
 
 
 def _shares(filter_: Filter, rows: Matrix) -> Matrix:
-    """Return each row's weight in the filter's aggregate; the rows' mean serves as the server's trusted root vector."""
+    """Return each row's weight in the filter's aggregate; the rows' mean stands in for the server's own trusted update."""
     return chain([filter_], Vectors.of_rows(rows, root=rows.mean(axis=0)))
 
 

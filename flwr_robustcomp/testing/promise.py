@@ -88,12 +88,16 @@ class Promise(Generic[T]):
 def promise(
     words: str, concerns: Callable[[Any], bool] = lambda part: True, **inputs: SearchStrategy[Any]
 ) -> Callable[[Callable[..., None]], Promise[Any]]:
-    """Return a decorator that turns a check function into a `Promise`, named after the function without its underscore."""
+    """Return a decorator that turns a check function into a `Promise`, a property-based test named after the function.
+
+    ``words`` describes the property, ``concerns`` says whether it applies to a component, and ``inputs`` generate the check's
+    arguments. The name loses its leading underscore.
+    """
     return lambda check: Promise(check.__name__.lstrip("_"), words, check, inputs, concerns)
 
 
 def hold_all(promises: Iterable[Promise[T]], part: T, besides: Collection[str], examples: int) -> None:
-    """Test a component against all the promises, except those named in ``besides``."""
+    """Run the property-based checks, except those named in ``besides``, on the component ``part`` with ``examples`` inputs."""
     require(not isinstance(part, type), "part", part, f"an object, such as {getattr(part, '__name__', part)}()")
     known = {claim.name: claim for claim in promises}
     for name in besides:

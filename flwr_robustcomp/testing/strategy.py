@@ -30,14 +30,14 @@ __all__ = ["STRATEGY_PROMISES", "check_strategy"]
 
 _D = 60
 _FAR = 100.0
-"""The largest allowed ratio of the step's norm to the largest honest norm; the default factor of `filters.Length`."""
+"""The most that a step's norm under attack may be, as a multiple of the largest honest update's; as in `filters.Length`."""
 
 Played = tuple[Round, dict[str, Tensor]]
 """The arguments of one call to a strategy's `aggregate`: the round, and the state from the previous round."""
 
 
 def _client(strategy: CompressedStrategy, seed: int, attackers: int, factor: float) -> ClientApp:
-    """Return an app whose clients send a common vector plus noise; Byzantine clients multiply theirs by ``-factor``."""
+    """Return an app whose clients send a common vector plus noise; the first ``attackers`` multiply theirs by ``-factor``."""
     app = ClientApp(
         mods=[CompressionMod(strategy.packing, error_feedback=False, reply="update", report_norm=strategy.receiver.norm_order)]
     )
@@ -57,7 +57,7 @@ def _client(strategy: CompressedStrategy, seed: int, attackers: int, factor: flo
 
 
 def _nodes(strategy: CompressedStrategy) -> int:
-    """Return a number of nodes that the strategy can work with."""
+    """Return the smallest number of nodes, from 12, that the strategy accepts."""
     for nodes in range(12, 400):
         try:
             strategy.check_nodes(nodes)
@@ -93,7 +93,7 @@ def _play(strategy: CompressedStrategy, seed: int, attackers: int = 0, factor: f
 
 
 def _decide(strategy: CompressedStrategy, played: Played) -> tuple[Tensor, Outcome]:
-    """Replay a recorded round through the strategy's `aggregate`; return the step times the step size, and the outcome."""
+    """Replay a recorded round through the strategy's `aggregate`; return the resulting model step and the whole `Outcome`."""
     round_, state = played
     with _quiet():
         outcome = strategy.aggregate(round_, {name: vector.clone() for name, vector in state.items()})

@@ -1,4 +1,4 @@
-"""Advice from the theorems on the choice of compressor and trim."""
+"""Advice from the convergence theorems on which compressor to use, and how many updates to trim."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ _MAX_NODES = 10**9
 
 @dataclass(frozen=True)
 class Down:
-    """Comparison of three downlinks (dense model, compressed model, shared replica), with the replica's lag.
+    """The traffic of three downlinks: the dense model, the compressed model, and compressed model differences.
 
     Attributes
     ----------
     replica, model : Compressor
-        The compressors for the changes of a shared replica, and for the model itself.
+        The compressors for the differences that update the replica (the nodes' copy of the model), and for the model itself.
     dense, quantised, shared : Traffic
-        A float32 round's bytes in both directions, if nodes get the dense model, the compressed one, or the replica's change.
+        A float32 round's bytes in both directions, if nodes get the dense model, the compressed one, or differences.
     lags : tuple of (float or None, float or None)
-        `lag_factor` of ``replica``'s guaranteed delta and of its delta on a Gaussian vector; None where there is no bound.
+        The replica's worst lag in model steps, by the guaranteed and the Gaussian-vector contraction factor; None if unbounded.
     """
 
     replica: Compressor
@@ -49,22 +49,22 @@ class Down:
 
 @dataclass(frozen=True)
 class Advice:
-    """The result of `advise`: whether the theorems cover a configuration, its traffic, and alternative compressors.
+    """The result of `advise`: whether the convergence theorems cover a configuration, its traffic, and other compressors.
 
     Attributes
     ----------
     compressor, nodes, byzantine, trim, dimension, error_feedback
         The configuration, as passed to `advise`.
     guaranteed : float or None
-        The compressor's guaranteed delta at this dimension.
+        The compressor's guaranteed contraction factor delta at this dimension; None if it has none.
     typical : float
         Its delta as measured on one Gaussian vector.
     coverages : tuple of Coverage
-        The coverage by Theorem 1 and by Theorem 2.
+        Whether the paper's Theorems 1 and 2 apply, and the delta that each requires.
     most_byzantine : tuple of (int or None, int or None)
         The most Byzantine nodes that the guaranteed and the typical delta tolerate, with an equal trim and no error feedback.
     trims : tuple of (range, range)
-        The trims that these two deltas allow against ``byzantine`` nodes, without error feedback.
+        The numbers of trimmed nodes that these two deltas allow against ``byzantine`` nodes, without error feedback.
     remedy : {"error feedback", "unbiased compressor"} or None
         The change needed for more nodes to lower the error; None if they already do.
     alternatives : tuple of (Compressor, bool, bool)
@@ -101,7 +101,7 @@ def advise(
     replica: Compressor | None = None,
     model: Compressor | None = None,
 ) -> Advice:
-    """Check a configuration against the paper's Theorems 1 and 2, and compute its traffic.
+    """Check whether the paper's convergence Theorems 1 and 2 cover a configuration, and compute its traffic.
 
     Parameters
     ----------
@@ -116,9 +116,9 @@ def advise(
     error_feedback : bool
         Whether clients keep residuals.
     adversary : {"restricted", "arbitrary"}
-        As for `cover`.
+        Whether Byzantine nodes must compress honestly, or may send any payload.
     replica, model : Compressor, optional
-        Downlink compressors: for a shared replica's changes (default `Drive`), and for the model itself (default 4-bit `Eden`).
+        Downlink compressors: for model differences (default `Drive`), and for the model itself (default 4-bit `Eden`).
 
     Raises
     ------
@@ -170,10 +170,10 @@ def advise(
 
 
 def _remedy(compressor: Compressor, deltas: tuple[float | None, float], nodes: int, byzantine: int, trim: int) -> Remedy | None:
-    """Return the change that removes the error term (1 - delta)/n of equation (5); None if Q is unbiased or lossless.
+    """Return the change that makes the compression error fall with more nodes; None if the compressor is unbiased or lossless.
 
-    With a biased Q, more nodes do not lower that term. The remedy is error feedback if its theorem covers the run for one of
-    the deltas, and otherwise an unbiased compressor, which needs no state.
+    A biased one leaves the term (1 - delta)/n of the paper's equation (5). The remedy is error feedback if its theorem holds
+    for one of ``deltas``, the guaranteed and the typical contraction factor; otherwise a (stateless) unbiased compressor.
     """
     if compressor.unbiased or deltas[0] == 1:
         return None
@@ -190,7 +190,7 @@ def _down(up: Compressor, replica: Compressor, model: Compressor, nodes: int, di
 
 
 def gaussian_delta(compressor: Compressor, dimension: int, seed: int = 0) -> float:
-    """Return the delta of a compressor on one vector of independent standard normal entries, float32."""
+    """Return the contraction factor 1 - ||Q(x) - x||^2 / ||x||^2 of a compressor Q on one standard normal float32 vector x."""
     rng = generator(seed, "typical vector")
     x = torch.from_numpy(rng.standard_normal(dimension, dtype="float32"))
     return compressor.measured_delta(x, rng)

@@ -48,7 +48,7 @@ Entropy = Callable[[Compressor, Payload], float]
 
 @dataclass(frozen=True)
 class Entry:
-    """The catalogue entry of one registered compressor.
+    """The example configurations of one registered compressor, and the function that estimates its payloads' entropy.
 
     Attributes
     ----------
@@ -91,7 +91,7 @@ def entropy_of_entries(compressor: Compressor, payload: Payload) -> float:
 
 
 def entropy_in_buckets(compressor: Compressor, payload: Payload) -> float:
-    """Return a bucketed quantiser's entropy in bits: d times that of its symbols, plus one scale per bucket.
+    """Return the entropy in bits of a payload quantised with one scale per bucket: that of its d symbols, plus the scales.
 
     A symbol is a decoded entry divided by the smallest non-zero magnitude in its bucket.
     """
@@ -110,7 +110,7 @@ def entropy_in_buckets(compressor: Compressor, payload: Payload) -> float:
 
 
 def entropy_of_values(compressor: Compressor, payload: Payload) -> float:
-    """Return the bits of d uncompressed entries; floating-point values count as incompressible."""
+    """Return the entropy estimate in bits for an uncompressed payload: its full size, as floats count as incompressible."""
     return 8.0 * payload.size * payload.dtype.itemsize
 
 
@@ -158,4 +158,4 @@ def _catalogue() -> Iterator[tuple[str, Entry]]:
 
 
 CATALOGUE: dict[str, Entry] = dict(_catalogue())
-"""The catalogue entries, by name in `COMPRESSORS`. A compressor without an explicit entry appears with its defaults."""
+"""The example configurations of each registered compressor, by name. If none are listed, its defaults are used."""

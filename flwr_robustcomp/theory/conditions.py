@@ -1,4 +1,4 @@
-"""The conditions of Theorems 1 and 2 on the compressor's delta: as stated, as their proofs need them, and tightened."""
+"""The compressor's contraction factor delta that the paper's Theorems 1 and 2 need: as printed, as proved, and tightened."""
 
 from __future__ import annotations
 
@@ -20,19 +20,22 @@ __all__ = [
 ]
 
 Theorem = Literal[1, 2]
-"""The paper's theorem: 1 covers Algorithm 1 (sorts by ||x||_2, section 4), 2 covers Algorithm 2 (||Q(x)||_2, section 5)."""
+"""The number of the paper's convergence theorem, and of the algorithm that it covers.
+
+1 trims updates by their uncompressed norm ||x||_2 (section 4), and 2 by the compressed norm ||Q(x)||_2 (section 5).
+"""
 
 Form = Literal["stated", "exact", "sharp", "drawn", "projection", "drawn-projection"]
-"""The variant of a theorem's condition on delta.
+"""The variant of a convergence theorem's condition on the compressor's contraction factor delta.
 
 "stated" is the printed condition, and "exact" is the one that the paper's proof needs. "sharp" tightens that proof for a delta
 that holds for every random draw, and "drawn" for a delta that holds in expectation. "projection" and "drawn-projection" are
-their weaker counterparts for projecting compressors (`projection.progress`).
+their weaker counterparts for compressors that are orthogonal projections, such as top-k (`projection.progress`).
 """
 
 
 def contraction(delta: float, alpha: float, beta: float, *, theorem: Theorem = 2, form: Form = "sharp") -> float:
-    """Return the aggregate's relative error kappa: ||g(w) - grad F(w)|| <= kappa ||grad F(w)|| + a statistical error.
+    """Return the relative error kappa of the norm-trimmed mean g: ||g - grad F|| <= kappa ||grad F|| + a statistical error.
 
     Parameters
     ----------
@@ -109,7 +112,7 @@ def contraction(delta: float, alpha: float, beta: float, *, theorem: Theorem = 2
 
 
 def needed_delta(alpha: float, beta: float, *, theorem: Theorem = 2, form: Form = "sharp", lambda0: float = 0.0) -> float:
-    """Return the threshold that a compressor's delta must exceed for Theorem 1 or 2 to guarantee convergence.
+    """Return the threshold that a compressor's contraction factor delta must exceed for the paper's Theorem 1 or 2 to apply.
 
     Parameters
     ----------
@@ -175,12 +178,17 @@ def needed_delta(alpha: float, beta: float, *, theorem: Theorem = 2, form: Form 
 def is_covered(
     delta: float | None, alpha: float, beta: float, *, theorem: Theorem = 2, form: Form = "sharp", lambda0: float = 0.0
 ) -> bool:
-    """Whether a compressor's delta exceeds `needed_delta`; False if delta is None (no guarantee)."""
+    """Whether the contraction factor ``delta`` is large enough for a convergence theorem; False if it is None (no guarantee).
+
+    ``alpha`` and ``beta`` are the shares of Byzantine and of trimmed nodes. See `needed_delta` for the rest.
+    """
     return delta is not None and delta > needed_delta(alpha, beta, theorem=theorem, form=form, lambda0=lambda0)
 
 
 def largest_alpha(delta: float, *, theorem: Theorem = 2, form: Form = "sharp", lambda0: float = 0.0) -> float:
-    """Return the supremum of the Byzantine shares alpha that a theorem covers for this delta, with the trim beta = alpha.
+    """Return the supremum of the Byzantine shares alpha that a theorem tolerates, if an equal share beta is trimmed.
+
+    ``delta`` is the compressor's contraction factor. See `needed_delta` for the rest.
 
     Notes
     -----
@@ -216,9 +224,10 @@ def largest_byzantine(
     form: Form = "sharp",
     lambda0: float = 0.0,
 ) -> int | None:
-    """Return the most Byzantine nodes among ``nodes`` that a theorem covers for this delta; None if it does not cover even 0.
+    """Return the most Byzantine nodes that a convergence theorem tolerates; None if it fails even without any.
 
-    ``trim`` is the number of trimmed nodes, by default equal to the Byzantine count. See `needed_delta` for the rest.
+    ``delta`` is the compressor's contraction factor, and ``trim`` the number of trimmed nodes, by default equal to the
+    Byzantine count. See `needed_delta` for the rest.
     """
     _check_nodes(nodes, trim or 0)
 
@@ -234,9 +243,9 @@ def largest_byzantine(
 def allowed_trims(
     delta: float | None, nodes: int, byzantine: int, *, theorem: Theorem = 2, form: Form = "sharp", lambda0: float = 0.0
 ) -> range:
-    """Return the range of trim counts that a theorem covers if ``byzantine`` of ``nodes`` are Byzantine; it may be empty.
+    """Return the numbers of trimmed nodes for which a convergence theorem holds at the contraction factor ``delta``.
 
-    The smallest is ``byzantine`` itself: every condition asks for beta >= alpha, and gets harder as beta grows.
+    The range may be empty. It starts at ``byzantine``: every theorem needs at least that many trimmed, and more make it harder.
     """
     _check_nodes(nodes, byzantine)
 

@@ -1,4 +1,4 @@
-"""Bytes of a round in both directions, packed and dense."""
+"""The bytes that a round transfers in each direction, with and without compression."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Cost:
     Attributes
     ----------
     packed, dense : int
-        Bytes of array data with and without compression. ``packed`` is the worst case, unless some arrays go uncompressed.
+        Bytes of array data with and without compression. The former is an upper bound, unless some arrays go uncompressed.
     bits : float
         Compressed bits per coordinate.
     """
@@ -32,12 +32,12 @@ class Cost:
 
     @property
     def ratio(self) -> float:
-        """The compression ratio: dense bytes over packed bytes."""
+        """The compression ratio: uncompressed bytes over compressed bytes."""
         return self.dense / self.packed
 
     @property
     def worth_sending(self) -> int:
-        """The most payloads that together are smaller than a dense array: the missed rounds that a node can catch up on."""
+        """The most missed rounds whose compressed model differences together take fewer bytes than the dense model."""
         return (self.dense - 1) // self.packed
 
 
@@ -56,7 +56,7 @@ class Traffic:
 
     @property
     def packed(self) -> int:
-        """The packed bytes of uplink and downlink together."""
+        """The bytes of uplink and downlink together, after compression."""
         return self.up.packed + self.down.packed
 
     @property
@@ -75,7 +75,7 @@ def uplink(compressor: Compressor, nodes: int, shape: Sequence[int], dtype: torc
 
 
 def downlink(compressor: Compressor | None, nodes: int, shape: Sequence[int], dtype: torch.dtype = torch.float32) -> Cost:
-    """Return the bytes of sending the compressed model, or a replica's change, to ``nodes`` nodes; None means a dense model."""
+    """Return the bytes of sending a model or model difference to ``nodes`` nodes; uncompressed if ``compressor`` is None."""
     if compressor is not None:
         return uplink(compressor, nodes, shape, dtype)
     dense = nodes * math.prod(shape) * dtype.itemsize

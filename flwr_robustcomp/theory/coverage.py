@@ -1,4 +1,4 @@
-"""Checks of whether the paper's Theorems 1 and 2 cover a configuration, and the reason if they do not."""
+"""Checks of whether the paper's convergence Theorems 1 and 2 apply to a configuration, and the reason if they do not."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ __all__ = ["Adversary", "Coverage", "cover", "deciding_form", "delta_to_measure"
 @optional_measured
 @dataclass(frozen=True)
 class Coverage:
-    """The result of `cover`: the delta that a theorem requires, and whether the configuration meets it.
+    """The contraction factor delta that a convergence theorem requires of the compressor, and whether a configuration meets it.
 
     Attributes
     ----------
     theorem : {1, 2}
         The paper's theorem that was checked.
     needed : dict of str to float
-        The required delta (`conditions.needed_delta`, lambda_0 = 0) for "stated", "exact" and, last, the `deciding_form`. With
-        error feedback the first two are infinite, and "feedback" decides (`trimmed_feedback.delta_for_feedback`).
+        The required delta, at lambda_0 = 0: as printed ("stated"), as the paper's proof needs it ("exact") and, last, by our
+        weakest condition (`deciding_form`). With error feedback the first two are infinite, and the last is "feedback".
     measured : float
         The required delta if it is measured on every update of a run, after any random draws.
     guaranteed : float or None
@@ -48,11 +48,11 @@ class Coverage:
 
     @property
     def least(self) -> float:
-        """The threshold that the guaranteed delta must exceed: the last, deciding entry of ``needed``."""
+        """The threshold that the compressor's guaranteed contraction factor must exceed for the theorem to apply."""
         return list(self.needed.values())[-1]
 
     def would_be(self, delta: float) -> bool:
-        """Whether the theorem would cover a run in which every update has this measured delta."""
+        """Whether the theorem would apply to a run in which every update has the measured contraction factor ``delta``."""
         return not self.obstacles and delta > self.measured
 
 
@@ -68,14 +68,14 @@ def cover(
     error_feedback: bool = False,
     norm_order: float = 2,
 ) -> Coverage:
-    """Check whether the paper's Theorem 1 or 2 covers a configuration.
+    """Check whether the paper's convergence Theorem 1 or 2 applies to a compressor and these node counts.
 
     Parameters
     ----------
     compressor : Compressor
         The uplink compressor Q.
     delta : float or None
-        The guaranteed delta of Q for the update's shape (`Compressor.delta_of`).
+        The guaranteed contraction factor of Q for the update's shape (`Compressor.delta_of`); None if it has none.
     nodes, byzantine, trim : int
         The numbers of all, Byzantine and trimmed nodes (m, alpha m, beta m); 0 <= byzantine <= trim < m/2.
     theorem : {1, 2}
@@ -130,10 +130,10 @@ def cover(
 def delta_to_measure(
     alpha: float, beta: float, *, theorem: Theorem = 2, projects: bool = False, error_feedback: bool = False
 ) -> float:
-    """Return the delta that a theorem requires if delta is measured on every update of a run, after any random draws.
+    """Return the contraction factor that every update of a run must exceed, as measured, for a convergence theorem to apply.
 
-    ``alpha`` and ``beta`` are the shares of Byzantine and of trimmed nodes, 0 <= alpha <= beta < 1/2. ``projects`` is
-    `Compressor.projects`, and ``error_feedback`` says whether clients keep residuals.
+    ``alpha`` and ``beta`` are the shares of Byzantine and of trimmed nodes, 0 <= alpha <= beta < 1/2. ``projects`` says whether
+    the compressor is an orthogonal projection, and ``error_feedback`` whether clients keep residuals.
     """
     if error_feedback:
         return delta_for_feedback(alpha, beta, projects=projects)
@@ -141,10 +141,10 @@ def delta_to_measure(
 
 
 def deciding_form(compressor: Compressor, *, measured: bool = False) -> Form:
-    """Return the weakest form of the condition on delta that is valid for a compressor.
+    """Return the name of the weakest condition on the contraction factor delta that is proved for this kind of compressor.
 
-    That is "projection" for a projecting compressor, and otherwise "sharp". If delta holds only in expectation and is not
-    ``measured`` on every update, it is "drawn-projection" or "drawn".
+    That is "projection" for an orthogonal projection such as top-k, and otherwise "sharp". If delta holds only in expectation
+    and is not ``measured`` on every update, it is "drawn-projection" or "drawn".
     """
     pointwise = measured or compressor.pointwise
     if compressor.projects:
@@ -153,7 +153,7 @@ def deciding_form(compressor: Compressor, *, measured: bool = False) -> Form:
 
 
 def shortfall(coverage: Coverage, compressor: Compressor) -> str | None:
-    """Return a short reason why a configuration is not covered; None if it is covered."""
+    """Return a short reason why the convergence theorem does not apply to the checked configuration; None if it applies."""
     if coverage.covered:
         return None
     if coverage.obstacles:

@@ -1,4 +1,4 @@
-"""The paper's Theorem 3: compressed gradient descent with error feedback and honest nodes; step sizes of remarks 9 and 10."""
+"""The paper's Theorem 3: convergence of compressed gradient descent with error feedback and honest nodes, and step sizes."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ class ErrorFeedback:
         require(self.form in ("stated", "exact"), "form", self.form, "stated or exact")
 
     def bound(self, step_size: float) -> float:
-        """Return Theorem 3's upper bound on min_t ||grad F(w_t)||^2, for a step size in (0, 1/L_F)."""
+        """Return the upper bound on the smallest squared gradient norm of a run, for a step size in (0, 1 / ``smoothness``)."""
         x = step_size * self.smoothness
         require(0 < x < 1, "step_size", step_size, f"in (0, 1/L_F = {1 / self.smoothness:g})")
         return self._descent / (x * (1 - x)) + self._compression * x**2 / (1 - x)
@@ -78,7 +78,7 @@ class ErrorFeedback:
 
     @property
     def remark_10(self) -> float:
-        """The step size in (0, 1/L_F) that minimises `bound` (the paper's remark 10)."""
+        """The step size that minimises the convergence bound (the paper's remark 10); it is below 1 / ``smoothness``."""
         low, high = 0.0, 0.5
         for _ in range(200):
             x = (low + high) / 2
@@ -88,7 +88,7 @@ class ErrorFeedback:
 
     @property
     def remark_10_asymptotic(self) -> float:
-        """The limit of the step size `remark_10` for many rounds or small delta: (A / 2B)^(1/3) / L_F, infinite at delta 1."""
+        """The closed form that the optimal step size nears for many rounds or strong compression; infinite if lossless."""
         if self._compression == 0:
             return math.inf
         return math.cbrt(self._descent / (2 * self._compression)) / self.smoothness

@@ -1,4 +1,4 @@
-"""The paper's statistical errors epsilon_1 and epsilon_2 (equations 2 and 3), and the error floor of Theorems 1 and 2."""
+"""Bounds on the sampling error of honest gradients (the paper's equations 2 and 3), and the error floor that it causes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ __all__ = ["convergence_bound", "epsilon_1", "epsilon_2", "error_floor", "failur
 def epsilon_1(
     nu: float, dimension: int, samples: int, lipschitz: float, *, diameter: float | None = None, directional: bool = False
 ) -> float:
-    """Return epsilon_1, which bounds ||grad F_i(w) - grad F(w)|| for every honest node i and every w in W (Lemma 2).
+    """Return epsilon_1 (the paper's Lemma 2), a bound on any honest node's gradient error ||grad F_i(w) - grad F(w)|| at any w.
 
     Parameters
     ----------
@@ -85,10 +85,11 @@ def epsilon_2(
 
 
 def failure_probability(dimension: int, samples: int, lipschitz: float, diameter: float, *, nodes: int, alpha: float) -> float:
-    """Return the probability, capped at 1, that the bounds `epsilon_1` and `epsilon_2` (with ``diameter``) fail.
+    """Return the probability, capped at 1, that the bounds on honest gradients' sampling error (`epsilon_1`, `epsilon_2`) fail.
 
     It is (1 - alpha) m 2 d (1 + 2 n L^ D)^(-d) for the nodes plus 2 d (1 + 2 N L^ D)^(-d), N = (1 - alpha) m n, for their mean.
-    D is the diameter of the parameter space W (section 2), which the paper leaves open.
+    Here m is ``nodes``, n ``samples`` per node, L^ ``lipschitz`` and alpha the Byzantine share. D is the diameter of the
+    parameter space (section 2), which the paper leaves open; the two bounds must be computed with it.
     """
     _check(1.0, dimension, samples, lipschitz, diameter)
     honest = (1 - alpha) * nodes
@@ -115,11 +116,11 @@ def error_floor(
     Parameters
     ----------
     epsilon1, epsilon2 : float
-        The statistical errors from `epsilon_1` and `epsilon_2`.
+        Bounds on the gradient error of one honest node (`epsilon_1`) and of the honest mean (`epsilon_2`).
     delta, alpha, beta : float
-        As in `conditions.contraction`.
+        The compressor's contraction factor, and the shares of Byzantine and of trimmed nodes.
     lambda0 : float
-        The constant of Young's inequality: positive, and small enough that (1 + lambda_0) kappa^2 < 1.
+        The constant of Young's inequality: positive, and small enough that (1 + lambda_0) kappa^2 < 1 (`contraction`).
     theorem : {1, 2}
         The paper's theorem to apply.
     form : {"exact", "sharp", "drawn"}
@@ -146,7 +147,7 @@ def error_floor(
 def convergence_bound(
     gap: float, smoothness: float, rounds: int, floor: float, *, kappa: float, lambda0: float, step: float | None = None
 ) -> float:
-    """Return the upper bound on min_t ||grad F(w_t)||^2 after T rounds: the paper's remark 5 with explicit constants.
+    """Return the upper bound on the smallest squared gradient norm in T rounds: the paper's remark 5 with explicit constants.
 
     Parameters
     ----------
@@ -155,7 +156,7 @@ def convergence_bound(
     rounds : int
         Number of rounds T.
     floor, kappa, lambda0 : float
-        The results of `error_floor` and `conditions.contraction`, and the lambda_0 used for the floor.
+        The `error_floor`, the aggregate's relative error (`conditions.contraction`), and the lambda_0 used for the floor.
     step : float, optional
         Relative step size c = gamma L_F, below (1 - K) / (2 (1 + K)), K = (1 + lambda_0) kappa^2; by default half of that.
 
@@ -174,9 +175,10 @@ def convergence_bound(
 
 
 def _deviation(dimension: int, points: float, lipschitz: float, diameter: float | None, directional: bool) -> float:
-    """Return the bound on the gradient error's norm at the covering points of W, in units of the sub-exponential parameter v.
+    """Return a bound on the error norm of a gradient averaged over ``points`` samples, in units of the sub-exponential scale v.
 
-    With t / v = max(a, sqrt(a)), min(t / v, t^2 / v^2) = a: in each of d coordinates, or in each direction of the net.
+    It holds on a finite cover of the parameter space. Each coordinate, or if ``directional`` each direction of a net, errs by
+    at most t = v max(a, sqrt(a)), so that the tail bound's min(t / v, t^2 / v^2) is a. See `epsilon_1` for a and the rest.
     """
     if directional:
         require(diameter is not None, "diameter", diameter, "a number where directional: the paper prints no such form")

@@ -21,7 +21,7 @@ _DRAWS = 10
 
 
 def gain(longest: float, typical: float, *, rule: SortRule, embeds_norm: bool = True) -> float:
-    """Return the largest ratio of a Byzantine payload's norm to an honest payload's norm when both have the same sort norm.
+    """Return how many times longer than an honest payload a Byzantine one can be while both rank equally in norm trimming.
 
     Parameters
     ----------

@@ -1,4 +1,4 @@
-"""Bounds on the lag of a replica that follows the model by compressed differences."""
+"""Bounds on how far the nodes' copy of the model lags behind the server's model if the downlink is compressed."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ __all__ = ["lag_factor", "memoryless_floor", "replica_lag"]
 
 
 def lag_factor(delta: float) -> float:
-    """Return the worst-case lag of a compressed replica behind the model, in steps: theta = s / (1 - s), s = sqrt(1 - delta).
+    """Return how far, in model steps, a copy that is updated by compressed differences can lag behind the model.
 
-    ``delta`` in (0, 1] is the contraction parameter of the compressor of differences. The lag is 0 at delta = 1.
+    It is theta = s / (1 - s) with s = sqrt(1 - delta), for the compressor's contraction factor ``delta`` in (0, 1]; 0 at 1.
     """
     require(0 < delta <= 1, "delta", delta, "in (0, 1]")
     s = math.sqrt(1 - delta)
@@ -20,7 +20,7 @@ def lag_factor(delta: float) -> float:
 
 
 def replica_lag(delta: float, step: float, *, initial: float = 0.0, rounds: int | None = None) -> float:
-    """Return an upper bound on the distance ||w_t - v_t|| between the model w and its replica v_{t+1} = v_t + C(w_{t+1} - v_t).
+    """Return a bound on the distance ||w_t - v_t|| from the model w to the nodes' copy v_{t+1} = v_t + C(w_{t+1} - v_t).
 
     Parameters
     ----------

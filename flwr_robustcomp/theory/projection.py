@@ -1,4 +1,4 @@
-"""Guarantees of the paper's Algorithms 1 and 2 for projecting compressors: a weaker condition on delta, and a rate."""
+"""Convergence of norm thresholding with compressors that are orthogonal projections, such as top-k: a condition and a rate."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ __all__ = ["ProjectedDescent", "largest_gradient", "progress"]
 
 
 def progress(delta: float, alpha: float, beta: float, *, drawn: bool = False) -> float:
-    """Return the descent coefficient eta of a projecting compressor: <grad F, g> >= eta ||grad F||^2 - a statistical error.
+    """Return eta in <grad F, g> >= eta ||grad F||^2 - error, for the norm-trimmed mean g of gradients compressed by projection.
 
     Parameters
     ----------
@@ -69,7 +69,7 @@ def progress(delta: float, alpha: float, beta: float, *, drawn: bool = False) ->
 
 @dataclass(frozen=True, kw_only=True)
 class ProjectedDescent:
-    """Convergence bound for the paper's Algorithms 1 and 2 (norm thresholding) with a projecting compressor.
+    """Convergence bound for norm thresholding (the paper's Algorithms 1 and 2) if the compressor is an orthogonal projection.
 
     Parameters
     ----------
@@ -78,7 +78,8 @@ class ProjectedDescent:
     smoothness : float
         Smoothness constant L_F of the loss F, positive.
     delta, alpha, beta, drawn
-        As for `progress`, which must be positive.
+        The contraction factor, the Byzantine and trimmed shares, and whether delta holds only in expectation. Their
+        `progress` must be positive.
     rounds : int
         Number of rounds T; gradients are taken at w_0 to w_{T-1}.
     epsilon1, epsilon2 : float
@@ -124,7 +125,7 @@ class ProjectedDescent:
 
     @property
     def largest_step(self) -> float:
-        """The step size below which the theorem holds, 2 eta / L_F."""
+        """The step size below which the convergence bound holds: twice the descent coefficient, over the smoothness."""
         return 2 * self._eta / self.smoothness
 
     def bound(self, step_size: float) -> float:
@@ -143,7 +144,7 @@ class ProjectedDescent:
 
 
 def largest_gradient(a: float, b: float, e: float) -> float:
-    """Solve a D^2 - b D - e <= 0 for the largest squared gradient norm D^2; infinite if a <= 0, which rounding can cause."""
+    """Return D^2 for the largest gradient norm D with a D^2 - b D - e <= 0; infinite if a <= 0, which rounding can cause."""
     return ((b + math.sqrt(b**2 + 4 * a * e)) / (2 * a)) ** 2 if a > 0 else math.inf
 
 

@@ -1,4 +1,4 @@
-"""The spectral filter's guarantee for compressed updates; derived here, not in the paper."""
+"""Our error bounds for the spectral filter, which drops outliers along the top principal direction, on compressed updates."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def stopped_bias(slack: float, byzantine: int, kept: int, scatter: float) -> flo
     Parameters
     ----------
     slack : float
-        kappa in the filter's stopping rule lambda_1 <= kappa lambda_{t+2}, where t is the trim.
+        kappa in the filter's stopping rule on the scatter's eigenvalues, lambda_1 <= kappa lambda_{t+2}; t is the trim count.
     byzantine, kept : int
         The counts b and k, with 0 <= b <= t and k > b.
     scatter : float
@@ -137,7 +137,7 @@ def filtered_contraction(
     delta : float
         Contraction parameter of the compressor, for every x.
     slack : float
-        kappa in the filter's stopping rule, see `stopped_bias`.
+        kappa, the eigenvalue ratio at which the filter stops dropping updates; see `stopped_bias`.
     lost : float
         rho, share of all nodes that are honest and dropped; alpha + rho < 1.
     dissimilarity : float
@@ -164,7 +164,10 @@ def filtered_contraction(
 
 
 def filtered_floor(alpha: float, delta: float, *, slack: float = 3.0, lost: float = 0.0) -> float:
-    """Return the spectral filter's error floor per unit of heterogeneity G at the optimum: c_0 of `filtered_contraction`."""
+    """Return the spectrally filtered aggregate's error at the optimum, per unit of the honest gradients' spread there.
+
+    ``alpha`` is the Byzantine share and ``delta`` the contraction factor. See `filtered_contraction`, whose c_0 this is.
+    """
     a = _amplification(alpha, slack, lost)
     return _residual(delta) * (1 + a) + a
 
@@ -175,7 +178,11 @@ def _residual(delta: float) -> float:
 
 
 def _amplification(alpha: float, slack: float, lost: float) -> float:
-    """Return the mean's shift from kept Byzantine and dropped honest nodes, in units of the honest payloads' RMS spread."""
+    """Return the bound on the shift of the spectrally filtered mean, in units of the honest updates' root mean square spread.
+
+    ``alpha`` and ``lost`` are the shares of nodes that are Byzantine but kept, and honest but dropped. ``slack`` is the
+    eigenvalue ratio at which the filter stops.
+    """
     require(0 <= alpha < 0.5, "alpha", alpha, "in [0, 0.5)")
     require(slack > 1, "slack", slack, "above 1")
     require(0 <= lost < 1 - alpha, "lost", lost, f"in [0, {1 - alpha:g})")

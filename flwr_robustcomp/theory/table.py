@@ -1,4 +1,4 @@
-"""Tables of the delta that each theorem requires; `python -m flwr_robustcomp.theory.table` prints them."""
+"""Tables of the contraction factor that each convergence theorem requires; run this module to print them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ _DELTAS = (("1 (no compression)", 1.0), ("2/pi (scaled sign, Gaussian)", 2 / mat
 
 
 def as_markdown() -> str:
-    """Return two Markdown tables for lambda_0 = 0: the required delta by Byzantine count, and the largest alpha by delta."""
+    """Return two Markdown tables: required contraction factor by Byzantine count, and tolerated Byzantine share by factor.
+
+    Both use the limit lambda_0 = 0 of the paper's constant from Young's inequality.
+    """
     lines = [
         "| Byzantine, trimmed of 200 | Theorem 1 stated | exact | Theorem 2 stated | exact | sharp, both | projection, both |",
         "|---|--:|--:|--:|--:|--:|--:|",

@@ -36,9 +36,10 @@ def feedback_contraction(delta: float, alpha: float, beta: float, *, projects: b
 
 
 def delta_for_feedback(alpha: float, beta: float, *, projects: bool = False, drawn: bool = False) -> float:
-    """Return the delta that a compressor must exceed for `feedback_contraction` to be below 1; infinite if none suffices.
+    """Return the contraction factor above which error feedback with norm trimming provably converges; infinite if none does.
 
-    With z < 1 as in `TrimmedErrorFeedback`, it is 1 - (1 - z)^2 for a projecting compressor, and otherwise 4 z / (1 + z)^2.
+    ``alpha`` and ``beta`` are the Byzantine and trimmed shares, and ``drawn`` means that the factor holds only in expectation.
+    It is 1 - (1 - z)^2 if the compressor ``projects`` orthogonally, else 4 z / (1 + z)^2, for z < 1 of `TrimmedErrorFeedback`.
     """
     z = _diverted(alpha, beta, drawn)
     if z >= 1:
@@ -57,7 +58,8 @@ class TrimmedErrorFeedback:
     smoothness : float
         Smoothness constant L_F of the loss F, positive.
     delta, alpha, beta, projects, drawn
-        As for `feedback_contraction`, which must be below 1.
+        The contraction factor, the Byzantine and trimmed shares, whether the compressor is an orthogonal projection, and
+        whether delta holds only in expectation. Their `feedback_contraction` must be below 1.
     rounds : int
         Number of rounds T; gradients are taken at w_0 to w_{T-1}.
     epsilon1, epsilon2 : float
@@ -146,12 +148,12 @@ class TrimmedErrorFeedback:
 
     @property
     def kappa(self) -> float:
-        """The relative gradient error that trimming can cause: `feedback_contraction` for these parameters."""
+        """The bound on the error that trimming can cause, relative to the gradient norm; convergence needs it below 1."""
         return feedback_contraction(self.delta, self.alpha, self.beta, projects=self.projects, drawn=self.drawn)
 
     @property
     def largest_step(self) -> float:
-        """The step size below which the theorem holds."""
+        """The step size below which the convergence bound holds."""
         grown = 1 + self.kappa
         return 2 * (1 - self.kappa) / (grown * (grown + 2 * lag_factor(self.delta))) / self.smoothness
 
@@ -167,7 +169,10 @@ class TrimmedErrorFeedback:
 
 
 def _diverted(alpha: float, beta: float, drawn: bool) -> float:
-    """Return the bound z on the distance between the kept vectors' mean and the honest mean, in units of an honest norm."""
+    """Return the bound z on the distance between the kept vectors' mean and the honest mean, in units of an honest norm.
+
+    ``alpha`` and ``beta`` are the Byzantine and trimmed shares; ``drawn`` asks for the bound in expectation over random draws.
+    """
     require(0 <= beta < 0.5, "beta", beta, "in [0, 0.5)")
     require(0 <= alpha <= beta, "alpha", alpha, f"in [0, beta = {beta:g}]")
     return math.sqrt((beta + 3 * alpha) / (1 - beta)) if drawn else 2 * beta / (1 - alpha)

@@ -1,4 +1,4 @@
-"""Guarantees of the research algorithms and of the packed downlink."""
+"""Convergence bounds for the research algorithms (Byz-EF21, FedNL and others) and for a compressed downlink."""
 
 from __future__ import annotations
 

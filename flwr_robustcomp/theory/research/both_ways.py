@@ -1,4 +1,4 @@
-"""Convergence bounds for bidirectional compression: uplink error feedback with a downlink replica, and Byz-EF21-BC."""
+"""Convergence bounds for compression in both directions: error feedback up with model differences down, and Byz-EF21-BC."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ __all__ = ["ByzEF21BC", "FeedbackBothWays"]
 
 @dataclass(frozen=True, kw_only=True)
 class FeedbackBothWays:
-    """Convergence bound for uplink error feedback (Algorithm 3) with a downlink replica, honest nodes and one step per round.
+    """Convergence bound for error feedback up and compressed model differences down, with honest nodes and one step per round.
 
     Parameters
     ----------
@@ -28,9 +28,9 @@ class FeedbackBothWays:
     smoothness : float
         Smoothness constant L_F of the loss F, positive.
     delta_up, delta_down : float
-        Deltas in (0, 1] of the uplink compressor Q and the downlink compressor C; in expectation as in `PrimalErrorFeedback`.
+        Contraction factors in (0, 1] of the uplink compressor Q and the downlink compressor C; they may hold in expectation.
     rounds : int
-        Number of rounds T; gradients are taken at the replicas v_0 to v_{T-1}.
+        Number of rounds T; gradients are taken at the replicas (the nodes' copies of the model) v_0 to v_{T-1}.
     dissimilarity : float
         Heterogeneity bound zeta: (1/m) sum_i ||grad F_i(w) - grad F(w)||^2 <= zeta^2 for every w, at least 0.
 
@@ -49,6 +49,8 @@ class FeedbackBothWays:
 
     The lags multiply, and no proof can avoid that: F(w) = L_F/2 w^2 with Q(z) = (1 + s_up) z and C(z) = (1 + s_down) z
     does not converge from x = 2 / (1 + 2 Theta) on, which `largest_step` tends to for small deltas.
+
+    The theorem holds for gamma below `largest_step` = 2 / (1 + sqrt(1 + 4 Theta^2)) / L_F.
 
     *Proof.* Let r be the mean of the r_i, u_t = w_t - r_t and h_t = grad F(v_t). Then u_{t+1} = u_t - gamma h_t exactly, and
     (i) of `PrimalErrorFeedback`'s proof for u in the place of w is
@@ -80,11 +82,11 @@ class FeedbackBothWays:
 
     @property
     def largest_step(self) -> float:
-        """The step size below which the theorem holds, 2 / (1 + sqrt(1 + 4 Theta^2)) / L_F."""
+        """The step size below which the convergence bound holds; it shrinks as either direction compresses more."""
         return largest_fraction(self._lag + lag_factor(self.delta_down), 0.0) / self.smoothness
 
     def bound(self, step_size: float) -> float:
-        """Return the upper bound on the mean of E||grad F(v_t)||^2 over T rounds, for a step size in (0, `largest_step`)."""
+        """Return the bound on the mean of E||grad F||^2 at the nodes' copy of the model, for a step below `largest_step`."""
         require(0 < step_size < self.largest_step, "step_size", step_size, f"in (0, {self.largest_step:g})")
         x = step_size * self.smoothness
         if x >= 1:  # rounding can cause this just below the largest step
@@ -109,9 +111,9 @@ class ByzEF21BC:
     smoothness : float
         Smoothness constant L_F of the loss F, positive.
     delta_up, delta_down : float
-        Deltas in (0, 1] of the uplink compressor Q and the downlink compressor C; in expectation as in `PrimalErrorFeedback`.
+        Contraction factors in (0, 1] of the uplink compressor Q and the downlink compressor C; they may hold in expectation.
     rounds : int
-        Number of rounds T; gradients are taken at the replicas v_0 to v_{T-1}.
+        Number of rounds T; gradients are taken at the replicas (the nodes' copies of the model) v_0 to v_{T-1}.
     robustness : float
         rho: under any attack, the aggregate g has ||g - mean_i g_i||^2 <= rho^2 mean_i ||g_i - mean_j g_j||^2 (honest i). rho^2
         is kappa of Allouah et al. (2023), and 2 c delta G / (G - 1) for a (delta, c)-robust aggregator of G honest nodes.
@@ -138,6 +140,8 @@ class ByzEF21BC:
 
     A = 2 gap / (gamma T) and c = rho zeta / n. The floor for small steps is (rho zeta / (1 - kappa))^2: neither compressor is
     in it.
+
+    The theorem holds for gamma below `largest_step` = 2 / (1 + sqrt(1 + 4 Theta^2 / (1 - kappa^2))) / L_F.
 
     *Proof.* Let h_i = grad F_i(v_t), d_i = h_i - g_i, and let a capital be the root of an expected square, summed over t and
     averaged over honest i. (i) of `PrimalErrorFeedback`'s proof holds with g_t itself: D^2 + (1 - x) G^2 - R^2 <= T A, R^2 =
@@ -176,12 +180,12 @@ class ByzEF21BC:
 
     @property
     def largest_step(self) -> float:
-        """The step size below which the theorem holds, 2 / (1 + sqrt(1 + 4 Theta^2 / (1 - kappa^2))) / L_F."""
+        """The step size below which the convergence bound holds; it shrinks as either direction compresses more."""
         return largest_fraction(self._lag, self._kappa) / self.smoothness
 
     @property
     def floor(self) -> float:
-        """The error floor: the limit of `bound` for many rounds and small steps, (rho zeta / (1 - kappa))^2."""
+        """The error floor of the squared gradient norm for many rounds and small steps; neither compressor affects it."""
         return (self.robustness * self.dissimilarity / (1 - self._kappa)) ** 2
 
     def bound(self, step_size: float) -> float:

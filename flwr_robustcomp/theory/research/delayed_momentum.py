@@ -51,7 +51,7 @@ def sampling_failure(nodes: int, byzantine: int, sampled: int, *, tolerated: int
 
 @dataclass(frozen=True, kw_only=True)
 class DeMoA:
-    """Convergence bound for DeMoA: `strategies.NodeMomentum` with partial participation and the stored momenta of absent nodes.
+    """Convergence bound for DeMoA (`strategies.NodeMomentum`): robust aggregation of per-node momenta, absent nodes' included.
 
     A node that replies with the stochastic gradient a_i gets the momentum m_i = beta m_i + (1 - beta) Q(a_i).
 
@@ -95,6 +95,8 @@ class DeMoA:
 
     e_0 being ``start``.
 
+    The theorem holds for gamma below `largest_step` = 2 / (1 + sqrt(1 + 4 Theta^2 / (1 - kappa^2))) / L_F.
+
     *Interpretation.* Partial participation acts like compression with delta = p. It costs step size, not accuracy: without
     compression the floor is that of full participation. For a small p the largest step is about p (1 - beta^2) / (2 (1 + rho)
     L'); with beta = 0 and IID nodes no theorem can allow 2 p / (2 - p) / L_F. rho is that of an aggregator of all nodes. So
@@ -117,7 +119,7 @@ class DeMoA:
 
     *Not proved:* anything with a biased Q, or before every honest node has replied once: until then fewer are aggregated.
 
-    *Departure from the publication.* The number of absent voters is capped.
+    *Departure from the publication.* The number of absent nodes whose momenta are aggregated is capped.
 
     Examples
     --------
@@ -156,12 +158,12 @@ class DeMoA:
 
     @property
     def largest_step(self) -> float:
-        """The step size below which the theorem holds, 2 / (1 + sqrt(1 + 4 Theta^2 / (1 - kappa^2))) / L_F."""
+        """The step size below which the convergence bound holds; it shrinks with the participation rate."""
         return largest_fraction(self._lag, self._kappa) / self.smoothness
 
     @property
     def floor(self) -> float:
-        """The error floor: the limit of `bound` for many rounds and small steps."""
+        """The error floor: the limit of the bound on the squared gradient norm, for many rounds and small steps."""
         return (self._error / (1 - self._kappa)) ** 2
 
     def bound(self, step_size: float) -> float:
@@ -183,7 +185,7 @@ class DeMoA:
 
     @property
     def _lag(self) -> float:
-        """The lag coefficient Theta of the theorem, which limits the step size."""
+        """The factor (Theta in the theorem) by which stale momenta lag behind the gradients; it limits the step size."""
         return (1 + self.robustness) * lag_factor(self._delta) * self.mean_smoothness / self.smoothness
 
     @property
@@ -192,6 +194,6 @@ class DeMoA:
 
     @property
     def _error(self) -> float:
-        """The steady-state error from heterogeneity and noise: the theorem's n_x c without the term for the initial error."""
+        """The part of the gradient error that heterogeneity and noise cause, and that more rounds do not reduce."""
         noisy = (self.robustness + 1 / math.sqrt(self.honest)) * self.noise * math.sqrt((1 + self.omega) * self._left)
         return (self.robustness + self._kappa) * self.dissimilarity + noisy

@@ -79,7 +79,7 @@ class LearntHessians:
 
     @property
     def halves(self) -> bool:
-        """Whether w_0 is close enough to the minimum for the distance to halve, at least, in every round."""
+        """Whether the initial model is close enough to the minimum for the distance to halve, at least, in every round."""
         s = math.sqrt(1 - self.delta)
         most = max(self.unknown, 1.5 * self.roughness * self.distance * (1 + s) / self.delta)
         return self._factor(most, self.distance) <= 0.5
@@ -95,6 +95,6 @@ class LearntHessians:
         return distance
 
     def _factor(self, unknown: float, distance: float) -> float:
-        """Return the bound on the ratio of successive distances to the minimum, given the Hessian error ``unknown``."""
+        """Return the bound on the next distance to the minimum over this one; ``unknown`` is the Hessian estimates' error."""
         s = math.sqrt(1 - self.delta)
         return ((s + self.shift * (1 + s)) * unknown + self.roughness * distance / 2) / self.curvature

@@ -1,4 +1,4 @@
-"""Convergence bound for Byz-EF21 and Byz-DM21, in which compressed differences update the server's estimate for each node."""
+"""Convergence bound for Byz-EF21 and Byz-DM21: compressed differences update the server's estimate of each node's gradient."""
 
 from __future__ import annotations
 
@@ -63,6 +63,8 @@ class ByzDM21:
 
         p = 1: V = h / (1 + q), W = 2 h^2 / (1 + q);    p = 2: V = h (1 + q^2) / (1 + q)^3, W = 2 h^3 / (1 + q)^3.
 
+    The theorem holds for gamma below `largest_step` = 2 / (1 + sqrt(1 + 4 Theta^2)) / L_F.
+
     *Interpretation.* The floor for small steps is (rho zeta)^2 and the noise. Compression multiplies W alone. So a second
     momentum, whose W is of the order h^3 and not h^2, lets a compressor be coarser by 1 / sqrt(h) for the same floor. With
     neither momentum the noise stays as it is, however small the step. With h and gamma / h falling like T^(-1/2) and T^(-1/4)
@@ -116,12 +118,12 @@ class ByzDM21:
 
     @property
     def largest_step(self) -> float:
-        """The step size below which the theorem holds, 2 / (1 + sqrt(1 + 4 Theta^2)) / L_F."""
+        """The step size below which the convergence bound holds; compression and momentum both reduce it."""
         return largest_fraction(self._lag, 0.0) / self.smoothness
 
     @property
     def floor(self) -> float:
-        """The error floor: the limit of `bound` for many rounds and small steps."""
+        """The error floor: the limit of the bound on the squared gradient norm, for many rounds and small steps."""
         steady, changing, _ = self._shares
         return self._error(steady, changing, 0.0) ** 2
 
@@ -133,7 +135,10 @@ class ByzDM21:
         return bound_of_descent(self._lag, step_size * self.smoothness, 0.0, error, 2 * self.gap / (step_size * self.rounds))
 
     def _error(self, steady: float, changing: float, start: float) -> float:
-        """Return the theorem's error term c, given the noise factors of the momentum and its change, and the initial error."""
+        """Return the gradient error from heterogeneity, noise and compression (c in the theorem).
+
+        ``steady`` and ``changing`` scale the noise variance in the momentum and in its change; ``start`` is the initial error.
+        """
         s, rho = math.sqrt(1 - self.delta), self.robustness
         compression = lag_factor(self.delta) * self.noise * math.sqrt(changing) + s * start / math.sqrt(self.delta)
         noise = (rho + 1 / math.sqrt(self.honest)) * self.noise * math.sqrt(steady)
@@ -141,13 +146,13 @@ class ByzDM21:
 
     @property
     def _lag(self) -> float:
-        """The lag coefficient Theta of the theorem, which limits the step size."""
+        """The factor (Theta in the theorem) by which momentum and compression delay the gradients; it limits the step size."""
         behind = (2 if self.double else 1) * self.beta / (1 - self.beta)
         return behind + (1 + self.robustness) * lag_factor(self.delta) * self.mean_smoothness / self.smoothness
 
     @property
     def _shares(self) -> tuple[float, float, float]:
-        """The noise variance factors: V for the momentum, W for its change per round, and V_0 for the first gradient."""
+        """The factors that scale the noise variance: in the momentum, in its change per round, and from the first gradient."""
         q, h, grown = self.beta, 1 - self.beta, 1 + self.beta
         if not self.double:
             return h / grown, 2 * h**2 / grown, 1 / (h * grown)

@@ -1,4 +1,4 @@
-"""Convergence bounds for primal error feedback (EF21-P): nodes train from a replica that compressed differences update."""
+"""Convergence bounds for EF21-P: nodes train from a copy of the model, which the server updates by compressed differences."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ __all__ = [
 
 @dataclass(frozen=True, kw_only=True)
 class PrimalErrorFeedback:
-    """Convergence bound for a compressed downlink (EF21-P), where nodes compute gradients at a replica v of the model w.
+    """Convergence bound for a compressed downlink (EF21-P): nodes take gradients at their copy (replica) v of the model w.
 
     The server aggregates them into g_t. Then w_{t+1} = w_t - gamma g_t and v_{t+1} = v_t + C(w_{t+1} - v_t).
 
@@ -54,6 +54,8 @@ class PrimalErrorFeedback:
         mean_{t<T} E||grad F(w_t)||^2 <= ((q c + sqrt(c^2 + (1 - q^2) A)) / (1 - q^2))^2,
         A = 2 gap / (gamma T) + x sigma^2,
         c = (error + (1 + kappa) L_F sqrt((1 + s) ||e_0||^2 / (delta T) + s theta gamma^2 sigma^2)) / n.
+
+    The theorem holds for gamma below `largest_step` = 2 / (1 + sqrt(1 + 4 theta^2 (1 + kappa) / (1 - kappa))) / L_F.
 
     *Proof.* Let e_t = w_t - v_t, and D, H, E the roots of the sums over t < T of E||grad F(w_t)||^2, E||h_t||^2, E||e_t||^2.
     The descent lemma and -2 <a, h> = ||a - h||^2 - ||a||^2 - ||h||^2 give, summed,
@@ -110,7 +112,7 @@ class PrimalErrorFeedback:
 
     @property
     def largest_step(self) -> float:
-        """The step size below which the theorem holds: 2 / (1 + sqrt(1 + 4 theta^2 (1 + kappa) / (1 - kappa))) / L_F."""
+        """The step size below which the convergence bound holds; it shrinks as the downlink compresses more."""
         return largest_fraction((1 + self.kappa) * lag_factor(self.delta), self.kappa) / self.smoothness
 
     def bound(self, step_size: float) -> float:
@@ -175,20 +177,24 @@ def sampling_noise(nodes: int, sampled: int, dissimilarity: float) -> float:
 
 
 def check_mean_smoothness(smoothness: float, mean_smoothness: float) -> None:
-    """Raise `ConfigurationError` if the nodes' mean smoothness constant L' is below L_F, that of their mean loss."""
+    """Raise `ConfigurationError` if the nodes' root-mean-square smoothness constant is below that of their mean loss."""
     least = f"at least L_F = {smoothness:g}: the mean of nodes is no rougher than they are"
     require(mean_smoothness >= smoothness, "mean_smoothness", mean_smoothness, least)
 
 
 def largest_fraction(lag: float, kappa: float) -> float:
-    """Return the largest step x = gamma L_F that a lag allows: the root in (0, 1] of kappa^2 + (lag x)^2 / (1 - x) = 1."""
+    """Return the largest step size x, in units of 1 / smoothness: the root in (0, 1] of kappa^2 + (lag x)^2 / (1 - x) = 1.
+
+    ``lag`` is the gradients' staleness in model steps, and ``kappa`` the aggregate's error relative to the true gradient.
+    """
     return 2 / (1 + math.sqrt(1 + 4 * lag**2 / (1 - kappa**2)))
 
 
 def bound_of_descent(lag: float, x: float, kappa: float, c: float, budget: float) -> float:
-    """Return the bound on the mean squared gradient norm from the theorem of `PrimalErrorFeedback`, for the step x = gamma L_F.
+    """Return the bound on the mean squared gradient norm for descent with stale, inexact gradients; infinite if x is too large.
 
-    ``c`` is the theorem's error term before its division by n, and ``budget`` is its A.
+    ``x`` is step size times smoothness, and ``lag`` the staleness in model steps. ``kappa`` and ``c`` are the relative and the
+    absolute gradient error. ``budget`` is the bound without these errors: A in the theorem of `PrimalErrorFeedback`.
     """
     square = 1 - (lag * x) ** 2 / (1 - x) if x < 1 else 0.0
     if square <= kappa**2:  # rounding can cause this just below the largest step

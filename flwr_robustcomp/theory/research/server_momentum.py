@@ -1,4 +1,4 @@
-"""Convergence bound for RoSDHB: all nodes share one random mask per round, and the server keeps a momentum for each."""
+"""Convergence bound for RoSDHB: all nodes send the same random coordinates, and the server keeps a momentum per node."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ __all__ = ["RoSDHB"]
 
 @dataclass(frozen=True, kw_only=True)
 class RoSDHB:
-    """Convergence bound for RoSDHB: `strategies.NodeMomentum` with full participation and a shared random mask Q_t.
+    """Convergence bound for RoSDHB: `strategies.NodeMomentum` with full participation and one random-k mask Q_t for all nodes.
 
     The server aggregates the momenta m_i = beta m_i + (1 - beta) Q_t(a_i) of the nodes' stochastic gradients a_i.
 
@@ -51,6 +51,8 @@ class RoSDHB:
 
         a = 1 - b - x W / 2,    l = y + (1 + b + x sqrt(W)) R,
         r = y R + x (W N^2 + 2 sqrt(W) N R + R^2) / 2 + gap / (gamma T).
+
+    The theorem holds for gamma below `largest_step` = 1 / (e beta / (1 - beta) + (1 + omega) / 2) / L_F.
 
     *Interpretation.* The small-step floor is R^2. Without momentum it is rho^2 (1 + omega) zeta^2, which masks can attain. A
     momentum takes it down towards (rho zeta)^2: filters then see nodes as heterogeneous as their gradients are. With beta = 1 -
@@ -103,12 +105,12 @@ class RoSDHB:
 
     @property
     def largest_step(self) -> float:
-        """The step size below which the theorem holds, 1 / (e beta / (1 - beta) + (1 + omega) / 2) / L_F."""
+        """The step size below which the convergence bound holds; momentum and sparser masks both reduce it."""
         return 1 / (self._behind * self._grown + (1 + self.omega) / 2) / self.smoothness
 
     @property
     def floor(self) -> float:
-        """The error floor: the limit of `bound` for many rounds and small steps, R^2."""
+        """The error floor: the limit of the bound on the squared gradient norm, for many rounds and small steps."""
         return self._diverted**2
 
     def bound(self, step_size: float) -> float:
@@ -127,12 +129,12 @@ class RoSDHB:
 
     @property
     def _noisy(self) -> float:
-        """The factor sqrt(V W) by which momentum and mask together scale the gradient noise."""
+        """The factor by which momentum and random sparsification together scale the gradient noise's standard deviation."""
         return math.sqrt((1 - self.beta) / (1 + self.beta) * (1 + self.omega))
 
     @property
     def _grown(self) -> float:
-        """The theorem's factor e, by which the masks can inflate the root mean square norm of a momentum."""
+        """The factor (e in the theorem) by which random sparsification can inflate a momentum's root mean square norm."""
         return min(1 + math.sqrt(self.omega * (1 - self.beta) / (1 + self.beta)), math.sqrt(1 + self.omega))
 
     @property

@@ -14,7 +14,8 @@ __all__ = ["TrimmedCubic", "step_spread"]
 class TrimmedCubic:
     """Convergence bounds for compressed cubic-regularised Newton steps with norm thresholding.
 
-    Node i sends Q(p_i), where p_i is its `clients.cubic_direction`. The server drops the beta m longest and steps by the mean.
+    Node i sends its compressed cubic step Q(p_i) (`clients.cubic_direction`). The server drops the share beta with the
+    largest norms, and steps by the mean of the rest.
 
     Parameters
     ----------
@@ -105,23 +106,26 @@ class TrimmedCubic:
 
     @property
     def kappa(self) -> float:
-        """The bound on the aggregate's error relative to the exact cubic step of F."""
+        """The bound on the aggregate's error, relative to the exact cubic-regularised Newton step of the global loss."""
         s, share = math.sqrt(1 - self.delta), self.alpha / (1 - self.beta)
         longest = (1 if self.projects else 1 + s) * (1 + self.spread)
         return (1 - share) * (self.spread + s * (1 + self.spread)) + share * (1 + longest)
 
     @property
     def floor(self) -> float:
-        """The step length above which the loss F is guaranteed to decrease; infinite if there is no guarantee."""
+        """The length of the exact cubic Newton step above which a round must lower the loss; infinite if there is none."""
         return 6 * self.smoothness * self.kappa**2 / self._cubic if self._cubic > 0 else math.inf
 
     def fall(self, length: float) -> float:
-        """Return the guaranteed decrease of the loss in a round whose exact step has this length; negative below `floor`."""
+        """Return the guaranteed loss decrease in a round whose exact cubic step has this length; negative for short steps."""
         require(length >= 0, "length", length, "at least 0")
         return (self._cubic * length / 12 - self.smoothness * self.kappa**2 / 2) * length**2
 
     def rounds(self, length: float, gap: float) -> float:
-        """Return the most rounds until a step is at most ``length`` long, if F(w_0) - inf F = gap; infinite up to `floor`."""
+        """Return the most rounds until the exact cubic Newton step is at most ``length`` long.
+
+        ``gap`` is the initial loss minus its infimum. The result is infinite if steps of this length need not lower the loss.
+        """
         require(gap >= 0, "gap", gap, "at least 0")
         fall = self.fall(length)
         most = gap / fall if fall > 0 else math.inf
@@ -134,12 +138,12 @@ class TrimmedCubic:
         return pull * length + turned + self.kappa * max(self.smoothness, pull) * length
 
     def curvature(self, length: float) -> float:
-        """Return the (negative) lower bound on the Hessian's eigenvalues after a round with an exact step up to ``length``."""
+        """Return a lower bound on the Hessian's eigenvalues after a round whose exact cubic step is at most ``length`` long."""
         return -(self.regularization / 2 + self.roughness * (1 + self.kappa)) * length
 
     @property
     def _cubic(self) -> float:
-        """The theorem's coefficient C of the cubic term in the guaranteed decrease of the loss."""
+        """The coefficient C in the guaranteed loss decrease per round, C r^3 / 12 - O(r^2) for a step of length r."""
         return min(
             3 * self.regularization * (1 + 2 * off) - 2 * self.roughness * abs(1 + off) ** 3
             for off in (self.kappa, -self.kappa)
@@ -147,7 +151,7 @@ class TrimmedCubic:
 
 
 def step_spread(dissimilarity: float, hessian_dissimilarity: float = 0.0, *, length: float, curvature: float) -> float:
-    """Return a ``spread`` for `TrimmedCubic`, from how much the gradients and Hessians of honest nodes differ.
+    """Return a bound on the relative distance of an honest node's cubic Newton step from the global one, for `TrimmedCubic`.
 
     Parameters
     ----------

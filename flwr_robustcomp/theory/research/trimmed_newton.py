@@ -111,7 +111,7 @@ class TrimmedNewton:
 
     @property
     def floor(self) -> float:
-        """The bound on the limiting distance to the minimum, for a start within `reach`; infinite if there is no guarantee."""
+        """The bound on the limiting distance to the minimum, if the start is near enough (`reach`); infinite if none holds."""
         constant, linear, quadratic = self._terms
         root = (1 - linear) ** 2 - 4 * constant * quadratic
         return 2 * constant / (1 - linear + math.sqrt(root)) if linear < 1 and root >= 0 else math.inf
@@ -127,7 +127,7 @@ class TrimmedNewton:
 
     @property
     def best_step(self) -> float:
-        """The step size that minimises `factor` without damping; 1 if no step size makes progress."""
+        """The step size with the fastest guaranteed local convergence without damping; 1 if no step size makes progress."""
         share = self.alpha / (1 - self.beta)
         ratio = share / (1 - share)
         if not self.projects or ratio >= self.delta:
@@ -137,7 +137,7 @@ class TrimmedNewton:
         return min(1.0, (1 - short) / (1 - share))
 
     def bound(self, distance: float, rounds: int) -> float:
-        """Return the bound on ||w_T - w*|| after T rounds from an initial ``distance``; it can be infinite beyond `reach`."""
+        """Return the bound on the distance to the minimum after ``rounds``, given the initial one; it can be infinite."""
         require(distance >= 0, "distance", distance, "at least 0")
         require(rounds >= 0, "rounds", rounds, "at least 0")
         constant, linear, quadratic = self._terms
@@ -147,7 +147,7 @@ class TrimmedNewton:
 
     @property
     def _terms(self) -> tuple[float, float, float]:
-        """The constant, linear and quadratic coefficients that bound the next distance to the minimum by the current one."""
+        """The coefficients (a, b, c) of the bound a + b r + c r^2 on the next distance to the minimum, given the current r."""
         s, kept, stiff = math.sqrt(1 - self.delta), 1 - self.beta, self.curvature + self.damping
         share = self.alpha / kept
         y = self.step_size * (1 - share)

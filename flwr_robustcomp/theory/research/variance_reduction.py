@@ -58,6 +58,8 @@ class ByzDashaPage:
 
     with c = rho zeta + (1 + rho) mu ``start`` / sqrt(T).
 
+    The theorem holds for gamma below `largest_step` = 2 / (1 + sqrt(1 + 4 Theta^2)) / L_F.
+
     *Interpretation.* The floor for small steps is (rho zeta)^2. Minibatches and compression do not raise it, and only need
     shorter steps. lambda is about 2 omega. `ByzDM21` has nearly the same for Q / (1 + omega), which contracts. But there the
     errors of nodes add up, with 1 + rho in the place of rho + 1/sqrt(n). So unbiased compressors pay where there are many nodes
@@ -117,12 +119,12 @@ class ByzDashaPage:
 
     @property
     def largest_step(self) -> float:
-        """The step size below which the theorem holds, 2 / (1 + sqrt(1 + 4 Theta^2)) / L_F."""
+        """The step size below which the convergence bound holds; compression and minibatch noise both reduce it."""
         return largest_fraction(self._lag, 0.0) / self.smoothness
 
     @property
     def floor(self) -> float:
-        """The error floor: the limit of `bound` for many rounds and small steps."""
+        """The error floor: the limit of the bound on the squared gradient norm, for many rounds and small steps."""
         return (self.robustness * self.dissimilarity) ** 2
 
     def bound(self, step_size: float) -> float:
@@ -134,12 +136,12 @@ class ByzDashaPage:
 
     @property
     def _memory(self) -> float:
-        """The theorem's factor mu = 1 / (r - a sqrt(omega)), by which errors accumulate in the server's estimates."""
+        """The factor (mu in the theorem) by which compression errors accumulate in the server's gradient estimates."""
         return (2 * self.omega + 1) / (math.sqrt(4 * self.omega + 1) - math.sqrt(self.omega))
 
     @property
     def _lag(self) -> float:
-        """The lag coefficient Theta of the theorem, which limits the step size."""
+        """The factor (Theta in the theorem) by which the gradient estimates lag behind the model; it limits the step size."""
         p, rough = self.probability, self.batch_smoothness
         changing = self.mean_smoothness + rough * math.sqrt(2 * (1 - p))
         behind = rough * math.sqrt((1 - p) / p) + math.sqrt(self.omega) * self._memory * changing
