@@ -45,7 +45,7 @@ CLIENT_APP = "flwr_robustcomp.simulations.app:client_app"
 
 
 def _scenario_mods(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
-    """Run the mods that the run config's scenario asks for, the first outermost, as Flower would a list of mods."""
+    """Run the client mods of the scenario in the run config around ``call_next``; the first mod is the outermost."""
     for mod in reversed(setup_of(context.run_config).mods):
         call_next = functools.partial(_call_mod, mod, call_next)
     return call_next(message, context)
@@ -77,7 +77,7 @@ def train(message: Message, context: Context) -> Message:
 
 @server_app.main()
 def main(grid: Grid, context: Context) -> None:
-    """Run the scenario in the run config.
+    """Run the server side of the simulation scenario that the run config describes.
 
     The run config may set ``record``, a file for the round records, and ``checkpoint``, a folder to resume from and to save the
     run in every ``checkpoint-every`` rounds.
@@ -122,7 +122,7 @@ def serve(
     checkpoint_every: int = 1,
     run: str | None = None,
 ) -> list[RoundRecord]:
-    """Run a scenario on a grid.
+    """Run the server side of a simulation scenario on a grid, and return each round's metrics and statistics.
 
     Parameters
     ----------
@@ -137,7 +137,7 @@ def serve(
     checkpoint_every : int
         Rounds between checkpoints. The last round is always saved.
     run : str, optional
-        The scenario's key before `as_checkpointed`, if the caller has applied that.
+        The hash that identifies the scenario in a checkpoint. Pass it if `as_checkpointed` has since changed the defaults.
 
     Returns
     -------

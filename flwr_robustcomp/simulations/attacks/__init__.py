@@ -1,6 +1,6 @@
 """Attacks for simulations: client mods that act alone, and colluding attacks that see the round's honest replies.
 
-`ATTACKS` is their closed registry. Each attack has a ``kind``: label, update or colluding. This package imports no other part
+`ATTACKS` lists them all by name. Each attack has a ``kind``: label, update or colluding. This package imports no other part
 of the simulations.
 """
 

@@ -27,7 +27,7 @@ class Accomplice(Attack):
     kind: ClassVar[Kind] = "colluding"
 
     def __call__(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
-        """Mark the reply of a Byzantine node."""
+        """Run the ClientApp and, if this node attacks in this round, tag its reply for `ColludingGrid` to overwrite."""
         lies = self.lies_to(message, context)
         answer = call_next(message, context)
         if lies and not answer.has_error():
@@ -36,5 +36,5 @@ class Accomplice(Attack):
 
 
 def mark(reply: Message, partition: int) -> None:
-    """Mark a reply as one that the adversary may overwrite."""
+    """Tag a reply as Byzantine, in place, by adding a record with the node's partition id. The adversary overwrites it."""
     reply.content[MARK] = ConfigRecord({"partition": partition})

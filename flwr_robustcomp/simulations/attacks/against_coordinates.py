@@ -50,7 +50,7 @@ class HiddenTails(Unseen):
         require(0 < self.margin <= 1, "margin", self.margin, "in (0, 1]")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return b identical updates, shape (b, d), and the scale at which they pass the filters."""
+        """Return b equal updates, shape (b, d), and as state the fraction of the full attack that the filters let through."""
         mean = seen.mean
         low, high = edges(seen.honest, believed_trim(seen, self.trim), self.margin)
         against = torch.where(mean > 0, low, torch.where(mean < 0, high, mean)) - mean  # (d,)
@@ -62,10 +62,10 @@ class HiddenTails(Unseen):
 
 
 def edges(honest: Tensor, trim: int, margin: float) -> tuple[Tensor, Tensor]:
-    """Return the lowest and highest value per coordinate that colluders can send without being trimmed, each of shape (d,).
+    """Return the lowest and highest value per coordinate that colluders can send without a trimmed mean removing it.
 
-    ``honest`` has shape (h, d), and ``margin`` is as for `HiddenTails`. ``trim`` is capped at h - 1. With ``trim`` = 0 the
-    results are the extreme honest values.
+    ``honest`` has shape (h, d), and each result (d,). ``trim`` values, at most h - 1, are cut at each end; with 0 the results
+    are the extreme honest values. ``margin`` moves the results inwards, by that fraction of the gap to the next honest value.
     """
     ordered = honest.sort(dim=0).values  # (h, d)
     h = len(ordered)
@@ -106,7 +106,7 @@ class MostAgreedSignFlip(Collusion):
         require(0 < self.share <= 1, "share", self.share, "in (0, 1]")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return the colluders' updates with flipped signs, shape (b, d), and the unchanged state."""
+        """Return the colluders' own updates, shape (b, d), flipped where honest signs agree most, and ``state`` unchanged."""
         votes = torch.sign(seen.honest).sum(dim=0)  # (d,)
         by_size = torch.argsort(seen.mean.abs(), descending=True, stable=True)
         order = by_size[torch.argsort(votes[by_size].abs(), descending=True, stable=True)]

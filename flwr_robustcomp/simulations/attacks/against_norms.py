@@ -58,7 +58,10 @@ class UnderThreshold(Collusion):
         require(0 <= self.noise < math.inf, "noise", self.noise, "non-negative and finite")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return the scaled, reversed mean, shape (d,) or with noise (b, d), and the unchanged state."""
+        """Return minus the honest mean, scaled to just survive norm trimming, and ``state`` unchanged.
+
+        The shape is (d,), or (b, d) if each colluder adds its own noise.
+        """
         believed = seen.trim if self.trim is None else self.trim
         limit = largest_kept_norm(seen.norms, seen.byzantine if believed is None else believed) * (1 - self.margin)
         direction = -seen.mean
@@ -71,15 +74,15 @@ class UnderThreshold(Collusion):
 
 
 def largest_kept_norm(norms: Sequence[float], trim: int) -> float:
-    """Return the trim-th largest honest norm, below which crafted updates survive; ``trim`` is clamped to [1, len(norms)]."""
+    """Return the ``trim``-th largest honest norm, clamped to the list. A shorter update survives trimming by norm."""
     return sorted(norms, reverse=True)[min(max(trim, 1), len(norms)) - 1]
 
 
 def longest(direction: Tensor, norm: Callable[[Tensor], float], limit: float) -> float:
-    """Return the largest c with norm(c * direction) <= limit, by bisection.
+    """Return the largest factor c with norm(c * direction) <= limit, by bisection.
 
-    ``norm`` is the server's measure, ||Q(.)|| or a reported norm, and must not decrease with c beyond rounding. ``limit`` is
-    non-negative. The result is 1 if the norm does not depend on c, as with plain signs, and 0 if no c fits.
+    ``norm`` gives the norm that the server sees after compression, and must not decrease with c beyond rounding. ``limit`` is
+    non-negative. The result is 1 if the norm does not depend on c, as with plain sign compression, and 0 if no c fits.
 
     Every other compressor is positively homogeneous, so the first guess, limit / norm(direction), is usually right up to
     rounding. Otherwise the bisection starts near it.
@@ -102,7 +105,7 @@ def longest(direction: Tensor, norm: Callable[[Tensor], float], limit: float) ->
 
 
 _TURNED = 2.0**20
-"""The largest tilt that `ClipAware` tries. Beyond it, the honest part of the update is lost in rounding."""
+"""The largest multiple of the attack direction that `ClipAware` adds to a unit-norm update; more rounds the update away."""
 
 
 @dataclass(frozen=True)
@@ -132,7 +135,10 @@ class ClipAware(Unseen):
     name: ClassVar[str] = "clip-aware"
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return the tilted updates, shape (b, d), and their tilt, at which the next round's search starts."""
+        """Return updates at the clipping radius, turned against the honest mean, shape (b, d), and the next state.
+
+        The state is how far they were turned, at which the next round's search starts.
+        """
         u = against(seen)
         if not u.any():
             return seen.own, state
@@ -149,7 +155,10 @@ class ClipAware(Unseen):
 
 
 def clipping_radius(norms: Sequence[float], byzantine: int, trim: int) -> float:
-    """Return the largest norm that all colluders can send without being clipped, given the honest norms; see `ClipAware`."""
+    """Return the largest norm that all ``byzantine`` colluders can send unclipped, given the honest ``norms``.
+
+    The server clips to the (``trim`` + 1)-th largest of all norms. The result never exceeds the largest honest norm.
+    """
     longer = min(max(trim - byzantine, 0), len(norms) - 1)
     return sorted(norms, reverse=True)[longer]
 
@@ -191,7 +200,10 @@ class Spike(Collusion):
         require(self.coordinates >= 1, "coordinates", self.coordinates, "at least 1")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return the spikes, shape (b, d), and the unchanged state. Their scales differ only under a randomised compressor."""
+        """Return each colluder's sparse update against the honest mean, shape (b, d), and ``state`` unchanged.
+
+        The rows are equal, except in scale under a randomised compressor.
+        """
         mean = seen.mean
         chosen = torch.argsort(mean.abs(), descending=True, stable=True)[: self.coordinates]
         v = torch.zeros_like(mean)

@@ -1,4 +1,4 @@
-"""Adaptive attacks on the spectral filters."""
+"""Adaptive attacks on spectral filters, which drop outlying updates along the top principal direction."""
 
 from __future__ import annotations
 
@@ -70,14 +70,14 @@ class UnderEigenvalue(Collusion):
         check_filter(self.slack, self.trim)
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return the biased updates, shape (b, d), and the bias scale, at which the next round's search starts."""
+        """Return the colluders' updates minus c times the honest mean, shape (b, d), and c to start the next search from."""
         direction = -seen.mean
         spectral = Spectral(trim=believed_trim(seen, self.trim), slack=self.slack)
         return largest_quiet(seen, lambda c: seen.own + c * direction, spectral, state)
 
 
 def check_filter(slack: float, trim: int | None) -> None:
-    """Raise `ConfigurationError` unless ``slack`` and ``trim`` are valid for a spectral filter."""
+    """Raise `ConfigurationError` unless a spectral filter's threshold ``slack`` exceeds 1 and ``trim`` is None or >= 0."""
     Spectral(slack=slack)
     require(trim is None or trim >= 0, "trim", trim, "at least 0")
 
@@ -87,9 +87,9 @@ def largest_quiet(
 ) -> tuple[Tensor, float]:
     """Find the largest attack scale at which a spectral filter drops no update; return the crafted updates and that scale.
 
-    ``make``, ``start`` and ``looked_at`` are as for `largest_unseen`, which is less strict because it lets honest updates be
-    dropped. The scale is 0 if nothing passes. The top eigenvalue need not be monotonic in the scale; the result passes, and the
-    next doubling failed.
+    ``make`` maps a scale to the colluders' updates, shape (b, d), of which the filter is shown the rows ``looked_at``. The
+    search begins at ``start``, or 1, and gives 0 if nothing passes. Passing need not be monotonic in the scale; the result
+    passes, and the next doubling failed. `largest_unseen` is less strict: it lets honest updates be dropped.
     """
     honest = seen.honest
     honest_gram = (honest @ honest.T).double().numpy()  # (h, h)
@@ -133,7 +133,7 @@ class Spread(Collusion):
         check_filter(self.slack, self.trim)
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return the biased updates, shape (b, d), and the bias scale, at which the next round's search starts."""
+        """Return the updates, shape (b, d), each biased on its group's coordinates, and the bias scale as the next state."""
         groups = min(self.directions, seen.byzantine)
         coordinates = torch.arange(seen.honest.shape[1]) % groups
         nodes = torch.arange(seen.byzantine) % groups
@@ -176,7 +176,7 @@ class Decoys(Collusion):
         check_filter(self.slack, self.trim)
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return the updates, shape (b, d), with the decoys first, and the bias scale of the other colluders."""
+        """Return the updates, shape (b, d): copies of honest ones, then biased ones. The next state is the bias scale."""
         decoys = seen.byzantine // 2
         groups = max(1, min(self.groups, decoys, len(seen.honest)))
         repeated = torch.from_numpy(seen.rng.permutation(len(seen.honest))[:groups])
@@ -224,7 +224,10 @@ class Cliques(Unseen):
         require(self.size >= 1, "size", self.size, "at least 1")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return the updates, shape (b, d), and the attack scale, at which the next round's search starts."""
+        """Return updates shifted by a common bias and a random vector per clique, shape (b, d), and the next state.
+
+        The state is the largest scale of that shift at which no colluder is dropped; the next round's search starts there.
+        """
         b, size = seen.byzantine, min(self.size, seen.byzantine)
         axes = orthonormal(seen, math.ceil(b / size))
         pushes = honest_length(seen) * (axes[torch.arange(b) // size] + shared_bias(seen.m, b, size) * against(seen))  # (b, d)
@@ -235,7 +238,10 @@ class Cliques(Unseen):
 
 
 def shared_bias(m: int, byzantine: int, size: int) -> float:
-    """Return the norm at which a bias shared by all colluders has the same scatter as a unit vector shared by ``size``."""
+    """Return the norm of a bias, shared by ``byzantine`` of m updates, that adds as much variance as a reference shift.
+
+    The reference is a unit vector added to ``size`` of the updates. A spectral filter finds the two equally suspicious.
+    """
     return math.sqrt(size * (m - size) / (byzantine * (m - byzantine)))
 
 
@@ -272,7 +278,7 @@ class ClusterMimic(Unseen):
         require(0 < self.share <= 1, "share", self.share, "in (0, 1]")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return the updates, shape (b, d), and the bias scale, at which the next round's search starts."""
+        """Return biased copies of the largest honest cluster's updates, shape (b, d), and the bias scale as the next state."""
         members = largest_cluster(seen.honest)
         copies = seen.honest[members[torch.arange(seen.byzantine) % len(members)]]  # (b, d)
         direction = -seen.mean * thin_coordinates(seen.honest, members, self.share)
@@ -294,9 +300,9 @@ def largest_cluster(honest: Tensor) -> Tensor:
 
 
 def thin_coordinates(honest: Tensor, members: Tensor, share: float) -> Tensor:
-    """Return a mask, shape (d,), of the ``share`` of coordinates where the rows ``members`` have the least relative energy.
+    """Return a mask, shape (d,), of the fraction ``share`` of coordinates that the rows ``members`` of ``honest`` use least.
 
-    Coordinates that are zero in all honest updates are never selected.
+    Use is their mean square over that of all rows. Coordinates that are zero in all honest updates are never selected.
     """
     energy = honest.square()  # (h, d)
     whole = energy.mean(dim=0)

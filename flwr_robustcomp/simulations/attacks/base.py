@@ -23,11 +23,11 @@ class Seen:
     Attributes
     ----------
     honest : Tensor, shape (h, d), float32 or float64, h >= 1
-        The honest updates as the server decodes them: Q(x_i), not x_i.
+        The honest updates after compression and decompression: Q(x_i), not x_i.
     nodes : tuple of int, h of them
         The ids of the honest nodes, which are stable across rounds.
     norms : tuple of float, h of them
-        The norms by which the server sorts the honest updates.
+        The norms by which the server ranks the honest updates for trimming.
     byzantine : int
         The number b >= 1 of Byzantine replies.
     norm : callable
@@ -41,9 +41,9 @@ class Seen:
     sent : callable
         Maps crafted vectors v_j, shape (b, d), to Q(v_j), as the server would decode them.
     sizes, trusted : tuple of float, tuple of bool
-        The roster's data size and trust flag of the h honest, then the b Byzantine nodes; empty without a roster.
+        Data size and trust flag of the h honest, then the b Byzantine nodes, if declared to the server (`Roster`); else empty.
     total_size : float
-        The declared size of all nodes, sampled or not; 0 without a roster.
+        The total declared data size of all nodes, sampled or not; 0 if none is declared.
     array_sizes : tuple of int
         The sizes of the model's arrays, which add up to d; empty if unknown.
     """
@@ -84,7 +84,7 @@ class Collusion(ABC):
     name: ClassVar[str]
     kind: ClassVar[str] = "colluding"
     needs_gradient: ClassVar[bool] = False
-    """Whether the Byzantine nodes must run `GradientAscent`, so that their updates in `Seen.own` increase the loss."""
+    """Whether the attack needs the Byzantine nodes to compute gradient-ascent updates instead of training honestly."""
 
     def init(self) -> Any:
         """Return the attack's initial state; None for a stateless attack."""
@@ -99,7 +99,7 @@ class Collusion(ABC):
 
 
 def crafted(attack: Collusion, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-    """Call ``attack.craft`` and validate its result; raise `ConfigurationError` for a wrong type or shape."""
+    """Return the Byzantine updates and next state from ``attack.craft``; raise `ConfigurationError` on a bad type or shape."""
     result, size = attack.craft(seen, state), seen.honest.shape[1]
     got = type(result).__name__
     if isinstance(result, tuple) and len(result) == 2:

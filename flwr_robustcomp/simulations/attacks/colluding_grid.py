@@ -31,7 +31,7 @@ __all__ = ["Adversary", "ColludingGrid", "KnownRound"]
 
 @dataclass
 class KnownRound:
-    """The adversary's record of a round. It is kept while further replies may come, as after a model is resent.
+    """The replies that the adversary has read in one round. It is kept while more may come, as after a model is resent.
 
     Attributes
     ----------
@@ -42,7 +42,7 @@ class KnownRound:
     state : object
         The attack's state before the round.
     read : dict of int to (Sent, Form)
-        The updates received so far, before any was overwritten, by node id.
+        By node id: each reply so far, decoded before any was overwritten, and the model and settings that decode it.
     liars : dict of int to int
         The partition id of each Byzantine node, by node id.
     """
@@ -54,7 +54,7 @@ class KnownRound:
     liars: dict[int, int] = field(default_factory=dict)
 
     def of(self, *, lying: bool) -> list[tuple[Sent, Form]]:
-        """Return the Byzantine nodes' updates if ``lying``, otherwise the honest nodes', by ascending node id."""
+        """Return (decoded reply, decoding context) of each Byzantine node if ``lying``, else of each honest one, by node id."""
         return [self.read[node] for node in sorted(self.read) if (node in self.liars) == lying]
 
 
@@ -64,7 +64,7 @@ Adversary = Literal["restricted", "arbitrary"]
 
 @dataclass
 class _Push:
-    """Messages that were sent together, of which some replies are still to come."""
+    """The messages of one `push_messages` call, the ids of those still unanswered, and the replies so far."""
 
     messages: list[Message]
     waiting: set[str]
@@ -81,7 +81,7 @@ class ColludingGrid(PassingGrid):
     attack : Collusion
         Crafts the updates of the Byzantine nodes, whose replies `Accomplice` has marked.
     adversary : {"restricted", "arbitrary"}
-        Whether a reply reports the norm of the compressor's input, or the smallest norm that the server accepts.
+        A Byzantine reply reports its true norm before compression (restricted), or the smallest that the server accepts.
     trim : int, optional
         The number of replies that the server trims by norm, for adaptive attacks.
     norm_order : float
@@ -98,7 +98,7 @@ class ColludingGrid(PassingGrid):
     estimate_of : callable, optional
         Maps a node id to the server's EF21 estimate of its update, shape (d,), or to None.
     roster : Roster, optional
-        The server's roster, for attacks that use the nodes' weights.
+        The data sizes and trust declared to the server, for attacks that use the nodes' weights.
 
     Notes
     -----
@@ -106,7 +106,7 @@ class ColludingGrid(PassingGrid):
     payloads, so a crafted vector v is compressed too, without error feedback. For identity, sign, l1-sign and top-k, Q(v) is a
     nearest representable vector to v, so this does not weaken the attack.
 
-    Honest replies and error replies pass unchanged, and missing replies are not invented. `pull_messages` withholds marked
+    Honest replies and error replies pass unchanged, and missing replies are not invented. `pull_messages` withholds Byzantine
     replies until all messages pushed with theirs are answered. So a strategy that streams replies also waits for all of them.
     If the model is resent to a node within a round, its reply is overwritten as if it had arrived with the others.
     """
@@ -165,9 +165,9 @@ class ColludingGrid(PassingGrid):
     def pull_messages(  # type: ignore[override]  # the form of Flower 1.43; calls in the older form fit it too
         self, reply_to_message_ids: Iterable[str] | None = None, *, message_ids: Iterable[str] | None = None
     ) -> Iterable[Message]:
-        """Return the replies that have arrived, each once; the parameters are as for `LocalGrid.pull_messages`.
+        """Return the replies that have arrived for the ids in either parameter, or for all messages; each reply once.
 
-        Byzantine replies are withheld until all messages pushed with theirs are answered.
+        Byzantine replies are withheld until all messages pushed with theirs are answered, and are then overwritten.
         """
         asked = wanted_ids(reply_to_message_ids, message_ids)
         wanted = [*self._ready, *self._open] if asked is None else asked
@@ -222,14 +222,14 @@ class ColludingGrid(PassingGrid):
             self._write(known, fresh)
 
     def _known(self, round_: int, nodes: frozenset[int]) -> KnownRound:
-        """Return the open record of this round if none of ``nodes`` has sent an update in it; otherwise a new record."""
+        """Return the replies read so far in this round; start afresh in a new round, or if one of ``nodes`` already replied."""
         last = self._round
         if last is not None and last.number == round_ and nodes.isdisjoint(last.read):
             return last
         return KnownRound(round_, nodes, self._state)
 
     def _forms(self, messages: Sequence[Message]) -> dict[int, Form]:
-        """Return the `Form` for decoding each node's reply, by node id. Nodes whose model is unknown are left out."""
+        """Return the model and settings that decode each node's reply, by node id. Nodes of unknown model are left out."""
         made: dict[int, Form] = {}
         forms: dict[int, Form] = {}
         models = [(message.metadata.dst_node_id, self._model_of(message)) for message in messages]
@@ -253,7 +253,7 @@ class ColludingGrid(PassingGrid):
         return models[0] if len(models) == 1 else None
 
     def _write(self, known: KnownRound, fresh: set[int]) -> None:
-        """Run the attack, and overwrite the replies of the Byzantine nodes in ``fresh``, which have just arrived."""
+        """Run the attack on the round's replies so far, and overwrite the Byzantine ones among the node ids ``fresh``."""
         honest = [sent for sent, _ in known.of(lying=False)]
         byzantine = [sent for sent, _ in known.of(lying=True)]
         form = known.of(lying=True)[0][1]  # any form will do: norms do not depend on the model

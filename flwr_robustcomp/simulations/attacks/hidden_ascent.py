@@ -48,13 +48,13 @@ class HiddenAscent(Collusion):
         require(-1 <= self.agreement <= 1, "agreement", self.agreement, "in [-1, 1]")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return one update for each Byzantine node."""
+        """Return gradient-ascent updates, shape (b, d), with honest norms and inner products, and ``state`` unchanged."""
         sizes = list(seen.array_sizes) or [seen.honest.shape[1]]
         arrays = map(self._hidden, torch.split(seen.honest, sizes, 1), torch.split(seen.own, sizes, 1))
         return torch.cat(list(arrays), dim=1), state
 
     def _hidden(self, honest: Tensor, uphill: Tensor) -> Tensor:
-        """Craft one model array, shape (b, n), from its honest updates, shape (h, n), and ascent directions, shape (b, n)."""
+        """Give one model array's ascent directions ``uphill``, (b, n), the norm and inner products of ``honest``, (h, n)."""
         gram = (honest @ honest.T).double()
         if not gram.isfinite().all():
             raise ValueError("the honest updates overflow")

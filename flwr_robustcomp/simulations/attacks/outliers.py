@@ -47,7 +47,7 @@ class Rod(Collusion):
         require(0 < self.push < math.inf, "push", self.push, "positive and finite")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return the updates, shape (b, d), with the enormous one first, and the unchanged state."""
+        """Return updates against the honest mean, shape (b, d), of which the first is enormous, and ``state`` unchanged."""
         u, n = against(seen), honest_length(seen)
         rows = decoded_at(seen, u.repeat(seen.byzantine, 1), self.push * n)
         rows[0] = u * carried(self.length * n, u.dtype)
@@ -91,7 +91,7 @@ class RodWithResiduals(Collusion):
         require(self.rungs >= 1, "rungs", self.rungs, "at least 1")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return the updates, shape (b, d), with the longest first, and the unchanged state."""
+        """Return the colluders' updates plus a bias, shape (b, d), enormous in the first few rows, and ``state`` unchanged."""
         n, dtype = honest_length(seen), seen.honest.dtype
         k = max(1, min(self.rungs, seen.byzantine // 2))
         scales = [self.length ** (1 - j / k) * self.push ** (j / k) for j in range(k)] + [self.push] * (seen.byzantine - k)
@@ -130,7 +130,7 @@ class CancellingPairs(Collusion):
         require(0 < self.push < math.inf, "push", self.push, "positive and finite")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return the updates, shape (b, d), with each pair in adjacent rows, and the unchanged state."""
+        """Return adjacent rows of bias + noise and bias - noise, shape (b, d), and ``state`` unchanged."""
         n, b, dtype = honest_length(seen), seen.byzantine, seen.honest.dtype
         axes = orthonormal(seen, b // 2).repeat_interleave(2, dim=0) * carried(self.length * n, dtype)  # (2 (b // 2), d)
         axes[1::2] *= -1
@@ -173,7 +173,7 @@ class Swamp(Collusion):
         require(0 < self.share < 1, "share", self.share, "in (0, 1)")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return the updates, shape (b, d), with the orthogonal ones first, and the unchanged state."""
+        """Return long orthogonal noise updates, then ones against the honest mean, shape (b, d), and ``state`` unchanged."""
         noisy = math.floor(self.share * seen.byzantine)
         length = carried(self.length * honest_length(seen), seen.honest.dtype)
         others = seen.byzantine - noisy

@@ -49,7 +49,7 @@ class Drift(Collusion):
         require(0 < self.z < math.inf, "z", self.z, "positive and finite")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return the biased updates, shape (b, d), and the drift direction as the state."""
+        """Return the colluders' updates plus a bias, shape (b, d), and as state the bias direction, which stays fixed."""
         u = state
         if u is None or u.shape != seen.mean.shape:
             u = against(seen)
@@ -110,7 +110,7 @@ class SlowDrift(Collusion):
         require(self.rounds >= 1, "rounds", self.rounds, "at least 1")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return the biased updates, shape (b, d), and the state: the position on the ramp and the drift direction."""
+        """Return the colluders' updates plus a growing bias, shape (b, d), and the state: (rounds of growth, direction)."""
         past, u = (0, None) if state is None else state
         if u is None or u.shape != seen.mean.shape:
             u = against(seen)
@@ -147,7 +147,7 @@ class Bounce(Collusion):
         require(self.period >= 1, "period", self.period, "at least 1")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return this round's pushes, shape (b, d), and the state: the round count and the axis."""
+        """Return updates along a fixed axis, reversed every ``period`` rounds, shape (b, d), and the state: (rounds, axis)."""
         rounds, u = (0, None) if state is None else state
         if u is None or u.shape != seen.mean.shape:
             u = against(seen)
@@ -200,7 +200,7 @@ class WarmUp(Unseen):
         require(0 < self.turn < math.inf, "turn", self.turn, "positive and finite")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return the biased updates, shape (b, d), and the state: the round count and the largest scale that passes."""
+        """Return the colluders' updates plus a bias, shape (b, d), and the state: (rounds, largest undetected bias scale)."""
         past, start = (0, None) if state is None else state
         if not seen.mean.any():
             return seen.own, (past, start)
@@ -249,7 +249,7 @@ class ResidualPumping(Unseen):
         require(0 < self.push < math.inf, "push", self.push, "positive and finite")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return the updates, shape (b, d), and the state: the round count and the unsent bias, shape (d,)."""
+        """Return honest updates, plus the saved-up bias every ``wait`` rounds, and the state: (rounds, unsent bias)."""
         past, residual = (0, None) if state is None else state
         if residual is None or residual.shape != seen.mean.shape:
             residual = torch.zeros_like(seen.mean)
@@ -266,7 +266,7 @@ class ResidualPumping(Unseen):
 
 
 def _release(seen: Seen, part: Tensor, chain: list[Filter]) -> Tensor:
-    """Return the largest fraction of ``part``, shape (d,), that the colluders can add to their updates undetected."""
+    """Return the bias ``part``, shape (d,), scaled down until the filters ``chain`` drop no colluder that adds it."""
     _, scale = largest_unseen(seen, lambda s: seen.own + s * part, chain, 1.0, most=1.0)
     return scale * part
 

@@ -40,7 +40,7 @@ class LittleIsEnough(Collusion):
         require(self.z is None or (self.z >= 0 and math.isfinite(self.z)), "z", self.z, "non-negative and finite")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return mean - z * std."""
+        """Return the honest mean minus z standard deviations per coordinate, shape (d,), and ``state`` unchanged."""
         z = largest_z(seen.m, seen.byzantine) if self.z is None else self.z
         return seen.mean - z * seen.spread, state
 
@@ -77,7 +77,7 @@ class InnerProduct(Collusion):
         require(self.epsilon > 0 and math.isfinite(self.epsilon), "epsilon", self.epsilon, "positive and finite")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return -epsilon * mean."""
+        """Return -epsilon times the honest mean, shape (d,), and ``state`` unchanged."""
         return -self.epsilon * seen.mean, state
 
 
@@ -102,7 +102,7 @@ class _Perturbed(Collusion):
         require(self.direction in allowed, "direction", self.direction, f"one of {', '.join(allowed)}")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return mean + gamma p."""
+        """Return the honest mean plus the largest perturbation that the attack allows, shape (d,), and ``state`` unchanged."""
         mean = seen.mean
         p = _perturbation(seen, self.direction)
         if not p.any():  # the honest updates agree on every coordinate that p would move
@@ -115,7 +115,10 @@ class _Perturbed(Collusion):
         return mean + gamma * p, state
 
     def _gamma(self, distances: Tensor, squares: Tensor, inner: Tensor, p2: float) -> float:
-        """Return the largest gamma, from ||x_i - x_j||^2, ||c_i||^2, <c_i, p> and ||p||^2, where c_i = x_i - mean."""
+        """Return the largest gamma for which mean + gamma p stays within the attack's distance bound.
+
+        For honest updates x_i and c_i = x_i - mean, the arguments are ||x_i - x_j||^2, ||c_i||^2, <c_i, p> and ||p||^2.
+        """
         raise NotImplementedError
 
 
@@ -140,7 +143,7 @@ class MinMax(_Perturbed):
 
 @dataclass(frozen=True)
 class MinSum(_Perturbed):
-    """Perturb the honest mean until its sum of squared distances to the honest updates equals their largest such sum.
+    """Perturb the honest mean until its sum of squared distances to the honest updates is the largest that one of them has.
 
     Notes
     -----
@@ -168,7 +171,7 @@ def _perturbation(seen: Seen, direction: Direction) -> Tensor:
 
 @dataclass(frozen=True)
 class Memory:
-    """The state of the `Mimic` attack.
+    """What the `Mimic` attack has learnt so far in order to choose the honest node to copy.
 
     Attributes
     ----------
@@ -210,11 +213,11 @@ class Mimic(Collusion):
         require(self.warmup >= 1, "warmup", self.warmup, "at least 1")
 
     def init(self) -> Memory:
-        """Return an empty memory."""
+        """Return the initial state, in which nothing is known about which honest node to copy."""
         return Memory()
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return the mimicked node's vector; learn while warming up."""
+        """Return the update of the honest node to copy, shape (d,), and the next state. The choice is learnt during warm-up."""
         memory: Memory = state
         if memory.rounds < self.warmup:
             memory = _learn(seen, memory)
@@ -223,7 +226,7 @@ class Mimic(Collusion):
 
 
 def _learn(seen: Seen, memory: Memory) -> Memory:
-    """Update the mimic attack's direction and node scores with one round's honest updates."""
+    """Refine the mimic attack's direction of largest variance with one round, and add each node's projection to its score."""
     centred = seen.honest - seen.mean  # (h, d)
     total = torch.linalg.vector_norm(centred)
     if total > 0:

@@ -30,11 +30,11 @@ __all__ = [
 ]
 
 _ROOM = 2.0**-10
-"""Headroom below the square root of a dtype's maximum, so that compressors can sum a million squares without overflow."""
+"""Crafted norms are capped at this factor times sqrt(dtype maximum), so that a sum of a million squares cannot overflow."""
 
 
 def honest_length(seen: Seen) -> float:
-    """Return the median l2 norm of the honest vectors, as decoded."""
+    """Return the median l2 norm of the decompressed honest updates."""
     return float(torch.linalg.vector_norm(seen.honest, dim=1).median())
 
 
@@ -80,14 +80,14 @@ def orthonormal(seen: Seen, count: int) -> Tensor:
 
 
 CHAIN = "length+loose-clipping+directions+spectral"
-"""The filters that attacks assume by default: those of `RECIPE` that need only inner products, with the length screen."""
+"""The server's filters that adaptive attacks assume by default, in order. All need only inner products of the updates."""
 
 LENGTH_SCREEN = 5.0
-"""The ``factor`` that attacks assume for the server's ``length`` filter, which drops updates of excessive norm."""
+"""Attacks assume that the server's ``length`` filter drops updates longer than this multiple of the median norm."""
 
 _DOUBLINGS = 24
 _BISECTIONS = 5
-"""Bisection steps of the scale search; five find the scale within a factor of 2^(1/32)."""
+"""Bisection steps in the search for the strongest undetected attack; five find its scale within a factor of 2^(1/32)."""
 
 _ROUNDING = 1e-9
 """Relative tolerance for rounding errors when aggregation weights are compared."""
@@ -114,12 +114,12 @@ class Unseen(Collusion):
             require(not stage.looks_at, "filters", stage.name, "names of filters that need inner products only, joined by +")
 
     def chain(self, seen: Seen) -> list[Filter]:
-        """Return the adversary's copy of the server's filters, with the assumed trim budget."""
+        """Build the filters that the adversary assumes the server runs, in order, to test crafted updates on."""
         return _filters(self.filters, believed_trim(seen, self.trim))
 
 
 def believed_trim(seen: Seen, trim: int | None) -> int:
-    """Return the trim budget that the adversary assumes: ``trim`` if given, else the server's, else the colluder count."""
+    """Return how many updates the server is assumed to drop: ``trim`` if given, else its true count, else one per colluder."""
     known = seen.trim if trim is None else trim
     return seen.byzantine if known is None else known
 
@@ -144,11 +144,11 @@ def largest_unseen(
     """Find the largest attack scale at which the filters penalise no colluder; return the crafted updates and that scale.
 
     ``make`` maps a scale to updates before compression, shape (b, d), which are honest at scale 0. The filters run in order on
-    the Gram matrix of the decoded updates. Only the crafted rows in ``looked_at`` are tested. ``start`` and ``most`` are as for
-    `largest_scale`. The scale is 0 if nothing passes, or if the filters have too few updates and will skip the round.
+    the Gram matrix of the decoded updates. Only the crafted rows in ``looked_at`` are tested. The search begins at ``start``,
+    or 1, and never exceeds ``most``. The scale is 0 if nothing passes, or if the filters have too few updates to run.
 
-    A colluder passes if its aggregation weight is at least the weight it gets from the filters that drop no update, or 1 / m
-    without such filters. So being clipped passes, and being dropped fails. Passing need not be monotonic in the scale; the
+    Being clipped passes, and being dropped fails: a colluder's aggregation weight must be at least what the filters that
+    never drop would give it alone, or 1 / m without such filters. Passing need not be monotonic in the scale; the
     result passes, and the next doubling failed or exceeded ``most``.
     """
     honest = seen.honest
@@ -169,7 +169,7 @@ def largest_unseen(
 
 
 def largest_scale(passes: Callable[[float], bool], start: float | None, most: float = math.inf) -> float:
-    """Return the largest scale that passes, by doubling and bisection; 0 if none does.
+    """Return the largest positive scale for which ``passes`` is true, by doubling and bisection; 0 if there is none.
 
     The search begins at ``start``, or at 1 if that is None or 0. It never exceeds ``most``, which must be positive.
     """

@@ -25,7 +25,7 @@ __all__ = ["Form", "Sent", "read_sent"]
 
 @dataclass(frozen=True)
 class Form:
-    """The context that the adversary needs to decode and rewrite a reply.
+    """The global model and the server's settings, which the adversary needs to decode and rewrite a client's reply.
 
     Attributes
     ----------
@@ -36,7 +36,7 @@ class Form:
     reply : {"weights", "update"}
         Whether an uncompressed reply holds the new weights or the update.
     norm_order : float
-        The order of the norm of Q(x) that the server sorts by if the reply reports no norm.
+        The p of the lp norm by which the server ranks the decompressed update if the reply reports no norm.
     liar : bool
         True for the arbitrary adversary, which may report any norm that the server accepts. False for the restricted adversary,
         which must report the norm of the compressor's input.
@@ -49,7 +49,7 @@ class Form:
     liar: bool
 
     def sorted_by(self, x: Tensor, sent: Sent, payloads: Sequence[Payload]) -> float:
-        """Return the norm by which the server would sort the update x, compressed to ``payloads``."""
+        """Return the norm that the server would trim by if the reply ``sent`` carried x, compressed to ``payloads``."""
         if not payloads:
             return vector_norm(x, self.norm_order)
         if sent.base is not None:
@@ -59,10 +59,10 @@ class Form:
         return sort_norm(sent.fresh(payloads), sent.reported, self.told(x, sent, payloads))
 
     def told(self, x: Tensor, sent: Sent, payloads: Sequence[Payload]) -> float:
-        """Return the norm that the adversary reports for the update x, compressed to ``payloads``.
+        """Return the norm that the adversary reports if the reply ``sent`` carries the update x, compressed to ``payloads``.
 
-        This can differ from `sorted_by`. An unbiased compressor can make Q(x) longer than any possible input, and the server
-        would then reject a report of ||Q(x)||.
+        That is the true norm of x or, if the adversary may lie, the smallest that the server accepts. It can differ from
+        `sorted_by`: an unbiased compressor can make Q(x) longer than any possible input, so that ||Q(x)|| would be rejected.
         """
         order = float(sent.reported or self.norm_order)
         if not self.liar:
@@ -81,15 +81,15 @@ class Sent:
     x : Tensor, shape (d,), working precision
         The decompressed update.
     norm : float
-        The norm by which the server sorts the update.
+        The norm by which the server ranks the update for trimming.
     reported : float or None
-        The order of the norm that the reply reports; None if it reports none.
+        The p of the lp norm that the reply reports; None if it reports none.
     names : tuple of str
         The names of the compressed Arrays; empty for an uncompressed reply.
     packed : tuple of (Compressor, Payload)
         The compressor and payload of each of these Arrays.
     base : Tensor, shape (d,), or None
-        The server's EF21 estimate of this node's update. A payload that refers to it is added to it (`protocol.ef21_estimate`).
+        The server's EF21 estimate of this node's update. The payload is then the difference from it (`protocol.ef21_estimate`).
     named : Estimate or None
         The identifier of that estimate.
     """
@@ -104,9 +104,10 @@ class Sent:
     named: Estimate | None = None
 
     def on_estimate(self, base: Tensor | None, named: Estimate | None, order: float) -> Self:
-        """Return the reply as the server decodes it with its EF21 estimate of this node; unchanged if there is none.
+        """Return a copy that accounts for EF21, where a node sends the difference from the server's estimate of its update.
 
-        ``base``, shape (d,), is the estimate and ``named`` its identifier. ``order`` is the order of the server's sorting norm.
+        ``base``, shape (d,), is that estimate and ``named`` its identifier; if either is None, nothing changes. ``base`` is
+        added to the update if the reply cites it. The update's norm is recomputed with the order ``order``.
         """
         if base is None or named is None:
             return self
@@ -125,7 +126,7 @@ class Sent:
         ]
 
     def fresh(self, payloads: Sequence[Payload]) -> list[tuple[Compressor, Payload]]:
-        """Pair new payloads with this reply's compressors."""
+        """Return (compressor, payload) for each compressed array of this reply, with ``payloads`` in place of its own."""
         return [(compressor, payload) for (compressor, _), payload in zip(self.packed, payloads, strict=True)]
 
     def decoded(self, x: Tensor, rng: np.random.Generator) -> Tensor:
@@ -133,7 +134,7 @@ class Sent:
         return self.unpacked(self.compress(x, rng)).to(x.dtype) if self.packed else x
 
     def unpacked(self, payloads: Sequence[Payload]) -> Tensor:
-        """Decompress payloads from `compress` into one vector, shape (d,), and add the server's estimate if there is one."""
+        """Decompress ``payloads`` with this reply's compressors into one vector, shape (d,), plus any EF21 estimate."""
         parts = [compressor.decompress(payload).reshape(-1) for compressor, payload in self.fresh(payloads)]
         x = torch.cat([part.to(self.x.dtype) for part in parts])
         return x if self.base is None else x + self.base
@@ -162,7 +163,7 @@ class Sent:
 
 
 def read_sent(message: Message, form: Form) -> Sent:
-    """Decode the reply of a simulated node; raise `ValueError` if it holds no update of the model."""
+    """Return a node's reply with its decompressed update and norm; raise `ValueError` if it holds no update of the model."""
     _, arrays = only_arrays(message.content, "the reply")
     names = tuple(packed_names(arrays, form.layout))
     if not names:

@@ -25,7 +25,7 @@ class SizeClaim:
         require(valid, "attack.claimed_examples", self.examples, "an integer from 0")
 
     def __call__(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
-        """Replace the count in the reply of a Byzantine node."""
+        """Run the ClientApp and, if this node attacks in this round, put the false ``num-examples`` in its reply."""
         lies = self.attack.lies_to(message, context)
         reply = call_next(message, context)
         if lies and not reply.has_error():

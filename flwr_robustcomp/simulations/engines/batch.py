@@ -66,7 +66,7 @@ def train_batch(messages: Sequence[Message], contexts: Sequence[Context]) -> lis
 
     Batching does not support evaluation, replies of weights, attacks after compression, uncompressed buffers, non-finite
     updates, a compressed model that a node cannot decode, EF21 estimates on the server, or a second training or run on the same
-    nodes. Nor does it support `Arraywise`, under which each node chooses which arrays to send exactly.
+    nodes. Nor does it support the compressor `Arraywise`, where each node chooses which arrays to send exactly.
     """
     setup = setup_of(contexts[0].run_config)
     mods = _mods(setup)
@@ -108,10 +108,10 @@ _States = dict[str, ArrayRecord | ConfigRecord]
 
 
 def _received(content: RecordDict, contexts: Sequence[Context]) -> list[Received | None] | None:
-    """Decode a compressed model for each node; return a list of None if the model is not compressed.
+    """Decode the compressed global model in ``content`` once per node; every entry is None if it is not compressed.
 
-    Return None if a node cannot decode it, or the nodes get different models. Nodes that share their replica records share one
-    decoding.
+    Return None instead of a list if a node cannot decode it, or the nodes get different models. Nodes that share their stored
+    copy of the previous model share one decoding.
     """
     if not has_downlink(content):
         return [None] * len(contexts)
@@ -132,7 +132,7 @@ def _received(content: RecordDict, contexts: Sequence[Context]) -> list[Received
 
 @dataclass(frozen=True)
 class _Mods:
-    """The scenario's client mods, by role."""
+    """The client mods that batched training applies: compression, and any attack, momentum and local privacy."""
 
     compression: CompressionMod
     attack: UpdateAttack | LabelAttack | Accomplice | None
@@ -150,9 +150,10 @@ def _answer(
     rows: Tensor,
     arrived: Sequence[Received | None],
 ) -> tuple[list[Message], list[_States]]:
-    """Return the replies and new states of a chunk of k nodes; raise `ConfigurationError` for a non-finite update.
+    """Train k nodes and compress their updates; return their replies and the records to store in each node's state.
 
-    ``rows``, shape (k, d), is a scratch buffer for the updates. ``arrived`` holds each node's decoded downlink message.
+    ``rows``, shape (k, d), is a scratch buffer for the updates. ``arrived`` holds each node's decoding of the global model, or
+    None if that came uncompressed. Raises `ConfigurationError` for a non-finite update.
     """
     seed, server_round = setup.scenario.seed, round_of(messages[0])
     compression, attack = mods.compression, mods.attack
@@ -210,7 +211,7 @@ def _gradients(
     server_round: int,
     rows: Tensor,
 ) -> None:
-    """Write the gradients of k nodes into rows, shape (k, d)."""
+    """Write the flattened gradients of the k nodes ``partitions`` into ``rows``, shape (k, d), under any label attack."""
     problem = setup.problem
     relabels = [_relabel(mods.attack, setup.scenario.seed, partition, server_round) for partition in partitions]
     minibatches = draws_minibatches(problem)
@@ -234,7 +235,7 @@ def _metrics(num_examples: int) -> MetricRecord:
 
 
 def _mods(setup: Setup) -> _Mods | None:
-    """Return the mods by role if they can be batched, else None. Compression must run last, as in the paper's section 4."""
+    """Return the scenario's client mods if batched training supports them, else None, as when a mod runs after compression."""
     momentum = next((mod for mod in setup.mods if isinstance(mod, ClientMomentum)), None)
     privacy = next((mod for mod in setup.mods if isinstance(mod, LocalPrivacy)), None)
     match [mod for mod in setup.mods if mod is not momentum and mod is not privacy]:

@@ -34,7 +34,7 @@ class ClockedGrid(PassingGrid):
         return self._now
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
-        """Run the nodes on their messages; return the messages' ids."""
+        """Compute the replies at once, and hold each until its simulated delay has passed; return the messages' ids."""
         sent = list(messages)
         replies = {reply.metadata.reply_to_message_id: reply for reply in self._grid.send_and_receive(sent)}
         for message in sent:
@@ -44,11 +44,11 @@ class ClockedGrid(PassingGrid):
         return [message.metadata.message_id for message in sent]
 
     def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
-        """Return the replies that are due, each once."""
+        """Return the replies to these messages whose simulated delay has passed, each once."""
         return [self._due.pop(key)[1] for key in message_ids if self._due[key][0] <= self._now]
 
     def wait_for_any(self, message_ids: Iterable[str], timeout: float | None) -> bool:
-        """Advance the virtual clock until the next reply to these messages is due, by at most ``timeout``."""
+        """Advance the virtual clock to the next reply to these messages, by at most ``timeout``; always return True."""
         end = math.inf if timeout is None else self._now + timeout
         self._now = max(self._now, min([end, *(self._due[key][0] for key in message_ids)]))
         return True

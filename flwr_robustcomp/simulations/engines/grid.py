@@ -46,19 +46,19 @@ class LocalGrid(Grid):
         assume_identity(self._run.run_id)
 
     def set_run(self, run: Run) -> None:
-        """Set the run."""
+        """Set the Flower run that this Grid's messages belong to."""
         self._run = run
         assume_identity(run.run_id)
 
     @property
     def run(self) -> Run:
-        """Return the run."""
+        """The Flower run that this Grid's messages belong to."""
         return self._run
 
     def create_message(
         self, content: RecordDict, message_type: str, dst_node_id: int, group_id: str, ttl: float | None = None
     ) -> Message:
-        """Make an instruction message."""
+        """Create a message from the server to the node ``dst_node_id``, without sending it."""
         return with_sender(Message(content, dst_node_id, message_type, group_id=group_id, ttl=ttl))
 
     def get_node_ids(self) -> Iterable[int]:
@@ -97,7 +97,7 @@ class LocalGrid(Grid):
     def __exit__(
         self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Close."""
+        """Close the Grid, releasing its nodes and any processes started for them."""
         self.close()
 
     def _next_message_id(self) -> str:

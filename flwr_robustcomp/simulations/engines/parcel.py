@@ -1,4 +1,4 @@
-"""Messages between Ray processes: a pickle, with large arrays out of band."""
+"""Serialising messages between Ray processes: a pickle, with the bytes of large arrays kept outside it to avoid copies."""
 
 from __future__ import annotations
 

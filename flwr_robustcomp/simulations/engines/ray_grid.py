@@ -1,4 +1,4 @@
-"""Nodes on Ray actors: each actor keeps a shard of the nodes, with their state and data, for the whole run."""
+"""A Grid on Ray actors: each actor hosts a fixed subset of the nodes, with their state and data, for the whole run."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ __all__ = ["RayGrid"]
 
 
 class _ShardActor:
-    """A Ray actor that hosts a shard of the nodes, and handles batches of messages that share one content."""
+    """A Ray actor that hosts a subset of the simulated nodes, and handles batches of messages with the same content."""
 
     def __init__(self, *shard: Any) -> None:
         import torch  # noqa: PLC0415 (in the worker)
@@ -174,7 +174,7 @@ class RayGrid(LocalGrid):
         self._stack.close()
 
     def _collect(self, message_ids: Iterable[str], *, timeout: float | None) -> None:
-        """Store the replies of finished batches until all these messages are answered or the timeout expires."""
+        """Wait for Ray's actors and buffer their replies, until all these messages are answered or the timeout expires."""
         deadline = None if timeout is None else time.monotonic() + timeout
         wanted = set(message_ids)
         while any(metadata.message_id in wanted for batch in self._pending.values() for metadata in batch):

@@ -28,7 +28,7 @@ HIDDEN, EVALUATED = 1000, 5000
 """The hidden layer's width, as in the paper's section 7, and the number of training images for measuring the loss."""
 
 STEPS = (0.5, 1.0, 2.0, 4.0, 8.0)
-"""The constant step sizes that the pilot runs try."""
+"""The candidate step sizes for figure 4; runs without attack choose among them."""
 
 RULE = (
     "one constant gamma for every curve with error feedback and one for every curve without; the paper gives none. Each is the "
@@ -104,7 +104,7 @@ def reproduce_figure4(
     Returns
     -------
     str
-        One line per panel, which summarises the result for the last pair.
+        One line per panel, which summarises the result for the last entry of ``pairs``.
 
     Raises
     ------
@@ -168,7 +168,10 @@ def reproduce_figure4(
 
 
 def _curves(panel: NetworkPanel, pairs: Sequence[tuple[int, int]], recommended: bool) -> list[NetworkCurve]:
-    """Return a panel's curves: no attack, then per pair the recommended filters if requested, the threshold and no defence."""
+    """Return the settings of a panel's curves: one without attack, then several per (Byzantine, trimmed) count in ``pairs``.
+
+    These are the plugin's clipping and spectral filters if ``recommended``, the paper's norm threshold, and no defence.
+    """
     feedback = panel.error_feedback
     # The run without Byzantine nodes has no attack, so panels share it.
     curves = [NetworkCurve("no Byzantine", "shifted-labels", feedback, 0, 0)]
@@ -213,7 +216,7 @@ def _verdict(
     records: dict[NetworkCurve, list[list[RoundRecord]]],
     cells: dict[tuple[NetworkCurve, int], Scenario],
 ) -> str:
-    """Summarise a panel's last pair: final loss and accuracy, and the round from which all Byzantine nodes were trimmed."""
+    """Describe a panel's result for its last Byzantine count: final loss and accuracy, and when all attackers were trimmed."""
     clean, robust, vanilla = curves[0], curves[-2], curves[-1]
     shown = [curve for curve in curves if curve.byzantine in (0, robust.byzantine)]
     loss, accuracy = (
@@ -243,7 +246,7 @@ def _verdict(
 
 
 def _all_caught_since(byzantine: frozenset[int], run: Sequence[RoundRecord]) -> float:
-    """Return the round from which all Byzantine nodes were always trimmed; infinity if there is none."""
+    """Return the first round from which every Byzantine node is trimmed in every round; infinity if there is none."""
     missed = [record["round"] for record in run[1:] if not byzantine <= set(record.get("trimmed") or ())]
     since = max(missed, default=0) + 1
     return since if since < len(run) else math.inf

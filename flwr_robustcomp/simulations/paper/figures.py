@@ -28,7 +28,7 @@ PAIRS = ((5, 7), (10, 12), (20, 22))
 """The numbers of (Byzantine, trimmed) nodes in the paper's section 7."""
 
 _PILOT_SEED_OFFSET = 1_000_000
-"""Added to the seed of pilot runs, so that step sizes are tuned on held-out seeds."""
+"""Added to the seed of the runs that tune the step size, so that they use other seeds than the plotted runs."""
 
 THRESHOLD, VANILLA, VOTE, RECOMMENDED = "norm-threshold", "vanilla", "majority-vote", "robust-compressed"
 
@@ -58,7 +58,7 @@ class Figure:
 
 
 def _gradient(error_feedback: bool) -> tuple[Curve, ...]:
-    """Return the curves of an algorithm with and without threshold, and its run without Byzantine nodes."""
+    """Return the curve settings for compressed gradient descent: no attack, then attacked with and without norm trimming."""
     name = "error feedback" if error_feedback else "compressed GD"
     ours = "thresholded error feedback" if error_feedback else "Algorithm 1"
     clean = Curve(f"{name}, no Byzantine", VANILLA, "l1-sign", error_feedback, 0, 0)
@@ -68,7 +68,7 @@ def _gradient(error_feedback: bool) -> tuple[Curve, ...]:
 
 
 def recommended_strategy(trim: int, step_size: float) -> dict[str, Any]:
-    """Return a scenario's ``strategy`` table for the recommended clipping and spectral filters, with a fixed ``trim``."""
+    """Return a scenario's ``strategy`` settings for the recommended clipping and spectral filters, for ``trim`` attackers."""
     return {"name": RECOMMENDED, "filters": RECIPE, "trim": trim, "step_size": step_size}
 
 
@@ -129,7 +129,7 @@ def reproduce(
     advance: Callable[[int, int], None] = lambda done, total: None,
     finished: Finished = lambda scenario, record: None,
 ) -> str:
-    """Reproduce a figure as ``NAME.png`` and ``NAME.json``.
+    """Run the experiments for one of the paper's figures 1 to 3, and write ``NAME.png`` and ``NAME.json``.
 
     Parameters
     ----------
@@ -248,7 +248,7 @@ def _step(curve: Curve, steps: dict[str, float]) -> float:
 
 
 def _panels(errors: dict[Curve, list[list[float | None]]]) -> list[Panel]:
-    """Return one panel per Byzantine count; each also shows the run without Byzantine nodes."""
+    """Arrange each curve's errors, by run and round, in one plot panel per Byzantine count; all show the attack-free curve."""
     panels: list[Panel] = []
     for byzantine, trim in PAIRS:
         lines = [

@@ -14,7 +14,7 @@ _COARSE = [2.0**k for k in range(-11, -1)]  # 0.0005 ... 0.25
 
 
 def inverse_smoothness(samples: int, dimension: int) -> float:
-    """Return 1/L_F for least squares on N rows of d standard normal entries.
+    """Return the step size 1/L_F, one over the loss's smoothness, for least squares on N rows of d standard normal entries.
 
     Theorems 1 to 3 take gamma = c/L_F. With F(w) = (1/2N) ||Aw - b||^2, L_F is the largest eigenvalue of A^T A / N, which
     tends to (1 + sqrt(d/N))^2 (Marchenko and Pastur 1967): 2.25 for the paper's N = 4000, d = 1000.
@@ -25,8 +25,8 @@ def inverse_smoothness(samples: int, dimension: int) -> float:
 def best_step(run: Callable[[Sequence[float]], Sequence[Sequence[RoundRecord]]]) -> tuple[float, dict[str, float]]:
     """Find the constant step size with the smallest final error; return it and the final error of every step tried.
 
-    ``run`` runs one pilot per given step and returns their records. The search tries the powers of two from 2^-11 to 2^-2, then
-    refines the best once by factors of sqrt(2).
+    ``run`` trains once per given step size and returns each run's round records. The search tries the powers of two from 2^-11
+    to 2^-2, then refines the best once by factors of sqrt(2).
     """
     errors: dict[float, float] = {}
 
@@ -45,7 +45,7 @@ def largest_descending_step(
 ) -> tuple[float, dict[str, list[float]]]:
     """Find the largest step size whose loss falls in every round; return it and the loss curve of every step tried.
 
-    ``run`` runs the pilot of one step and returns its records. ``steps`` must not be empty, and is tried in descending order.
+    ``run`` trains with one step size and returns the round records. ``steps`` must not be empty, and is tried largest first.
     If no step qualifies, the smallest is returned.
     """
     losses: dict[str, list[float]] = {}

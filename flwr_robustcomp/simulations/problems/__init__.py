@@ -1,4 +1,4 @@
-"""The learning problems for simulations, with their closed registry `PROBLEMS`. Imports no other part of the simulations."""
+"""The learning problems for simulations, listed by name in `PROBLEMS`. Imports no other part of the simulations."""
 
 from __future__ import annotations
 

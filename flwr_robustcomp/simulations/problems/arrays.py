@@ -42,7 +42,7 @@ def images_from_arrays(
 
 
 def _pixels(name: str, x: np.ndarray, data_format: str | None) -> Tensor:
-    """Validate images, and return a copy of shape (n, channels, height, width), uint8 or float32."""
+    """Validate images, and return a copy of shape (n, channels, height, width), uint8 or float32. Errors cite ``name``."""
     valid = x.dtype.kind in "biuf" and x.ndim in (2, 3, 4) and x.size > 0
     require(valid, name, f"{x.dtype} {x.shape}", "numbers in 2 to 4 axes, with the examples along the first")
     if x.ndim == 2:
@@ -81,7 +81,7 @@ def _white(x: np.ndarray) -> float:
 
 
 def _labels(name: str, y: np.ndarray, count: int) -> np.ndarray:
-    """Validate labels, and return one integer or string per example; one-hot rows become class indices."""
+    """Validate ``count`` labels, and return each as an integer or string; one-hot rows become indices. Errors cite ``name``."""
     if y.ndim == 2 and len(y) == count and y.shape[1] > 1 and y.dtype.kind in "biuf":
         _require_all(((y == 1).sum(axis=1) == 1) & ((y != 0).sum(axis=1) == 1), name, y, "one-hot")
         y = y.argmax(axis=1)

@@ -28,7 +28,10 @@ __all__ = [
 ]
 
 Relabel = Callable[[Tensor, int], Tensor]
-"""A function from (labels, number of classes) to the labels to train on. A `Poison` also alters images; see `stamped`."""
+"""A function from (labels, number of classes) to the labels to train on: the true ones, or those poisoned by an attack.
+
+That of an attack, a `Poison`, may also add a backdoor trigger to the images; see `stamped`.
+"""
 
 
 def true_labels(labels: Tensor, num_classes: int) -> Tensor:
@@ -37,7 +40,7 @@ def true_labels(labels: Tensor, num_classes: int) -> Tensor:
 
 
 def stamped(images: Tensor, relabel: Relabel) -> Tensor:
-    """Return the images to train on: altered by the attack if ``relabel`` is a `Poison`, otherwise unchanged."""
+    """Return the images to train on: with the trigger added if ``relabel`` belongs to a backdoor attack, else unchanged."""
     return relabel.stamp(images) if isinstance(relabel, Poison) else images
 
 
@@ -66,10 +69,10 @@ class Problem(Protocol):
         """Return the initial model."""
 
     def gradient(self, partition: int, model: dict[str, Tensor], relabel: Relabel) -> dict[str, Tensor]:
-        """Return the full-batch gradient of a node's local loss F_i at ``model``, array by array."""
+        """Return the full-batch gradient of a node's local loss at ``model``, by array name. ``relabel`` may poison labels."""
 
     def train(self, partition: int, model: dict[str, Tensor], relabel: Relabel, round_: int) -> dict[str, Tensor]:
-        """Return a node's reply in a round: a gradient or new weights, as `reply` says."""
+        """Train on a node's data, with labels mapped by ``relabel``; return a gradient or new weights, as `reply` says."""
 
     def num_examples(self, partition: int) -> int:
         """Return the number n of a node's data points."""
@@ -94,7 +97,7 @@ class FullBatch:
 
 @runtime_checkable
 class BatchedProblem(Protocol):
-    """A problem that computes the gradients of many nodes faster than one by one."""
+    """A problem that can compute the gradients of many nodes in one call, faster than one by one."""
 
     def gradients(self, partitions: Sequence[int], model: dict[str, Tensor], relabels: Sequence[Relabel]) -> dict[str, Tensor]:
         """Return the gradients of k nodes, each array stacked to shape (k, ...). They equal `gradient` up to rounding."""
@@ -120,25 +123,28 @@ def draws_minibatches(problem: Problem) -> bool:
 
 @runtime_checkable
 class StampedProblem(Protocol):
-    """An image problem that supports backdoor attacks: `Problem.gradient` passes its images through `stamped`."""
+    """An image problem that supports backdoor attacks: attackers train on images with a trigger, and success is measured."""
 
     def backdoor(self, model: dict[str, Tensor], size: int, target: int) -> float:
-        """Return the fraction of triggered test images of other classes that the model predicts as ``target``."""
+        """Return backdoor success: the share of other classes' test images that a ``size``-wide trigger turns to ``target``."""
 
 
 @runtime_checkable
 class RootedProblem(Protocol):
-    """A problem that can give the server a clean root data set, which depends only on the seed and its size."""
+    """A problem that can give the server a small clean data set (FLTrust's root data), fixed by the seed and its size."""
 
     def train_root(self, samples: int, model: dict[str, Tensor], round_: int, epochs: int = 1) -> dict[str, Tensor]:
-        """Return an honest node's reply after training on the server's root data, with ``epochs`` times the local epochs."""
+        """Train like a node on the server's ``samples`` clean examples, and return the gradient or the new weights.
+
+        ``epochs`` multiplies a node's number of local epochs.
+        """
 
     def root_loss(self, samples: int, model: dict[str, Tensor]) -> float:
-        """Return the model's mean loss on the server's ``samples`` root examples."""
+        """Return the model's mean loss on the server's clean data set of ``samples`` examples."""
 
 
 def root_sample(seed: int, samples: int, examples: int) -> Tensor:
-    """Draw the indices of the server's root data from ``examples`` training examples: int64, shape (samples,), no repeats.
+    """Draw ``samples`` distinct indices below ``examples``, int64: the training examples that form the server's clean data.
 
     The server gets a copy with the true labels, and the nodes keep theirs. Cao et al. 2021, section V-A, also draw from the
     training data. Raises `ConfigurationError` if ``samples`` exceeds ``examples``.

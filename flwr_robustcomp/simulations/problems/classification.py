@@ -27,7 +27,7 @@ from flwr_robustcomp.simulations.problems.training import LocalSGD, SecondOrderS
 __all__ = ["Classification", "Training"]
 
 Training = Literal["gradient", "minibatch", "local", "newton", "cubic"]
-"""The content of a node's reply: a full-batch gradient (as in the paper), a minibatch gradient, or trained weights."""
+"""How a node trains: a full-batch or minibatch gradient, or new weights after local epochs, a Newton step or a cubic step."""
 
 _EVALUATED_AT_ONCE = 1000
 
@@ -173,7 +173,10 @@ class Classification:
         return len(self._shares[partition])
 
     def gradient(self, partition: int, model: dict[str, Tensor], relabel: Relabel) -> dict[str, Tensor]:
-        """Return the gradient of the node's mean cross-entropy. Compressed buffers hold old minus new, others the new value."""
+        """Return the gradient of the node's mean cross-entropy by array name, with its labels mapped by ``relabel``.
+
+        Buffers have no gradient. Their entry is old minus new value if they get compressed, and otherwise the new value.
+        """
         with seeded_torch(self._seed, "gradient", partition=partition):
             return self._gradient(model, *self._own(partition, relabel))
 
@@ -185,7 +188,7 @@ class Classification:
         return {name: tensor.cpu() for name, tensor in update.items()}
 
     def gradients(self, partitions: Sequence[int], model: dict[str, Tensor], relabels: Sequence[Relabel]) -> dict[str, Tensor]:
-        """Return the stacked gradients of k nodes. Without buffers, nodes of equal data size are computed in one call."""
+        """Return k nodes' gradients, stacked to (k, ...). Nodes of equal data size are batched if the model has no buffers."""
         by_size: dict[int, list[int]] = {}
         for place, number in enumerate(partitions):
             by_size.setdefault(self.num_examples(number), []).append(place)
@@ -208,7 +211,7 @@ class Classification:
         return stacked
 
     def train(self, partition: int, model: dict[str, Tensor], relabel: Relabel, round_: int) -> dict[str, Tensor]:
-        """Return the node's reply for the ``training`` mode: a gradient, or the weights and buffers after training."""
+        """Train on a node's data as the ``training`` setting says; return a gradient, or the new weights and buffers."""
         if self.training == "gradient":
             return self.gradient(partition, model, relabel)
         rng = generator(self._seed, "minibatches", round_=round_, partition=partition)
@@ -230,7 +233,7 @@ class Classification:
         return {name: tensor.cpu() for name, tensor in weights.items()}
 
     def train_root(self, samples: int, model: dict[str, Tensor], round_: int, epochs: int = 1) -> dict[str, Tensor]:
-        """Train on the server's root images like a node: return the gradient, or weights after ``epochs`` times the epochs."""
+        """Return a gradient or weights from the server's ``samples`` clean images; ``epochs`` multiplies the local epochs."""
         root = self._root(samples)
         images, labels = self._pixels(root.pixels), root.labels.to(self._device)
         with seeded_torch(self._seed, "root training", round_=round_):
@@ -241,7 +244,7 @@ class Classification:
 
     @torch.no_grad()
     def root_loss(self, samples: int, model: dict[str, Tensor]) -> float:
-        """Return the mean cross-entropy on the server's root images, in evaluation mode."""
+        """Return the mean cross-entropy on the server's clean data set of ``samples`` images, in evaluation mode."""
         placed = self._placed(model)
         self._module.eval()
         return self._measure(placed, self._root(samples))[0]
@@ -259,7 +262,7 @@ class Classification:
 
     @torch.no_grad()
     def backdoor(self, model: dict[str, Tensor], size: int, target: int) -> float:
-        """Return the fraction of triggered test images of other classes that the model predicts as ``target``."""
+        """Return backdoor success: the share of other classes' test images that a ``size``-wide trigger turns to ``target``."""
         _, test = self._evaluated
         others = test.take((test.labels != target).nonzero().flatten())
         placed = self._placed(model)
@@ -282,7 +285,7 @@ class Classification:
         return loss / len(split), hits / len(split)
 
     def _own(self, partition: int, relabel: Relabel) -> tuple[Tensor, Tensor]:
-        """Return a node's images, shape (n, channels, height, width), and the labels that it trains on."""
+        """Return a node's images, shape (n, channels, height, width), and labels, after any poisoning by ``relabel``."""
         if (split := self._held.get(partition)) is None:  # cached: the same process trains this node in every round
             split = self._held[partition] = self._images.train.take(self._shares[partition])
         pixels = stamped(self._pixels(split.pixels), relabel)
@@ -306,7 +309,7 @@ def _shares(labels: Tensor, nodes: int, seed: int, spec: PartitionSpec, samples:
 def _sites(
     data: str, path: str | None, seed: int, label: str | None, site: str | None, features: Sequence[str]
 ) -> Sites | None:
-    """Return the sites of CSV data; None for images."""
+    """Load the CSV data at ``path``, split by site (data owner), if ``data`` is "csv"; return None for image data sets."""
     require_one_of(sorted([*SOURCES, "csv"]), "problem.data", data)
     if data != "csv":
         for field, value in (("label", label), ("site", site), ("features", features)):

@@ -74,12 +74,12 @@ class Digits(FullBatch):
         return _gradient(model, stamped(images, relabel), relabel(labels, _CLASSES))
 
     def train_root(self, samples: int, model: dict[str, Tensor], round_: int, epochs: int = 1) -> dict[str, Tensor]:
-        """Return the gradient on the server's images."""
+        """Return the gradient on the server's clean data set of ``samples`` images; ``round_`` and ``epochs`` are ignored."""
         return _gradient(model, *self._root(samples))
 
     @torch.no_grad()
     def root_loss(self, samples: int, model: dict[str, Tensor]) -> float:
-        """Return the mean cross-entropy on the server's images."""
+        """Return the mean cross-entropy on the server's clean data set of ``samples`` images."""
         images, labels = self._root(samples)
         return float(functional.cross_entropy(_forward(model, images), labels))
 
@@ -101,7 +101,7 @@ class Digits(FullBatch):
 
     @torch.no_grad()
     def backdoor(self, model: dict[str, Tensor], size: int, target: int) -> float:
-        """Return the fraction of triggered test images of other classes that the model predicts as ``target``."""
+        """Return backdoor success: the share of other classes' test images that a ``size``-wide trigger turns to ``target``."""
         images, labels = self._test
         marked = with_trigger(images[labels != target], size)
         return float((_forward(model, marked).argmax(dim=1) == target).double().mean())

@@ -44,7 +44,7 @@ def read_folder(folder: Path, *, prefer_cifar: bool = False) -> Images:
     Parameters
     ----------
     folder : Path
-        A folder with the files of `EXPECTED`, or the archive itself. See `images_from_arrays` for shapes and labels.
+        A folder of IDX files, an .npz or binary CIFAR-10, or the archive itself. See `images_from_arrays` for shapes.
     prefer_cifar : bool
         Whether to prefer CIFAR-10 if the folder has several formats; by default IDX files are preferred.
 

@@ -65,19 +65,19 @@ class IllConditioned(SecondOrder):
 
     @property
     def dimension(self) -> int:
-        """Number of coordinates of ``w``."""
+        """The number of model parameters."""
         return len(self._solution)
 
     def gradient(self, partition: int, model: dict[str, Tensor], relabel: Relabel) -> dict[str, Tensor]:
-        """Return the node's gradient, H_i (w - w*), where H_i is its Hessian."""
+        """Return the node's gradient, H_i (w - w*), where H_i is its Hessian and w* the true solution."""
         return {"w": self._hessian(partition) @ (model["w"] - self._solution)}
 
     def hessian(self, partition: int, model: dict[str, Tensor]) -> Tensor:
-        """Return the node's Hessian, A_i^T A_i / n."""
+        """Return the node's Hessian, A_i^T A_i / n for its n data rows A_i."""
         return self._hessian(partition)
 
     def at_root(self, samples: int, model: dict[str, Tensor]) -> tuple[float, Tensor, Tensor]:
-        """Return the loss, gradient and Hessian on the server's root rows, which are drawn like a node's."""
+        """Return the loss, gradient and Hessian on the server's own ``samples`` clean rows, which are drawn like a node's."""
         hessian, away = self._root(samples), model["w"] - self._solution
         gradient = hessian @ away
         return float(away @ gradient) / 2, gradient, hessian
@@ -87,7 +87,7 @@ class IllConditioned(SecondOrder):
         return self.rows
 
     def evaluate(self, model: dict[str, Tensor]) -> dict[str, float]:
-        """Return the norm of the expected loss's gradient, and the distance from w*."""
+        """Return the norm of the expected loss's gradient, and the distance from the true solution."""
         away = model["w"] - self._solution
         return {"gradient_norm": float((self._variances * away).norm()), "error": float(away.norm())}
 

@@ -81,5 +81,5 @@ class Images:
         return channels, height, width
 
     def scaled(self, pixels: Tensor) -> Tensor:
-        """Return pixels as float32, divided by ``white``."""
+        """Return pixels as float32, divided by the data set's full-intensity value, such as 255 for bytes."""
         return pixels.to(torch.float32, copy=True).div_(self.white)

@@ -27,7 +27,7 @@ class LeastSquares(FullBatch):
 
     Notes
     -----
-    The metric is ``error`` = ||w_t - w*||_2; w_0 = 0. The server's root data are separate rows, drawn like a node's.
+    The metric is ``error`` = ||w_t - w*||_2; w_0 = 0. The server's clean data are separate rows, drawn like a node's.
     """
 
     metric = "error"
@@ -51,12 +51,12 @@ class LeastSquares(FullBatch):
         return self._gradient(*self._share(partition), model)
 
     def train_root(self, samples: int, model: dict[str, Tensor], round_: int, epochs: int = 1) -> dict[str, Tensor]:
-        """Return the gradient on the server's rows."""
+        """Return the gradient on the server's own ``samples`` clean rows; ``round_`` and ``epochs`` are ignored."""
         return self._gradient(*self._root(samples), model)
 
     @np.errstate(over="ignore", invalid="ignore")
     def root_loss(self, samples: int, model: dict[str, Tensor]) -> float:
-        """Return ||A w - b||^2 / 2n on the server's rows."""
+        """Return half the mean squared error on the server's own ``samples`` clean rows."""
         a, b = self._root(samples)
         return float(np.square(a @ model["w"].numpy() - b).mean() / 2)
 

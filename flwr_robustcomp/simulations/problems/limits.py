@@ -16,7 +16,7 @@ MAX_VALUES = 10**10
 
 
 def check_size(cause: str, count: int, limit: int, unit: str) -> None:
-    """Raise `ConfigurationError` if ``count`` exceeds ``limit``. ``cause`` names the setting or file in the message."""
+    """Raise `ConfigurationError` if ``count`` exceeds ``limit``: "<cause> must give at most <limit> <unit>"."""
     if count > limit:
         raise ConfigurationError(f"{cause} must give at most {limit:,} {unit}, got {count:,}")
 

@@ -88,7 +88,7 @@ class LogisticRegression(SecondOrder):
         return {"w": self._gradient(self._features[share], relabel(self._labels[share], 2), model["w"])}
 
     def train(self, partition: int, model: dict[str, Tensor], relabel: Relabel, round_: int) -> dict[str, Tensor]:
-        """Return the node's reply for the ``training`` mode, or a minibatch gradient if ``batch_size`` is set."""
+        """Return a node's gradient (of a minibatch if ``batch_size`` is set) or second-order result, as ``training`` says."""
         if not self.minibatches:
             return super().train(partition, model, relabel, round_)
         share, rng = self._shares[partition], generator(self._seed, "minibatches", round_=round_, partition=partition)
@@ -97,11 +97,11 @@ class LogisticRegression(SecondOrder):
         return {"w": self._gradient(self._features[share[drawn]], labels[drawn], model["w"])}
 
     def hessian(self, partition: int, model: dict[str, Tensor]) -> Tensor:
-        """Return A^T diag(p (1 - p)) A / n + mu I, with p the node's predictions."""
+        """Return the node's Hessian, A^T diag(p (1 - p)) A / n + mu I, for its n rows A, predictions p and l2 weight mu."""
         return self._hessian(self._features[self._shares[partition]], model["w"])
 
     def at_root(self, samples: int, model: dict[str, Tensor]) -> tuple[float, Tensor, Tensor]:
-        """Return the loss, gradient and Hessian on the server's root data, a sample of all examples with true labels."""
+        """Return the loss, gradient and Hessian on the server's clean data: ``samples`` of the examples, with true labels."""
         chosen, w = root_sample(self._seed, samples, len(self._labels)), model["w"]
         a, labels = self._features[chosen], self._labels[chosen]
         return self._loss(a, labels, w), self._gradient(a, labels, w), self._hessian(a, w)

@@ -60,7 +60,7 @@ class PhaseRetrieval(SecondOrder):
 
     @property
     def dimension(self) -> int:
-        """Number of coordinates of ``w``."""
+        """The number of model parameters."""
         return len(self._solution)
 
     def gradient(self, partition: int, model: dict[str, Tensor], relabel: Relabel) -> dict[str, Tensor]:
@@ -72,7 +72,7 @@ class PhaseRetrieval(SecondOrder):
         return self._hessian(self._features(partition), model["w"])
 
     def at_root(self, samples: int, model: dict[str, Tensor]) -> tuple[float, Tensor, Tensor]:
-        """Return the loss, gradient and Hessian on the server's root rows, which are drawn like a node's."""
+        """Return the loss, gradient and Hessian on the server's own ``samples`` clean rows, which are drawn like a node's."""
         a, w = self._rows_of(generator(self._seed, "root sample"), samples), model["w"]
         return float(self._off(a, w).square().mean()) / 4, self._gradient(a, w), self._hessian(a, w)
 
@@ -81,7 +81,7 @@ class PhaseRetrieval(SecondOrder):
         return self._rows
 
     def evaluate(self, model: dict[str, Tensor]) -> dict[str, float]:
-        """Return the distance from the nearer solution."""
+        """Return the model's distance from the nearer of the two true solutions, w* and -w*."""
         return {"error": min(float((model["w"] - sign * self._solution).norm()) for sign in (-1, 1))}
 
     def _off(self, a: Tensor, w: Tensor) -> Tensor:

@@ -58,7 +58,7 @@ class SecondOrder(ABC):
     @property
     @abstractmethod
     def dimension(self) -> int:
-        """Number of coordinates of ``w``."""
+        """The number of model parameters."""
 
     def initial(self) -> dict[str, Tensor]:
         """Return the initial model, w = 0, plus a zero Hessian array if the nodes send Hessians."""
@@ -76,21 +76,21 @@ class SecondOrder(ABC):
         """Return the Hessian of the node's local loss, shape (d, d). In these problems it does not depend on the labels."""
 
     def train(self, partition: int, model: dict[str, Tensor], relabel: Relabel, round_: int) -> dict[str, Tensor]:
-        """Return the node's reply for the ``training`` mode; it does not depend on ``round_``."""
+        """Return a node's gradient, its weights after a Newton or cubic step, or gradient and Hessian, as ``training`` says."""
         return self._replied(model, self.gradient(partition, model, relabel)["w"], lambda: self.hessian(partition, model))
 
     def train_root(self, samples: int, model: dict[str, Tensor], round_: int, epochs: int = 1) -> dict[str, Tensor]:
-        """Return the reply that a node would compute from the server's root data; ``epochs`` is ignored."""
+        """Return what `train` would for a node that held the server's ``samples`` clean examples; ``epochs`` is ignored."""
         _, gradient, hessian = self.at_root(samples, model)
         return self._replied(model, gradient, lambda: hessian)
 
     def root_loss(self, samples: int, model: dict[str, Tensor]) -> float:
-        """Return the loss on the server's examples."""
+        """Return the loss on the server's clean data set of ``samples`` examples."""
         return self.at_root(samples, model)[0]
 
     @abstractmethod
     def at_root(self, samples: int, model: dict[str, Tensor]) -> tuple[float, Tensor, Tensor]:
-        """Return loss, gradient, shape (d,), and Hessian, shape (d, d), on a clean sample that the server holds."""
+        """Return loss, gradient, shape (d,), and Hessian, shape (d, d), on the server's ``samples`` clean examples."""
 
     def _replied(self, model: dict[str, Tensor], gradient: Tensor, hessian: Callable[[], Tensor]) -> dict[str, Tensor]:
         if self.training == "gradient":

@@ -1,4 +1,4 @@
-"""Natural partitions: a CSV file per site, or one file with a column that names the site."""
+"""CSV data that is already split by site (data owner): a file per site, or one file with a column that names the site."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ _MAX_CATEGORIES = 100
 """The limit on distinct values in a text column. More suggest ids or free text, whose one-hot code grows quadratically."""
 
 _FEWEST = 5
-"""The number of rows in which a text must occur in a numeric column to count as a category instead of a typo."""
+"""A non-numeric value in a column of numbers needs at least this many rows to count as a category instead of a typo."""
 
 _MANY = 20
 """The number of distinct values above which a column no longer looks categorical."""
 
 _NO_VALUE = ("", "?", "#N/A")
-"""Cells that count as missing even in site and label columns, where "NA" and "none" are valid names."""
+"""CSV values that always mean "missing", even in the site and label columns, where "NA" and "none" are valid names."""
 
 _TIMESTAMP = re.compile(
     r"\d{4}([-/.])\d\d?\1\d\d?(?!\d)|\d\d?([-/. ])(\d\d?|[a-z]{3,9})\2\d{4}|\d\d?/\d\d?/\d\d|\d\d?:\d\d:\d\d"
@@ -49,7 +49,7 @@ _Floats = npt.NDArray[np.floating]
 
 @dataclass(frozen=True)
 class Sites:
-    """A table, split by site.
+    """A tabular data set, split by site: the data owners, such as hospitals, each of which becomes a node.
 
     Attributes
     ----------
@@ -66,7 +66,7 @@ class Sites:
     shares: list[_Integers]
 
     def check_count(self, nodes: int) -> None:
-        """Raise unless ``nodes`` equals the number of sites. The error lists the smallest, which may be typos or totals."""
+        """Raise unless there is one node per site. The error lists the smallest sites, which may be typos or rows of totals."""
         smallest = sorted(zip(map(len, self.shares), self.names, strict=True))[:3]
         sizes = ", ".join(f"{name!r} {size}" for size, name in smallest)
         allowed = f"{len(self.names)}, the number of sites (fewest training rows: {sizes})"
@@ -74,7 +74,7 @@ class Sites:
 
 
 def load_sites(path: str, seed: int, *, label: str, site: str | None = None, features: Sequence[str] = ()) -> Sites:
-    """Read the sites' rows, and hold out a fifth of each site for testing.
+    """Read CSV data that is split by site (data owner), and hold out a fifth of each site's rows for testing.
 
     Parameters
     ----------
@@ -130,7 +130,7 @@ def _files(path: Path) -> list[Path]:
 
 @functools.lru_cache(maxsize=1)
 def _read(file: Path, modified: int, label: str) -> Table:
-    """Read a CSV file, cached across seeds; ``modified`` only keys the cache."""
+    """Read a CSV file that has the column ``label``, with a cache; ``modified``, the file's mtime, only keys the cache."""
     table = read_table(file, header=None) if label.isdecimal() else read_table(file, expect=(label,))
     if label.isdecimal() and label not in table.columns and _header_is_data(whole := read_table(file, header=False), label):
         table = whole
@@ -142,7 +142,7 @@ def _read(file: Path, modified: int, label: str) -> Table:
 
 
 def _header_is_data(table: Table, label: str) -> bool:
-    """Whether the first row is data, not a header: its label or at least half of its cells recur in their columns."""
+    """Guess whether the first row is data, not a header: its label, or at least half its values, recur in the rows below."""
     again = {name: table.rows[0][index] in table.texts(index)[1:] for index, name in enumerate(table.columns)}
     return again.get(label, False) or 2 * sum(again.values()) >= len(again)
 
@@ -183,7 +183,7 @@ def _feature_columns(tables: Sequence[Table], label: str, site: str | None, feat
 
 
 def _filled(table: Table, column: str) -> list[str]:
-    """Return the cells of a required column; raise `ConfigurationError` if one is missing."""
+    """Return a column's values; raise `ConfigurationError` if any row has none."""
     cells = table.texts(column)
     for row, cell in enumerate(cells):
         if cell in _NO_VALUE:
@@ -203,7 +203,10 @@ def _is_numeric(cells: Sequence[str]) -> bool:
 
 
 def _is_quantity(cells: Sequence[str]) -> bool:
-    """Return whether a feature column is read as numbers. A few numeric codes with a frequent "unknown" are categories."""
+    """Return whether a feature column is used as numbers, rather than one-hot coded.
+
+    A column of a few numeric codes and a frequent text, such as "unknown", counts as categorical.
+    """
     if _is_numeric(cells):
         return True
     bare = bare_numbers(cells)
@@ -225,7 +228,10 @@ def _within_edits(one: str, other: str, edits: int) -> bool:
 
 
 def _is_misspelling(name: str, other: str, *, rare: bool) -> bool:
-    """Return whether two class names differ only in punctuation or, if ``rare``, by a typo that changes no number."""
+    """Return whether the class ``name`` looks like a misspelling of the class ``other``.
+
+    They may differ in punctuation or, if ``name`` is much rarer (``rare``), by a typo that changes no number.
+    """
     first, second = (re.sub(r"(?<=[^\W\d])-(?=[^\W\d])|(?<!\d)\.|\.(?!\d)|[\s_'\"*]", "", text) for text in (name, other))
     if first == second:
         return True
@@ -302,7 +308,7 @@ def _refuse_free_text(tables: Sequence[Table], features: Sequence[str]) -> None:
 
 
 def _encoded(tables: Sequence[Table], column: str, training: npt.NDArray[np.bool_]) -> _Floats:
-    """Return a column as features, shape (n, 1) for numbers and (n, categories) for text."""
+    """Return a column as features: numbers standardised on the rows that ``training`` selects, (n, 1), or one-hot text."""
     cells = _cells(tables, column)
     return _standardised(tables, column, training) if _is_quantity(cells) else _one_hot(column, cells)
 

@@ -21,7 +21,7 @@ _TEST_SHARE = 0.2
 
 
 def load_images(data: str, data_dir: str | None = None) -> Images:
-    """Load the data set ``data``, a key of `SOURCES`, with a cache per process.
+    """Load the image data set named ``data`` ("digits", "mnist", "cifar10" or "folder"), with a cache per process.
 
     It is read from ``data_dir`` if that is given. Otherwise "mnist" and "cifar10" are downloaded, and "folder" is an error. If
     the data are unavailable, the `ConfigurationError` lists the ways to get them.
@@ -49,7 +49,7 @@ def _digits() -> Images:
 
 
 def _download(name: str, repository: str, columns: tuple[str, str]) -> Images:
-    """Download a data set with flwr-datasets, which caches it on disk."""
+    """Download a Hugging Face data set with flwr-datasets, which caches it. ``columns`` names the image and label columns."""
     ways = (
         f"problem.data {name!r} needs its images: either --data-dir DIR (problem.data_dir) with {EXPECTED}, "
         "or a network and flwr-datasets (pip install 'flwr-datasets>=0.6,<0.7')"

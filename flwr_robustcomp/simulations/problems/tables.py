@@ -17,7 +17,7 @@ from flwr_robustcomp.simulations.problems.limits import MAX_FEATURES, MAX_VALUES
 __all__ = ["PACKAGED", "load_table"]
 
 PACKAGED = ("breast-cancer", "digits")
-"""Tables inside scikit-learn: benign against malignant, 569 x 30; the digits 0 to 4 against 5 to 9, 1797 x 64."""
+"""The data sets bundled with scikit-learn: benign against malignant, 569 x 30; digits 0 to 4 against 5 to 9, 1797 x 64."""
 
 
 @functools.lru_cache(maxsize=2)

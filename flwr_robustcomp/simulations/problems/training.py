@@ -1,6 +1,6 @@
 """Local training: gradients, weights after local epochs, or one second-order step.
 
-The module only supplies the architecture; every call takes the weights as an argument.
+A `torch.nn.Module` only supplies the architecture; every call takes the weights as an argument.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ def local_weights(
 ) -> dict[str, Tensor]:
     """Train from ``model`` for the local epochs, and return the new parameters and buffers.
 
-    The first four arguments are as for `gradient`, but the module's weights are overwritten. ``rng`` shuffles each epoch.
+    ``model`` is a state dict, which is loaded into ``module``, overwriting its weights. ``rng`` shuffles each epoch.
     """
     module.load_state_dict(dict(model))
     optimizer = (
@@ -115,7 +115,7 @@ class SecondOrderStep:
     Attributes
     ----------
     order : {"newton", "cubic"}
-        Selects `newton_weights` or `cubic_weights`.
+        A damped Newton step (`newton_weights`) or a cubic-regularised one (`cubic_weights`).
     damping : float
         For "newton". A step can overshoot unless this far exceeds the negative curvature of the loss.
     smoothness : float
@@ -135,7 +135,7 @@ class SecondOrderStep:
         require(self.products >= 1, "problem.products", self.products, "at least 1")
 
     def weights(self, module: nn.Module, model: Mapping[str, Tensor], images: Tensor, labels: Tensor) -> dict[str, Tensor]:
-        """Return the parameters after the step, and the buffers after a forward pass; arguments are as for `gradient`."""
+        """Take one step from the state dict ``model``; return the new parameters, and the buffers after a forward pass."""
         names = {name for name, _ in module.named_parameters()}
 
         def logits(parameters: Mapping[str, Tensor], buffers: Mapping[str, Tensor]) -> Tensor:

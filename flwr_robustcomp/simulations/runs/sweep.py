@@ -1,4 +1,4 @@
-"""Running many scenarios (cells) in parallel on Ray. Each round is recorded, and a repeated sweep skips finished cells."""
+"""Running many scenarios, in parallel on Ray. Each round is recorded on disk, and finished scenarios are not run again."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _CLOSE_SECONDS = 10.0
 
 
 class SweepError(RuntimeError):
-    """Some scenarios of a sweep failed; the others were run and recorded."""
+    """Some of the scenarios that were run together failed; the others finished and were recorded."""
 
 
 def run_cells(
@@ -43,14 +43,14 @@ def run_cells(
     observe: Observe = lambda key, record: None,
     finished: Finished = lambda scenario, record: None,
 ) -> Curves:
-    """Run many scenarios (cells) and return their curves, reusing complete runs that are recorded in ``out``.
+    """Run many scenarios and return the round records of each, reusing complete runs that are recorded in ``out``.
 
     Parameters
     ----------
     scenarios : iterable of Scenario
-        The cells; equal ones run once.
+        The runs' configurations; equal ones run once.
     out : Path
-        The folder of the records. If its runs used other defaults, new runs use those too.
+        The folder of the records. If its runs were made with other default settings, new runs use those too.
     jobs : int
         The number of parallel runs. 1 runs them in this process, without Ray.
     ray_address : str, optional
@@ -58,7 +58,7 @@ def run_cells(
     advance : callable
         Progress callback, called with the number of rounds just finished or reused.
     observe : callable
-        Called with the key of a cell and the record of each of its rounds, as they come in.
+        Called with a scenario's key (its hash) and the record of each of its rounds, as they come in.
     finished : callable
         Called with each newly run scenario and the record of its last round.
 
@@ -122,7 +122,7 @@ def run_cells(
 
 
 def _in_one_line(failures: dict[str, str]) -> str:
-    """Format the failures as one line that lists each cause once, with its first cell and the number of others."""
+    """Format error messages, given by scenario hash, as one line: each message once, its first scenario and how many more."""
     by_cause: dict[str, list[str]] = {}
     for key, cause in failures.items():
         by_cause.setdefault(" ".join(cause.split()), []).append(key)
@@ -136,7 +136,10 @@ Charge = Callable[[str, dict[str, Any]], None]
 
 
 def _run_here(todo: dict[str, Scenario], keep: Keep, charge: Charge) -> dict[str, str]:
-    """Run scenarios sequentially in this process; return the error message of each failed one, by key."""
+    """Run scenarios sequentially in this process; return the error message of each failed one, by its key in ``todo``.
+
+    ``keep`` is called with a key and new round records, and ``charge`` with a key and the finished run's time and memory.
+    """
     failures: dict[str, str] = {}
     with quiet_flower():
         for key, scenario in todo.items():
@@ -194,7 +197,10 @@ class _CellWorker:
 
 
 def _run_on_ray(todo: dict[str, Scenario], keep: Keep, charge: Charge, jobs: int, ray_address: str | None) -> dict[str, str]:
-    """Run scenarios on Ray workers, ``jobs`` at a time; return the error message of each failed one, by key."""
+    """Run scenarios on Ray workers, ``jobs`` at a time; return the error message of each failed one, by its key in ``todo``.
+
+    ``keep`` is called with a key and new round records, and ``charge`` with a key and the finished run's time and memory.
+    """
     failures: dict[str, str] = {}
     with ray_session(ray_address, num_cpus=jobs) as ray:
         from ray.util.queue import Empty, Queue  # noqa: PLC0415 (Ray is an extra)

@@ -15,10 +15,10 @@ UNCHANGED = "app"
 """The strategy name that runs an app unchanged: with its own strategy, and without the plugin."""
 
 PEER = {"rule": "fed-trimmed-avg"}
-"""The only parameters that the strategy ``"app"`` accepts. They make Flower's FedTrimmedAvg aggregate the replies."""
+"""The strategy parameters for a baseline that runs a user's app without the plugin, but aggregates with FedTrimmedAvg."""
 
 DESCRIBING = ("robustcomp.reply", "robustcomp.uncompressed", "robustcomp.key", "robustcomp.partial")
-"""The run config keys that describe the format of an app's replies, and so apply to every compared configuration."""
+"""The run config keys that describe the format of an app's replies, and so apply to every strategy it is compared under."""
 
 
 class FlowerApp(BaseModel):
@@ -29,7 +29,7 @@ class FlowerApp(BaseModel):
     path : str
         The folder with the app's ``pyproject.toml``.
     run_config : dict
-        Overrides, as for ``flwr run --run-config``, and any of `DESCRIBING`.
+        Overrides, as for ``flwr run --run-config``, and the keys that describe the replies' format (`DESCRIBING`).
     node_config : list of dict
         As for a SuperNode's ``--node-config``: one for each node, or one for all. ``{partition-id}`` in a value stands for
         the node's number.
@@ -60,7 +60,7 @@ class FlowerApp(BaseModel):
 
     @model_serializer(mode="wrap")
     def _without_empty_node_config(self, serialise: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        """Omit an empty ``node_config`` when serialising, so that runs recorded by earlier releases keep their keys."""
+        """Omit an empty ``node_config`` when serialising, so that scenarios recorded by earlier releases keep their hash."""
         return {name: value for name, value in serialise(self).items() if name != "node_config" or value}
 
     def __hash__(self) -> int:

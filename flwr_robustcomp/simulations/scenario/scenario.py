@@ -42,7 +42,7 @@ _YOUNGER = (
     *("client_momentum", "double_momentum", "root_samples", "root_epochs", "downlink", "sampled", "step", "privacy"),
     *("page_probability", *_TIMING),
 )
-"""Fields that the first records lack. `Scenario.key` omits them at their defaults, so that those records stay valid."""
+"""Scenario fields added in later releases. The scenario's hash omits them at their defaults, so old results still match."""
 
 _Amount = Annotated[float, Field(ge=0, le=1e6)]
 _ByNode = _Amount | Annotated[list[_Amount], Field(min_length=1)]
@@ -188,14 +188,14 @@ class Scenario(BaseModel):
         return self
 
     def partition_ids(self, field: str, value: Any) -> list[int]:
-        """Validate and return a field's list of partition ids; raise `ConfigurationError` unless distinct and in range."""
+        """Return ``value`` as a list of distinct partition ids in range, or raise `ConfigurationError` naming ``field``."""
         valid = isinstance(value, list | tuple) and all(type(entry) is int and 0 <= entry < self.nodes for entry in value)
         require(valid and len(set(value)) == len(value), field, value, f"a list of distinct ids in [0, {self.nodes - 1}]")
         return list(value)
 
     @property
     def byzantine_partitions(self) -> frozenset[int]:
-        """The partition ids of the Byzantine nodes: the first of ``attack.partitions``, or else chosen by the seed."""
+        """The Byzantine nodes' partition ids: the first ``byzantine`` of ``attack.partitions``, or a seeded random set."""
         if "partitions" in self.attack.params:
             return frozenset(self.attack.params["partitions"][: self.byzantine])
         order = generator(self.seed, "byzantine").permutation(self.nodes)
@@ -203,7 +203,7 @@ class Scenario(BaseModel):
 
     @property
     def subject(self) -> str:
-        """The name of the problem or the app."""
+        """The name of what is trained: the built-in problem, or the folder of the user's Flower app."""
         return Path(self.app.path).name if self.app else self.problem.name
 
     @property

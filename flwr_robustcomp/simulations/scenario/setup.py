@@ -103,10 +103,10 @@ def inner_mods(scenario: Scenario, reply: Reply) -> list[Mod]:
 
 
 def scenario_root(problem: Problem, name: str, samples: int, epochs: int) -> TrustedRoot:
-    """Return the server's `TrustedRoot`, which trains like an honest node on ``samples`` clean examples.
+    """Return the server's source of trusted reference updates, which trains like an honest node on ``samples`` clean examples.
 
     ``epochs`` multiplies the local epochs. Training runs on the server, so results are the same on every engine. Raises
-    `ConfigurationError` if the problem offers no root data, or too few examples.
+    `ConfigurationError`, with the problem's ``name``, if it offers the server no data, or too few examples.
     """
     if not isinstance(problem, RootedProblem):
         raise ConfigurationError(f"root_samples must be 0 for the problem {name!r}, which has none for a server, got {samples}")
@@ -134,7 +134,7 @@ _OF_EVERY_ATTACK = (*_SCHEDULE, "partitions", "claimed_examples")
 
 
 def make_packing(scenario: Scenario) -> Packing:
-    """Build the `Packing` that clients and server share, from the scenario's compressor and granularity."""
+    """Build the compression settings that clients and server share: the compressor, for the whole model or per array."""
     return Packing(build_compressor("compressor", scenario.compressor), scenario.granularity)
 
 
@@ -151,7 +151,10 @@ def metric_of(scenario: Scenario) -> str:
 
 
 def app_settings(scenario: Scenario) -> RunConfig:
-    """Return the keys that a scenario adds to an app's run config. ``roster = true`` needs node ids, and is left out."""
+    """Return the run config entries that make a user's Flower app use the scenario's compressor and strategy.
+
+    ``roster = true``, which declares the nodes' data sizes to the server, needs node ids and is left out.
+    """
     if scenario.strategy.name == UNCHANGED:
         return {}
     strategy = _with_trim(scenario).model_dump()
@@ -178,7 +181,7 @@ def app_settings(scenario: Scenario) -> RunConfig:
 
 
 def knowledge_of(strategy: CompressedStrategy | Decompressed, nodes: int) -> dict[str, Any]:
-    """Return the `ColludingGrid` options that tell the adversary about a strategy, for rounds with ``nodes`` nodes."""
+    """Return what the adversary knows of a strategy in rounds of ``nodes`` nodes, as keyword arguments for `ColludingGrid`."""
     trim, norm_order = strategy.trimmed_by_norm(nodes) or (None, 2)
     return {
         "trim": trim,
@@ -204,7 +207,7 @@ def _problem(problem: str, nodes: int, seed: int) -> Problem:
 
 
 def make_strategy(scenario: Scenario) -> CompressedStrategy | Decompressed:
-    """Build the scenario's strategy for its nodes."""
+    """Build the scenario's server strategy, with its compressor, sampling and seed."""
     if scenario.strategy.name in NEED_CLIENTS:
         allowed = f"one of {', '.join(SCENARIO_STRATEGIES)}: the clients of a scenario have no part of it"
         raise ConfigurationError(f"strategy must be {allowed}, got {scenario.strategy.name!r}")
@@ -232,7 +235,10 @@ def make_strategy(scenario: Scenario) -> CompressedStrategy | Decompressed:
 
 
 def _with_roster(scenario: Scenario, strategy: Component) -> tuple[Component, dict[str, Any]]:
-    """Replace ``roster = true`` and ``trusted`` by a ``roster`` option with every node's true size, name and trust flag."""
+    """Expand ``roster = true`` into a table of every node's true data size, name and trust flag for the server.
+
+    Returns the strategy's settings without ``roster`` and ``trusted``, and the table as a keyword argument; {} if not asked.
+    """
     params = strategy.params
     if params.get("roster") is False:
         del params["roster"]
@@ -252,7 +258,7 @@ def _with_roster(scenario: Scenario, strategy: Component) -> tuple[Component, di
 
 
 def _step(scenario: Scenario) -> dict[str, Any]:
-    """Return the strategy option for the server optimiser; empty for "plain", which is every strategy's default."""
+    """Return the strategy's keyword argument for the server optimiser; empty for "plain", every strategy's default."""
     if scenario.step == Scenario.model_fields["step"].default:
         return {}
     _check_filtering(scenario, "step", '"plain"', "whose step is its own", scenario.step.name)
@@ -260,20 +266,26 @@ def _step(scenario: Scenario) -> dict[str, Any]:
 
 
 def _root(scenario: Scenario) -> TrustedRoot:
-    """Return the server's trusted root; raise `ConfigurationError` if the strategy cannot use one."""
+    """Return the trainer of reference updates on the server's clean data; raise `ConfigurationError` if it cannot be used."""
     _check_filtering(scenario, "root_samples", "0", "which has no use for a root", scenario.root_samples)
     return scenario_root(make_problem(scenario), scenario.problem.name, scenario.root_samples, scenario.root_epochs)
 
 
 def _check_filtering(scenario: Scenario, field: str, allowed: str, why: str, value: object) -> None:
-    """Raise `ConfigurationError` about ``field`` unless the strategy is a `RobustCompressed`."""
+    """Reject the setting ``field`` = ``value`` with `ConfigurationError` unless the strategy is a `RobustCompressed`.
+
+    The message reads "<field> must be <allowed> with the strategy ..., <why>".
+    """
     factory = find_strategy("strategy", scenario.strategy.name)
     fits = isinstance(factory, type) and issubclass(factory, RobustCompressed)
     require(fits, field, value, f"{allowed} with the strategy {scenario.strategy.name!r}, {why}")
 
 
 def _with_trim(scenario: Scenario) -> Component:
-    """Return the strategy with a validated, numeric ``trim``: ``"byzantine+2"`` is the expected count per round plus two."""
+    """Return the strategy's settings with ``trim``, the number of replies to drop, validated and resolved to a number.
+
+    ``"byzantine+2"`` becomes the expected number of Byzantine nodes per round, plus two.
+    """
     params = scenario.strategy.params
     trim = typed = params.get("trim")
     if isinstance(trim, str):
@@ -297,12 +309,12 @@ def _with_trim(scenario: Scenario) -> Component:
 
 
 def byzantine_partitions(scenario: Scenario) -> frozenset[int]:
-    """Return the partition ids of the Byzantine nodes: the first of ``attack.partitions``, or chosen by the seed."""
+    """Return the Byzantine nodes' partition ids: the first ``byzantine`` of ``attack.partitions``, or a seeded random set."""
     return scenario.byzantine_partitions
 
 
 def client_mods(scenario: Scenario) -> list[Mod]:
-    """Return the mods of every node, outermost first. The attack's place relative to compression sets the threat model."""
+    """Return every node's mods, outermost first. The threat model decides whether the attack precedes compression."""
     if scenario.app:
         return _around([] if scenario.strategy.name == UNCHANGED else [configured_mod], scenario, scenario.app.reply)
     reply = make_problem(scenario).reply
@@ -331,7 +343,7 @@ def _around(compression: list[Mod], scenario: Scenario, reply: Reply) -> list[Mo
 
 
 def _attack_mod(scenario: Scenario, reply: Reply) -> Mod:
-    """Return the attack mod of the Byzantine nodes. For a colluding attack it only marks their replies."""
+    """Return the Byzantine nodes' client mod. For a colluding attack it only tags replies, to be overwritten later."""
     schedule, component = _scheduled(scenario.attack)
     given: dict[str, Any] = {"partitions": byzantine_partitions(scenario), "schedule": schedule}
     attack_type = _attack_type(component)
@@ -358,7 +370,7 @@ def make_collusion(scenario: Scenario) -> Collusion | None:
 
 
 def _scheduled(attack: Component) -> tuple[Schedule, Component]:
-    """Split an attack's settings into its `Schedule` and a component with only the attack class's parameters."""
+    """Split an attack's settings into the rounds in which it is active, and its name with its own parameters."""
     when = {key: value for key, value in attack.params.items() if key in _SCHEDULE}
     rest = {key: value for key, value in attack.params.items() if key not in _OF_EVERY_ATTACK}
     schedule = build("attack", {attack.name: Schedule}, Component(name=attack.name, **when))
@@ -413,7 +425,7 @@ def _check_app(scenario: Scenario, app: FlowerApp) -> None:
 
 
 def _check_transform(attack: UpdateAttack, size: int) -> None:
-    """Raise unless the attack returns a Tensor of shape (size,). In a round, that fault would only lose the node's reply."""
+    """Try the attack on a zero update, and raise unless it returns shape (size,). In a run, that would only lose replies."""
     transformed = attack.transform(torch.zeros(size), generator(0, "trial"))
     if not isinstance(transformed, Tensor) or transformed.shape != (size,):
         shape = tuple(transformed.shape) if isinstance(transformed, Tensor) else type(transformed).__name__
@@ -421,7 +433,7 @@ def _check_transform(attack: UpdateAttack, size: int) -> None:
 
 
 def check_all(scenarios: Iterable[Scenario]) -> None:
-    """Run `check_components` on many scenarios, grouped by problem so that each problem is built once."""
+    """Raise `ConfigurationError` unless every scenario can be built. They are grouped so that each problem is built once."""
     for scenario in sorted(scenarios, key=_problem_key):
         check_components(scenario)
 
@@ -469,7 +481,7 @@ _SETUP: OneSlot[Setup] = OneSlot()
 
 
 def setup_of(config: RunConfig) -> Setup:
-    """Return the cached `Setup` of a run config. Passing the same dict object again, as the Grids do, also skips hashing."""
+    """Return the scenario in a run config with its problem, mods and attack built; cached, and fastest for the same dict."""
     return _SETUP.get([config], None, lambda: _setup(json.dumps(config, sort_keys=True)))
 
 
@@ -481,7 +493,7 @@ def outside_theory(scenario: Scenario) -> str | None:
 
 
 def too_small_a_trim(scenario: Scenario) -> str | None:
-    """Return a warning if ``trim`` is positive but below the expected Byzantine count per round; otherwise None."""
+    """Return a warning if the strategy trims some replies, but fewer than the Byzantine nodes expected per round; else None."""
     trim = scenario.strategy.params.get("trim")
     if isinstance(trim, bool) or not isinstance(trim, int | float) or not 0 < trim_of(trim, scenario.asked):
         return None

@@ -30,18 +30,18 @@ NO_ATTACK = "none"
 _MAX_CELLS = 100_000
 
 _AXES = {"strategy": "strategies", "compressor": "compressors", "attack": "attacks", "byzantine": "byzantine", "seed": "seeds"}
-"""The fields of a scenario that a suite varies, and the list that holds the values of each."""
+"""Maps each setting that a comparison (suite) varies between runs to the name of its list of values."""
 
 _OWN_FIELDS = (
     *("error_feedback", "granularity", "client_momentum", "double_momentum", "page_probability"),
     *("privacy", "root_samples", "downlink", "step", "asynchronous"),
 )
-"""The scenario fields that each strategy of a suite may override."""
+"""The run settings that each strategy in a comparison (suite) may override for its own runs."""
 
 
 @dataclass(frozen=True, order=True)
 class Group:
-    """One combination of a suite's settings. Its runs differ only in the seed, and form one row of the results table."""
+    """One combination of Byzantine count, attack, compressor and strategy: a row of the results table, run once per seed."""
 
     byzantine: int
     attack: str
@@ -51,7 +51,7 @@ class Group:
 
 @dataclass(frozen=True)
 class SuiteCell:
-    """One run of a comparison."""
+    """One run of a comparison: its full configuration, and the row of the results table that it belongs to."""
 
     group: Group
     scenario: Scenario
@@ -103,7 +103,7 @@ class Suite(BaseModel):
     title : str
         The title of the table and the plot.
     base : dict
-        Fields of `Scenario` that all cells share. A field that the suite varies, such as ``attack``, stands for a list of one.
+        Fields of `Scenario` that all runs share. Setting ``attack``, say, here is short for ``attacks`` with one entry.
     strategies : list of SuiteStrategy
         At least one.
     compressors : list of Component
@@ -231,7 +231,7 @@ class Suite(BaseModel):
         return Scenario.parse({"problem": self.base["problem"]} if "problem" in self.base else {}).problem.model_dump()
 
     def _compressors_of(self, strategy: SuiteStrategy) -> Sequence[Component]:
-        """Return the compressors to run a strategy with: its override, else the type it requires, else all of the suite's."""
+        """Return the compressors to run a strategy with: its own if set, else the type it requires, else all being compared."""
         if strategy.compressor:
             return [strategy.compressor]
         required = {**OWN_COMPRESSOR, UNCHANGED: "identity"}.get(strategy.name)
@@ -273,7 +273,10 @@ class Suite(BaseModel):
 
 
 def _with_axes(data: Any) -> Any:
-    """Move varied fields such as ``attack`` from a suite's ``base`` to their lists, unless they contradict the list."""
+    """Return raw suite settings with ``base.attack`` moved to the list ``attacks``, and likewise for other varied settings.
+
+    A value that an existing list lacks stays in ``base``, to be rejected later.
+    """
     if not isinstance(data, Mapping) or not isinstance(data.get("base"), Mapping):
         return data
     suite, base = dict(data), dict(data["base"])
@@ -286,7 +289,7 @@ def _with_axes(data: Any) -> Any:
 
 
 def _label(component: Component, names: Counter[str]) -> str:
-    """Return a component's name, with its parameters where others of the comparison share the name."""
+    """Return a component's display name, with its parameters if ``names`` counts several components of that name."""
     if component.params and names[component.name] > 1:
         return f"{component.name} ({', '.join(f'{key} {value}' for key, value in component.params.items())})"
     return component.name

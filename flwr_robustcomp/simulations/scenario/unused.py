@@ -24,7 +24,7 @@ _CONDITIONS = {
     },
     **dict.fromkeys(("ill-conditioned", "logistic-regression", "phase-retrieval"), _SECOND_ORDER),
 }
-"""For each problem and parameter: the setting that it depends on, and the values of that setting that enable it."""
+"""By problem and parameter: (another setting, the values that it must have for the parameter to take effect)."""
 
 
 def unused_settings(scenarios: Iterable[Scenario]) -> list[str]:
@@ -38,7 +38,7 @@ def unused_settings(scenarios: Iterable[Scenario]) -> list[str]:
 
 
 def _conditional_settings(scenario: Scenario) -> Iterator[tuple[str, str, bool]]:
-    """Yield each given setting that depends on another, the condition in words, and whether it holds."""
+    """Yield (setting, condition in words, whether it holds) for each setting that only has an effect under a condition."""
     if "attack" in scenario.model_fields_set:
         attack, start = f"attack {scenario.attack.name!r}", scenario.attack.params.get("start", 1)
         yield attack, "byzantine is at least 1", scenario.byzantine > 0
