@@ -1,4 +1,4 @@
-"""Lazy exports (PEP 562), registries and torch. Flower starts a process for each message, so imports cost time."""
+"""Import exports (PEP 562), registered classes and torch on first use, because Flower starts a process for each message."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def lazy_exports(package: str) -> tuple[Callable[[str], Any], Callable[[], list[
 
 
 def _loading_all(method: str) -> Any:
-    """Return a method of `dict` that first imports all members of its `Registry`."""
+    """Wrap the named `dict` method for `Registry`, so that it first imports all of the lazily registered classes."""
 
     def call(self: Registry[Any], *args: Any) -> Any:
         self.update({name: self[name] for name in self})
@@ -89,7 +89,7 @@ class Registry(dict[str, T]):
 
     @classmethod
     def of(cls, paths: Mapping[str, str]) -> Registry[Any]:
-        """Create a registry from a mapping of names to ``"module:Class"`` paths, and record it in `instances`."""
+        """Create a registry from names and ``"module:Class"`` paths, and add it to `instances`, the list of all registries."""
         cls.instances.append(registry := Registry[Any](paths))
         return registry
 

@@ -95,7 +95,8 @@ class Table:
         """Return a column as finite numbers, with None for missing values.
 
         The decimal mark is inferred from the column, or else from the whole file; a comma-separated file defaults to the point.
-        ``whole`` allows only integers, so "1.250" and "1,250" both mean 1250. ``bare`` applies `bare_numbers` first.
+        ``whole`` allows only integers, so "1.250" and "1,250" both mean 1250. ``bare`` first strips currency and
+        percent signs, and treats markers such as "unknown" as missing.
 
         Raises
         ------
@@ -183,7 +184,7 @@ def read_table(path: str | Path, *, header: bool | None = True, expect: Collecti
 
 
 def read_text(path: Path, most: int | None = None) -> str:
-    """Read a possibly compressed text file in any encoding that `decode_text` supports, or raise `ConfigurationError`."""
+    """Read a text file, decompressed to at most ``most`` bytes, in a common encoding; `ConfigurationError` if that fails."""
     data = read_bytes(path, most)
     try:
         return decode_text(data)
@@ -267,7 +268,7 @@ def _between_tabs(line: str) -> list[str]:
 
 
 def _first_row(rows: Sequence[Sequence[str]], expect: Collection[str]) -> int:
-    """Return the index of the first row below the titles."""
+    """Return the index of the row where the table starts, below any title lines. A column name from ``expect`` marks it."""
     sample, wanted = rows[:_SAMPLED_LINES], {column_key(name) for name in expect}
     for index, cells in enumerate(sample):
         if wanted.intersection(map(column_key, cells)):

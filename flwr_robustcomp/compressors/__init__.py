@@ -1,4 +1,4 @@
-"""The delta-approximate compressors of the paper's section 3 and their payload formats, independent of Flower.
+"""The compressors and their payload formats, independent of Flower: the paper's delta-approximate operators (section 3).
 
 `COMPRESSORS` is the closed registry used by the command line, the scenarios and the contract tests.
 """
@@ -102,4 +102,4 @@ CHOICES: dict[str, type[Choice]] = Registry.of(
 """Registry of the rules that choose a compressor per array, keyed by the name used in scenarios."""
 
 _WIRE_ONLY: dict[str, type[Compressor]] = Registry.of({"masked-drive": "compressors.masked_drive:MaskedDrive"})
-"""Codecs that appear only on the wire, never in a configuration. `component.find_subclass` looks them up for decoding."""
+"""Registry of compressors applied automatically, never configured. `component.find_subclass` finds them for decoding."""

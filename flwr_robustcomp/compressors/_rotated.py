@@ -76,11 +76,11 @@ class Rotated(Compressor):
 
     @property
     def pointwise(self) -> bool:
-        """False: `delta` holds in expectation over the rotation."""
+        """False: the compression error bound (`delta`) holds only in expectation over the random rotation."""
         return False
 
     def largest_body_size(self, d: int, dtype: torch.dtype) -> int:
-        """Return the largest body size for up to d coordinates. Shorter vectors can need more blocks: two for 3, one for 4."""
+        """Return the most body bytes for any length up to d. A shorter vector can need more blocks, and so more scales."""
         # Below d, the lengths with the most blocks end in binary ones: clear one bit of d, and set all lower bits.
         ends = (((d >> i) << i) - 1 for i in range(1, largest_block(d).bit_length() + 1))
         return max(self.body_size(n, dtype) for n in (d, *ends) if n > 0)
@@ -88,7 +88,7 @@ class Rotated(Compressor):
     def inner_products(
         self, payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None = None
     ) -> npt.NDArray[np.float64]:
-        """Return the Gram matrix, computed in the rotated basis. A sketch (``chosen``) samples rotated coordinates.
+        """Return the Gram matrix, computed in the rotated basis; with ``chosen``, an estimate from sampled coordinates.
 
         All payloads must share one rotation, which `check` enforces.
         """
@@ -102,36 +102,36 @@ class Rotated(Compressor):
         return torch.from_numpy(self._rotate_out(as_numpy(y)))
 
     def dot(self, payloads: Sequence[Payload], x: Tensor) -> npt.NDArray[np.float64]:
-        """Return <R Q_i, R x> = <Q_i, x>: x is rotated once, and no payload is rotated back."""
+        """Return each payload's inner product with x, computed in the rotated basis so that only x has to be rotated."""
         return dense_dots(map(self._rotated, payloads), self._widely_rotated(x))
 
     def _widely_rotated(self, x: Tensor) -> npt.NDArray[np.float64]:
-        """Return R x, shape (d,), in double precision."""
+        """Return x after the round's Hadamard rotation, shape (d,), in float64."""
         return self._rotate(widened(x)).astype(np.float64, copy=False)
 
     def _rotated_rows(self, payloads: Sequence[Payload]) -> Tensor:
-        """Return R Q(x) of k payloads as rows, shape (k, d)."""
+        """Decode k payloads without inverting the rotation, and return them as rows, shape (k, d)."""
         return torch.from_numpy(np.stack([self._rotated(payload) for payload in payloads]))
 
     def _sizes(self, d: int) -> tuple[int, ...]:
-        """Return the block sizes for d coordinates. Each block is scaled separately."""
+        """Return the sizes of the blocks into which d coordinates are split. Each is rotated and scaled separately."""
         return block_sizes(d)
 
     def _starts(self, d: int) -> npt.NDArray[np.int64]:
-        """Return the first coordinate of each block."""
+        """Return the first coordinate of each rotation block of a vector of length d."""
         sizes = np.array(self._sizes(d), np.int64)
         return np.cumsum(sizes) - sizes
 
     def _parts(self, d: int) -> Iterator[tuple[slice, slice]]:
-        """Yield a coordinate slice and the matching block slice for each part of at most `PART` coordinates."""
+        """Split d coordinates into batches of at most `PART`; yield each as (coordinate slice, rotation block slice)."""
         for start in range(0, d, PART):
             stop, first = min(start + PART, d), start // MAX_BLOCK
             yield slice(start, stop), slice(first, first + len(block_sizes(stop - start)))
 
     def _rotate_in(self, flat: Tensor, first: int = 0) -> Floats:
-        """Return R x, shape (d,), in working precision, or in float64 if float32 could overflow or underflow.
+        """Return the rotated vector, shape (d,). It is float32, unless the input is float64 or could over- or underflow.
 
-        ``first`` is the offset of x in the whole vector. Raises ValueError if x is not finite.
+        ``first`` is the offset of ``flat`` in the whole vector. Raises ValueError if ``flat`` is not finite.
         """
         x = as_numpy(flat)
         peak = array_norm(x, math.inf)
@@ -146,7 +146,7 @@ class Rotated(Compressor):
         return unrotate(y, self.seed, self.round_, out=out)
 
     def _rotated(self, payload: Payload) -> Floats:
-        """Return the decoded vector in the rotated basis, R Q(x), shape (d,), in working precision."""
+        """Decode a payload without inverting the rotation: shape (d,), in float32 or float64."""
         raise NotImplementedError
 
     def decode(self, payload: Payload) -> Tensor:
@@ -154,7 +154,7 @@ class Rotated(Compressor):
         return torch.from_numpy(self._rotate_out(self._rotated(payload))).to(payload.dtype)
 
     def _check_header(self, payload: Payload, word: int, meaning: str) -> None:
-        """Raise `WireError` unless the header has the configured seed, the current round and the parameter word ``word``."""
+        """Raise `WireError` unless the header is (seed, round, ``word``): the packed settings, which ``meaning`` names."""
         wanted: Scalars = (self.seed, self.round_, word)
         if payload.scalars != wanted:
             raise WireError(f"(seed, round, {meaning}) must be {wanted}, as configured, got {payload.scalars}")
@@ -163,7 +163,7 @@ class Rotated(Compressor):
         return is_finite(self.decode(payload))
 
     def _check_range(self, payload: Payload, bound: float) -> None:
-        """Raise `WireError` if an entry or the norm overflows. Decode only if the entries' ``bound`` exceeds the dtype."""
+        """Raise `WireError` if the norm or a decoded entry overflows. Skip decoding if ``bound`` on the entries fits."""
         with np.errstate(over="ignore", invalid="ignore"):
             fits = bound <= torch.finfo(payload.dtype).max or self._is_finite(payload)
             if not fits or not math.isfinite(self.norm(payload)):
@@ -195,7 +195,7 @@ class ScaledBlocks(Rotated):
     exact_decode = True
 
     def decode(self, payload: Payload) -> Tensor:
-        """Invert the rotation of the levels exactly, then scale each block. Works in parts (`PART`) to bound memory."""
+        """Invert the rotation of the quantised levels exactly, then scale each block. Works in batches to bound memory."""
         work = working_dtype(payload.dtype)
         out = torch.empty(payload.size, dtype=payload.dtype)
         factors: Floats = self._scales(payload).astype(np.float64 if work == torch.float64 else np.float32)
@@ -219,13 +219,13 @@ class ScaledBlocks(Rotated):
         return aligned(read, MAX_BLOCK, payload.size)
 
     def subtract(self, rows: Tensor, payloads: Sequence[Payload]) -> None:
-        """Subtract each Q(x) from its row in place, part by part, so that no whole Q(x) is in memory."""
+        """Subtract each decoded payload from its row in place, a slice at a time to bound memory."""
         for row, payload in zip(rows, payloads, strict=True):
             for part, decoded in self._decoded_parts(payload):
                 row[part].sub_(decoded)
 
     def _decoded_parts(self, payload: Payload) -> Iterator[tuple[slice, Tensor]]:
-        """Yield (coordinates, values) for each non-zero part of Q(x). All parts reuse one buffer."""
+        """Decode a payload slice by slice; yield (coordinates, values), skipping all-zero slices. The buffer is reused."""
         parts = list(self._parts(payload.size))
         buffer = torch.empty(parts[0][0].stop, dtype=working_dtype(payload.dtype))
         factors = self._scales(payload).astype(buffer.numpy().dtype)
@@ -242,11 +242,11 @@ class ScaledBlocks(Rotated):
         return scale_blocks(self._levels(payload), self._scales(payload), self._sizes(payload.size))
 
     def _decode_part(self, out: Floats, payload: Payload, first: int, factors: Floats) -> None:
-        """Decode the part of Q(x) that starts at coordinate ``first`` into ``out``; ``factors`` are its block scales."""
+        """Fill ``out`` with the decoded entries from coordinate ``first`` on; ``factors`` are their blocks' scales."""
         raise NotImplementedError
 
     def _levels(self, payload: Payload) -> Floats:
-        """Return the levels in the rotated basis, shape (d,), in working precision; a copy."""
+        """Return each rotated coordinate's quantised value before scaling, as a new float array of shape (d,)."""
         raise NotImplementedError
 
     def _rounded(self, scale: npt.NDArray[np.float64], dtype: torch.dtype) -> tuple[Tensor, npt.NDArray[np.intp]]:
@@ -266,5 +266,5 @@ class ScaledBlocks(Rotated):
             return np.frombuffer(payload.body, f"<f{width}", blocks).astype(np.float64)
 
     def _codes_of(self, payload: Payload) -> bytes:
-        """Return the packed codes, which follow the scales in the body."""
+        """Return the bytes of the bit-packed quantisation indices, which follow the scales in the body."""
         return payload.body[self._scale_size(payload.size, payload.dtype) :]

@@ -26,7 +26,7 @@ __all__ = ["Sparsified", "check_sparsity", "check_values", "kept_of", "largest_e
 
 
 def check_values(values: object) -> None:
-    """Validate a sparsifier's ``values``: it must be a compressor of flat vectors that wraps no other compressor."""
+    """Raise unless ``values``, the compressor of a sparsifier's kept entries, takes flat vectors and wraps no other."""
     simple = isinstance(values, Compressor) and not values.wants_matrices and values.codec == values.name
     require(simple, "values", values, "a Compressor that is not composed itself")
 
@@ -56,7 +56,7 @@ _SAMPLE = 1 << 13
 """Size of the sample from which top-k selection estimates the k-th largest magnitude, to within a few percent."""
 
 _SPARSE = 8
-"""Top-k selection prefilters with a sampled threshold only if k <= d / `_SPARSE`."""
+"""Smallest ratio d / k at which top-k selection first narrows the candidates with a threshold estimated from a sample."""
 
 Floats = npt.NDArray[np.floating]
 Places = npt.NDArray[np.int64]

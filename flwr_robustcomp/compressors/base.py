@@ -1,4 +1,4 @@
-"""The interface of a delta-approximate compressor (Definition 4 of the paper)."""
+"""The interface of a compressor Q with ||Q(x) - x||^2 <= (1 - delta) ||x||^2: "delta-approximate", the paper's Definition 4."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ Scalars = tuple[int | float, ...]
 
 
 _LARGE = (2**12, 2**12)
-"""Stand-in shape of a large array, used by `Compressor.contracts` to query delta without a model."""
+"""Shape of a typical large array, on which `Compressor.contracts` tests for an error bound when no model is known."""
 
 _FLOATING_NAMES = f"one of {', '.join(DTYPE_NAMES)}"
 
 
 @compressor_aliases
 class Compressor(ABC):
-    """Base class of compressors: an immutable, stateless delta-approximate operator Q and its payload format.
+    """Base class of compressors: an immutable, stateless operator Q that approximates a vector, and its payload format.
 
     A subclass is a frozen dataclass whose fields are its parameters. It implements the error guarantee (`delta`), serialisation
     (`encode`, `decode`, `body_size`) and the validation of received payloads (`check`). The server's queries, such as norms and
@@ -117,18 +117,18 @@ class Compressor(ABC):
 
     @property
     def pointwise(self) -> bool:
-        """Whether `delta` holds for every random draw, rather than only in expectation over the compressor's randomness."""
+        """Whether the compression error bound (`delta`) holds for every random draw, rather than only in expectation."""
         return not self.randomized
 
     @abstractmethod
     def delta(self, d: int) -> float | None:
-        """Return the guaranteed delta in (0, 1] for d >= 1 coordinates: ||Q(x) - x||^2 <= (1 - delta) ||x||^2 for every x.
+        """Return the contraction factor delta in (0, 1]: ||Q(x) - x||^2 <= (1 - delta) ||x||^2 for all x of length d >= 1.
 
         Unless `pointwise` is true, the bound holds only in expectation. None means that there is no such bound.
         """
 
     def delta_of(self, shape: Sequence[int]) -> float | None:
-        """Return `delta` for an array of the given shape."""
+        """Return the guaranteed contraction factor (`delta`) for an array of the given shape; None if there is none."""
         return self.delta(math.prod(shape))
 
     def omega(self, d: int) -> float | None:
@@ -136,16 +136,16 @@ class Compressor(ABC):
         return None
 
     def omega_of(self, shape: Sequence[int]) -> float | None:
-        """Return the variance factor `omega` for an array of the given shape; None if Q is biased."""
+        """Return the bound omega on E||Q(x) - x||^2 / ||x||^2 for arrays of this shape; None if Q is biased or has none."""
         return self.omega(math.prod(shape)) if self.unbiased else None
 
     @property
     def contracts(self) -> bool:
-        """Whether Q guarantees a delta on large arrays. Otherwise the error-feedback residual can grow from round to round."""
+        """Whether Q is guaranteed to be a contraction on large arrays. If not, the error-feedback residual can keep growing."""
         return self.delta_of(_LARGE) is not None
 
     def measured_delta(self, x: Tensor, rng: np.random.Generator | None = None) -> float:
-        """Compress x once and return the observed delta, 1 - ||Q(x) - x||^2 / ||x||^2.
+        """Compress x once and return the observed contraction factor, 1 - ||Q(x) - x||^2 / ||x||^2.
 
         The result is at most 1, and negative if the error is longer than x. It is 1 if x and Q(x) are both zero.
         """
@@ -193,15 +193,15 @@ class Compressor(ABC):
         return self.body_size(d, dtype)
 
     def body_size_of(self, shape: Sequence[int], dtype: torch.dtype) -> int:
-        """Return `body_size` for an array of the given shape."""
+        """Return the size of ``Payload.body`` in bytes for an array of this shape; an upper bound if sizes vary."""
         return self.body_size(math.prod(shape), dtype)
 
     def check_shape(self, shape: Sequence[int]) -> None:
-        """Raise ValueError, naming the parameter, if the parameters do not fit arrays of a shape."""
+        """Raise ValueError, naming the setting, if this compressor's settings do not fit arrays of this shape."""
         self.check_size(math.prod(shape))
 
     def check_size(self, d: int) -> None:  # noqa: B027 - most have no limit
-        """Raise ValueError, naming the parameter, if vectors of d coordinates are too short for the parameters."""
+        """Raise ValueError, naming the setting, if d coordinates are too few for this compressor, as for top-k with k > d."""
 
     @abstractmethod
     def check(self, payload: Payload) -> None:
@@ -216,12 +216,12 @@ class Compressor(ABC):
         """
 
     def encode_array(self, array: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
-        """Encode a contiguous CPU tensor of any shape. It is known to be finite unless `refuses_non_finite` is set."""
+        """Encode a contiguous CPU tensor as (header scalars, body). It may hold NaN or inf only if `refuses_non_finite`."""
         return self.encode(array.reshape(-1), rng)
 
     @abstractmethod
     def encode(self, flat: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
-        """Encode a CPU vector, shape (d,), as header scalars and a body. It is finite unless `refuses_non_finite` is set."""
+        """Encode a CPU vector, shape (d,), as (header scalars, body). It may hold NaN or inf only if `refuses_non_finite`."""
 
     @abstractmethod
     def decode(self, payload: Payload) -> Tensor:
@@ -232,21 +232,21 @@ class Compressor(ABC):
         return self.decode(payload).reshape(payload.shape)
 
     def decompress_rows(self, payloads: Sequence[Payload]) -> Tensor:
-        """Return k decompressed tensors of one size as rows, shape (k, d)."""
+        """Decode k payloads of d coordinates each into the rows of a matrix, shape (k, d)."""
         return torch.stack([self.decode(payload) for payload in payloads])
 
     def subtract(self, rows: Tensor, payloads: Sequence[Payload]) -> None:
-        """Turn each row x of ``rows``, shape (k, d) in working precision, into its residual x - Q(x), in place."""
+        """Subtract each decoded payload from its row of ``rows`` (k, d; float32 or float64) in place, leaving the residuals."""
         rows.sub_(self.decompress_rows(payloads))
 
     # -- the server's queries: override those that the packed form can answer without decoding -----------------------------
 
     def norm(self, payload: Payload, order: float = 2) -> float:
-        """Return ||Q(x)||_q of a packed vector, q in {1, 2, inf}."""
+        """Return the norm of the vector that the payload decodes to. ``order`` is 1, 2 or inf."""
         return vector_norm(self.decompress(payload), order)
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
-        """Return the smallest and largest ||x||_q that any x with this Q(x) can have.
+        """Return lower and upper bounds on the norm of the uncompressed vector, as far as its payload reveals it.
 
         A norm that a client reports (Algorithm 1) is trusted only within these bounds.
         """
@@ -312,17 +312,17 @@ class Compressor(ABC):
         return self
 
     def for_part(self, count: int, d: int) -> Compressor:
-        """Return the compressor for a subset of ``count`` of d coordinates; ``self`` unless a count such as k must adapt."""
+        """Return the compressor to use when only ``count`` of d entries are compressed; ``self`` unless, say, k must adapt."""
         return self
 
     @property
     def wants_non_zeros(self) -> bool:
-        """Whether mods and strategies wrap this compressor in `NonZeros`, because it would turn zeros into non-zero values."""
+        """Whether this compressor would turn zeros into non-zeros, and so should be wrapped in `NonZeros` to preserve them."""
         return not self.keeps_zeros and not self.wants_matrices
 
     @classmethod
     def header_of(cls, inner: Sequence[type[Compressor]]) -> str:
-        """Return the `struct` format of the header, given the inner compressor classes named after ``+`` in `codec`."""
+        """Return the `struct` format of the header, given the classes of the compressors that this one wraps, if any."""
         return cls.header
 
     @classmethod
@@ -337,7 +337,7 @@ class Compressor(ABC):
 
     @classmethod
     def from_scalars(cls, scalars: Scalars) -> Self:
-        """Reconstruct a compressor from its header scalars. Composed compressors override `from_payload` instead."""
+        """Reconstruct a compressor from its header scalars. Those that wrap another override `from_payload` instead."""
         return cls()
 
     def writer_of(self, scalars: Scalars) -> Compressor:
@@ -345,7 +345,7 @@ class Compressor(ABC):
         return self
 
     def upgraded(self, payload: Payload, version: int) -> Payload:
-        """Convert a payload from one of `older_versions` to the current format, before `check` validates it.
+        """Convert a payload from the older wire format ``version`` to the current one, before `check` validates it.
 
         Raises `WireError` if the payload is not canonical in its original version.
         """
@@ -353,20 +353,20 @@ class Compressor(ABC):
 
     @property
     def plain(self) -> Compressor | None:
-        """The inner compressor whose unwrapped payloads this wrapper also accepts (see `adopted`), or None."""
+        """The wrapped compressor, if this is a wrapper that also accepts that compressor's own payloads; otherwise None."""
         return None
 
     @property
     def other_forms(self) -> tuple[Compressor, ...]:
-        """The other compressors whose payloads this compressor also accepts, with the user-facing one first."""
+        """The other compressors whose payloads this one also accepts, starting with the one that users configure."""
         return () if self.plain is None else (self.plain,)
 
     def adopted(self, payload: Payload) -> Payload:
-        """Convert a payload written by one of `other_forms` into a payload of this compressor."""
+        """Convert a payload in another accepted compressor's format (see `other_forms`) into this compressor's format."""
         return payload
 
     def sent_as(self, payload: Payload) -> tuple[Compressor, Payload]:
-        """Return the compressor whose codec name goes on the wire, and the payload in its format. The inverse of `adopted`."""
+        """Return (compressor, payload) as they go on the wire: a wrapper may send in its inner format. Undoes `adopted`."""
         return self, payload
 
     def _with(self, name: str, value: object) -> Self:

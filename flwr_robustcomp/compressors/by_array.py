@@ -1,6 +1,6 @@
-"""Per-array norms, weighted sums and coordinate-clipped sums of payloads, for any compressor.
+"""Per-array norms, weighted sums and coordinate-clipped sums of compressed updates, for any compressor.
 
-Norms and sums use `Arraywise` payloads packed, and decode others one at a time. Clipping decodes all, a window at a time.
+Norms and sums need not decode `Arraywise` payloads, and decode others one at a time. Clipping decodes all, a slice at a time.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ __all__ = ["DOUBLINGS", "Clipping", "PackedArrays", "array_norms", "has_ranges",
 DOUBLINGS = 3
 
 FLOOR = 1 / 3
-"""Minimum half-width of a clipping range, relative to the array's typical entry. About the error of 2-bit quantisation."""
+"""Minimum half-width of a coordinate's clipping range, relative to the array's typical entry: about 2-bit rounding error."""
 
 _SAMPLED_FROM = 2.0
-"""Smallest initial clipping margin at which a sample of the array rules out narrow margins, to save full passes.
+"""Smallest configured clipping margin (range-widening factor) at which margins are first tried on a sample, to save time.
 
 Attackers know the sample and could use it to widen the range. That matters for narrow ranges, as among IID nodes.
 """
@@ -49,7 +49,7 @@ Shapes = tuple[tuple[int, ...], ...]
 
 
 def array_norms(compressor: Compressor, payload: Payload, shapes: Shapes) -> Doubles:
-    """Return the l2 norm of each array."""
+    """Return the l2 norm of each model array in a compressed update. ``shapes`` lists the arrays."""
     if isinstance(compressor, Arraywise) and compressor.is_own(payload):
         return compressor.array_norms(payload)
     if len(shapes) == 1 and not _is_masked(compressor, payload):
@@ -68,9 +68,9 @@ def has_ranges(compressor: Compressor) -> bool:
 
 
 def unmasked_norms(compressor: Compressor, payload: Payload, shapes: Shapes) -> Doubles:
-    """Return the per-array norms of a `MaskedDrive` payload before its row mask is applied; zeros for other payloads.
+    """Return a `MaskedDrive` payload's per-array norms, with the noise in its all-zero rows; zeros for other payloads.
 
-    `array_norms` excludes the masked rows, but a packed sum includes them wherever another reply updates these rows.
+    `array_norms` leaves out that quantisation noise, but it enters a sum wherever another reply updates these rows.
     """
     if not _is_masked(compressor, payload):
         return np.zeros(len(shapes))
@@ -80,14 +80,14 @@ def unmasked_norms(compressor: Compressor, payload: Payload, shapes: Shapes) -> 
 
 @dataclass(frozen=True)
 class Clipping:
-    """Settings for coordinate-wise clipping: the trim count and initial margin of a `ClippedSum`, and when to widen it.
+    """Settings for clipping each coordinate to the range of the updates' values without the ``trim`` extremes on each side.
 
-    At a margin of 1, clipping removes up to a third of an honest array as noise, and at 2 far less. If more than ``trim``
-    updates lose over ``tolerance`` / margin^2 of an array, its extremes are honest signal, such as rare classes. That array is
-    summed again with twice the margin, up to `DOUBLINGS` times.
+    ``margin`` is the initial factor that widens this range (`ClippedSum`). At 1, clipping removes up to a third of an honest
+    array as noise, and at 2 far less. If more than ``trim`` updates lose over ``tolerance`` / margin^2 of an array, its
+    extremes are honest signal, such as rare classes. That array is summed again with twice the margin, up to `DOUBLINGS` times.
 
     A margin cannot widen a range of almost zero width, as in a row that most nodes change only by weight decay. So ranges have
-    a `FLOOR`. An unquantised array, whose tiny entries may matter, gets the floor only after its first margin fails.
+    a minimum width (`FLOOR`). An unquantised array, whose tiny entries may matter, gets it only after its first margin fails.
     """
 
     trim: int
@@ -95,7 +95,10 @@ class Clipping:
     tolerance: float = 0.4
 
     def allows(self, shares: Doubles, margin: float) -> bool:
-        """Whether ``margin`` is wide enough, given the fraction of the array's l1 norm that each update retains, shape (m,)."""
+        """Whether clipping was mild enough: at most ``trim`` updates lost over ``tolerance`` / margin^2 of their l1 norm.
+
+        ``shares``, shape (m,), is the fraction that each update kept with the clipping range widened by the factor ``margin``.
+        """
         return bool(1 - np.sort(shares)[self.trim] <= self.tolerance / margin**2)
 
 
@@ -123,10 +126,10 @@ class PackedArrays:
     def write_clipped(
         self, out: Tensor, factors: Doubles, weights: Doubles, spared: Mask, clipping: Clipping, terms: Tensor | None = None
     ) -> Doubles:
-        """Write the coordinate-clipped sum (`ClippedSum`) of the updates, scaled by ``factors`` (m, arrays), to ``out``.
+        """Scale each update's arrays by ``factors`` (m, arrays), clip each coordinate, and write the weighted sum to ``out``.
 
         ``spared`` marks updates that are not clipped. ``terms``, if given, receives the m summands. Both outputs must start as
-        zeros. Returns the `ClippedSum.shares` and `ClippedSum.cuts` of each array, shape (2, m, arrays).
+        zeros. Returns shape (2, m, arrays): the fraction of the l1 norm left by clipping, then the relative l2 clipping error.
         """
         total = out.numpy()
         windows, rows = self._windows(factors, total.dtype), None if terms is None else terms.numpy()
@@ -158,7 +161,10 @@ def _write_array(
     clipping: Clipping,
     array: int,
 ) -> Doubles:
-    """Write one array's clipped sum at the first margin that `Clipping.allows`; return its shares and cuts, shape (2, m)."""
+    """Write one array's coordinate-clipped sum into ``total``, widening the clipping range while it cuts off too much.
+
+    Returns shape (2, m): the fraction of each update's l1 norm that is left, then its relative l2 clipping error.
+    """
     margins = [clipping.margin * 2.0**doubling for doubling in range(DOUBLINGS + 1)]
     floor = FLOOR * median(windows.quantised[:, array].tolist())
     with np.errstate(all="ignore"):  # a strategy refuses a step that is not finite
@@ -191,7 +197,7 @@ def _values(compressor: Compressor, payload: Payload) -> Floats:
 
 
 def _readers(compressor: Compressor, payloads: Sequence[Payload]) -> list[Reader]:
-    """Return a range reader for each payload. Payloads are decoded up front if their total is small or they have no reader."""
+    """Return a function per payload that decodes a coordinate range. Small or unseekable payloads are decoded up front."""
     at_once = fits_a_block(payloads) and type(compressor) is not Identity
     readers = [None if at_once else compressor.reader(payload) for payload in payloads]
     rows = iter(decoded_rows(compressor.decode, [p for p, read in zip(payloads, readers, strict=True) if read is None]))

@@ -47,7 +47,7 @@ class Choice(ABC):
 
     @abstractmethod
     def branch_of(self, array: str, shape: Sequence[int]) -> Compressor | Choice:
-        """Return the member of `branches` that handles the array with this name and shape."""
+        """Return the compressor, or the nested rule, that this rule selects for the array with this name and shape."""
 
     def __post_init__(self) -> None:
         for branch in self.branches:

@@ -82,15 +82,15 @@ class CrossPolytope(Compressor):
 
     @property
     def unbiased(self) -> bool:
-        """Whether E[Q(x)] = x, which holds unless ``contraction`` is set."""
+        """Whether E[Q(x)] = x, which holds unless the ``contraction`` option scales the result down."""
         return not self.contraction
 
     def omega(self, d: int) -> float:
-        """Return the variance factor (d - 1)/R of the unbiased form."""
+        """Return the unbiased variant's variance factor, (d - 1) / ``repetitions``."""
         return (d - 1) / self.repetitions
 
     def delta(self, d: int) -> float | None:
-        """Return R/(R + d - 1), or 1 - omega for the unbiased form where positive; in expectation."""
+        """Return the contraction factor for R draws: R/(R + d - 1), or if unbiased 1 - (d - 1)/R, None unless positive."""
         omega = self.omega(d)
         if self.contraction:
             return 1 / (1 + omega)
@@ -101,7 +101,7 @@ class CrossPolytope(Compressor):
         return packed_size(self.repetitions, _width(d))
 
     def check(self, payload: Payload) -> None:
-        """Validate the parameters, the l1 norm and the codes, which must ascend and give each coordinate one sign."""
+        """Validate the settings, the l1 norm and the sampled positions, which must ascend and have only one sign each."""
         word, norm = payload.scalars
         if word != self._word:
             raise WireError(f"parameter word must be {self._word} (repetitions={self.repetitions}), got {word}")
@@ -118,12 +118,12 @@ class CrossPolytope(Compressor):
             raise WireError(f"an entry overflows {payload.dtype}")
 
     def norm(self, payload: Payload, order: float = 2) -> float:
-        """Return ||Q(x)||_q from the drawn entries alone."""
+        """Return the decoded vector's norm, computed from the sampled entries alone."""
         _, counts = np.unique(self._codes(payload), return_counts=True)
         return self._unit(payload) * float(np.linalg.norm(counts.astype(np.float64), ord=order))
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
-        """Bound ||x||_q by the transmitted l1 norm: at most that norm, and at least 1/sqrt(d) (l2) or 1/d (l_inf) of it."""
+        """Return (lower, upper) bounds on the original vector's norm: the sent l1 norm over d^(1 - 1/order), and that norm."""
         norm = float(payload.scalars[1])
         return norm / payload.size ** (1.0 if order == math.inf else 1.0 - 1.0 / order), norm
 
@@ -177,5 +177,5 @@ class CrossPolytope(Compressor):
 
 
 def _width(d: int) -> int:
-    """Return the number of bits in a code, which holds one of d positions and a sign."""
+    """Return the number of bits needed to encode one of d positions and a sign."""
     return (2 * d - 1).bit_length()

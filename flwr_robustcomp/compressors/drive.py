@@ -76,7 +76,7 @@ class Drive(ScaledBlocks):
     padding, scales that are finite and non-negative, bits that are all set in a block of scale zero, and entries that do not
     overflow. Every such payload is Q of what it decodes to: y = c sign(y) has ||y||_1 / B = ||y||^2 / ||y||_1 = c.
 
-    The unbiased scale is more vulnerable to label attacks on non-IID data. On a model whose untouched rows are left out, the
+    The unbiased scale is more vulnerable to label attacks on non-IID data. On a model whose all-zero rows are left out, the
     guaranteed delta is 1/4 (`MaskedDrive`).
 
     Examples
@@ -111,11 +111,11 @@ class Drive(ScaledBlocks):
 
     @property
     def pointwise(self) -> bool:
-        """Whether `delta` holds deterministically, which is the case only without rotation."""
+        """Whether the compression error bound holds always, not just in expectation. True only without rotation."""
         return not self.rotate
 
     def delta(self, d: int) -> float | None:
-        """Return 1/2 in expectation over the rotation; 1/d for every x without one; None with the unbiased scale."""
+        """Return the contraction factor: 1/2 in expectation with rotation, 1/d without; None with the unbiased scale."""
         if d == 1:
             return 1.0
         if self.unbiased_scale:
@@ -149,17 +149,17 @@ class Drive(ScaledBlocks):
         return bool(packed.reshape(full, MAX_BLOCK // 8)[blocks[:full]].min(initial=0xFF) == 0xFF and bits[in_rest].all())
 
     def norm(self, payload: Payload, order: float = 2) -> float:
-        """Return ||Q(x)||_q. The scales suffice for q = 2, and for every q without rotation; other cases decode."""
+        """Return the decoded vector's norm. The scales suffice for l2, and for any order without rotation; else it decodes."""
         if order != 2 and self.rotate:
             return super().norm(payload, order)
         scales, sizes = self._scales(payload), self._lengths(payload.size)
         return array_norm(scales * sizes ** (0.0 if order == math.inf else 1.0 / order), order)
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
-        """Return lower and upper bounds on ||x||_q, derived from the block scales.
+        """Return lower and upper bounds on the norm of the uncompressed vector x, derived from the block scales.
 
-        In a block, ||y||_1 = c B, or ||y||^2 / ||y||_1 = c with the unbiased scale; ||y||_1 / ||y||_2 lies in [1, sqrt(B)],
-        and an entry of x is a sum of the y_j with factors +-1/sqrt(B).
+        A rotated block y of size B has the scale ||y||_1 / B, or ||y||^2 / ||y||_1 if unbiased. ||y||_1 / ||y||_2 lies in
+        [1, sqrt(B)], and an entry of x is a sum of the y_j with factors +-1/sqrt(B).
         """
         low, high = _BOUNDS[self.rotate, self.unbiased_scale][order]
         scales, sizes = self._scales(payload), self._lengths(payload.size)
@@ -175,7 +175,7 @@ class Drive(ScaledBlocks):
     def sums(
         self, payloads: Sequence[Payload], weights: Sequence[float], dtype: npt.DTypeLike
     ) -> Iterator[tuple[slice, Floats]]:
-        """Yield the payloads' weighted sum in parts, as (coordinates, values). Parts whose scales are all zero are skipped."""
+        """Yield the payloads' decoded weighted sum slice by slice, as (coordinates, values). All-zero slices may be skipped."""
         scales = np.stack([self._scales(p) for p in payloads]) * np.array(weights, np.float64)[:, None]  # (m, blocks)
         bitmaps = [memoryview(self._codes_of(p)) for p in payloads]
         for part, blocks in self._parts(payloads[0].size):
@@ -222,7 +222,7 @@ class Drive(ScaledBlocks):
         return Signs(scales, self._sizes(payloads[0].size), [self._codes_of(p) for p in payloads])
 
     def _encode_part(self, flat: Tensor, first: int) -> tuple[npt.NDArray[np.uint8], npt.NDArray[np.float64]]:
-        """Return the packed signs and block scales of the part that starts at coordinate ``first``."""
+        """Rotate ``flat``, a slice of the update at offset ``first``; return its bit-packed signs and its block scales."""
         sizes = self._sizes(flat.numel())
         if self.rotate and not self.unbiased_scale:
             bitmap, sums = pack_rotated(as_numpy(flat), self.seed, self.round_, first=first)
@@ -285,4 +285,4 @@ _BOUNDS: dict[tuple[bool, bool], dict[float, tuple[float, float]]] = {
     (False, False): {1: (1.0, 1.0), 2: (0.5, 1.0), math.inf: (0.0, 1.0)},
     (False, True): {1: (0.0, 1.0), 2: (0.0, 0.5), math.inf: (0.0, 0.5)},
 }
-"""Exponents (low, high) with c B^low <= ||x||_q <= c B^high in a block of size B and scale c; by (rotate, unbiased), q."""
+"""Exponents (low, high) with c B^low <= ||x||_q <= c B^high for a block of size B and scale c. Keys: (rotate, unbiased), q."""

@@ -67,11 +67,11 @@ POSITIVE_LEVELS: dict[int, tuple[int, ...]] = {
     ),
 }
 # fmt: on
-"""Positive Lloyd-Max levels times `UNIT`, ascending, by bit width. At one bit any level works, as the scale is fitted."""
+"""Positive Lloyd-Max quantisation levels in fixed point (times `UNIT`), ascending, by bit width. At one bit any level works."""
 
 
 _UNBOUNDED = 1 << 40
-"""Finite stand-in for the squared outer edge of the unbounded outermost quantisation cells. 4096 of them sum below 2^53."""
+"""Replaces infinity as the squared outer edge of the outermost quantisation intervals. 4096 of them sum below 2^53."""
 
 _SQUARABLE = (1e-100, 1e100)
 """Range of a block's largest magnitude in which its entries can be squared in float64 without rescaling."""
@@ -181,7 +181,7 @@ class Cells:
         return np.asarray(counts @ np.square(self.levels))
 
     def possible(self, counts: Counts) -> npt.NDArray[np.bool_]:
-        """Return whether each block's histogram of codes could come from a vector of mean square 1, shape (n,)."""
+        """Return whether each block's histogram of codes could come from quantising a block normalised to mean square 1."""
         size = counts.sum(axis=1) * (2 * UNIT) ** 2
         return np.asarray((counts @ self._inner <= size) & (size <= counts @ self._outer))
 
@@ -204,7 +204,7 @@ class Cells:
 
 
 def _error(levels: npt.NDArray[np.float64], edges: npt.NDArray[np.float64]) -> float:
-    """Return the bound on `Eden`'s relative squared error, min A(t) / sqrt(1 - 2 t), for these positive levels and edges."""
+    """Return a bound on `Eden`'s expected relative squared error, given its positive levels and the thresholds between them."""
     inner, outer = np.append(0.0, edges), np.append(edges, np.inf)
     errors = []
     for t in np.arange(1, 50) / 100:
@@ -286,7 +286,7 @@ class Eden(ScaledBlocks):
         return cls(bits=bits, seed=seed).for_round(round_)
 
     def delta(self, d: int) -> float:
-        """Return the guaranteed delta, in expectation over the rotation. The class docstring derives it."""
+        """Return the guaranteed contraction factor, in expectation over the rotation. The class docstring derives it."""
         return 1.0 if d == 1 else 1.0 - cells_of(self.bits).error
 
     def body_size(self, d: int, dtype: torch.dtype) -> int:
@@ -311,15 +311,15 @@ class Eden(ScaledBlocks):
                 self._check_range(payload, float(lengths.max()))
 
     def norm(self, payload: Payload, order: float = 2) -> float:
-        """Return ||Q(x)||_q; for q = 2 from the scales and the codes."""
+        """Return the norm of the decoded vector. The l2 norm is computed from the scales and codes, without decoding."""
         if order != 2:
             return super().norm(payload, order)
         return array_norm(self._scales(payload) * np.sqrt(cells_of(self.bits).squares(self._counts(payload))))
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
-        """Return lower and upper bounds on ||x||_q, derived from the codes and scales.
+        """Return lower and upper bounds on the norm of the uncompressed vector x, derived from the codes and scales.
 
-        In each block ||x|| >= <y, q> / ||q|| = ||Q(x)||, and `Cells.longest` gives the upper bound.
+        In each block Q(x) is a projection of x, so ||x|| >= ||Q(x)||. `Cells.longest` gives the upper bound.
         """
         cells, counts, scales = cells_of(self.bits), self._counts(payload), self._scales(payload)
         low = scales * np.sqrt(cells.squares(counts))
@@ -344,7 +344,7 @@ class Eden(ScaledBlocks):
         out += torch.from_numpy(self._rotate_out(total, out=total))
 
     def encode(self, flat: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
-        """Rotate, normalise each block and round to the nearest levels. Works in parts (`PART`) to bound memory."""
+        """Rotate, normalise each block and round to the nearest levels. Works in batches of coordinates to bound memory."""
         if self.bits == 1:
             _, body = Drive(seed=self.seed).for_round(self.round_).encode(flat, rng)
             return (self.seed, self.round_, 1), body

@@ -1,4 +1,4 @@
-"""No compression: delta = 1."""
+"""The compressor that sends updates uncompressed."""
 
 from __future__ import annotations
 
@@ -48,11 +48,11 @@ class Identity(Compressor):
         return True
 
     def delta(self, d: int) -> float:
-        """Return 1: nothing is lost."""
+        """Return the contraction factor 1: nothing is lost."""
         return 1.0
 
     def omega(self, d: int) -> float:
-        """Return 0: the output has no variance."""
+        """Return the variance factor 0: the output is exact."""
         return 0.0
 
     def body_size(self, d: int, dtype: torch.dtype) -> int:
@@ -64,7 +64,7 @@ class Identity(Compressor):
         check_finite(self.decode(payload))
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
-        """Return ||x||_q as both the lower and the upper bound, because it is known exactly."""
+        """Return the vector's norm as both the lower and the upper bound, because it is known exactly."""
         norm = vector_norm(self.decode(payload), order)
         return norm, norm
 

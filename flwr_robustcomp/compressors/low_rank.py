@@ -228,11 +228,11 @@ class LowRank(ShapeAware):
     # -- mathematics ------------------------------------------------------------------------------------------------------
 
     def delta(self, d: int) -> float | None:
-        """Return delta for a flat vector, treated as a d x 1 matrix."""
+        """Return the contraction factor for a flat vector, treated as a d x 1 matrix."""
         return self.delta_of((d,))
 
     def delta_of(self, shape: Sequence[int]) -> float | None:
-        """Return delta = rank / q, with q the matrix's shorter side. For "atomo" it is 2 - q / rank if positive, else None."""
+        """Return the contraction factor rank / q for the shorter side q. For "atomo": 2 - q / rank if positive, else None."""
         share = min(1.0, self.rank / min(_sides(shape)))
         if self.method != "atomo":
             return share
@@ -303,7 +303,7 @@ class LowRank(ShapeAware):
         return aligned(lambda start, stop: as_numpy(_product(p[start // len(q) : stop // len(q)], q)), len(q), payload.size)
 
     def _factors(self, payload: Payload) -> tuple[Tensor, Tensor]:
-        """Return P and Q, shapes (n, r) and (c, r), in the payload's dtype."""
+        """Return the factors P and Q of the decoded matrix P Q^T, shapes (rows, rank) and (columns, rank)."""
         rows = values_from_bytes(payload.body, payload.dtype).reshape(-1, self.rank)  # (n + c, r)
         n, c = _sides(payload.shape)
         return rows[:n], rows[n : n + c]
@@ -311,7 +311,7 @@ class LowRank(ShapeAware):
     # -- the server's queries ---------------------------------------------------------------------------------------------
 
     def norm(self, payload: Payload, order: float = 2) -> float:
-        """Return ||Q(X)||_q of all entries; for q = 2 as sqrt(tr(P^T P Q^T Q))."""
+        """Return the entrywise norm of the decoded matrix. The l2 norm is computed from the factors alone."""
         if order != 2:
             return super().norm(payload, order)
         p, q = (factor.double() for factor in self._factors(payload))
@@ -319,7 +319,7 @@ class LowRank(ShapeAware):
         return peak * math.sqrt(max(0.0, float(((p.T @ p) * (q.T @ q)).sum())))
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
-        """Return lower and upper bounds on ||X||_q, derived from the factors.
+        """Return lower and upper bounds on the entrywise norm of the uncompressed matrix X, derived from the factors.
 
         - svd: the dropped singular values are at most the smallest transmitted one.
         - power: only ||X|| >= ||P^T X|| is known.

@@ -73,10 +73,10 @@ def segments_of(shapes: tuple[tuple[int, ...], ...]) -> Segments:
 HEADER = Drive.header + "I?"
 
 _SPARSE = MAX_BLOCK // 5
-"""A chunk with at most this many touched coordinates is sparse: its entries are sent instead of its signs."""
+"""If a full rotation block has at most this many coordinates in non-zero rows, these are sent instead of the block's signs."""
 
 _BATCH = 128
-"""Number of sparse chunks expanded to dense at a time: 2 MiB in float32."""
+"""Number of mostly zero rotation blocks that are expanded to dense at a time: 2 MiB in float32."""
 
 _SIGN_BYTES = MAX_BLOCK // 8
 
@@ -85,14 +85,14 @@ Bytes = npt.NDArray[np.uint8]
 
 @dataclass(frozen=True)
 class MaskedForm:
-    """Serialiser and parser of the `MaskedDrive` payload format, for one vector layout and one round's `Drive`."""
+    """Serialiser and parser of `MaskedDrive` payloads, for one set of array shapes and one round's rotation."""
 
     drive: Drive
     segments: Segments
     dtype: torch.dtype
 
     def write(self, x: Floats, touched: Mask, full: Payload) -> tuple[Scalars, bytes]:
-        """Encode x, shape (d,) in working precision, given the mask of its non-zero segments and its full `Drive` payload."""
+        """Encode x as (header, body), given its plain `Drive` payload ``full`` and the mask of its non-zero row segments."""
         occupancy = self.segments.occupancy(touched)
         sent, sparse = occupancy > 0, self._sparse(occupancy)
         entries = self._entries(x, touched, sparse) if sparse.size else b""
@@ -103,13 +103,13 @@ class MaskedForm:
         return (*full.scalars, len(mask), bool(entries)), b"".join([mask, *tables, entries])
 
     def touched(self, payload: Payload) -> Mask:
-        """Parse the payload's mask of non-zero segments. Raise `WireError` if its encoding is not canonical."""
+        """Parse the payload's mask of the row segments that are non-zero. Raise `WireError` unless it is canonical."""
         if (length := int(payload.scalars[3])) > len(payload.body):
             raise WireError(f"the mask must be at most {len(payload.body)} bytes, got {length}")
         return read_mask(payload.body[:length], len(self.segments))
 
     def expand(self, payload: Payload, touched: Mask) -> Payload:
-        """Expand a masked payload into a full `Drive` payload, not yet validated. Raise `WireError` if it is malformed."""
+        """Fill in the blocks that a masked payload omits, giving an unvalidated `Drive` payload; `WireError` if malformed."""
         *scalars, length, has_entries = payload.scalars
         rest, occupancy = payload.body[int(length) :], self.segments.occupancy(touched)
         size = self.drive.body_size(payload.size, self.dtype)
@@ -158,9 +158,10 @@ class MaskedForm:
         return body
 
     def _tables(self, body: Bytes, sent: Mask) -> list[tuple[Bytes, Mask]]:
-        """Split a `Drive` body into four views with one row per chunk, each paired with the mask of its rows that are sent.
+        """Split a `Drive` body into four views, each paired with a mask of its rows that are ``sent``.
 
-        The views are the full chunks' scales, the last chunk's scales, the full chunks' signs and the last chunk's signs.
+        A row covers `MAX_BLOCK` coordinates or the shorter remainder. The views are the full blocks' scales, the remainder's
+        scales, the full blocks' signs and the remainder's signs.
         """
         full, width = self._d // MAX_BLOCK, self.dtype.itemsize
         first_sign = len(block_sizes(self._d)) * width
@@ -173,7 +174,10 @@ class MaskedForm:
         ]
 
     def _entries(self, x: Floats, touched: Mask, sparse: Integers) -> bytes:
-        """Encode the sparse chunks' touched entries with 4-bit `Eden`. Return no bytes if their rotation could overflow."""
+        """Encode the few non-zero rows of mostly zero blocks with 4-bit `Eden`; no bytes if their rotation could overflow.
+
+        ``sparse`` holds the indices of these blocks, and ``touched`` marks the non-zero row segments of x.
+        """
         entries = self.segments.runs(touched & np.isin(self.segments.chunks, sparse)).gather(x)
         fits = array_norm(entries) < min(COMFORTABLE[1], self._largest_scale / 2)
         return self._entry_coder.compress(torch.from_numpy(entries)).body if fits else b""
@@ -187,7 +191,10 @@ class MaskedForm:
         return as_numpy(coder.decode(payload))
 
     def _signs_of(self, entries: Floats, touched: Mask, sparse: Integers) -> Iterator[tuple[Integers, Bytes, Tensor]]:
-        """Quantise the sparse chunks' entries with `Drive`, and yield batches of (chunk indices, sign bitmaps, scales)."""
+        """Rebuild the mostly zero blocks at the indices ``sparse`` from their ``entries``, and quantise them with `Drive`.
+
+        ``touched`` marks the row segments that the entries fill. Yields batches of (block indices, sign bitmaps, scales).
+        """
         buffer = np.zeros(min(_BATCH, sparse.size) * MAX_BLOCK, entries.dtype)
         for start in range(0, sparse.size, _BATCH):
             chunks = sparse[start : start + _BATCH]
@@ -202,7 +209,7 @@ class MaskedForm:
             yield chunks, bitmaps, scales
 
     def _quantise(self, blocks: Floats, chunks: Integers) -> tuple[Bytes, npt.NDArray[np.float64]]:
-        """Return the signs and scales of `Drive` for full chunks, shape (k, MAX_BLOCK)."""
+        """Return the `Drive` sign bitmaps and scales of k blocks, shape (k, MAX_BLOCK), whose indices are ``chunks``."""
         with np.errstate(over="ignore", invalid="ignore"):
             bitmaps, sums = pack_blocks(blocks, chunks, self.drive.seed, self.drive.round_)
             return bitmaps, squares(blocks) / np.where(sums > 0, sums, 1.0) if self.drive.unbiased_scale else sums / MAX_BLOCK
@@ -231,7 +238,7 @@ class MaskedDrive(AsValues):
     round's shared basis, and norms, inner products, sums and coordinate-wise rules work on its packed bits.
 
     A rotation spreads its rounding error over a whole block, also over rows of zeros. Therefore a reply has a mask M of the
-    segments that it touches. Alone it decodes to Q(x) = M u, and an aggregate is masked by the union of its replies' masks: a
+    rows that it touches. Alone it decodes to Q(x) = M u, and an aggregate is masked by the union of its replies' masks: a
     frozen array, and a row that none of them touched, get exact zeros. A zero inside a touched row is an ordinary value.
 
     *Guarantee.* M x = x, so ||M u - x|| <= ||u - x||: the mask loses nothing (`delta_of`). Filters see the same u that are
@@ -261,11 +268,11 @@ class MaskedDrive(AsValues):
     exact_size = False
 
     def delta(self, d: int) -> float | None:
-        """Return `delta_of` for a flat vector of d coordinates."""
+        """Return the guaranteed contraction factor for a flat vector of d coordinates; None with the unbiased scale."""
         return self.delta_of((d,))
 
     def delta_of(self, shape: Sequence[int]) -> float | None:
-        """Return the delta of `Drive`, or 1/4 if the model can have sparse chunks, which are quantised twice.
+        """Return the contraction factor of `Drive`, or 1/4 if a block can be mostly zero, as such blocks are quantised twice.
 
         The first rounding is a projection that loses a share e <= 0.0285 (`Eden`), and `Drive` loses half of the rest at most.
         By the triangle inequality both lose at most (sqrt(e) + sqrt((1 - e) / 2))^2 < 3/4, in expectation.
@@ -291,11 +298,11 @@ class MaskedDrive(AsValues):
         return {_PLAIN: self.values, _NON_ZEROS: self._non_zeros, _MASKED: self}[len(payload.scalars)], payload
 
     def body_size_of(self, shape: Sequence[int], dtype: torch.dtype) -> int:
-        """Return the largest body size in bytes: a full `Drive` body, plus one mask bit per segment."""
+        """Return the largest body size in bytes: a full `Drive` body, plus one mask bit per row and block that it overlaps."""
         return self.values.body_size_of(shape, dtype) + packed_size(len(self._segments(tuple(shape))))
 
     def check(self, payload: Payload) -> None:
-        """Validate the mask's encoding and the body length, then apply `Drive.check` to the expanded payload."""
+        """Validate the row mask and the body length, then fill in the omitted blocks and apply `Drive.check`."""
         if len(payload.scalars) == _NON_ZEROS:
             self._non_zeros.check(payload)
         else:
@@ -304,20 +311,20 @@ class MaskedDrive(AsValues):
     # -- one vector -------------------------------------------------------------------------------------------------------
 
     def encode_array(self, array: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
-        """Pack the signs and, unless all segments are touched, the mask."""
+        """Encode with `Drive`. If parts of the update are all zero, add a mask of the non-zero rows and omit empty blocks."""
         full, x = self.values.compress(array), as_numpy(array.reshape(-1))
         touched = self._segments(full.shape).touched(x)
         return (full.scalars, full.body) if touched.all() else self._form(full).write(x, touched, full)
 
     def decode(self, payload: Payload) -> Tensor:
-        """Return the decoded `Drive` vector with its untouched rows set to zero."""
+        """Decode with `Drive`, then restore exact zeros in the rows that were all zero before compression."""
         if len(payload.scalars) == _NON_ZEROS:
             return self._non_zeros.decode(payload)
         u = self.values.decode(self._shared(payload))
         return self._masked(u.to(working_dtype(u.dtype)), [payload]).to(u.dtype)
 
     def reader(self, payload: Payload) -> Reader | None:
-        """Return a function that decodes a coordinate range, with untouched rows set to zero."""
+        """Return a function that decodes a coordinate range, keeping all-zero rows zero; None if `Drive` cannot seek."""
         if len(payload.scalars) == _NON_ZEROS:
             return self._non_zeros.reader(payload)
         unmasked, untouched = self.values.reader(self._shared(payload)), self._untouched([payload])
@@ -331,24 +338,24 @@ class MaskedDrive(AsValues):
         return aligned(read, MAX_BLOCK, payload.size)
 
     def unmasked(self, payload: Payload) -> Floats:
-        """Return the decoded vector before the row mask is applied. Norms and inner products refer to this vector."""
+        """Decode without clearing the quantisation noise in all-zero rows. Norms and inner products refer to this vector."""
         earlier = len(payload.scalars) == _NON_ZEROS
         return as_numpy(self.decode(payload) if earlier else self.values.decode(self._shared(payload)))
 
     def subtract(self, rows: Tensor, payloads: Sequence[Payload]) -> None:
-        """Turn each row x into its residual in place: subtract the unmasked vector, then zero the untouched segments."""
+        """Subtract each decoded payload from its update in ``rows``, in place. The residual is zero in all-zero model rows."""
         self.values.subtract(rows, [self._shared(payload) for payload in payloads])
         for row, payload in zip(rows, payloads, strict=True):
             self._masked(row, [payload])
 
     def norm(self, payload: Payload, order: float = 2) -> float:
-        """Return the norm of the unmasked vector, which bounds the reply's contribution to an aggregate."""
+        """Return the decoded norm, including the noise in all-zero rows. It bounds the reply's contribution to a sum."""
         if len(payload.scalars) == _NON_ZEROS:
             return self._non_zeros.norm(payload, order)
         return self.values.norm(self._shared(payload), order)
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
-        """Return the bounds of `Drive` on ||x||_q, or (0, inf) if the payload has sparse chunks, which were quantised twice."""
+        """Return `Drive`'s bounds on the original vector's norm; (0, inf) if mostly zero blocks were quantised twice."""
         if len(payload.scalars) == _NON_ZEROS:
             return self._non_zeros.norm_bounds(payload, order)
         if len(payload.scalars) == _MASKED and payload.scalars[-1]:
@@ -358,7 +365,7 @@ class MaskedDrive(AsValues):
     # -- the replies of a round -------------------------------------------------------------------------------------------
 
     def accumulate(self, out: Tensor, payloads: Sequence[Payload], weights: Sequence[float]) -> None:
-        """Add the weighted sum of the unmasked vectors to ``out``, except in rows that no reply of non-zero weight touches."""
+        """Add the weighted sum to ``out``, leaving unchanged the rows that are zero in every update of non-zero weight."""
         current, earlier = _by_form(payloads)
         if counted := [i for i in current if weights[i]]:
             untouched = self._untouched([payloads[i] for i in counted])
@@ -372,7 +379,7 @@ class MaskedDrive(AsValues):
         self._non_zeros.accumulate(out, [payloads[i] for i in earlier], [weights[i] for i in earlier])
 
     def _sums(self, shared: Sequence[Payload], weights: Sequence[float], like: Tensor) -> Iterable[tuple[slice, Floats]]:
-        """Return the weighted sum as (coordinates, values) parts; one part if a `Drive` subclass overrides ``accumulate``."""
+        """Return the weighted sum of `Drive` payloads as (coordinates, values) slices; one if a subclass has its own sum."""
         if type(self.values).accumulate is Drive.accumulate:
             return self.values.sums(shared, weights, like.numpy().dtype)
         total = torch.zeros_like(like)
@@ -382,7 +389,7 @@ class MaskedDrive(AsValues):
     def inner_products(
         self, payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None = None
     ) -> npt.NDArray[np.float64]:
-        """Return the unmasked vectors' Gram matrix from their sign bits. Legacy `NonZeros` payloads are decoded instead."""
+        """Return the Gram matrix from the sign bits, ignoring the row masks. Legacy `NonZeros` payloads are decoded instead."""
         current, earlier = _by_form(payloads)
         if chosen is not None or not earlier:
             return self.values.inner_products([self._shared(payload) for payload in payloads], chosen)
@@ -391,7 +398,7 @@ class MaskedDrive(AsValues):
         return mixed_products(self, payloads, current)
 
     def dot(self, payloads: Sequence[Payload], x: Tensor) -> npt.NDArray[np.float64]:
-        """Return each unmasked vector's inner product with x, computed from the sign bits."""
+        """Return each payload's inner product with x, computed from the sign bits, ignoring the row mask."""
         current, earlier = _by_form(payloads)
         products = np.zeros(len(payloads))
         products[current] = self.values.dot([self._shared(payloads[i]) for i in current], x)
@@ -399,7 +406,7 @@ class MaskedDrive(AsValues):
         return products
 
     def columns(self, payloads: Sequence[Payload]) -> Columns:
-        """Return `Columns` of signs and scales in the shared basis, unless most payloads use the legacy `NonZeros` format."""
+        """Return a view for coordinate-wise aggregation: rotated signs and scales, unless most are legacy `NonZeros`."""
         current, earlier = _by_form(payloads)
         if len(earlier) > len(current):
             return super().columns(payloads) if current else self._non_zeros.columns(payloads)
@@ -409,7 +416,7 @@ class MaskedDrive(AsValues):
     # -- derived values, cached in the payload ----------------------------------------------------------------------------
 
     def _shared(self, payload: Payload) -> Payload:
-        """Return the unmasked vector as a plain `Drive` payload in the round's shared basis. The result is cached."""
+        """Convert a payload to a plain `Drive` payload with the round's shared rotation and no row mask, and cache it."""
         if len(payload.scalars) == _PLAIN:
             return payload
         if "shared" not in payload.notes:
@@ -429,13 +436,13 @@ class MaskedDrive(AsValues):
         return cast("Mask", payload.notes["touched"])
 
     def _untouched(self, payloads: Sequence[Payload]) -> Mask | None:
-        """Return the mask of the segments that no payload touches; None if any payload is plain `Drive`, which touches all."""
+        """Return a mask of the row segments that are zero in all updates; None if one is plain `Drive`, which has no mask."""
         if any(len(payload.scalars) == _PLAIN for payload in payloads):
             return None
         return ~functools.reduce(np.logical_or, map(self._touched, payloads))
 
     def _masked(self, x: Tensor, payloads: Sequence[Payload]) -> Tensor:
-        """Zero the segments of x that no payload touches, in place, and return x. It must be in working precision."""
+        """Zero x (float32 or float64) in place in the model rows that are zero in all these updates, and return it."""
         if (untouched := self._untouched(payloads)) is not None:
             self._segments(payloads[0].shape).runs(untouched).clear(x.numpy())
         return x
@@ -459,6 +466,6 @@ class MaskedDrive(AsValues):
 
 
 def _by_form(payloads: Sequence[Payload]) -> tuple[list[int], list[int]]:
-    """Return the indices of the payloads in the shared basis, and of those in the legacy `NonZeros` format."""
+    """Split the payloads' indices by wire format: (plain or masked `Drive`, legacy `NonZeros`)."""
     earlier = [len(payload.scalars) == _NON_ZEROS for payload in payloads]
     return [i for i, old in enumerate(earlier) if not old], [i for i, old in enumerate(earlier) if old]

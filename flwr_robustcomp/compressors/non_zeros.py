@@ -54,7 +54,7 @@ class AsValues(Composed, ShapeAware):
         return replace(self, shapes=tuple(map(tuple, shapes)))  # type: ignore[type-var]
 
     def delta(self, d: int) -> float | None:
-        """Return the inner compressor's delta for d coordinates. It also holds for fewer entries."""
+        """Return the inner compressor's contraction factor for d coordinates, or None. It also holds for fewer entries."""
         return self.values.delta(d)
 
     def omega(self, d: int) -> float | None:
@@ -86,10 +86,10 @@ class OneSupport:
 
 
 def joined(payloads: Sequence[Payload], rows: Callable[[Sequence[Payload]], Tensor], groups: Iterable[OneSupport]) -> Columns:
-    """Merge groups of vectors with equal support into one `Columns`. Vectors in no group are zero.
+    """Merge groups of updates, each with its own support, into one view for coordinate-wise aggregation.
 
     If all vectors share a support, the result covers only that support. Otherwise it covers all coordinates: as ternary bitmaps
-    if each vector is signs times one scale, else as dense rows decoded by ``rows``.
+    if each vector is signs times one scale, else as dense rows decoded by ``rows``. Vectors in no group are zero.
     """
     rest = iter(groups)  # one mask at a time is in memory
     first = list(itertools.islice(rest, 1))
@@ -100,7 +100,7 @@ def joined(payloads: Sequence[Payload], rows: Callable[[Sequence[Payload]], Tens
 
 
 def _behind(entries: Columns, mask: npt.NDArray[np.bool_]) -> Columns:
-    """Return ``entries`` with a ``to_model`` that scatters a result from the support ``mask`` into a full-length vector."""
+    """Return a copy of ``entries``, vectors restricted to ``mask``, that scatters aggregates back to full length."""
 
     def to_model(vector: Tensor) -> Tensor:
         dense = torch.zeros(mask.size, dtype=vector.dtype)
@@ -111,7 +111,7 @@ def _behind(entries: Columns, mask: npt.NDArray[np.bool_]) -> Columns:
 
 
 def signs_among_zeros(groups: Iterable[OneSupport], m: int, d: int) -> Signs | None:
-    """Merge the groups into m ternary vectors of d coordinates; None unless each vector is unrotated signs of one scale."""
+    """Expand sign vectors from their supports to m ternary vectors of length d; None unless all are unrotated, of one scale."""
     zeros = bytes(packed_size(d))
     scales, plus, minus = np.zeros((m, 1)), [zeros] * m, [zeros] * m
     for group in groups:
@@ -125,7 +125,7 @@ def signs_among_zeros(groups: Iterable[OneSupport], m: int, d: int) -> Signs | N
 
 
 def after_signs(rows: Iterable[npt.NDArray[np.floating]], signs: Signs) -> Signs:
-    """Pack dense ternary rows (-c, 0, c), and prepend them to ``signs``, which must have one scale per vector."""
+    """Bit-pack dense rows with entries in {-c, 0, c}, and prepend them to the batch ``signs`` (one scale per vector)."""
     scales, plus, minus = zip(*(([np.abs(row).max()], pack_bits(row > 0), pack_bits(row < 0)) for row in rows), strict=True)
     return Signs(np.concatenate([scales, signs.scales]), signs.sizes, [*plus, *signs.plus], [*minus, *_minus(signs)])
 
@@ -147,7 +147,7 @@ def _spread(bitmap: bytes, places: npt.NDArray[np.intp] | None, d: int) -> bytes
 
 _LENGTH = "<I"
 _COUNTED = 4096
-"""Spacing in coordinates of the prefix counts of non-zero entries that `NonZeros.reader` uses to seek."""
+"""`NonZeros.reader` stores a running count of non-zero entries every this many coordinates, so that it can seek."""
 
 _Group = tuple[list[int], npt.NDArray[np.bool_] | None, Compressor, list[Payload]]
 
@@ -235,7 +235,7 @@ class NonZeros(AsValues):
         return cls(inner[0].from_payload(scalars[1:], body[int(scalars[0]) :], inner[1:]))
 
     def body_size_of(self, shape: Sequence[int], dtype: torch.dtype) -> int:
-        """Return the largest body size in bytes: the encoded support plus the inner compressor's body."""
+        """Return the largest body size in bytes: the encoded non-zero positions plus the inner compressor's body."""
         return largest_support(self._arrays(tuple(shape))) + self.values.largest_body_size(math.prod(shape), dtype)
 
     # -- packing ----------------------------------------------------------------------------------------------------------
@@ -280,12 +280,12 @@ class NonZeros(AsValues):
         fitted.check(inner)
 
     def norm(self, payload: Payload, order: float = 2) -> float:
-        """Return ||Q(x)||_q, computed by the inner compressor from the non-zero entries."""
+        """Return the decoded vector's norm, computed by the inner compressor from the non-zero entries."""
         inner = self._inner(payload)
         return self._fitted(inner.size, payload.size).norm(inner, order) if inner.size else 0.0
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
-        """Return the inner compressor's bounds on ||x||_q; (0, 0) for a zero vector."""
+        """Return the inner compressor's lower and upper bounds on the original vector's norm; (0, 0) for a zero vector."""
         inner = self._inner(payload)
         return self._fitted(inner.size, payload.size).norm_bounds(inner, order) if inner.size else (0.0, 0.0)
 
@@ -306,7 +306,7 @@ class NonZeros(AsValues):
     def inner_products(
         self, payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None = None
     ) -> npt.NDArray[np.float64]:
-        """Return the Gram matrix. Payloads with the majority's support use the inner compressor; the others are decoded."""
+        """Return the Gram matrix. Payloads with the majority's non-zero positions stay compressed; others are decoded."""
         if not payloads:
             return np.zeros((0, 0))
         support, usual = max(self._by_support(payloads).items(), key=lambda group: len(group[1]))
@@ -331,12 +331,12 @@ class NonZeros(AsValues):
         return gram
 
     def _among_zeros(self, payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None) -> npt.NDArray[np.float64]:
-        """Return the Gram matrix over all d coordinates: from ternary bitmaps for sign compressors, else from dense rows."""
+        """Return the Gram matrix of the full-length vectors: from bitmaps if they are scaled signs, else by decoding."""
         signs = signs_among_zeros(self._columns(payloads), len(payloads), payloads[0].size)
         return dense_products(self.decompress_rows, payloads, chosen) if signs is None else sign_products(signs, chosen)
 
     def _rows_on(self, mask: npt.NDArray[np.bool_] | None, support: bytes, payloads: Sequence[Payload]) -> Tensor:
-        """Decode k payloads restricted to one support, shape (k, n). ``support`` is the encoded form of ``mask``."""
+        """Decode k payloads at the n positions in ``mask`` (None for all), shape (k, n). ``support`` is the encoded mask."""
 
         def row(payload: Payload) -> Tensor:
             if payload.body[: int(payload.scalars[0])] == support:
@@ -347,7 +347,7 @@ class NonZeros(AsValues):
         return torch.stack([row(payload) for payload in payloads])
 
     def _entries(self, payload: Payload) -> Entries:
-        """Return the entries kept by a sparse inner compressor, with their positions in the full vector."""
+        """Return the positions in the full vector, and the values, of the entries that a sparsifying inner compressor kept."""
         for _, mask, q, (inner,) in self._groups([payload]):
             positions, values = cast("Sparsified", q).entries(inner)
             return positions if mask is None else np.flatnonzero(mask)[positions], values
@@ -365,7 +365,7 @@ class NonZeros(AsValues):
         return joined(payloads, self.decompress_rows, self._columns(payloads))
 
     def reader(self, payload: Payload) -> Reader | None:
-        """Return a function that decodes a coordinate range by scattering the inner compressor's entries onto the support."""
+        """Return a function that decodes a coordinate range; None if the inner compressor can only decode whole vectors."""
         inner, d = self._inner(payload), payload.size
         if not inner.size or isinstance(self.values, Sparsified):
             return entries_reader(*self._entries(payload))
@@ -418,7 +418,7 @@ class NonZeros(AsValues):
             super().subtract(rows, payloads)
 
     def encode_array(self, array: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
-        """Pack the support and the entries on it."""
+        """Encode the positions of the non-zero entries, and compress these entries with the inner compressor."""
         flat = array.reshape(-1)
         mask = as_numpy(flat) != 0
         if (count := int(np.count_nonzero(mask))) == (d := mask.size):
@@ -471,7 +471,7 @@ class NonZeros(AsValues):
 
 
 def mixed_products(compressor: Compressor, payloads: Sequence[Payload], usual: Sequence[int]) -> npt.NDArray[np.float64]:
-    """Return the Gram matrix of payloads in mixed formats. Those at the indices ``usual`` are multiplied without decoding.
+    """Return the Gram matrix of payloads in mixed formats. Those at the indices ``usual`` share one and are not decoded.
 
     Every other payload costs two decodings and m inner products.
     """

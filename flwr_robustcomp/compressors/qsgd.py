@@ -125,7 +125,7 @@ class QSGD(Compressor):
 
     @property
     def unbiased(self) -> bool:
-        """Whether E[Q(x)] = x, which holds unless ``contraction`` is set."""
+        """Whether E[Q(x)] = x, which holds unless the ``contraction`` option scales the result down."""
         return not self.contraction
 
     def omega(self, d: int) -> float:
@@ -134,7 +134,10 @@ class QSGD(Compressor):
         return min(n / (4 * self.levels**2), math.sqrt(n) / self.levels)
 
     def delta(self, d: int) -> float | None:
-        """Return delta in expectation: 1 - ((c - 1)^2 + omega) / c^2 for the contraction's divisor c, else 1 - omega if > 0."""
+        """Return the contraction factor, in expectation; None if Q is unbiased and its variance factor omega is 1 or more.
+
+        It is 1 - ((c - 1)^2 + omega) / c^2, where c is the divisor that the ``contraction`` option applies, or 1 without it.
+        """
         omega = self.omega(d)
         if self.contraction:
             c = float(self._divisors(in_bucket(d, self.bucket))[0])
@@ -183,7 +186,7 @@ class QSGD(Compressor):
         return array_norm(units * {1: m.sums, 2: np.sqrt(m.squares), math.inf: m.peaks}[order], order)
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
-        """Bound ||x||_q by the l2 norms of the buckets of n entries: within sqrt(n) above them for l1, and below for l_inf."""
+        """Return lower and upper bounds on the norm of the uncompressed vector, from the l2 norms sent for its buckets."""
         high = self._norms(payload)
         low, roots = self._least(high, payload.dtype), np.sqrt(bucket_sizes(payload.size, self.bucket))
         low, high = {1: (low, high * roots), 2: (low, high), math.inf: (low / roots, high)}[order]
@@ -219,7 +222,7 @@ class QSGD(Compressor):
         return out.to(payload.dtype)
 
     def reader(self, payload: Payload) -> Reader | None:
-        """Return a function that decodes a coordinate range from its levels."""
+        """Return a function that decodes a coordinate range; None if the levels' entropy coding does not allow seeking."""
         d, dtype = payload.size, payload.dtype
         units: Floats = self._units(self._norms(payload), d).astype(np.float64 if dtype == torch.float64 else np.float32)
         return self._form.reader(payload.body, self._norms_size(d, dtype), d, units, self.bucket)
@@ -230,7 +233,7 @@ class QSGD(Compressor):
         return units / self._divisors(d) if self.contraction else units
 
     def _divisors(self, d: int) -> npt.NDArray[np.float64]:
-        """Return each bucket's contraction divisor, shape (buckets,). The wire format fixes this formula."""
+        """Return the number by which the ``contraction`` option divides each bucket. The wire format fixes the formula."""
         sizes = bucket_sizes(d, self.bucket)
         return 1 + np.minimum(sizes / self.levels**2, np.sqrt(sizes) / self.levels)
 
@@ -277,7 +280,7 @@ class QSGD(Compressor):
         return up.astype(np.float64)
 
     def _least(self, norms: npt.NDArray[np.float64], dtype: torch.dtype) -> npt.NDArray[np.float64]:
-        """Return a lower bound on each bucket's true norm, given the transmitted norms from `_rounded_up`."""
+        """Return a lower bound on each bucket's true norm, given the transmitted norms, which may have been rounded up."""
         if self.bucket is None or working_dtype(dtype) == torch.float64:
             return norms
         return np.nextafter(norms.astype(np.float32), np.float32(0)).astype(np.float64)

@@ -88,12 +88,12 @@ class RandomK(Sparsified):
 
     @property
     def randomized(self) -> bool:  # type: ignore[override]
-        """Whether compression needs a random generator, as it does unless the positions are ``shared``."""
+        """Whether compression needs a random generator. It does not if all nodes derive the same positions from a seed."""
         return not self.shared
 
     @property
     def pointwise(self) -> bool:
-        """False: `delta` holds only in expectation over the positions, shared or not."""
+        """False: the compression error bound (`delta`) holds only in expectation over the random positions."""
         return False
 
     @property
@@ -108,7 +108,7 @@ class RandomK(Sparsified):
         require(not (self.shared and self.legacy_draws), "legacy_draws", True, "false where the choice is shared")
 
     def for_round(self, round_: int) -> Self:
-        """Return this compressor with the given round's shared positions; ``self`` if they are not ``shared``."""
+        """Return this compressor set to the round, which seeds the positions if all nodes share them; otherwise ``self``."""
         return self._with("round_", round_) if self.shared else self
 
     @classmethod
@@ -117,7 +117,7 @@ class RandomK(Sparsified):
         return cls(k=int(scalars[0]), unbiased=bool(int(scalars[1]) & _UNBIASED))
 
     def delta(self, d: int) -> float | None:
-        """Return k/d, or 2 - d/k for the unbiased form where positive; in expectation."""
+        """Return the contraction factor, in expectation: k/d, or if unbiased 2 - d/k, which becomes None unless positive."""
         k = self.kept(d)
         if not self.unbiased:
             return k / d
@@ -153,7 +153,7 @@ class RandomK(Sparsified):
         return vector_norm(self._values(payload), order)
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
-        """Return bounds on ||x||_q: the norm of the kept entries, and infinity because the dropped entries are unknown."""
+        """Return bounds on the original vector's norm: that of the kept entries, and infinity, as the others are unknown."""
         return vector_norm(values_from_bytes(payload.body, payload.dtype), order), float("inf")
 
     def sign_counts(self, payload: Payload) -> SignCounts:

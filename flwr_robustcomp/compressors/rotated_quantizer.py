@@ -90,7 +90,7 @@ class RotatedQuantizer(Rotated):
 
     @property
     def unbiased(self) -> bool:
-        """Whether E[Q(x)] = x, which holds for every rotation unless ``contraction`` is set."""
+        """Whether E[Q(x)] = x, which holds for every rotation unless the ``contraction`` option scales the result down."""
         return not self.contraction
 
     def omega(self, d: int) -> float:
@@ -98,7 +98,7 @@ class RotatedQuantizer(Rotated):
         return self._omega(largest_block(d))
 
     def delta(self, d: int) -> float | None:
-        """Return 1/(1 + omega), or 1 - omega for the unbiased form where positive; in expectation."""
+        """Return the contraction factor 1/(1 + omega), for variance factor omega; if unbiased, 1 - omega, or None if <= 0."""
         omega = self.omega(d)
         if self.contraction:
             return 1 / (1 + omega)
@@ -126,13 +126,13 @@ class RotatedQuantizer(Rotated):
         self._check_range(payload, largest)
 
     def norm(self, payload: Payload, order: float = 2) -> float:
-        """Return ||Q(x)||_q; for q = 2 without rotating back."""
+        """Return the norm of the decoded vector. The l2 norm is computed without inverting the rotation."""
         if order != 2:
             return super().norm(payload, order)
         return array_norm(self._rotated(payload))
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
-        """Return bounds on ||x||_q. Each rotated entry lay within one step of its level, and within its block's range."""
+        """Return bounds on the original vector's norm: rounding moved each rotated entry by at most one quantisation step."""
         d = payload.size
         sizes = self._sizes(d)
         low, high = (np.repeat(side.astype(np.float64), sizes) for side in self._extremes(payload).T)
@@ -144,7 +144,7 @@ class RotatedQuantizer(Rotated):
         return {1: (least, most * root), 2: (least, most), math.inf: (least / root, most)}[order]
 
     def accumulate(self, out: Tensor, payloads: Sequence[Payload], weights: Sequence[float]) -> None:
-        """Add levels in the rotated basis, and rotate back once."""
+        """Add the weighted sum to ``out``: sum in the rotated basis, and invert the rotation once."""
         if not payloads:
             return
         total = np.zeros(out.numel(), out.numpy().dtype)
@@ -185,7 +185,7 @@ class RotatedQuantizer(Rotated):
         return self._rotated_reader(payload)(0, payload.size)
 
     def _rotated_reader(self, payload: Payload) -> Reader:
-        """Return a reader of R Q(x), for ranges that begin at a multiple of `MAX_BLOCK` and end with a block."""
+        """Return a function that decodes a range, still rotated. It must start at a multiple of `MAX_BLOCK` and end a block."""
         sizes = self._sizes(payload.size)
         shrink = np.array([1.0 + self._omega(size) for size in sizes]) if self.contraction else np.ones(len(sizes))
         low, step = self._ladder(payload)

@@ -1,4 +1,4 @@
-"""One-bit compressors: plain signs (the paper's C_normless) and signs scaled by the mean magnitude (C_norm)."""
+"""One-bit compressors: plain signs, which lose the update's magnitude, and signs scaled by its mean magnitude."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class _ScaledSigns(Compressor):
 
     @property
     def wants_non_zeros(self) -> bool:
-        """Whether to wrap this compressor in `NonZeros`, so that zeros stay zero. True unless ``plus_zero`` is set."""
+        """Whether to wrap this compressor in `NonZeros`, so that zeros stay zero. False if it is set to send zeros as +1."""
         return not self.plus_zero
 
     def body_size(self, d: int, dtype: torch.dtype) -> int:
@@ -67,7 +67,7 @@ class _ScaledSigns(Compressor):
         return bitmap_counts(payload.body, payload.size) if self._scale(payload) else (0, payload.size, 0)
 
     def accumulate(self, out: Tensor, payloads: Sequence[Payload], weights: Sequence[float]) -> None:
-        """Add weighted, scaled signs; see `accumulate_signs`."""
+        """Add the payloads' weighted sum to ``out``, directly from their sign bits and scales."""
         accumulate_signs(out.numpy(), [p.body for p in payloads], self._scales(payloads) * weights)
 
     def inner_products(
@@ -161,7 +161,7 @@ class Sign(_ScaledSigns):
     embeds_norm: ClassVar[bool] = False
 
     def delta(self, d: int) -> None:
-        """Return None: ||sign(x) - x|| is bounded by no multiple of ||x||."""
+        """Return None, for no contraction factor: ||sign(x) - x|| is bounded by no multiple of ||x||."""
         return None
 
     def check(self, payload: Payload) -> None:
@@ -208,7 +208,7 @@ class L1Sign(_ScaledSigns):
     projects: ClassVar[bool] = True
 
     def delta(self, d: int) -> float:
-        """Return 1/d, attained by a vector with a single non-zero entry."""
+        """Return the worst-case contraction factor 1/d, attained by a vector with a single non-zero entry."""
         return 1.0 / d
 
     def check(self, payload: Payload) -> None:

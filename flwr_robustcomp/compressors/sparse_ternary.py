@@ -91,11 +91,11 @@ class SparseTernary(Sparsified):
         return self.coding == "fixed"
 
     def for_part(self, count: int, d: int) -> SparseTernary:
-        """Return the compressor for a subset of ``count`` of d coordinates. It keeps the same k, capped at ``count``."""
+        """Return the compressor to use when only ``count`` of d entries are compressed: the same k, capped at ``count``."""
         return SparseTernary(k=min(self.kept(d), count), coding=self.coding)
 
     def delta(self, d: int) -> float:
-        """Return min(k/d, 1/k), for every x."""
+        """Return the contraction factor min(k/d, 1/k), which holds for every vector."""
         k = self.kept(d)
         return min(k / d, 1 / k)
 
@@ -125,7 +125,7 @@ class SparseTernary(Sparsified):
         return float(payload.scalars[2]) * root
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
-        """Return bounds on ||x||_q. The k kept entries have mean magnitude mu, and no dropped entry exceeds mu."""
+        """Return bounds on the original vector's norm, given that no dropped entry exceeds the kept ones' mean magnitude."""
         scale, k, d = float(payload.scalars[2]), self.kept(payload.size), payload.size
         total = scale * k
         if order == 1:

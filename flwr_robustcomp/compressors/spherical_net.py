@@ -1,4 +1,4 @@
-"""Block-wise vector quantisation on a net of the unit sphere, below one bit per coordinate (the paper's section 3.1)."""
+"""Block-wise vector quantisation with a codebook of unit vectors, below one bit per coordinate (the paper's section 3.1)."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _Floats = npt.NDArray[np.floating]
 
 @functools.lru_cache(maxsize=16)
 def net_directions(seed: int, bits: int, size: int) -> npt.NDArray[np.float64]:
-    """Return the codebook's unit vectors v in R^size; the net consists of all +v and -v.
+    """Return the unit vectors v in R^size that define the codebook, which consists of all +v and -v.
 
     The shape is (2**(bits - 1), size), or (1, 1) for size 1. The standard basis comes first, then normalised rows of
     `randomness.integer_gaussians(seed)`. Any language with IEEE arithmetic reproduces these numbers exactly.
@@ -118,7 +118,7 @@ class SphericalNet(Compressor):
         return cls(block=block, bits=bits, seed=seed)
 
     def delta(self, d: int) -> float:
-        """Return delta = 1 / (number of blocks * block length), which holds for every x."""
+        """Return the contraction factor 1 / (number of blocks * block length), which holds for every vector."""
         return 1.0 / (self._blocks(d) * min(self.block, d))
 
     def body_size(self, d: int, dtype: torch.dtype) -> int:
@@ -150,7 +150,7 @@ class SphericalNet(Compressor):
         return scale * float(np.linalg.norm(self._point_norms(payload, order), ord=order))
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
-        """Return bounds on ||x||_q from S = sum_b <x_b, v_b>, which equals the scale times the number of blocks.
+        """Return bounds on the original vector's norm from S = sum_b <x_b, v_b>, the scale times the number of blocks.
 
         Block x_b has the codebook point v_b. From above, <x_b, v_b> >= ||x_b||_inf: ||x||_inf <= S, ||x||_2 <= S sqrt(b),
         ||x||_1 <= S b. From below by Hoelder's inequality, S <= ||x||_q ||(v_1, ..., v_n)||_p with 1/p + 1/q = 1.

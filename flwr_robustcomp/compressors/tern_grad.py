@@ -126,7 +126,7 @@ class TernGrad(Compressor):
 
     @property
     def unbiased(self) -> bool:
-        """Whether E[Q(x)] = x, which holds unless ``contraction`` or ``clip`` is set."""
+        """Whether E[Q(x)] = x, which holds unless the result is scaled down (``contraction``) or the input clipped."""
         return not self.contraction and self.clip is None
 
     def omega(self, d: int) -> float:
@@ -134,7 +134,11 @@ class TernGrad(Compressor):
         return (math.sqrt(in_bucket(d, self.bucket)) - 1) / 2
 
     def delta(self, d: int) -> float | None:
-        """Return the expected delta: min(1, clip/sqrt(n)) / (1 + omega) for buckets of n; if unbiased, 1 - omega or None."""
+        """Return the contraction factor, in expectation, or None if there is none.
+
+        Let omega be the variance factor for buckets of n entries. The ``contraction`` option gives 1 / (1 + omega), times
+        min(1, clip / sqrt(n)) if entries are clipped. Without either option it is 1 - omega, if that is positive.
+        """
         omega = self.omega(d)
         if self.contraction:
             root = math.sqrt(in_bucket(d, self.bucket))
@@ -178,7 +182,7 @@ class TernGrad(Compressor):
         return array_norm(self._scales(payload) * roots, order)
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
-        """Return bounds on ||x||_q from the scales, which give each bucket's largest magnitude or its clipping threshold."""
+        """Return bounds on the original vector's norm from the scales: each bucket's largest magnitude, after any clipping."""
         sizes = bucket_sizes(payload.size, self.bucket)
         s, roots = self._scales(payload), np.sqrt(sizes)
         if self.contraction:
@@ -241,7 +245,7 @@ class TernGrad(Compressor):
         return (*self._words, float(scales[0])), others + self._form.write(levels)
 
     def reader(self, payload: Payload) -> Reader | None:
-        """Return a function that decodes a coordinate range from its ternary symbols."""
+        """Return a function that decodes a coordinate range; None if the symbols' entropy coding does not allow seeking."""
         d, dtype = payload.size, payload.dtype
         scales: Floats = self._scales(payload).astype(np.float64 if dtype == torch.float64 else np.float32)
         return self._form.reader(payload.body, self._scales_size(d, dtype), d, scales, self.bucket)

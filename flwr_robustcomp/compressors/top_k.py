@@ -85,17 +85,17 @@ class TopK(Composed, Sparsified):
 
     @property
     def codec(self) -> str:
-        """The codec name on the wire: ``top-k``, followed by ``+`` and the codec of ``values`` unless that is `Identity`."""
+        """The codec name on the wire: ``top-k``, followed by ``+`` and the codec of the kept entries if they are compressed."""
         return f"{self.name}+{self.values.codec}" if self._composed else self.name
 
     @property
     def exact_size(self) -> bool:  # type: ignore[override]
-        """Whether every body has exactly `body_size` bytes. That needs the "fixed" coding and a fixed-size ``values``."""
+        """Whether the body size is constant. That needs "fixed" position coding and a fixed-size encoding of the values."""
         return self.coding == "fixed" and self.values.exact_size
 
     @property
     def keeps_zeros(self) -> bool:  # type: ignore[override]
-        """Whether zeros stay zero. This depends on ``values``, which receives zeros if fewer than k entries are non-zero."""
+        """Whether zeros stay zero. That depends on the compressor of the k kept entries, as these can include zeros."""
         return self.values.keeps_zeros
 
     @classmethod
@@ -114,16 +114,16 @@ class TopK(Composed, Sparsified):
         return not isinstance(self.values, Identity)
 
     def for_round(self, round_: int) -> TopK:
-        """Return this compressor with its inner compressor ``values`` set to the given round."""
+        """Return this compressor with the compressor of the kept entries set to the given round."""
         values = self.values.for_round(round_)
         return self if values is self.values else TopK(self.k, self.ratio, values, self.coding)
 
     def for_part(self, count: int, d: int) -> TopK:
-        """Return the compressor for a subset of ``count`` of d coordinates. It keeps the same k, capped at ``count``."""
+        """Return the compressor to use when only ``count`` of d entries are compressed: the same k, capped at ``count``."""
         return TopK(k=min(self.kept(d), count), values=self.values, coding=self.coding)
 
     def delta(self, d: int) -> float | None:
-        """Return k/d times the delta of ``values`` on k entries."""
+        """Return the contraction factor: k/d times that of the compressor of the k kept entries; None if that has none."""
         k = self.kept(d)
         inner = self.values.delta(k)
         return None if inner is None else k / d * inner
@@ -158,7 +158,7 @@ class TopK(Composed, Sparsified):
         return self.values.norm(self._inner(payload), order)
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
-        """Return bounds on ||x||_q, using the fact that no dropped entry exceeds the smallest kept magnitude."""
+        """Return bounds on the original vector's norm, given that no dropped entry exceeds the smallest kept magnitude."""
         low, high = self.values.norm_bounds(self._inner(payload), order)
         if order == math.inf:
             return low, high
@@ -175,7 +175,7 @@ class TopK(Composed, Sparsified):
         return among_zeros(self.values.sign_counts(self._inner(payload)), payload.size)
 
     def encode(self, flat: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
-        """Pack the positions of the k largest entries, and their values through ``values``."""
+        """Encode the positions of the k largest entries, and compress their values with the inner compressor."""
         d, k = flat.numel(), self.kept(flat.numel())
         index = largest_entries(as_numpy(flat), k)
         return (k, int(self.coding == "entropy")), self._body(

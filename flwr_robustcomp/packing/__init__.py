@@ -33,7 +33,7 @@ __all__ = [
 ]
 
 RARELY_SAMPLED = "robustcomp.rarely-sampled"
-"""Train config key by which a server that samples each node rarely tells clients to use `Packing.unbiased`."""
+"""Train config key by which a server that samples each node rarely asks for unbiased compression instead of error feedback."""
 
 Granularity = Literal["model", "array"]
 """Whether to compress all floating arrays as one vector ("model") or each array separately ("array")."""
@@ -88,7 +88,7 @@ class Packing:
         granularity: Granularity | None = None,
         uncompressed: Sequence[str] | None = None,
     ) -> Self:
-        """Build a packing, with defaults for None. An existing `Packing` is returned unchanged and allows no options."""
+        """Build a `Packing`, with defaults for None. An existing one is returned as it is; further options then raise."""
         given = {"granularity": granularity, "uncompressed": uncompressed}
         given = {name: value for name, value in given.items() if value is not None}
         if not isinstance(compressor, cls):
@@ -107,7 +107,7 @@ class Packing:
 
     @property
     def compressors(self) -> tuple[Compressor, ...]:
-        """All compressors that this packing can apply to an array."""
+        """All compressors that this configuration can apply to an array."""
         choice = self.choice
         return choice.compressors if isinstance(choice, Choice) else (choice,)
 
@@ -118,19 +118,19 @@ class Packing:
 
     @functools.cached_property
     def unbiased(self) -> Packing | None:
-        """A copy with `Drive`'s unbiased scale, which needs no error feedback; None unless the compressor is biased `Drive`."""
+        """A copy with biased `Drive` switched to its unbiased scale, needing no error feedback; None for other compressors."""
         q = self.compressor
         biased = is_instance(q, "Drive") and type(q) is compressors.Drive and q.rotate and not q.unbiased_scale
         return replace(self, compressor=cast("compressors.Drive", q).with_scale(unbiased=True)) if biased else None
 
     @property
     def may_be_unbiased(self) -> bool:
-        """Whether this packing or its `fallback` can switch to the unbiased scale of `Drive`."""
+        """Whether clients can switch to `Drive`'s unbiased scale: true for biased `Drive` and for `Arraywise`, via fallback."""
         return isinstance(self.compressor, Arraywise) or self.unbiased is not None
 
     @functools.cached_property
     def fallback(self) -> Packing:
-        """The packing that clients use unless the server offers `Arraywise`: `Drive` replaces it, and others are unchanged."""
+        """The configuration for a server that does not announce `Arraywise`: `Drive` replaces it; otherwise ``self``."""
         return replace(self, compressor=compressors.Drive()) if isinstance(self.compressor, Arraywise) else self
 
     @functools.cached_property
@@ -144,13 +144,13 @@ class Packing:
         return all(compressor.embeds_norm for compressor in self.compressors)
 
     def layout(self, model: Mapping[str, Tensor]) -> Layout:
-        """Return the model's `Layout`. Consecutive calls with the same names, shapes and dtypes share a cached result."""
+        """Return where each of the model's arrays lies in the flat update. Cached while names, shapes and dtypes stay equal."""
         return shared_layout(model, self.uncompressed)
 
     def spans(self, layout: Layout, round_: int = 0, *, reading: bool = False) -> tuple[Span, ...]:
         """Return the slices of the flat update that are compressed separately in a round, each with its compressor.
 
-        The spans tile [0, d), and their compressors preserve all-zero arrays and rows. ``round_`` seeds shared randomness. Set
+        The slices tile [0, d), and their compressors preserve all-zero arrays and rows. ``round_`` seeds shared randomness. Set
         ``reading`` to get compressors for decoding received payloads (see `keeping_zeros`).
         """
         round_ = round_ if self.changing else 0  # else all rounds have the same vectors, which are then prepared once
@@ -194,7 +194,7 @@ class Packing:
 
 
 _SPANS: dict[bool, OneSlot[tuple[Span, ...]]] = {False: OneSlot(), True: OneSlot()}
-"""Caches of `Packing.spans`, keyed by ``reading``. There are two because a simulation's server and nodes alternate."""
+"""Caches of `Packing.spans`: True for decoding, False for encoding. A simulation's server and nodes alternate between them."""
 
 
 def build_compressor(field: str, component: Component) -> Compressor | Choice:
@@ -226,6 +226,6 @@ def with_own_compressor(fields: Any) -> Any:
 
 
 def reported_norm(strategy: Component) -> float | None:
-    """Return the order of the norm that clients must report to this strategy (Algorithm 1); None if it needs no report."""
+    """Return the order (1, 2 or inf) of the update norm that clients must report to this strategy; None if it needs none."""
     params = strategy.params
     return params.get("norm_order", 2) if params.get("norm") == "reported" else None

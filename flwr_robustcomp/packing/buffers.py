@@ -3,9 +3,9 @@
 PyTorch's statistics are excluded by name (`layout.DEFAULT_UNCOMPRESSED`). This module covers other frameworks and lists of
 arrays without names. A false positive costs the bytes of a vector; a miss can make a variance negative.
 
-An ambiguous list may add a few bias or scale vectors, which then skip the filters too. An empty ``uncompressed`` turns the
-detection off. The downlinks ``replica`` and ``quantised`` round constant tables other than masks, unless ``uncompressed`` names
-them.
+In a list without names, a few bias or scale vectors may be mistaken for statistics, and then skip the Byzantine filters too.
+An empty ``uncompressed`` setting turns the detection off. The lossy downlinks, ``replica`` and ``quantised``, round constant
+tables other than masks, unless ``uncompressed`` names them.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def statistics_of(model: Mapping[str, Tensor | Values]) -> set[str]:
 
 
 def possible_statistics(model: Mapping[str, Tensor | Values]) -> set[str]:
-    """Return every name that `statistics_of` can return for these names and shapes, whatever the values."""
+    """Return the names of all arrays that could be taken for running means or variances, judging by names and shapes alone."""
     return _named_statistics(model).union(*(run for run, _ in _vector_runs(model)))
 
 
@@ -72,7 +72,7 @@ def _named_statistics(model: Mapping[str, Tensor | Values]) -> set[str]:
 
 
 def _vector_runs(model: Mapping[str, Tensor | Values]) -> Iterator[tuple[list[str], bool]]:
-    """Yield each run of consecutive equal-length vectors in a model with numbered arrays, and whether a matrix precedes it."""
+    """If arrays are only numbered, yield (names, whether a matrix precedes them) for each run of equal-length vectors."""
     if len({re.sub(r"\d+(\.running_(mean|var))?", "", name) for name in model}) != 1:
         return
     names, tensors = list(model), list(model.values())
@@ -89,7 +89,10 @@ def _vector_runs(model: Mapping[str, Tensor | Values]) -> Iterator[tuple[list[st
 
 
 def _variances(positive: Sequence[bool], follows_weights: bool) -> list[int]:
-    """Return the indices of likely running variances in a run of vectors, given which are positive. Each follows its mean."""
+    """Return the indices of the likely BatchNorm running variances among consecutive vectors. Each follows its mean.
+
+    ``positive`` says which are non-negative and not all zero; ``follows_weights``, whether a matrix precedes the first.
+    """
     match positive:
         case [_, True, False] if follows_weights:  # a bias, then LayerNorm's scale and shift
             return []

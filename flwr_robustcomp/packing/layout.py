@@ -137,15 +137,15 @@ class Layout:
 
     @functools.cached_property
     def shapes(self) -> tuple[tuple[int, ...], ...]:
-        """Shapes of the compressed arrays."""
+        """Shapes of the arrays that get compressed, in the model's order."""
         return tuple(slot.sides for slot in self.compressed)
 
     def flatten(
         self, arrays: Mapping[str, Tensor], out: Tensor | None = None, *, slots: Sequence[Slot] | None = None
     ) -> Tensor:
-        """Concatenate the compressed arrays into a vector, shape (d,), in working precision. Write to ``out`` if given.
+        """Concatenate the arrays that get compressed into a float32 or float64 vector, shape (d,); into ``out`` if given.
 
-        With consecutive ``slots``, return only their part of the vector.
+        ``slots`` selects consecutive arrays; only their part of the vector is then returned.
         """
         slots = self.compressed if slots is None else slots
         first, stop = slots[0].start, slots[-1].stop
@@ -155,7 +155,7 @@ class Layout:
         return flat
 
     def split(self, flat: Tensor, slots: Sequence[Slot] | None = None) -> dict[str, Tensor]:
-        """Split a flat vector, or the part that covers ``slots``, into named arrays with their original shapes and dtypes."""
+        """Split a flat vector into named arrays of their original shapes and dtypes. ``slots`` lists them if it is partial."""
         slots = self.compressed if slots is None else slots
         first = slots[0].start
         return {s.name: flat[s.start - first : s.stop - first].reshape(s.shape).to(s.dtype) for s in slots}
@@ -170,7 +170,7 @@ _LAYOUT: OneSlot[Layout] = OneSlot()
 
 
 def shared_layout(arrays: Mapping[str, Shaped], uncompressed: tuple[str, ...]) -> Layout:
-    """Return `Layout.of`, cached across consecutive calls with the same names, shapes, dtypes and patterns."""
+    """Return the arrays' `Layout` in the flat update, cached while the names, shapes, dtypes and patterns stay the same."""
     form = [(name, array.shape, dtype_name(array.dtype)) for name, array in arrays.items()]
     return _LAYOUT.get([], (form, uncompressed), lambda: Layout.of(arrays, uncompressed))
 
@@ -181,7 +181,7 @@ def is_floating(array: Shaped) -> bool:
 
 
 def checked_patterns(patterns: Sequence[str]) -> tuple[str, ...]:
-    """Return the ``uncompressed`` name patterns as a tuple. Raise `ConfigurationError` unless they are a sequence of str."""
+    """Return the name patterns of uncompressed arrays as a tuple. Raise `ConfigurationError` unless a sequence of str."""
     listed = isinstance(patterns, Sequence) and not isinstance(patterns, str)
     require(
         listed and all(isinstance(pattern, str) for pattern in patterns),

@@ -30,13 +30,13 @@ __all__ = [
 ]
 
 DELTA_METRIC = "robustcomp.delta"
-"""Metric key under which a client reports its measured compression delta. Strategies publish the median under it too."""
+"""Metric key of a client's measured contraction factor, 1 - ||Q(x) - x||^2 / ||x||^2. Strategies use it for the median."""
 
 _AT_ONCE = 1 << 22
-"""Largest number of coordinates for which consecutive spans are grouped into one `Part`: 16 MB in float32."""
+"""Most coordinates that are processed together when an update is compressed array by array: 16 MB in float32."""
 
 _FINE = 4
-"""Smallest dtype size in bytes whose rounding error is negligible in a measured delta."""
+"""Smallest dtype size in bytes whose rounding is negligible when the compression error is measured."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +56,7 @@ class Span:
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """A group of consecutive spans that is held in memory and processed together.
+    """A group of consecutive spans (separately compressed slices of the update) that is held in memory at one time.
 
     Attributes
     ----------
@@ -78,9 +78,10 @@ class Part:
 
 
 def parts_of(spans: Sequence[Span], slots: Sequence[Slot], *, whole: bool = False) -> list[Part]:
-    """Group consecutive spans into parts of about four million coordinates, to bound memory. A span is never split.
+    """Group the update's separately compressed slices (``spans``) into batches of about four million coordinates.
 
-    ``spans`` and ``slots`` both tile [0, d). With ``whole``, return a single part, for work that needs the whole vector.
+    This bounds memory, but a span is never split. ``spans`` and ``slots``, the arrays' ranges, both tile [0, d). With
+    ``whole``, return a single batch, for work that needs the whole vector.
     """
     parts: list[Part] = []
     first = 0
@@ -98,18 +99,18 @@ def parts_of(spans: Sequence[Span], slots: Sequence[Slot], *, whole: bool = Fals
 
 
 def compress_spans(x: Tensor, spans: Sequence[Span], rng: np.random.Generator | None) -> list[Payload]:
-    """Compress each span of a flat vector, shape (d,), into one payload."""
+    """Compress each slice of the flat vector x that ``spans`` lists, with that slice's compressor, into one payload."""
     return [s.compressor.compress(x[s.start : s.stop].to(s.dtype).reshape(s.shape), rng) for s in spans]
 
 
 def decompress_spans(payloads: Sequence[Payload], spans: Sequence[Span], dtype: torch.dtype) -> Tensor:
-    """Return Q(x), shape (d,), from the payloads of all spans."""
+    """Decode one payload for each slice in ``spans``, and concatenate the results into a flat vector, shape (d,)."""
     parts = [s.compressor.decompress(p).reshape(-1).to(dtype) for s, p in zip(spans, payloads, strict=True)]
     return parts[0] if len(parts) == 1 else torch.cat(parts)
 
 
 def compress_rows(rows: Tensor, spans: Sequence[Span], rngs: Sequence[np.random.Generator | None]) -> list[tuple[Payload, ...]]:
-    """Compress k vectors at once, shape (k, d); the same payloads as k calls of `compress_spans`."""
+    """Compress k flat updates at once, shape (k, d). Return for each a tuple with one payload per slice in ``spans``."""
     columns = [
         s.compressor.compress_rows(rows[:, s.start : s.stop].to(s.dtype).reshape(len(rows), *s.shape), rngs) for s in spans
     ]
@@ -117,7 +118,7 @@ def compress_rows(rows: Tensor, spans: Sequence[Span], rngs: Sequence[np.random.
 
 
 def decompress_rows(payloads: Sequence[Sequence[Payload]], spans: Sequence[Span], dtype: torch.dtype) -> Tensor:
-    """Decode k updates, each given as one payload per span, into a matrix of shape (k, d)."""
+    """Decode k updates, each given as one payload per slice in ``spans``, into a matrix of shape (k, d)."""
     parts = [s.compressor.decompress_rows([p[i] for p in payloads]).to(dtype) for i, s in enumerate(spans)]
     return parts[0] if len(parts) == 1 else torch.cat(parts, dim=1)
 
@@ -128,12 +129,12 @@ def measured_deltas(
     spans: Sequence[Span],
     residuals: Tensor | None = None,
 ) -> list[float]:
-    """Return the observed delta 1 - ||Q(p) - p||^2 / ||p||^2 of each row p. Pass ``residuals``, p - Q(p), if known.
+    """Return each row p's observed contraction factor 1 - ||Q(p) - p||^2 / ||p||^2. Pass ``residuals``, p - Q(p), if known.
 
-    Each delta is bit-for-bit independent of the other rows. It is 1 if p and Q(p) are both zero, and not finite if only p is
+    Each value is bit-for-bit independent of the other rows. It is 1 if p and Q(p) are both zero, and not finite if only p is
     zero or a square overflows.
 
-    For compressors that project, it is computed as ||Q(p)||^2 / ||p||^2 without decoding. That is equal up to the rounding of
+    If Q is an orthogonal projection, it is ||Q(p)||^2 / ||p||^2, computed without decoding. That is equal up to the rounding of
     the payload's dtype, so in half precision the error is measured directly.
     """
     scale = squares(rows.numpy())

@@ -80,18 +80,19 @@ def replaced_arrays(moved: Iterable[tuple[str, npt.NDArray[Any], npt.NDArray[Any
 
 
 def size_beyond(sizes: Collection[int], share: float) -> float:
-    """Return the largest size such that all smaller sizes sum to at most ``share`` of the total; infinity for no sizes."""
+    """Return a size threshold: the largest of ``sizes`` such that the smaller ones sum to at most ``share`` of all, or inf."""
     ordered = sorted(sizes)
     return ordered[bisect_right(list(accumulate(ordered)), share * sum(sizes))] if sizes else math.inf
 
 
 def spared_arrays(shapes: Mapping[str, tuple[int, ...]], moved: Collection[str], fragile: Callable[[str], bool]) -> set[str]:
-    """Return the names of the arrays to send unquantised: small arrays, and those shaped like a changed, fragile array.
+    """Return the names of the arrays to send unquantised: small ones, and those that quantisation noise could ruin.
 
     A small model is sent whole. In any other, the smallest arrays qualify, up to 1/256 of the entries of the changed
     (``moved``) arrays. These tend to be the first and last layers, which quantisation harms most.
 
-    Matching by shape also protects arrays that are divided by a variance, such as Adam's first moment or a mean.
+    ``fragile`` tells by name whether noise could ruin a changed array, such as a variance. All arrays of its shape qualify too,
+    which protects those that are divided by a variance, such as Adam's first moment or a mean.
     """
     if is_small_model(shapes.values()):
         return set(shapes)

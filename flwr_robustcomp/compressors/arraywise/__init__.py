@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 __all__ = ["Arraywise"]
 
 _FIELDS = 6
-"""Number of scalars in an `Arraywise` header. Every `Drive` format has fewer, which distinguishes the payloads."""
+"""Number of scalars in an `Arraywise` header. Payloads in the fallback format, `Drive`, are recognised by having fewer."""
 
 
 @dataclass(frozen=True)
@@ -57,7 +57,7 @@ class Arraywise(ShapeAware):
     masked by the union of these masks. Norms and inner products are computed before masking, which can only shorten a vector. A
     row counts as untouched if its norm is under a hundredth of the row norms in the surrounding 4,096 entries.
 
-    A server with this compressor also accepts `Drive`, which clients send unless the server offers this format.
+    A server with this compressor also accepts `Drive`, which clients send unless the server announces this format.
 
     Mods and the downlink send further arrays exactly (`packing.spared`). As the ``values`` of another compressor, it sends only
     arrays of up to 1,024 entries exactly.
@@ -107,9 +107,9 @@ class Arraywise(ShapeAware):
         return self._with("exact", frozenset(arrays))
 
     def for_feedback(self) -> Self:
-        """Return this compressor with the least-error scale, for use with error feedback.
+        """Return a copy for error feedback, which scales each block to minimise the error rather than to avoid shrinking it.
 
-        Local training also corrects the last round's error. With the default scale, the double correction can make it grow.
+        Local training also corrects the last round's error. With the default scale, this double correction can make it grow.
         """
         return self._with("least_error", True)
 
@@ -125,7 +125,7 @@ class Arraywise(ShapeAware):
 
     @property
     def pointwise(self) -> bool:
-        """False: `delta` holds in expectation over the rotation."""
+        """False: the compression error bound (`delta`) holds only in expectation over the random rotation."""
         return False
 
     @property
@@ -134,11 +134,11 @@ class Arraywise(ShapeAware):
         return False
 
     def delta(self, d: int) -> float:
-        """Return the guaranteed delta, allowing for quantisation and for dropped near-zero rows. It holds for each array."""
+        """Return the contraction factor guaranteed for each array, allowing for quantisation and dropped near-zero rows."""
         return 1 - worst_error(self.bits) - 2 * QUIET
 
     def body_size_of(self, shape: Sequence[int], dtype: torch.dtype) -> int:
-        """Return the largest body size in bytes: every array unquantised, plus the row mask."""
+        """Return the largest body size in bytes: every array unquantised, plus the bitmap of non-zero rows."""
         shapes = self._shapes(shape)
         rows = sum(sides[0] if len(sides) > 1 else 1 for sides in shapes)
         return math.prod(shape) * dtype.itemsize + 4 * len(shapes) + packed_size(rows)
@@ -151,7 +151,7 @@ class Arraywise(ShapeAware):
     # -- one vector -------------------------------------------------------------------------------------------------------
 
     def encode_array(self, array: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
-        """Pack a model's flat vector, or one array."""
+        """Encode a model's flattened update, or a single array, as (header scalars, body)."""
         return self.encode_values(as_numpy(array), dtype_name(array.dtype))
 
     def encode_values(self, x: Floats, dtype: str) -> tuple[Scalars, bytes]:
@@ -161,7 +161,7 @@ class Arraywise(ShapeAware):
         return (*self._parameters(x.shape), *lengths), body
 
     def decode_values(self, scalars: Scalars, body: bytes, shape: tuple[int, ...], dtype: str) -> Floats:
-        """Validate and decode the output of `encode_values`. The result is in working precision, not half precision."""
+        """Validate and decode a header and body into a NumPy array. A half-precision ``dtype`` is decoded as float32."""
         form = self._form(shape, dtype)
         self._check_header(scalars, shape)
         return queries.decode(form, _finite(form.read(int(scalars[4]), int(scalars[5]), body))).reshape(shape)
@@ -185,7 +185,7 @@ class Arraywise(ShapeAware):
         return torch.from_numpy(queries.decode(self.form(payload), self.coded(payload))).to(payload.dtype)
 
     def reader(self, payload: Payload) -> Reader | None:
-        """Return a range reader for a `Drive` payload; None for an `Arraywise` payload, which `Windows` reads in batches."""
+        """Return a function that decodes a range of a fallback `Drive` payload; None otherwise, as `Windows` does that job."""
         return self._drive.reader(payload) if _is_drive(payload) else None
 
     def exact_entries(self, payload: Payload, array: int) -> Floats | None:
@@ -193,7 +193,7 @@ class Arraywise(ShapeAware):
         return None if _is_drive(payload) else queries.exact_entries(self.coded(payload), array)
 
     def norm(self, payload: Payload, order: float = 2) -> float:
-        """Return ||Q(x)||_q; for q = 2 from the norms of the blocks."""
+        """Return the norm of the decoded vector. The l2 norm comes from the stored block norms, without decoding."""
         if _is_drive(payload):
             return self._drive.norm(payload, order)
         coded = self.coded(payload)
@@ -217,7 +217,7 @@ class Arraywise(ShapeAware):
             self._drive.accumulate(out, [payloads[i] for i in drive], factors[drive].tolist())
 
     def inner_products(self, payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None = None) -> Doubles:
-        """Return the Gram matrix, computed from the packed bit planes. `Drive` payloads in a mixed batch are decoded once."""
+        """Return the Gram matrix, computed from the quantised bits. Payloads in the fallback `Drive` format may be decoded."""
         (current, drive), products = _by_form(payloads), np.zeros((len(payloads), len(payloads)))
         if drive:
             products[np.ix_(drive, drive)] = self._drive.inner_products([payloads[i] for i in drive], chosen)
@@ -229,7 +229,7 @@ class Arraywise(ShapeAware):
         return products
 
     def dot(self, payloads: Sequence[Payload], x: Tensor) -> Doubles:
-        """Return each payload's inner product with x, computed from the packed bit planes."""
+        """Return each payload's inner product with x, computed from the quantised bits without decoding."""
         (current, drive), products = _by_form(payloads), np.zeros(len(payloads))
         if drive:
             products[drive] = self._drive.dot([payloads[i] for i in drive], x)
@@ -242,7 +242,7 @@ class Arraywise(ShapeAware):
 
     @property
     def other_forms(self) -> tuple[Compressor, ...]:
-        """The `Drive` formats that are also accepted. Clients send them unless the server offers `Arraywise`."""
+        """The `Drive` variants whose payloads are also accepted. Clients use them unless the server announces `Arraywise`."""
         return (*self._drive.other_forms, self._drive)
 
     def sent_as(self, payload: Payload) -> tuple[Compressor, Payload]:
@@ -258,7 +258,7 @@ class Arraywise(ShapeAware):
         return not _is_drive(payload)
 
     def coded(self, payload: Payload) -> Coded:
-        """Parse a payload into a cached `Coded`. A `Drive` payload is instead decoded into exact arrays, and not cached."""
+        """Parse a payload into its fields, and cache them. A fallback `Drive` payload becomes unquantised arrays, uncached."""
         if _is_drive(payload):  # the dense arrays are too large to cache
             return self.form(payload).encode(as_numpy(self.decode(payload)), range(len(self._shapes(payload.shape))))
         if "coded" not in payload.notes:

@@ -17,7 +17,7 @@ SMALL_ARRAY = 1024
 """Arrays of at most this many entries are sent exactly, without rotation or quantisation."""
 
 WORD = 64
-"""Smallest block size. An array's remainder modulo this is sent exactly: so few entries are not Gaussian after rotation."""
+"""Smallest rotation block. An array's last size % 64 entries are sent unquantised: too few to be Gaussian after rotation."""
 
 _PIECE = 64 * MAX_BLOCK
 """Number of coordinates processed at a time: 1 MiB in float32."""
@@ -25,7 +25,7 @@ _PIECE = 64 * MAX_BLOCK
 
 @dataclass(frozen=True)
 class Piece:
-    """A run of consecutive blocks of one array, which is processed as a unit.
+    """A run of consecutive rotation blocks of one array, which is processed as a unit to bound memory.
 
     ``array`` is the array's index. ``coordinates`` slices the flat vector, and ``blocks`` slices the list of all blocks.
     """
@@ -41,12 +41,12 @@ class Piece:
 
     @property
     def sizes(self) -> tuple[int, ...]:
-        """The sizes of the piece's blocks."""
+        """The sizes of the rotation blocks in this part of the array."""
         return block_sizes(self.size)
 
     @property
     def first_sign(self) -> int:
-        """The piece's offset into the sequence of random signs that defines the round's Hadamard rotation."""
+        """The index at which these blocks start in the sequence of random signs of the round's Hadamard rotation."""
         return int(self.blocks.start) * MAX_BLOCK
 
 
@@ -91,14 +91,14 @@ class Blocks:
         self._end_rows = np.searchsorted(self.rows.edges, ends)
 
     def touched_by(self, rows: Mask | None) -> tuple[Mask, Mask]:
-        """Return masks of the arrays and of the blocks that overlap any selected row. None selects all rows."""
+        """Return masks of the arrays and of the rotation blocks that overlap a row marked in ``rows``. None marks all rows."""
         if rows is None:
             return np.ones(self.edges.size - 1, np.bool_), np.ones(self.sizes.size, np.bool_)
         before = np.append(0, np.cumsum(rows))
         return np.logical_or.reduceat(rows, self.rows.firsts), before[self._end_rows] > before[self._first_rows]
 
     def untouched_in(self, piece: Piece, rows: Mask) -> Runs:
-        """Return the piece's coordinates that lie outside the selected rows, relative to the start of the piece."""
+        """Return the ranges of ``piece``, a slice of an array, outside the rows marked in ``rows``, relative to its start."""
         first, end = self._first_rows[piece.blocks.start], self._end_rows[piece.blocks.stop - 1]
         changes = np.flatnonzero(np.diff(rows[first:end], prepend=True, append=True))
         bounds = np.clip(self.rows.edges[first + changes] - piece.coordinates.start, 0, piece.size)

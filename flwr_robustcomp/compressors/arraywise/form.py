@@ -1,8 +1,9 @@
 """The wire format of `Arraywise`, encoded from and parsed into NumPy arrays.
 
-    indices of the exact arrays | mask of the touched rows | tails | bodies of the exact arrays | block norms | bit planes
+    indices of unquantised arrays | mask of non-zero rows | entries outside blocks | unquantised arrays | block norms | bits
 
-Arrays and blocks without a touched (non-zero) row are omitted. docs/wire-format.md has the details.
+Arrays and rotation blocks without a non-zero row are omitted. The quantised levels are stored as one bitmap per bit.
+docs/wire-format.md has the details.
 """
 
 from __future__ import annotations
@@ -51,11 +52,11 @@ class Coded:
     tails : numpy.ndarray
         The exact entries outside the blocks (`Blocks.tails`), concatenated.
     exact : dict of int to numpy.ndarray
-        The `Blocks.bodies` of the unquantised arrays, by ascending array index.
+        The unquantised arrays without their tails, by ascending array index.
     sent : numpy.ndarray of bool, shape (blocks,)
         The mask of the quantised blocks.
     norms, planes : numpy.ndarray
-        The l2 norms and bit planes of the quantised blocks.
+        The l2 norms of the quantised blocks, and their levels as one bitmap per bit.
     """
 
     blocks: Blocks
@@ -67,13 +68,13 @@ class Coded:
     planes: Planes
 
     def values(self, piece: Piece) -> Floats | None:
-        """Return a piece's entries if its array was sent unquantised; otherwise None."""
+        """Return the entries in ``piece``, a slice of one array, if that array was sent unquantised; otherwise None."""
         if (body := self.exact.get(piece.array)) is None:
             return None
         return body[piece.coordinates.start - self.blocks.edges[piece.array] :][: piece.size]
 
     def quantised(self, piece: Piece) -> tuple[Planes, Doubles] | None:
-        """Return a piece's bit planes and block scales; None if it has no quantised block."""
+        """Return the levels (one bitmap per bit) and block scales of a slice of an array; None if none of it is quantised."""
         start, stop = self._words[piece.blocks.start], self._words[piece.blocks.stop]
         if start == stop:
             return None
@@ -85,12 +86,12 @@ class Coded:
 
     @functools.cached_property
     def norm(self) -> float:
-        """The vector's l2 norm, before the row mask is applied."""
+        """The decoded vector's l2 norm, including the quantisation noise in all-zero rows, which decoding clears."""
         return math.hypot(array_norm(self.tails), array_norm(self.norms), *self.exact_norms)
 
     @functools.cached_property
     def exact_norms(self) -> list[float]:
-        """The l2 norm of each entry of `exact`, the arrays sent unquantised."""
+        """The l2 norm of each large array that was sent unquantised, without its last size % 64 entries."""
         return [*map(array_norm, self.exact.values())]
 
     @functools.cached_property
@@ -115,15 +116,16 @@ class Form:
     round_: int
 
     def rotate(self, x: Floats, piece: Piece) -> Floats:
-        """Apply the round's shared Hadamard rotation to the entries of a piece."""
+        """Apply the round's shared Hadamard rotation to x, the slice of an array that ``piece`` describes."""
         return rotate(x, self.seed, self.round_, first=piece.first_sign)
 
     def unpacker(
         self, piece: Piece, vectors: Sequence[tuple[Planes, Doubles] | None], factors: Doubles, dtype: np.dtype[np.floating]
     ) -> Callable[[Floats, int], None]:
-        """Return a function ``unpack(out, start)`` that decodes part of a piece of m quantised vectors into ``out`` (m, n).
+        """Return a function ``unpack(out, start)`` that decodes n coordinates of m quantised updates into ``out`` (m, n).
 
-        Each vector is scaled by its factor. ``start`` is an offset into the piece and a multiple of `MAX_BLOCK`.
+        ``vectors`` holds each update's (bitmaps, block scales) for the array slice ``piece``, or None if it has none. Each is
+        multiplied by its factor. ``start`` is an offset into the slice and a multiple of `MAX_BLOCK`.
         """
         planes, scales = {}, np.zeros((len(vectors), len(piece.sizes)), dtype)
         for i, vector in enumerate(vectors):
@@ -172,7 +174,7 @@ class Form:
         return Coded(blocks, None if rows.all() else rows, tails, bodies, sent, norms[sent], np.concatenate(planes, axis=1))
 
     def write(self, coded: Coded) -> tuple[int, int, bytes]:
-        """Serialise a `Coded`. Return the number of exact arrays, the mask's length in bytes, and the body."""
+        """Serialise a quantised update. Return (number of unquantised large arrays, bytes in the row mask, body)."""
         mask = b"" if coded.rows is None else write_mask(coded.rows)
         tails = coded.tails[np.repeat(self.blocks.touched_by(coded.rows)[0], self.blocks.tails.lengths)]
         fields = [*map(self._narrowed, (tails, *coded.exact.values())), coded.norms.astype("<f4"), coded.planes.ravel()]
@@ -180,7 +182,7 @@ class Form:
         return len(coded.exact), len(mask), b"".join([numbers, mask, *cast("list[bytes]", fields)])
 
     def read(self, exact_count: int, mask_size: int, body: bytes) -> Coded:
-        """Parse the output of `write`. Raise `WireError` for any input that `write` cannot produce."""
+        """Parse a body, given its count of unquantised arrays and its row mask's bytes. Raise `WireError` unless canonical."""
         blocks, numbers = self.blocks, exact_numbers(exact_count, body)
         cursor = _Cursor(body, 4 * exact_count)
         rows = read_mask(cursor.take(mask_size, "u1").tobytes(), len(blocks.rows)) if mask_size else None

@@ -30,14 +30,14 @@ STEPS = {1: 1.5958, 2: 0.9957, 3: 0.5860, 4: 0.3352}
 """Uniform quantiser step that minimises the squared error of a standard normal variable, by bit width (Max 1960)."""
 
 _MAX_GAIN = 1.75
-"""Cap on a block's scale relative to the least-error scale. One bit needs pi/2; at 2, Q is no longer a contraction."""
+"""Cap on a block's scale, as a multiple of the error-minimising scale. One bit needs pi/2; at 2, Q no longer contracts."""
 
 _NEGLIGIBLE = 1e-35
 """Blocks with a root mean square below this are sent as zero, because its reciprocal would be near float32 overflow."""
 
 
 def quantise(y: Floats, bits: int, *, least_error: bool) -> tuple[Planes, Doubles]:
-    """Quantise a rotated vector y to levels q, overwriting y. Return the bit planes of q and each block's norm ||c q||.
+    """Quantise a rotated vector y to levels q, overwriting y. Return q as one bitmap per bit, and each block's norm ||c q||.
 
     The default scale c = ||y||^2 / <y, q> gives <c q, y> = ||y||^2, so the update is not shrunk (Vargaftik et al. 2022). With
     ``least_error``, c = <y, q> / ||q||^2.
@@ -60,7 +60,7 @@ def quantise(y: Floats, bits: int, *, least_error: bool) -> tuple[Planes, Double
 
 
 def _round(planes: Planes, rows: Floats, factors: Floats) -> None:
-    """Quantise ``rows`` times ``factors`` to levels q, write their bit planes, and multiply ``rows`` by q / 2 in place."""
+    """Quantise ``rows`` times ``factors`` to odd integers q, stored in ``planes``, a bitmap per bit. Then ``rows`` *= q / 2."""
     if (kernel := kernels.kernel(f"round_to_planes_f{8 * rows.itemsize}")) is not None:
         kernel(*map(kernels.address, (planes[0], rows, factors)), *rows.shape, len(planes), planes.strides[0] // 8)
         return
@@ -73,7 +73,7 @@ def _round(planes: Planes, rows: Floats, factors: Floats) -> None:
 
 
 def level_norms(planes: Planes, sizes: Integers) -> Doubles:
-    """Return the l2 norm of each block's integer levels, computed from the Hamming distances between its bit planes."""
+    """Return the l2 norm of each block's integer levels, from the Hamming distances between ``planes``, a bitmap per bit."""
     starts, total = (np.cumsum(sizes) - sizes) // WORD, sizes * (2 ** len(planes) - 1) ** 2
     for j, k in itertools.combinations(range(len(planes)), 2):
         distances = np.add.reduceat(np.bitwise_count(planes[j] ^ planes[k]), starts, dtype=np.uint16)
@@ -82,7 +82,10 @@ def level_norms(planes: Planes, sizes: Integers) -> Doubles:
 
 
 def bitmaps_of(vectors: Sequence[tuple[Planes, Doubles]]) -> tuple[list[bytes], Doubles]:
-    """Flatten m vectors of b bit planes into m b sign bitmaps and their per-block weights, shape (m b, blocks)."""
+    """Rewrite m vectors quantised to b bits as weighted sums of sign vectors, so that one-bit kernels can process them.
+
+    Each vector is (b bitmaps, block scales). Returns all m b bitmaps and their weights per block, shape (m b, blocks).
+    """
     bitmaps = [cast("bytes", memoryview(plane)) for planes, _ in vectors for plane in planes.view(np.uint8)]
     powers = 2.0 ** np.arange(len(bitmaps) // len(vectors))
     return bitmaps, (np.array([scales for _, scales in vectors])[:, None] * powers[:, None]).reshape(len(bitmaps), -1)
@@ -91,7 +94,7 @@ def bitmaps_of(vectors: Sequence[tuple[Planes, Doubles]]) -> tuple[list[bytes], 
 def worst_error(bits: int) -> float:
     """Return an upper bound on any vector's relative squared quantisation error, in expectation over the rotation.
 
-    Let e be the error at the least-error scale. At up to G = `_MAX_GAIN` times that scale, the error is at most G e.
+    Let e be the error at the best block scale. At up to G = `_MAX_GAIN` times that scale, the error is at most G e.
     For one bit E e <= 1/2, as for `Drive`. Otherwise let z be a rotated entry of variance 1, D the step and L the top level.
     Then (z - q)^2 <= D^2 / 4 + z^4 / (16 L^2), and a Rademacher sum has E z^4 <= 3.
     """

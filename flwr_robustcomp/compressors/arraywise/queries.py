@@ -1,4 +1,4 @@
-"""Sums, norms and inner products of parsed `Arraywise` payloads, computed piece by piece without dense vectors."""
+"""Sums, norms and inner products of parsed `Arraywise` payloads, computed a slice at a time without decoding whole vectors."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def decode(form: Form, vector: Coded) -> Floats:
 
 
 def exact_entries(vector: Coded, array: int) -> Floats | None:
-    """Return the exact entries of the array at this index; None if it is quantised."""
+    """Return the entries of the array at this index if it was sent unquantised; otherwise None."""
     blocks = vector.blocks
     if vector.sent[blocks.arrays == array].any():
         return None
@@ -52,7 +52,7 @@ def exact_entries(vector: Coded, array: int) -> Floats | None:
 
 
 def array_norms(vector: Coded) -> Doubles:
-    """Return the l2 norm of each array from the stored block norms and exact entries, without decoding."""
+    """Return the l2 norm of each array from the stored block norms and unquantised entries, without decoding."""
     blocks, count = vector.blocks, vector.blocks.edges.size - 1
     owners = np.concatenate([np.repeat(np.arange(count), blocks.tails.lengths), blocks.arrays[vector.sent], [*vector.exact]])
     parts = np.concatenate([vector.tails, vector.norms, vector.exact_norms], dtype=np.float64)
@@ -83,7 +83,7 @@ def accumulate(form: Form, out: Floats, vectors: Sequence[Coded], weights: Doubl
 
 
 def dots(form: Form, vectors: Sequence[Coded], x: Floats) -> Doubles:
-    """Return the inner products with a dense vector, shape (m,)."""
+    """Return the inner product of each of m compressed updates with the dense vector x, shape (m,)."""
     products = dense_dots((vector.tails for vector in vectors), form.blocks.tails.gather(x).astype(np.float64))
     for piece in form.blocks.pieces:
         if quantised := _present(Coded.quantised, vectors, piece):
@@ -94,7 +94,7 @@ def dots(form: Form, vectors: Sequence[Coded], x: Floats) -> Doubles:
 
 
 def gram(form: Form, vectors: Sequence[Coded], chosen: npt.NDArray[np.intp] | None = None) -> Doubles:
-    """Return the Gram matrix, shape (m, m). With ``chosen``, the quantised part is estimated from those 64-coordinate runs."""
+    """Return the Gram matrix. ``chosen`` samples runs of 64 coordinates, from which the quantised part is estimated."""
     products = _dense_gram([vector.tails for vector in vectors])
     for piece in form.blocks.pieces:
         quantised, exact = _present(Coded.quantised, vectors, piece), _present(Coded.values, vectors, piece)

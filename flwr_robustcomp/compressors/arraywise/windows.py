@@ -19,19 +19,19 @@ from flwr_robustcomp.compressors.ops.hadamard import MAX_BLOCK
 __all__ = ["DecodedWindows", "Window", "Windows"]
 
 _ENTRIES = 1 << 18
-"""Target number of entries in a window, over all updates: 1 MiB in float32, which fits a core's cache."""
+"""Target number of entries decoded at a time, over all updates: 1 MiB in float32, which fits a core's cache."""
 
 _DECODED = 1 << 20
-"""Target number of entries in a window of `DecodedWindows`. It is large because each update costs one call per window."""
+"""Target number of entries that `DecodedWindows` decodes at a time. It is large because each step costs a call per update."""
 
 _NARROWEST = 4 * MAX_BLOCK
-"""The windows of `DecodedWindows` end at multiples of this, to align with the segments of entropy-coded levels."""
+"""`DecodedWindows` cuts its coordinate ranges at multiples of this, to align with separately entropy-coded segments."""
 
 _TINY = 1e-30
 """Replacement for a zero entry: clipping counts it as non-zero, but it adds nothing measurable to a sum."""
 
 _SAMPLED = 16
-"""Stride in blocks at which an array is sampled to test a clipping margin. Only every second piece is sampled."""
+"""To test a clipping range cheaply, sample one rotation block in this many, from every second 1 MiB slice of an array."""
 
 
 class Window(NamedTuple):
@@ -42,10 +42,10 @@ class Window(NamedTuple):
     coordinates : slice
         The range in the flat vector.
     values : numpy.ndarray, shape (m, n)
-        Contiguous, and overwritten by the next window. As in a packed sum, a model row that any update touches carries the
+        Contiguous, and overwritten by the next window. As in an unclipped sum, a model row that any update changes carries the
         quantisation noise of all updates.
     rare : numpy.ndarray of bool, shape (n,)
-        Marks the coordinates in model rows that at most half of the updates touch.
+        Marks the coordinates in model rows that at most half of the updates change.
     """
 
     coordinates: slice
@@ -54,9 +54,10 @@ class Window(NamedTuple):
 
 
 class Windows:
-    """Decodes m `Arraywise` updates window by window, each scaled by ``factors`` of shape (m, arrays). Thread-safe.
+    """Decodes m `Arraywise` updates side by side, one coordinate range (window) at a time. Thread-safe.
 
-    ``readers`` decode the updates that arrived in another format; their `Coded` supplies only the row mask and the tails. The
+    Each update's arrays are scaled by ``factors``, shape (m, arrays). ``readers`` decode the updates that arrived in another
+    format, whose entry in ``vectors`` supplies only the mask of non-zero rows and the entries outside rotation blocks. The
     attribute ``quantised``, shape (m, arrays), holds the root mean square of each array's quantised part.
     """
 
@@ -80,7 +81,7 @@ class Windows:
         self.quantised = factors * np.sqrt(squares / np.diff(blocks.edges))
 
     def of(self, array: int) -> Iterator[Window]:
-        """Yield the windows of the array at this index, in order. Windows that no update touches may be skipped."""
+        """Yield all updates' values in the array at this index, range by range in order. All-zero ranges may be skipped."""
         m, tail, start = len(self._vectors), self._tails[array], int(self._form.blocks.tails.starts[array])
         buffer = np.empty((m, max(1, _ENTRIES // (m * MAX_BLOCK)) * MAX_BLOCK), self._dtype)
         for piece in self._pieces.get(array, ()):
@@ -90,14 +91,14 @@ class Windows:
             yield Window(slice(start, start + size), values, np.zeros(size, np.bool_))
 
     def sample(self, array: int) -> Iterator[Window]:
-        """Yield windows for evenly spaced blocks of a large array. A small array yields nothing."""
+        """Yield all updates' values in evenly spaced blocks of the array at this index; nothing if the array is small."""
         if len(pieces := self._pieces.get(array, [])) > 1:
             buffer = np.empty((len(self._vectors), MAX_BLOCK), self._dtype)
             for piece in pieces[::2]:
                 yield from self._of_piece(piece, buffer, step=_SAMPLED * MAX_BLOCK)
 
     def _of_piece(self, piece: Piece, room: Floats, step: int) -> Iterator[Window]:
-        """Yield one window of the piece every ``step`` coordinates, each decoded into the buffer ``room``."""
+        """Yield all updates' values in ranges of an array slice, one every ``step`` coordinates, in the buffer ``room``."""
         (m, width), first, factors = room.shape, piece.coordinates.start, self._factors[:, piece.array]
         quantised = [vector.quantised(piece) for vector in self._vectors]
         exact = {i: entries for i, vector in enumerate(self._vectors) if (entries := vector.values(piece)) is not None}
@@ -123,10 +124,10 @@ class Windows:
 
 
 class DecodedWindows:
-    """Decodes m updates of any compressor window by window, with the interface of `Windows`.
+    """Decodes m updates of any compressor side by side, one coordinate range (window) at a time, like `Windows`.
 
-    There are no row masks, so clipping skips the coordinates where at least half of the updates are zero. ``rounded`` means
-    that the compressor rounds small entries to zero; then only all-zero rows count as untouched (`_fill_zeros`).
+    These payloads do not mark their all-zero rows, so clipping skips the coordinates where at least half of the updates are
+    zero. ``rounded`` means that the compressor rounds small entries to zero; only all-zero rows then count (`_fill_zeros`).
     """
 
     def __init__(
@@ -136,14 +137,14 @@ class DecodedWindows:
         self.quantised = np.zeros_like(factors)
 
     def of(self, array: int) -> Iterator[Window]:
-        """Yield the windows of the array at this index, in order."""
+        """Yield all updates' decoded values in the array at this index, one coordinate range at a time, in order."""
         start, stop = self._blocks.edges[array : array + 2].tolist()
         width = max(1, _DECODED // (len(self._readers) * _NARROWEST)) * _NARROWEST
         edges = [start, *range(start - start % width + width, stop, width), stop]
         return self._windows(array, list(pairwise(edges)), min(width, stop - start))
 
     def sample(self, array: int) -> Iterator[Window]:
-        """Yield windows for evenly spaced blocks of a large array, the same blocks as `Windows.sample`."""
+        """Yield all updates' values in evenly spaced blocks of a large array, the same blocks as `Windows.sample`."""
         pieces = [piece.coordinates for piece in self._blocks.pieces if piece.array == array]
         step = _SAMPLED * MAX_BLOCK
         ranges = [(a, min(a + MAX_BLOCK, piece.stop)) for piece in pieces[::2] for a in range(piece.start, piece.stop, step)]
@@ -163,7 +164,7 @@ class DecodedWindows:
 
 
 def _fill_zeros(values: Floats, firsts: Integers) -> None:
-    """Replace zeros by `_TINY` in the model rows that most updates touch, so that clipping applies to these coordinates.
+    """Replace zeros by a tiny value in the model rows that most updates change, so that clipping does not skip them.
 
     Otherwise an attacker goes unclipped wherever most honest entries were rounded to zero. ``firsts`` are the rows' offsets.
     Coordinates that are zero in all updates stay zero. A mostly zero window is left alone, or it would lose most of its signal.
@@ -176,7 +177,7 @@ def _fill_zeros(values: Floats, firsts: Integers) -> None:
 
 
 def _inside(form: Form, piece: Piece, rows: Mask) -> Mask:
-    """Return a mask of the piece's coordinates that lie in the selected rows."""
+    """Return a mask of the coordinates of ``piece``, a slice of one array, that lie in the rows marked in ``rows``."""
     inside = np.ones(piece.size, np.bool_)
     if not rows.all():
         form.blocks.untouched_in(piece, rows).clear(inside)
