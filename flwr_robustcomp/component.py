@@ -1,4 +1,4 @@
-"""Configured components: parse a registry name with its parameters from a scenario or run config, and build the object."""
+"""Parse a configured component, such as a compressor or strategy given by name and parameters, and build the object."""
 
 from __future__ import annotations
 
@@ -32,16 +32,16 @@ __all__ = [
 T = TypeVar("T")
 
 Base = type | tuple[type, ...] | None
-"""The base class or classes required of a class given by import path; None allows registry names only."""
+"""The class or classes from which a user's ``"package.module:Name"`` must derive; None forbids such import paths."""
 
 
 class Component(BaseModel):
-    """A configured part, such as a compressor: ``{name = "top-k", ratio = 0.01}`` or just ``"top-k"``.
+    """A configuration entry that names a class and its parameters: ``{name = "top-k", ratio = 0.01}`` or just ``"top-k"``.
 
     Attributes
     ----------
     name : str
-        A key of the field's registry, or the import path of a custom class, ``"package.module:Name"``.
+        The name of a built-in class, or the import path of a custom class, ``"package.module:Name"``.
     """
 
     model_config = ConfigDict(extra="allow", frozen=True)
@@ -55,7 +55,7 @@ class Component(BaseModel):
 
     @property
     def params(self) -> dict[str, Any]:
-        """The parameters besides the name."""
+        """The configured constructor arguments: every key of the entry except ``name``."""
         return dict(self.model_extra or {})
 
 
@@ -70,7 +70,7 @@ def build(
     base: Base = None,
     **given: Any,
 ) -> T:
-    """Look up a component in a registry, validate its parameters, and instantiate it.
+    """Look up the class that a configuration entry names in ``registry``, validate its parameters, and instantiate it.
 
     Parameters
     ----------
@@ -85,7 +85,7 @@ def build(
     kin : mapping of str to callable
         Alternative components. The error for an unknown parameter names the alternatives that accept it.
     base : type or tuple of type, optional
-        As for `resolve`. A nested component takes its base from the parameter's type hint.
+        The base class required of a class given by import path; None forbids paths. Nested components use their type hint.
 
     Raises
     ------
@@ -132,7 +132,7 @@ def build(
 
 
 def with_defaults(registry: Mapping[str, Callable[..., Any]], component: Component) -> dict[str, Any]:
-    """Return a component as a dict with its scalar defaults filled in; a component given by import path gets none."""
+    """Return a component's name and parameters as a dict, plus its constructor's scalar defaults if it is in ``registry``."""
     table = component.model_dump()
     for parameter in parameters_of(registry[component.name]) if component.name in registry else ():
         name, default = parameter.name, parameter.default
@@ -145,7 +145,7 @@ def with_defaults(registry: Mapping[str, Callable[..., Any]], component: Compone
 
 
 def _whose(parameter: str, kin: Mapping[str, Callable[..., Any]]) -> str:
-    """Return an error message suffix that lists the components in ``kin`` that accept a parameter; empty if none does."""
+    """Return "; it belongs to a, b" for an error message, naming the classes in ``kin`` that take ``parameter``; else ""."""
     owners = [name for name, factory in sorted(kin.items()) if any(known.name == parameter for known in parameters_of(factory))]
     return f"; it belongs to {', '.join(owners)}" if owners else ""
 
@@ -204,7 +204,7 @@ def find_subclass(base: type[T], name: str) -> type[T] | None:
 
 
 def _members(hint: Any, registry: Mapping[str, Callable[..., T]]) -> dict[str, Callable[..., T]]:
-    """Return the registered classes that match a parameter's type hint; empty unless the parameter takes a component."""
+    """Return the registry's classes that fit a parameter's type hint; empty for a plain hint such as ``float``."""
     bases = _bases(hint)
     if object in bases or all(base.__module__ == "builtins" for base in bases):  # a number must not import every member
         return {}
@@ -272,7 +272,7 @@ _IN_TOML = {
     "model": "a name, or a table with a name",
     "string": "a text in quotes",
 }
-"""The expected type as error messages word it for TOML users, by the first word of pydantic's error type."""
+"""How to word an expected type in error messages for TOML users, keyed by the first word of pydantic's error type."""
 
 
 def _allowed(finding: Mapping[str, Any]) -> str:

@@ -44,7 +44,7 @@ class MissingParameterError(ConfigurationError):
     missing : str
         A description of the missing parameter.
     part : str
-        The class that was called.
+        The name of the class whose constructor lacks the parameter.
     **example
         Valid parameter values for the example.
 
@@ -68,7 +68,7 @@ class MissingParameterError(ConfigurationError):
         return ValueError.__new__, (type(self), *self.args), vars(self)
 
     def in_toml(self, key: str, name: str) -> str:
-        """Return the error message with its example in TOML syntax, for the component ``name`` under ``key``."""
+        """Return the error message with its example as a TOML line, such as ``key = {name = "top-k", ratio = 0.01}``."""
         written = "".join(f", {name} = {value}" for name, value in self.example.items())
         return f'{self.missing} must be given, as in {key} = {{ name = "{name}"{written} }}'
 
@@ -94,7 +94,7 @@ class WireError(ValueError):
 
 
 class QuorumError(RuntimeError):
-    """Too many consecutive rounds missed the quorum of the `Policy`. The measurements of earlier rounds remain valid.
+    """Too many consecutive rounds had fewer valid replies than the quorum. The results of earlier rounds remain valid.
 
     Examples
     --------

@@ -71,7 +71,7 @@ def secret_gaussians(count: int) -> npt.NDArray[np.float64]:
     """Draw cryptographically secure standard normal samples, shape (count,), from the operating system's randomness.
 
     Unlike with NumPy's generators, no sample reveals another. Each is the normal quantile at the middle of one of 2**52 equal
-    cells.
+    subintervals of (0, 1).
     """
     cells = np.frombuffer(secrets.token_bytes(8 * count), np.uint64) >> np.uint64(12)
     return np.asarray(torch.special.ndtri(torch.from_numpy((cells + 0.5) * 2.0**-52)))
@@ -120,7 +120,7 @@ def _torch_seed(seed: int, purpose: str, round_: int, partition: int) -> int:
 
 @contextmanager
 def sampling_from(sampler: Sampler) -> Iterator[None]:
-    """Temporarily make Flower sample nodes from ``sampler``, which is safe to store because it yields no privacy noise."""
+    """Temporarily make Flower sample nodes with ``sampler``; no privacy noise comes from it, so it is safe to checkpoint."""
     before = random.getstate()
     random.setstate(sampler.getstate())
     try:
@@ -174,7 +174,7 @@ def reseed_global_generators() -> None:
 def global_random_state() -> dict[str, Any]:
     """Return the states of the global generators of Python and NumPy as a JSON value.
 
-    Privacy noise comes from them, Flower's from NumPy's. Storing this state reveals the noise, and restoring it repeats it.
+    Differential privacy noise may come from them, as Flower's does. Storing the state reveals it; restoring repeats it.
     """
     version, internal, gauss = random.getstate()
     name, keys, position, has_gauss, cached = np.random.get_state(legacy=True)  # noqa: NPY002 (Flower's, not ours)
@@ -200,7 +200,7 @@ def set_global_random_state(state: dict[str, Any]) -> None:
 
 
 def _generator_states(state: object) -> tuple[tuple[Any, ...], tuple[Any, ...]]:
-    """Validate a stored state and return it in the forms that Python and NumPy take; their setters accept corrupt states."""
+    """Validate a stored `global_random_state`, which the setters would not; return it as (Python's state, NumPy's state)."""
     match state:
         case {"numpy": ["MT19937", [*keys], position, 0 | 1 as spare, float(cached)]} if (
             len(keys) == 624
@@ -266,7 +266,7 @@ def random_signs(seed: int, round_: int, d: int, *, first: int = 0) -> npt.NDArr
 
 
 def signs_seed(seed: int, round_: int) -> int:
-    """Return the seed of a round's `random_signs`: output round + 1 of splitmix64 started at ``seed``."""
+    """Derive the seed of one round's random signs from the run's: output number ``round_ + 1`` of splitmix64 from ``seed``."""
     z = seed + (round_ + 1) * int(_GOLDEN) & _MASK
     z = (z ^ z >> 30) * int(_MIX_1) & _MASK
     z = (z ^ z >> 27) * int(_MIX_2) & _MASK
@@ -322,7 +322,7 @@ def hashed_places(seed: int, places: int, count: int, start: int = 0) -> npt.NDA
 
 
 def _splitmix64(seed: int, count: int) -> npt.NDArray[np.uint64]:
-    """Return the first outputs of splitmix64, shape (count,)."""
+    """Return the first ``count`` outputs of the splitmix64 generator started at ``seed``."""
     z = np.uint64(seed) + np.arange(1, count + 1, dtype=np.uint64) * _GOLDEN  # wraps modulo 2**64, as splitmix64 asks
     z = (z ^ (z >> np.uint64(30))) * _MIX_1
     z = (z ^ (z >> np.uint64(27))) * _MIX_2

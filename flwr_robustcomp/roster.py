@@ -21,10 +21,10 @@ from flwr_robustcomp.errors import ConfigurationError, did_you_mean, printable, 
 __all__ = ["PARTITION", "Roster", "RosterSource", "Site", "fingerprint", "is_inline", "load_roster", "quoted"]
 
 RosterSource = Mapping[Any, Mapping[str, Any]] | str | Path
-"""A roster as a mapping ``{node: {"name": ..., "examples": ..., "trusted": ...}}``, a TOML inline table, or a file path."""
+"""The operator's list of nodes: ``{node: {"name": ..., "examples": ..., "trusted": ...}}``, inline TOML, or a file path."""
 
 PARTITION = "partition-"
-"""Prefix of a key that names a simulation's partition instead of a node id."""
+"""Prefix of a roster key, as in ``partition-3``, that identifies a simulated node by its partition id, not its node id."""
 
 _FIELDS = ("name", "examples", "trusted")
 _ID_COLUMNS = ("nodeid", "node", "id")
@@ -33,12 +33,12 @@ _TRUTH = {"true": True, "yes": True, "y": True, "x": True, "1": True, "false": F
 _TRUTH |= dict.fromkeys(("wahr", "vrai", "verdadero", "vero"), True) | dict.fromkeys(("falsch", "faux", "falso"), False)
 _SPREADSHEET_DIGITS = 15
 _MOST_UNPACKED = 2**21
-"""The size limit of a decompressed roster file in bytes, enough for about 50,000 nodes."""
+"""The size limit in bytes of a roster file (the list of nodes) after any decompression; enough for about 50,000 nodes."""
 
 
 @dataclass(frozen=True)
 class Site:
-    """One node's entry in a roster."""
+    """What the operator declares about one node: its display name, its number of examples, and whether it is trusted."""
 
     name: str | None = None
     examples: int | None = None
@@ -59,8 +59,8 @@ _UNLISTED = Site()
 class Roster:
     """The names, dataset sizes and trust that the operator declares for nodes; ``roster[node_id]`` returns a `Site`.
 
-    ``sites`` is keyed by node id, partition, key fingerprint or ``"@account/name"``. After `resolved`, ``keys`` maps node ids
-    to these keys.
+    ``sites`` holds the entries, keyed by node id, partition, public key fingerprint or ``"@account/name"``. ``keys`` maps node
+    ids to the other kinds of key; it is None until `resolved` has matched the entries to the connected nodes.
 
     Examples
     --------
@@ -77,12 +77,12 @@ class Roster:
         return self.sites.get(self.key(node)) or _UNLISTED
 
     def key(self, node: int) -> int | str:
-        """Return the key of a node's entry in ``sites``; for an unlisted node, the key under which to add it."""
+        """Return the key that a node is listed under (id, partition, fingerprint or name); if unlisted, the key to use."""
         return node if node in self.sites else (self.keys or {}).get(node, node)
 
     @functools.cached_property
     def names(self) -> dict[int, str]:
-        """The declared names by node id."""
+        """The display names that the operator has given to nodes, by node id."""
         nodes = (*self.sites, *(self.keys or ()))
         return {node: name for node in nodes if isinstance(node, int) and (name := self[node].name)}
 
@@ -107,7 +107,7 @@ class Roster:
         *,
         complete: bool = True,
     ) -> Roster:
-        """Return a roster whose entries can be looked up by node id.
+        """Return a copy in which entries listed by partition, key fingerprint or name can also be looked up by node id.
 
         ``partition_of`` maps simulated nodes to partitions, and ``known_as`` maps deployed nodes to their fingerprints and
         names. A key that two nodes share matches neither. If ``complete``, an entry for a missing partition is an error.
@@ -133,7 +133,7 @@ class Roster:
 
 
 def quoted(text: str) -> str:
-    """Return a TOML string that is safe to print in a terminal."""
+    """Quote text as a TOML string, with unprintable characters escaped so that it is safe to print in a terminal."""
     return "".join(char if char.isprintable() else f"\\U{ord(char):08x}" for char in json.dumps(text, ensure_ascii=False))
 
 
@@ -147,12 +147,12 @@ def fingerprint(encoded: str) -> str:
 
 
 def is_inline(source: object) -> bool:
-    """Return whether ``source`` is a TOML inline table in a string, the only table that a Flower run can override."""
+    """Whether a roster is given as a string with a TOML inline table, ``"{...}"``, which ``--run-config`` can override."""
     return isinstance(source, str) and source.lstrip().startswith("{") and not source.lower().endswith((".toml", ".csv"))
 
 
 def load_roster(source: RosterSource | None) -> Roster:
-    """Load a roster from a mapping, a TOML inline table or a file; None and "" give an empty roster.
+    """Load the nodes' declared names, sizes and trust from a mapping, inline TOML or a file; None and "" declare no nodes.
 
     Raises
     ------
@@ -162,7 +162,7 @@ def load_roster(source: RosterSource | None) -> Roster:
     Notes
     -----
     A file that does not end in ``.toml`` is CSV, with the columns ``node_id``, ``name``, ``examples``, ``trusted`` and
-    ``notes``. Further columns are allowed only beside all of the first four, since they could be misspellings. Spreadsheets
+    ``notes``. Other columns are refused unless the first four are all present, since they could be misspellings. Spreadsheets
     keep 15 digits, so an id that looks rounded is refused unless it has a leading ``'``.
     """
     if source is None or source == "":

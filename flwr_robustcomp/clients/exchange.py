@@ -38,8 +38,8 @@ _SLOWEST = 1e6
 def allow_time_to_save(context: Context) -> None:
     """Extend Flower's exit timeout in proportion to the size of the node's state, so that the state gets saved.
 
-    Otherwise Flower 1.42 kills the process while it saves. The node then loses its replica and residual, and Flower answers one
-    of the next messages with an error.
+    Otherwise Flower 1.42 kills the process while it saves. The node then loses its copy of the model and its residual, and
+    Flower answers one of the next messages with an error.
     """
     size = sum(record.count_bytes() for record in context.state.array_records.values())
     allow_time_to_end(5.0 + size / _SLOWEST)
@@ -47,7 +47,11 @@ def allow_time_to_save(context: Context) -> None:
 
 @dataclass(frozen=True)
 class Exchange:
-    """A training request and the node's reply, with the received model and its layout."""
+    """A training request and the node's reply, as a mod sees them after training.
+
+    ``received`` and ``key`` name the model's ArrayRecord in the request and in the reply. ``model`` is the model that the node
+    received, and ``layout`` maps its arrays to the flat update vector.
+    """
 
     message: Message  # the server's request
     answer: Message  # the node's reply, never an error; a mod rewrites its content
@@ -85,7 +89,7 @@ class TrainingMod(ABC):
     reply : {"weights", "update"}
         Whether the training function replies with new weights, or with the update itself.
     uncompressed : sequence of str
-        As for `Packing`.
+        Shell patterns of the floating arrays, such as batch statistics, that are not part of the update.
     key : str, optional
         The key of the model's ArrayRecord, if it is ambiguous (`model_keys`).
     """
@@ -141,7 +145,7 @@ class TrainingMod(ABC):
         return answer
 
     def ask(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
-        """Call the app with a copy of the request that lacks the `hidden` records, and return its reply."""
+        """Call the app and return its reply; the app gets a copy of the request without the records that this mod hides."""
         # The app gets its own containers: it may empty or overwrite them, and the update is taken against what was sent.
         request = copy.copy(message)
         request.content = message.content.copy()
@@ -157,7 +161,11 @@ class TrainingMod(ABC):
             raise
 
     def exact_arrays(self, exchange: Exchange) -> dict[str, Tensor]:
-        """Return the replied arrays that must arrive exactly (`read_exact`); none if ``uncompressed`` is empty."""
+        """Return further replied arrays that must bypass compression, such as running statistics that no name pattern matches.
+
+        The result is empty if the mod has no ``uncompressed`` patterns, or if the app replies with an update instead of
+        weights.
+        """
         return {name: wire.read_dense(array) for name, array in self._exact(exchange).items()}
 
     def _exact(self, exchange: Exchange) -> dict[str, Array]:
@@ -165,7 +173,7 @@ class TrainingMod(ABC):
         return read_exact(exchange.layout, exchange.values, exchange.arrays) if wanted else {}
 
     def exchange(self, message: Message, answer: Message) -> Exchange:
-        """Locate the model in the request and the reply, and pair them; `ConfigurationError` if it is missing or ambiguous."""
+        """Pair a request with its reply, and find the model in each; `ConfigurationError` if it is missing or ambiguous."""
         received = array_records(message.content)
         request_key, reply_key = model_keys(received, array_records(answer.content), self.key)
         layout = shared_layout(wire.npy.shared_model(received[request_key]).stored, self.uncompressed)
@@ -180,4 +188,4 @@ class TrainingMod(ABC):
 
     @abstractmethod
     def rewrite(self, exchange: Exchange, context: Context) -> None:
-        """Modify the reply in place, and update the node's state in ``context.state``."""
+        """Modify the training reply in ``exchange`` in place, and update the node's state in ``context.state``."""

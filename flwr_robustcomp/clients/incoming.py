@@ -1,4 +1,4 @@
-"""The client's end of the downlink: opening bundles, unpacking the model and keeping the replica."""
+"""The client's end of the downlink: decode the server's model, and keep the node's copy of it (the replica) up to date."""
 
 from __future__ import annotations
 
@@ -47,7 +47,11 @@ ARRAYS = "robustcomp.replica.arrays"
 
 @dataclass(frozen=True)
 class Received:
-    """A model decoded from a downlink message, and the replica state that the node should store for it."""
+    """The global model as decoded from the server's message, and what the node should store of it.
+
+    ``key`` names its ArrayRecord. ``kept`` holds the state records with the node's copy of the model, which has version
+    ``held``.
+    """
 
     key: str  # of its ArrayRecord in the message
     model: ArrayRecord  # dense; shared with other nodes of the process, and not to be written to
@@ -56,7 +60,7 @@ class Received:
 
 
 class Unreadable(Exception):
-    """The node cannot decode the server's model; ``held`` is the replica version that the node has."""
+    """The node cannot decode the server's model; ``held`` is the version of the model that the node still has."""
 
     def __init__(self, why: str, held: Held) -> None:
         super().__init__(why)
@@ -64,11 +68,14 @@ class Unreadable(Exception):
 
 
 _LARGEST_INDEX = 1 << 26
-"""The size limit of a bundle's index in bytes, enough for half a million arrays."""
+"""The size limit in bytes of the table of contents of a bundle (many Arrays sent as one); fits half a million arrays."""
 
 
 def with_arrays(message: Message, handle: Callable[[Message], Message]) -> Message:
-    """Unbundle a message in place, call ``handle`` on it, and bundle the reply if the server supports bundles."""
+    """Call ``handle`` on a message after splitting its bundles (many Arrays sent as one), in place, into separate Arrays.
+
+    The reply is bundled in turn if the server has announced that it reads bundles.
+    """
     for key in message.content.array_records.keys() & {FIT_MODEL, EVALUATE_MODEL}:  # the old API keeps only bytes and a stype
         record = message.content.array_records[key]
         if [array.stype for array in record.values()] == [wire.bundle.STYPE]:
@@ -87,7 +94,7 @@ def with_arrays(message: Message, handle: Callable[[Message], Message]) -> Messa
 
 
 def _marking_errors(handle: Callable[[Message], Message], message: Message) -> Message:
-    """Call ``handle`` on a decoded message, and append the marker `UNPACKED` to any error reply or exception message."""
+    """Call ``handle``, and mark any error as raised after decoding the model, so the server does not suspect a missing mod."""
     try:
         reply = handle(message)
     except Exception as error:
@@ -103,7 +110,7 @@ def _marking_errors(handle: Callable[[Message], Message], message: Message) -> M
 
 
 def with_model(message: Message, context: Context, handle: Callable[[Message], Message]) -> Message:
-    """Decode the message's model in place, call ``handle``, and add the node's replica version to the reply.
+    """Decompress the message's model in place, call ``handle``, and tell the server which model version the node now holds.
 
     If the model cannot be decoded, ``handle`` is not called and the reply asks the server to resend it.
     """
@@ -127,9 +134,10 @@ def with_model(message: Message, context: Context, handle: Callable[[Message], M
 
 
 def receive(content: RecordDict, state: RecordDict) -> Received | None:
-    """Decode the model of a downlink message; None for a dense model that need not be cached. Changes neither argument.
+    """Decode the server's model, given the node's ``state`` with its copy of an earlier one. Changes neither argument.
 
-    Raises `Unreadable` if the message is malformed, or builds on a replica version that the node lacks.
+    Returns None for an uncompressed model that the node need not keep. Raises `Unreadable` if the message is malformed, or is a
+    difference from a model version that the node lacks.
     """
     if HEADER not in content:
         return _read_kept(content) if has_downlink(content) else None
@@ -145,7 +153,7 @@ def receive(content: RecordDict, state: RecordDict) -> Received | None:
 
 
 def _read_kept(content: RecordDict) -> Received | None:
-    """Adopt a dense model as the node's replica; None if it does not match its header, as when it was changed in transit."""
+    """Read an uncompressed model as the node's new copy of the global model; None if its header is missing or mismatched."""
     try:
         header = Header.model_validate_json(str(wire.offer.offered(content, wire.offer.KEEP)))
         arrays = content.array_records[header.key]
@@ -191,7 +199,7 @@ _READERS = {Form.QUANTISED: _read_quantised, Form.REPLICA: _read_replica, Form.D
 
 @dataclass(frozen=True)
 class _Version:
-    """One replica version in its stored form and as a dense model; shared by all nodes of a process that hold it."""
+    """One version of the global model, as ``arrays`` to store and as ``model`` for the app; shared by a process's nodes."""
 
     arrays: ArrayRecord
     dtypes: tuple[str, ...]
@@ -211,7 +219,7 @@ def _received(header: Header, make: Callable[[], _Version]) -> Received:
 
 
 def _checked(replica: Replica, header: Header) -> _Version:
-    """Verify a replica against the header's version and hash, and return its stored form; `WireError` on a mismatch."""
+    """Check a decoded model against the header's version and hash; return it ready to store and use, or raise `WireError`."""
     same = replica.digest == header.digest if header.checksum is None else replica.checksum == header.checksum
     if not same or replica.version != header.version:
         got = Held(version=replica.version, digest=replica.digest)
@@ -222,7 +230,7 @@ def _checked(replica: Replica, header: Header) -> _Version:
 
 
 def _held(state: RecordDict) -> Held:
-    """Return the version of the node's replica; `NOTHING` if there is none or, with a warning, if its format is unknown."""
+    """Return the version of the node's copy of the model; `NOTHING` if there is none or its format is unknown (logged)."""
     if HELD not in state:
         return NOTHING
     try:
@@ -234,7 +242,7 @@ def _held(state: RecordDict) -> Held:
 
 
 def _replica_in(state: RecordDict, held: Held) -> Replica:
-    """Load the replica from the node's state; `WireError` if it is unreadable, so that the server resends a dense model."""
+    """Load the node's copy of the model, of version ``held``; `WireError` if unreadable, so the server resends it whole."""
     arrays = state.get(ARRAYS)
     if not isinstance(arrays, ArrayRecord):
         raise WireError("the replica is gone")

@@ -74,7 +74,7 @@ def model_keys(received: Collection[str], replied: Collection[str], key: str | N
 
 
 def only_arrays(content: RecordDict, what: str) -> tuple[str, ArrayRecord]:
-    """Return the key and value of a message's only ArrayRecord; `ConfigurationError` unless there is exactly one."""
+    """Return (key, record) for a message's only ArrayRecord; else `ConfigurationError`, which calls the message ``what``."""
     if len(records := [*array_records(content).items()]) != 1:
         raise ConfigurationError(f"{what} must hold exactly one ArrayRecord, got {len(records)}")
     return records[0]
@@ -100,7 +100,7 @@ def clipping_norm(message: Message) -> float | None:
 
 
 def partition_of(context: Context) -> int:
-    """Return the node's partition id, stable between engines; the node id where a deployment names no partition."""
+    """Return the ``partition-id`` of the node's config, which is the same in every run; the node id if there is none."""
     return int(context.node_config.get("partition-id", context.node_id))
 
 
@@ -110,7 +110,7 @@ def seed_of(context: Context, default: int | None) -> int:
 
 
 def report_delta(content: RecordDict, delta: float) -> None:
-    """Add the measured compression quality delta to a reply's metrics, creating a MetricRecord if needed.
+    """Add the measured compression quality, 1 - ||Q(p) - p||^2 / ||p||^2, to a reply's metrics, creating a record if needed.
 
     A non-finite delta is left out, because the server rejects replies with non-finite metrics.
     """

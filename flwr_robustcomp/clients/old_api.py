@@ -106,7 +106,7 @@ def through_old_api(
 
 
 class _AsItIs(Exception):
-    """Carries a failed reply past the mod unchanged; always caught in `through_old_api`."""
+    """Raised to carry an old-API client's failed reply past the mod unchanged; `through_old_api` always catches it."""
 
     def __init__(self, reply: Message) -> None:
         super().__init__()

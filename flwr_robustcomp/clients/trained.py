@@ -34,7 +34,7 @@ class Trained:
     arrays : dict of str to Array
         The arrays to send as a compressed update; `take_update` removes them.
     buffers, exact : dict of str to Array
-        The new values of the uncompressed buffers, and of the statistics that bypass compression (`wire.exact`).
+        New values to send uncompressed: of the configured buffers, and of further statistics found in this reply.
     tied : dict of str to str
         For each tied array, the name of the array that it equals.
     """
@@ -48,7 +48,10 @@ class Trained:
 
     @classmethod
     def taken(cls, exchange: Exchange, reply: Reply, exact: dict[str, Array], *, clipped: bool) -> Self:
-        """Move the arrays out of the reply. No weight ties are detected if ``clipped``: a copied array could raise the norm."""
+        """Move the model's arrays out of the reply, and group them by how they will be sent; ``exact`` ones go uncompressed.
+
+        If the update is to be ``clipped``, tied weights are not detected: the server's copy of an array could raise the norm.
+        """
         layout, model, arrays = exchange.layout, exchange.values, exchange.take()
         for name in exact:
             del arrays[name]  # so its update is zero
@@ -60,14 +63,17 @@ class Trained:
         return cls(exchange, reply, arrays, buffers, exact, tied)
 
     def spared(self) -> set[str]:
-        """Return the names of the arrays whose update `Arraywise` should send exactly instead of quantised."""
+        """Return the names of the arrays whose update should be sent unquantised: small ones, and those sensitive to error."""
         slots = self.exchange.layout.compressed
         moved = {slot.name: slot for slot in slots if slot.name in self.arrays and self._moved(slot)}
         spared = spared_arrays({s.name: s.sides for s in slots}, moved, lambda name: is_fragile(*self._values(moved[name])))
         return spared | replaced_arrays((name, *self._values(slot)) for name, slot in moved.items())
 
     def prepare(self, spans: Sequence[Span], *, feedback: bool) -> Sequence[Span]:
-        """Return the spans with each `Arraywise` configured for this reply: its exact arrays, and error feedback."""
+        """Adapt the `Arraywise` compressors of the update's slices (``spans``) to this reply; other compressors are unchanged.
+
+        Each is told which arrays to send unquantised, and whether error ``feedback`` is in use.
+        """
         if not any(isinstance(span.compressor, Arraywise) for span in spans):
             return spans
         spared = self.spared()
@@ -82,9 +88,9 @@ class Trained:
         return [prepared(span) for span in spans]
 
     def take_update(self, slots: Sequence[Slot], out: Values, *, keep_range: bool) -> None:
-        """Write the update of consecutive arrays into the zeroed vector ``out``, and free the replied arrays.
+        """Write the update of the consecutive arrays ``slots`` into the zeroed vector ``out``, and free the replied arrays.
 
-        With ``keep_range``, positive entries of a non-negative array stay positive despite rounding.
+        With ``keep_range``, rounding the update cannot turn a positive weight of a non-negative array into zero.
         """
         for slot in reversed(slots):  # malloc gives memory back from the end of its heap
             if slot.name in self.arrays:
@@ -100,13 +106,13 @@ class Trained:
         return not same_values(*self._values(slot))
 
     def _values(self, slot: Slot) -> tuple[Values, Values]:
-        """Return an array's values before and after training; the old values twice if the reply holds an update."""
+        """Return one array's values (before, after) training; (before, before) if the app replies with an update."""
         before = self.exchange.values[slot.name]
         return before, before if self.reply == "update" else replied_values(self.arrays[slot.name], slot)
 
 
 def _keep_positive(x: Values, before: Values, after: Values, dtype: str) -> None:
-    """Round x down where an entry of a non-negative array shrank so much that w_t - x would be zero."""
+    """Reduce the update x in place where rounding to ``dtype`` would make before - x zero, although ``after`` is positive."""
     lost = np.flatnonzero((after > 0) & (rounded(x, dtype) >= before))
     if dtype == "bfloat16":
         limits = torch.from_numpy(before[lost]).bfloat16()

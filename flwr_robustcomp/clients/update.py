@@ -43,7 +43,7 @@ Reply = Literal["weights", "update"]
 
 
 def check_reply(value: str) -> None:
-    """Raise unless ``value`` is a `Reply`."""
+    """Raise `ConfigurationError` unless ``value`` is "weights" or "update", the two things that training may return."""
     require(value in get_args(Reply), "reply", value, f"one of {', '.join(get_args(Reply))}")
 
 
@@ -94,7 +94,10 @@ def read_update(
     *,
     out: Tensor | None = None,
 ) -> Tensor:
-    """Return the flat update of consecutive arrays in working precision, in ``out`` if given; missing arrays give zeros."""
+    """Return the update of the consecutive arrays ``slots`` as one vector of at least float32, in ``out`` if given.
+
+    ``model`` holds the received weights, and ``arrays`` the reply's; an array that the reply leaves out gives zeros.
+    """
     first = slots[0].start
     x = torch.empty(slots[-1].stop - first, dtype=layout.working_dtype) if out is None else out
     for slot in slots:
@@ -107,7 +110,7 @@ def read_update(
 
 
 def write_update(out: Values, before: Values, after: Values, reply: Reply) -> None:
-    """Write one array's update to ``out``: before - after, or ``after`` if it is an update. Unchanged NaN or inf gives zero."""
+    """Write one array's update to ``out``: before - after, or ``after`` if that is the update. Unchanged NaN or inf gives 0."""
     out = out.reshape(before.shape)
     if reply == "update":
         out[...] = after
@@ -122,7 +125,7 @@ def write_update(out: Values, before: Values, after: Values, reply: Reply) -> No
 
 
 def replied_values(array: Array, slot: Slot) -> Values:
-    """Read a replied array, cast to the model's dtype. Floats may be rounded; a cast that changes an integer raises."""
+    """Read a replied array in the dtype of the model's array ``slot``; raise if the shape differs or an integer changes."""
     try:
         stored = npy.read(array, slot.sides)
         values = stored.values
@@ -138,12 +141,12 @@ def replied_values(array: Array, slot: Slot) -> Values:
 
 
 def replied_array(array: Array, slot: Slot) -> Array:
-    """Return a replied array as a dense Array in the model's dtype, validated as by `replied_values`."""
+    """Return a replied array as a dense Array in the dtype of the model's array ``slot``; raise if it does not fit."""
     return npy.write(npy.Stored.of(replied_values(array, slot), slot.dtype_name))
 
 
 def read_exact(layout: Layout, model: Mapping[str, Values], arrays: Mapping[str, Array]) -> dict[str, Array]:
-    """Return the replied arrays that must bypass compression although the layout lists them as compressed.
+    """Return the replied arrays that must be sent uncompressed, although the configuration would compress them.
 
     These are running statistics, and arrays that start at infinity and then change, such as the range of a quantisation
     observer: no difference can express that change.
@@ -194,7 +197,7 @@ def with_update(layout: Layout, model: Mapping[str, Tensor], x: Tensor, aside: d
 
 
 def packed_names(arrays: ArrayRecord, layout: Layout) -> list[str]:
-    """Return the names of the packed Arrays; none if the reply is dense.
+    """Return the names of a reply's Arrays that hold the compressed update; an empty list if the reply is uncompressed.
 
     A bfloat16 model that was sent per array by the identity codec looks like a dense reply and is taken for one.
     """
@@ -205,9 +208,9 @@ def packed_names(arrays: ArrayRecord, layout: Layout) -> list[str]:
 
 
 def packed_update(arrays: ArrayRecord, names: Sequence[str], layout: Layout) -> tuple[Tensor, list[tuple[Compressor, Payload]]]:
-    """Decompress the named packed Arrays; return Q(x), shape (d,) in working precision, and each compressor and payload.
+    """Decompress a reply's named Arrays; return the flat update, shape (d,), and each Array's compressor and payload.
 
-    Each compressor is the zero-preserving variant (`keeping_zeros`), which a server accepts from any client.
+    The compressors are returned in their variant that keeps zeros exact (`keeping_zeros`), which every server accepts.
     """
     packed = []
     for name in names:

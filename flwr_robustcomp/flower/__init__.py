@@ -179,7 +179,7 @@ def sent_again(message: Message, content: RecordDict) -> Message:
 
 
 def answering(reply: Message, first: Mapping[str, Metadata]) -> Message:
-    """Relabel a reply to a resent message as a reply to the original, in place; ``first`` maps resent ids to originals."""
+    """Relabel a reply to a resent message as one to the original, in place; ``first`` maps resent ids to original metadata."""
     if (asked := first.get(reply.metadata.reply_to_message_id)) is not None:
         reply.metadata.__dict__["_reply_to_message_id"] = asked.message_id
     return reply
@@ -225,7 +225,7 @@ def server_context(run_id: int, run_config: dict[str, str | int | float | bool])
 
 
 def wanted_ids(reply_to_message_ids: Iterable[str] | None, message_ids: Iterable[str] | None) -> list[str] | None:
-    """Return the ids that `Grid.pull_messages` was asked for, under either name; None where it was asked for all replies.
+    """Return the message ids passed to `Grid.pull_messages` under either parameter name; None means all replies.
 
     Until 1.42 the parameter is ``message_ids``. In 1.43 it is ``reply_to_message_ids``, None asks for all replies, and the old
     name is left as a keyword. Giving both raises `TypeError`, as in Flower.
@@ -237,7 +237,7 @@ def wanted_ids(reply_to_message_ids: Iterable[str] | None, message_ids: Iterable
 
 
 def start_options(should_stop: Callable[[int, Result], bool] | None) -> dict[str, Any]:
-    """Return ``should_stop`` as an option of `Strategy.start`; `ConfigurationError` if this Flower has none."""
+    """Return the keyword arguments that pass ``should_stop``, if any, to `Strategy.start`; raise if Flower is too old."""
     if should_stop is None:
         return {}
     if "should_stop" not in inspect.signature(Strategy.start).parameters:

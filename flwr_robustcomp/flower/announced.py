@@ -48,7 +48,7 @@ _UNAVAILABLE, _OFFLINE = 4, 5
 """Flower's error codes for an unavailable reply and an unavailable node."""
 
 _AT_ONCE = 256
-"""The maximum number of objects pulled per call. Flower keeps a task for each, and a node can list one in only 64 bytes."""
+"""The most message objects to download per call. Flower keeps a task for each, and listing one costs a node just 64 bytes."""
 
 _PAUSE, _RATE = 0.5, 100
 """The polling interval in seconds for an object that is still uploading, and the limit of polls per second over all nodes.
@@ -59,7 +59,7 @@ _PIECE = f"{ArrayChunk.__qualname__} ".encode()
 
 
 class Most(NamedTuple):
-    """Size limits of a reply in bytes: ``total``, and ``besides`` for non-array data, which can take 30 times the memory."""
+    """Size limits of a reply in bytes: ``total``, and ``besides`` for non-array data, which grows up to 30-fold in memory."""
 
     total: float = math.inf
     besides: float = math.inf
@@ -85,7 +85,7 @@ class Announced:
         threading.Thread(target=self._download, name="reply", daemon=True).start()
 
     def wait(self, most: float) -> bool:
-        """Wait up to ``most`` seconds until the download ends or is found to await an upload; return False on timeout."""
+        """Wait up to ``most`` seconds until the download ends or stalls on data that the node has yet to upload; else False."""
         return self._told.wait(most)
 
     def message(self) -> Message | None:
@@ -146,7 +146,10 @@ class Announced:
 
 
 def _array_bytes(content: bytes, contents: Mapping[str, bytes]) -> int:
-    """Return the size of a serialised Array once assembled, which can repeat one chunk many times; 0 for other objects."""
+    """Return the bytes that a serialised Flower Array takes once assembled from its chunks; 0 if ``content`` is no Array.
+
+    ``contents`` holds the downloaded objects by id. An Array can list one chunk many times, and so far exceed its download.
+    """
     kind, pieces, _ = get_object_head_values_from_object_content(content)
     if kind != Array.__qualname__:
         return 0
@@ -163,7 +166,7 @@ def _lost(error: Exception, request: Metadata) -> Message:
 
 
 class _Question:
-    """A proxy for a Grid's SuperLink client that captures the list of replies and hides it, so nothing is downloaded."""
+    """A proxy for a Grid's SuperLink client that records which replies are ready, but tells the Grid of none to download."""
 
     def __init__(self, client: Any) -> None:
         self._client = client
@@ -194,7 +197,11 @@ def announced(grid: Grid, requests: Mapping[str, Metadata], most: Most) -> Itera
 
 
 def _of_each_node(grid: Grid, name: str, requests: Mapping[str, Metadata], most: Most) -> Iterator[Announced | Message]:
-    """Yield the downloads for `announced`, with one query per node, so that a failed query loses only that node's replies."""
+    """Yield a background download, or an error reply, for each reply to ``requests`` that is ready or has failed.
+
+    Each node is queried separately, so a failure loses only its replies. ``name`` is the Grid's attribute with the SuperLink
+    client, and ``most`` limits a reply's size.
+    """
     client = vars(grid)[name]
     of_node: dict[int, list[str]] = defaultdict(list)
     for message_id, request in requests.items():

@@ -1,6 +1,6 @@
 """Stack inspection, to find the Flower wrappers and mods that called us.
 
-A wrong order of Flower's strategy wrappers or mods causes a confusing error about packed bits, or silently voids privacy.
+A wrong order of Flower's strategy wrappers or mods causes a confusing error about compressed bytes, or silently voids privacy.
 Flower does not expose that order, so only the call stack shows it.
 """
 

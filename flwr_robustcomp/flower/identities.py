@@ -14,7 +14,7 @@ __all__ = ["resolved_on"]
 
 
 def resolved_on(roster: Roster, grid: Any) -> Roster:
-    """Match a roster's entries to a Grid's node ids, by partition, key or name; the old API passes a `ClientManager`."""
+    """Match the operator's list of nodes to a Grid's node ids, by partition, key or name; ``grid`` may be a `ClientManager`."""
     if isinstance(grid, ClientManager):
         grid = next((getattr(proxy, "grid", None) for proxy in grid.all().values()), None)
     if (partition_of := getattr(grid, "partition_of", None)) is not None:
@@ -28,7 +28,7 @@ def resolved_on(roster: Roster, grid: Any) -> Roster:
 
 
 def _keys(node: Any) -> list[str]:
-    """Return the roster keys of a node: its public key's fingerprint, and ``@account/name`` if an account owns it.
+    """Return the identities under which an operator may list a node: its key's fingerprint, and ``@account/name`` if owned.
 
     A SuperNode signs every request with its key. A name is chosen by whoever registered the node, and need not be unique.
     """

@@ -26,9 +26,9 @@ def quick_reply(
     *,
     more: Mapping[str, float] | None = None,
 ) -> Message:
-    """Build the reply to a message, bypassing Flower's validation: the records ``arrays`` and ``metrics``, then ``records``.
+    """Build the reply to a message quickly, without Flower's validation, from its arrays, metrics and further ``records``.
 
-    ``metrics`` is copied, and ``more`` is added to the copy. ``created_at`` is the Unix time of the batch.
+    ``more`` holds further metrics, added to a copy of ``metrics``. ``created_at`` is the reply's timestamp, in Unix time.
     """
     record = ArrayRecord()
     record.__dict__["_data"].update({name: _quick_array(*fields) for name, fields in arrays.items()})

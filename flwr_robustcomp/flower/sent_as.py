@@ -11,7 +11,7 @@ __all__ = ["SentAs"]
 
 
 class SentAs(ArrayRecord):
-    """An ArrayRecord that shows its arrays to local code, while Flower serialises the record from `sent` in its place."""
+    """An ArrayRecord that local code reads as usual, but that Flower transmits as another record, the result of `sent`."""
 
     @abstractmethod
     def sent(self) -> ArrayRecord:
@@ -19,9 +19,9 @@ class SentAs(ArrayRecord):
 
     @property
     def children(self) -> dict[str, Any]:
-        """The child objects of the `sent` record, which Flower uploads with it."""
+        """The Arrays that Flower uploads with this record: those of the substitute (`sent`) that travels in its place."""
         return self.sent().children
 
     def deflate(self) -> bytes:
-        """Serialise the `sent` record in place of this one."""
+        """Serialise the substitute record that is transmitted (`sent`) in place of this one."""
         return self.sent().deflate()

@@ -1,4 +1,4 @@
-"""Conventions that clients and server share: bundling, the EF21 estimate, and the record names of Flower's old API."""
+"""Conventions that clients and server share: sending many arrays as one, the EF21 estimate, and the old API's record names."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Bundling: send each ArrayRecord of a message as one Array (`wire.bundle`), and negotiate this with the peer.
 
-The server announces bundle support in its offer (`wire.offer`). A node then bundles its reply and adds the record `READS`. The
-server bundles compressed models from the first message on, and other models once it has seen that record.
+The server announces bundle support in its message (`wire.offer`). A node then bundles its reply and adds the record `READS`.
+The server bundles compressed models from the first message on, and other models once it has seen that record.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ from flwr_robustcomp.wire import bundle, offer
 __all__ = ["FEWEST", "READS", "Bundled", "bundled", "offering", "saves_requests", "unbundled"]
 
 READS = "robustcomp.reads-bundles"
-"""Name of the empty ConfigRecord by which a node's reply announces that it can read bundles."""
+"""Name of the empty ConfigRecord by which a node tells the server that it can read bundles (many Arrays sent as one)."""
 
 FEWEST = 3
-"""The smallest number of arrays in a record for which bundling saves network requests."""
+"""The smallest number of arrays in a record for which sending them as one Array (a bundle) saves network requests."""
 
 
 class Bundled(SentAs):
-    """A record that becomes a bundle only when Flower sends it, so that mods and Grid wrappers still see its arrays."""
+    """An ArrayRecord that Flower sends as one Array (a bundle), while mods and Grid wrappers still see the separate arrays."""
 
     def sent(self) -> ArrayRecord:
-        """Return the bundle, cached until the arrays change, because Flower asks for it many times."""
+        """Return the record to send, with all arrays joined into one; cached until they change, as Flower asks often."""
         entries, kept = bundle.entries_of(self), vars(self)
         if kept.get("_entries") != entries:
             kept.update(_entries=entries, _bundle=bundle.write(entries))
@@ -38,17 +38,20 @@ class Bundled(SentAs):
         return record
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle the arrays without the cached bundle."""
+        """Pickle only the separate arrays, without the cached copy that joins them for sending."""
         return type(self), (dict(self),)
 
 
 def saves_requests(content: RecordDict) -> bool:
-    """Whether a message has an ArrayRecord with enough arrays (`FEWEST`) to be worth bundling."""
+    """Whether a message has an ArrayRecord with so many arrays that sending them as one saves network requests."""
     return any(len(record) >= FEWEST for record in content.array_records.values())
 
 
 def bundled(content: RecordDict, made: dict[int, ArrayRecord] | None = None) -> RecordDict:
-    """Return the content with each record of at least `FEWEST` arrays bundled; ``made`` caches bundles by record id."""
+    """Return the content with each ArrayRecord of at least `FEWEST` arrays set to travel as one Array (a bundle).
+
+    ``made`` caches the results by ``id(record)``, so that messages which share a record also share its bundle.
+    """
     made, other = {} if made is None else made, dict(content)  # a RecordDict warns where a record changes its type
     for key, record in content.array_records.items():
         if len(record) >= FEWEST:
@@ -59,10 +62,10 @@ def bundled(content: RecordDict, made: dict[int, ArrayRecord] | None = None) -> 
 
 
 def offering(contents: Sequence[tuple[RecordDict, bool]]) -> list[RecordDict]:
-    """Prepare outgoing contents: announce bundle support in each, and bundle those that are paired with True.
+    """Return the server's outgoing contents, each announcing that the server reads bundles (many Arrays sent as one).
 
-    Contents that were one object remain one. Flower uploads equal arrays only once, so dense records that share most of their
-    bytes, such as per-node models with a common backbone, are not bundled.
+    A content that is paired with True is also bundled itself, unless it is uncompressed and shares most of its bytes with
+    others, as per-node models with a common backbone do: Flower uploads equal arrays only once. Shared contents stay shared.
     """
     dense = {
         id(r): r for content, wanted in contents if wanted and HEADER not in content for r in content.array_records.values()
@@ -76,9 +79,9 @@ def offering(contents: Sequence[tuple[RecordDict, bool]]) -> list[RecordDict]:
 
 
 def unbundled(content: RecordDict, largest_index: float = math.inf) -> RecordDict:
-    """Return the content with its bundles expanded into plain records.
+    """Return the content with each bundle (many Arrays sent as one) split back into an ArrayRecord of separate Arrays.
 
-    Raises `WireError` for a malformed bundle, or if the bundles' indices together exceed ``largest_index`` bytes.
+    Raises `WireError` for a malformed bundle, or if the bundles' tables of contents together exceed ``largest_index`` bytes.
     """
     other = dict(content)  # a RecordDict warns where a record changes its type
     for key, record in content.array_records.items():

@@ -59,12 +59,12 @@ class Estimate(TypedRecord):
 
     @property
     def half(self) -> bool:
-        """Whether the estimate is in bfloat16. A node of an older release finds no such digest and restarts from zero."""
+        """Whether the EF21 estimate is rounded to bfloat16. Nodes of older releases cannot match it, and restart from zero."""
         return self.digest.startswith("h")
 
     @classmethod
     def of(cls, parts: Sequence[Tensor] | None) -> Self:
-        """Return the digest record of a vector, independent of how it is split into ``parts``; None gives an empty digest."""
+        """Hash an EF21 estimate, given as consecutive pieces split anywhere; None (all zeros) gives the empty digest."""
         if parts is None:
             return cls()
         digest = hashlib.blake2b(digest_size=8)
@@ -75,7 +75,7 @@ class Estimate(TypedRecord):
 
     @classmethod
     def told_by(cls, message: Message) -> Self | None:
-        """Read the estimate's digest record from a peer's message; None if it is missing or malformed."""
+        """Read the digest of the EF21 estimate from a peer's message; None if it is missing or malformed."""
         try:
             return cls.read(message.content.get(ESTIMATE))
         except WireError:
@@ -85,6 +85,7 @@ class Estimate(TypedRecord):
 def moved(estimate: Tensor | None, payloads: Sequence[Payload], spans: Sequence[Span], dtype: torch.dtype) -> Tensor:
     """Return the next EF21 estimate g + C(x - g), shape (d,), as a new vector with the same bits on node and server.
 
+    ``estimate`` is g, or None for zeros. ``payloads`` hold C(x - g), one for each separately compressed slice in ``spans``.
     The addition is elementwise, and a compressor with `exact_decode` decodes identically on every machine. Entries are clamped
     to the finite range, because a Byzantine client could otherwise drive them to infinity and break every later round.
     """

@@ -50,13 +50,13 @@ SECAGG_REFUSED = (
 )
 
 WEIGHT_KEY = "num-examples"
-"""The metric that counts examples in the new API; the old one has a field for it."""
+"""The metric that holds a reply's number of examples in Flower's new API; the old API has ``num_examples`` instead."""
 
 NORM_METRIC = f"{wire.NORM_RECORD}.reported."
-"""Prefix of the metric that carries a reported norm, because the old API drops records that it does not know."""
+"""Prefix of the metric in which a client reports its update's norm under the old API, which drops unknown records."""
 
 EXACT_METRIC = f"{wire.exact.RECORD}."
-"""Prefix of the metrics that carry the fields of `wire.exact.RECORD` through the old API."""
+"""Prefix of the metrics that list a reply's uncompressed and tied arrays under the old API, which drops unknown records."""
 
 STYPES_METRIC = f"{wire.NORM_RECORD}.stypes"
 """The metric that lists the ``stype`` of each Array in a reply, because the old API keeps only the first."""
@@ -92,7 +92,7 @@ def _is_integer(tensor: Tensor) -> bool:
 
 
 def named(arrays: Iterable[Array]) -> ArrayRecord:
-    """Return a dense model's Arrays keyed by `array_names`; `ConfigurationError` for other models, such as XGBoost's."""
+    """Name an old-API model's Arrays by position; `ConfigurationError` unless they are dense (XGBoost's are not)."""
     record = ArrayRecord()
     for number, array in enumerate(arrays):
         record[str(number)] = array
@@ -108,7 +108,7 @@ def numbers_of(metrics: Mapping[str, Any]) -> MetricRecord:
 
 
 def stypes_to_text(stypes: Sequence[str]) -> str:
-    """Encode the stypes of a reply's Arrays as one short string; empty if all are equal.
+    """Encode the ``stype`` of each Array in a reply as one short string, for an old-API metric; empty if all are equal.
 
     Examples
     --------

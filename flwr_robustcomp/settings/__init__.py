@@ -34,7 +34,7 @@ from flwr_robustcomp.strategies.registry import (
 __all__ = ["STEPS", "STRATEGIES", "TABLE", "Settings", "build_strategy", "configured_mod", "reported_norm"]
 
 _OPTIONAL = ("patience", "quarantine_after")
-"""Parameters of `Policy` that may be None."""
+"""The `Policy` parameters for which 0 in the run config means None (never), since TOML has no null."""
 
 
 class Settings(ClientSettings):
@@ -95,7 +95,7 @@ class Settings(ClientSettings):
         return self
 
     def _asks_for_root(self) -> bool:
-        """Return whether a configured filter needs a `TrustedRoot`, which can only be passed to `make_strategy`."""
+        """Whether a configured filter needs trusted data on the server (`TrustedRoot`), which no run config can supply."""
         names = str(self.strategy.params.get("filters", "")).split("+")
         return any(FILTERS[name].trusts_root for name in names if name in FILTERS)
 
@@ -126,7 +126,7 @@ class Settings(ClientSettings):
         )
 
     def _without_idle_trim(self) -> Component:
-        """Return the strategy's component, without ``trim = 0`` if that strategy has no ``trim`` parameter."""
+        """Return the strategy's name and parameters, dropping ``trim = 0`` if that strategy has no ``trim`` parameter."""
         name, params = self.strategy.name, dict(self.strategy.params)
         if repr(params.get("trim")) in ("0", "0.0"):
             known = parameters_of(find_strategy(f"{TABLE}.strategy", name))
@@ -151,4 +151,4 @@ class Settings(ClientSettings):
 
 
 _ANY_ROOT = TrustedRoot(lambda server_round, arrays: arrays, lambda server_round, arrays: 0.0)
-"""A dummy `TrustedRoot` for validating the settings, since only the server has the real one."""
+"""A dummy for the server's own trusted training data (`TrustedRoot`), so that settings can be validated without it."""

@@ -53,7 +53,7 @@ _METRICS = ("train_metrics_aggr_fn", "evaluate_metrics_aggr_fn")
 _OLD_OPTIONS = ("initial_parameters", "evaluate_fn", "on_fit_config_fn", "on_evaluate_config_fn")
 
 _PRIVATE = {"filters": "norm", "length_screen": 0}
-"""Default settings under differential privacy. Only the norm filter bounds one client's effect by the clipping norm."""
+"""Defence defaults under differential privacy: only the norm filter bounds one client's effect by the clipping norm."""
 
 _PRIVATE_ALWAYS = ("trim", "seed", "radius", "norm", "norm_order", "roster", "step_size")
 _PRIVATE_WITH = {"filters": ("norm", ""), "length_screen": (0,), "rule": ("mean",), "weighting": ("equal",)}
@@ -118,7 +118,7 @@ def check_stock(strategy: Any) -> None:
 
 
 def optimiser_of(stock: Any) -> ServerStep | None:
-    """Return the `ServerStep` equivalent to an unmodified FedAvgM, FedAdam, FedAdagrad or FedYogi; otherwise None."""
+    """Return the server optimiser that equals an unmodified FedAvgM's, FedAdam's, FedAdagrad's or FedYogi's; else None."""
     name = flower_ancestors(stock)[0] if _is_plain(stock, _MEANS) else None
     if name == "FedAvgM":
         return Momentum(stock.server_learning_rate, stock.server_momentum)
@@ -140,7 +140,7 @@ def _is_plain(strategy: object, names: tuple[str, ...]) -> bool:
 
 
 def _is_linear(settings: Settings, options: Mapping[str, Any]) -> bool:
-    """Whether the defence only drops and clips updates, so that another rule can combine them."""
+    """Whether the configured defence only drops and clips updates, so that a rule such as Krum can aggregate the rest."""
     params = settings.strategy.params
     plain = settings.step is None and params.get("rule", "mean") == "mean" and not params.get("radius")
     return plain and settings.strategy.name in ("robust-compressed", "norm-threshold") and not options.keys() & {"root", "step"}
@@ -175,7 +175,7 @@ def _protected(strategy: Any, settings: Settings, options: Mapping[str, Any]) ->
 
 
 def _yields(stock: Any, settings: Settings, options: Mapping[str, Any]) -> bool:
-    """Whether the settings replace the Flower strategy's aggregation rule or server optimiser; logs a warning if so."""
+    """Whether the run config overrides the aggregation rule or optimiser of the app's strategy ``stock``; warns if so."""
     if is_stock_rule(stock) and not _is_linear(settings, options):
         LOG.warning("The rule that the settings name takes the place of %s's", type(stock).__name__)
         return True
@@ -215,7 +215,7 @@ def _with_options(stock: Any, options: Mapping[str, Any]) -> Any:
 
 
 def _fitted(settings: Settings, strategy: Any, core: Any) -> Settings:
-    """Return the settings with defaults that preserve the strategy's guarantee: differential privacy, or a robust rule's."""
+    """Return the settings with defaults that keep ``strategy``'s privacy or robustness guarantee; ``core`` is it unwrapped."""
     name, params, defaults = settings.strategy.name, settings.strategy.params, dict[str, Any]()
     if is_private(strategy):
         defaults = _PRIVATE
@@ -231,7 +231,7 @@ def _fitted(settings: Settings, strategy: Any, core: Any) -> Settings:
 
 
 def _replaced(stock: Any, settings: Settings, options: Mapping[str, Any]) -> CompressedStrategy | Decompressed | OldStrategy:
-    """Build the strategy that the settings name to replace ``stock``, keeping its sampling, metrics and optimiser."""
+    """Build the configured strategy in place of the app's own, ``stock``, keeping its sampling, metrics and optimiser."""
     kept, old_api = sampling_of(stock), isinstance(stock, OldApiStrategy)
     if is_stock_rule(stock):
         LOG.warning("The rule that the settings name takes the place of %s's", type(stock).__name__)

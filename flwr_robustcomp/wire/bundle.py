@@ -24,7 +24,7 @@ __all__ = ["STYPE", "Entry", "entries_of", "index_size", "is_bundle", "join", "r
 STYPE = "robustcomp/bundle/1"
 
 _NAME = "robustcomp.bundle"
-"""Name of the only Array in a bundled record."""
+"""Name of the single Array that carries all of a record's Arrays when they are sent as one (a bundle)."""
 
 Entry = tuple[str, str, tuple[int, ...], str, bytes]
 """An Array's name, dtype, shape, stype and bytes."""
@@ -40,28 +40,28 @@ def entries_of(record: ArrayRecord) -> list[Entry]:
 
 
 def join(entries: Sequence[Entry]) -> bytes:
-    """Serialise the entries as a bundle: the index's length, the JSON index, and the data."""
+    """Serialise many Arrays' fields as one byte string (a bundle): the length of a JSON index, the index, and all the data."""
     index = json.dumps([(*fields, len(data)) for *fields, data in entries], separators=(",", ":")).encode()
     return b"".join([_LENGTH.pack(len(index)), index, *(entry[-1] for entry in entries)])
 
 
 def record_of(data: bytes) -> ArrayRecord:
-    """Wrap a serialised bundle in a record with a single Array."""
+    """Wrap the bytes of a bundle (many Arrays serialised together) in an ArrayRecord with a single Array."""
     return ArrayRecord({_NAME: Array("uint8", (len(data),), STYPE, data)})
 
 
 def write(entries: Sequence[Entry]) -> ArrayRecord:
-    """Bundle the entries into a record with a single Array."""
+    """Serialise many Arrays, given by their fields, into an ArrayRecord with a single Array (a bundle)."""
     return record_of(join(entries))
 
 
 def is_bundle(record: ArrayRecord) -> bool:
-    """Whether a record claims to be a bundle."""
+    """Whether a record has the Array name that marks a bundle (many Arrays sent as one); its content is not validated."""
     return _NAME in record
 
 
 def index_size(record: ArrayRecord) -> int:
-    """Return the size in bytes of a bundle's index, without parsing it; `WireError` if the record is no valid bundle."""
+    """Return the size in bytes of the JSON index that lists a bundle's Arrays, unparsed; `WireError` for an invalid bundle."""
     array = record[_NAME]
     if len(record) != 1 or (array.stype, array.dtype, tuple(array.shape)) != (STYPE, "uint8", (len(array.data),)):
         raise WireError(f"a bundle must be one vector of bytes of stype {STYPE!r}, got {len(record)} of {array.stype[:64]!r}")
@@ -71,7 +71,10 @@ def index_size(record: ArrayRecord) -> int:
 
 
 def read(record: ArrayRecord, largest_index: float = math.inf) -> ArrayRecord:
-    """Split a bundle into its Arrays, which never exceed it in size; `WireError` if it is malformed or its index too large."""
+    """Split a bundle (many Arrays sent as one) back into its Arrays, which together never exceed it in size.
+
+    Raises `WireError` if it is malformed, or if its JSON index of the Arrays exceeds ``largest_index`` bytes.
+    """
     size, data = index_size(record), record[_NAME].data
     if size > largest_index:
         raise WireError(f"the index of a bundle may have at most {largest_index:.0f} bytes, got {size}")

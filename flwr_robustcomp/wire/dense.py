@@ -36,7 +36,7 @@ __all__ = [
 
 
 def to_array(tensor: Tensor) -> Array:
-    """Write a dense tensor as an Array that `Array.numpy` reads; bfloat16, which numpy lacks, goes by the identity codec."""
+    """Serialise a tensor as an uncompressed Array in npy format; bfloat16, which NumPy lacks, is written as raw bytes."""
     return npy.write(_stored(tensor))
 
 
@@ -62,7 +62,7 @@ class LazyTensors(Mapping[str, "Tensor"]):
 
 
 def stored_bytes(record: ArrayRecord) -> dict[str, bytes]:
-    """Return each array's data bytes by name, without a copy. They are immutable, so identity implies equal values."""
+    """Return each Array's bytes by name, without a copy; they are immutable, so the same object means the same values."""
     return {name: array.data for name, array in record.items()}
 
 
@@ -74,7 +74,7 @@ def for_numpy(tensors: Mapping[str, Tensor]) -> npy.DenseModel:
 
 
 class LazyArray(Array):
-    """A dense Array that is serialised only on access; ``read`` supplies the tensor and must widen bfloat16 to float32."""
+    """A dense Array shaped as ``like``, serialised on access from ``read()``, which must widen bfloat16 to float32."""
 
     _read: Callable[[], Tensor]
 
@@ -132,7 +132,7 @@ def _tensor(stored: npy.Stored) -> Tensor:
 
 
 def dense_values(array: Array, shape: tuple[int, ...], dtype: torch.dtype) -> Values:
-    """Read a dense floating Array as `view_dense` does, but for numpy: bfloat16 is widened to float32."""
+    """Validate a dense floating Array and return it as a NumPy array, which must not be modified; bfloat16 becomes float32."""
     return npy.read(array, shape, dtype_name(dtype)).values
 
 

@@ -1,9 +1,9 @@
-"""The wire format of exact and tied arrays, which bypass compression in a training reply without changing the layout.
+"""How a training reply marks arrays that it sends uncompressed ("exact") and tied weights, without changing the flat update.
 
-The ConfigRecord `RECORD` has up to two strings of comma-separated indices into `Layout.compressed`:
+The ConfigRecord `RECORD` has up to two strings of comma-separated indices into the model's list of compressed arrays:
 
 ``exact``
-    Arrays whose new values travel dense, as the Arrays `array_name` (0), (1), ... Their packed update is zero.
+    Arrays whose new values travel dense, as the Arrays `array_name` (0), (1), ... Their compressed update is zero.
 ``tied``
     Pairs, flattened: an array, then the earlier array that it equals both in the model and in the reply.
 
@@ -26,14 +26,17 @@ RECORD = "robustcomp.buffers"
 
 
 def array_name(position: int) -> str:
-    """Return the Array name of a reply's n-th exact (uncompressed) array, where n is ``position``."""
+    """Return the name under which a reply sends the array at ``position`` in its list of arrays that bypass compression."""
     return f"robustcomp.exact.{position}"
 
 
 def write(
     content: RecordDict, arrays: ArrayRecord, layout: Layout, exact: Mapping[str, Array], tied: Mapping[str, str]
 ) -> None:
-    """Add the ``exact`` arrays to a reply's packed ``arrays``, and list the exact and ``tied`` arrays in its ``content``."""
+    """Add the ``exact`` arrays, which bypass compression, to a reply's ``arrays``, and list them in its ``content``.
+
+    ``tied`` is listed too: it maps each tied weight's name to that of the earlier array which it equals.
+    """
     if not exact and not tied:
         return
     indices = {slot.name: str(index) for index, slot in enumerate(layout.compressed)}
@@ -44,7 +47,10 @@ def write(
 
 
 def read(content: RecordDict, layout: Layout) -> tuple[dict[str, str], dict[str, str]]:
-    """Parse a reply's exact and tied arrays into {model array: Array name} and {copy: source}; `WireError` if malformed."""
+    """Parse which arrays a reply sends uncompressed, and which are tied weights; `WireError` if the lists are malformed.
+
+    Returns {name in the model: name of the Array with its new values} and {tied array: the earlier array that it equals}.
+    """
     if RECORD not in content:
         return {}, {}
     exact, tied = (_indices(content[RECORD].get(key, ""), key, len(layout.compressed)) for key in ("exact", "tied"))

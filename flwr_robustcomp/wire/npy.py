@@ -76,7 +76,7 @@ class Stored(NamedTuple):
 
     @classmethod
     def of(cls, values: Values, dtype: str) -> Stored:
-        """Convert values to the stored form of ``dtype``, which must represent them exactly."""
+        """Wrap values as an array of ``dtype``, which must represent them exactly; bfloat16 is converted to its int16 bits."""
         if dtype == "bfloat16":  # the upper half of a float32
             return cls(np.array(values.view(np.int32) >> 16, np.int16), dtype)
         return cls(values.astype(dtype, copy=False), dtype)

@@ -1,4 +1,4 @@
-"""The offer: metadata in a server's message about the formats it supports, the current training, and the model to cache.
+"""The offer: metadata in a server's message on the formats it decodes, whether training starts afresh, and what to cache.
 
 The keys are in the record `ROUND_RECORD`, which clients hide from the app even if they do not know the keys. Under the old API
 they are in the single config.
@@ -13,31 +13,31 @@ from flwr.app import ConfigRecord, RecordDict
 __all__ = ["BUNDLES", "KEEP", "READS", "RESUMED", "ROUND_RECORD", "TRAINING", "offered", "reads", "with_offer", "withdraw"]
 
 ROUND_RECORD = "robustcomp.round"
-"""Name of the ConfigRecord with the server's offer. It also holds the round number if the strategy's message lacks it."""
+"""Name of the ConfigRecord with the server's metadata for the mods: supported formats and, if missing elsewhere, the round."""
 
 READS = "robustcomp.reads"
-"""Offer key: the comma-separated stypes that the server can decode, besides those of `Drive`."""
+"""Key in the server's message: the comma-separated Array stypes that it can decode, besides the `Drive` compressor's."""
 
 TRAINING = "robustcomp.training"
-"""Offer key: the number of earlier trainings on the same nodes in this run; omitted in the first."""
+"""Key in the server's message: how often this run has restarted training with another model; omitted if never."""
 
 RESUMED = "robustcomp.resumed"
-"""Offer key: present if this run resumed an earlier run's training at a round after the first."""
+"""Key in the server's message: present if this run continues an earlier run's training, at a round after the first."""
 
 KEEP = "robustcomp.keep"
-"""Offer key: asks the node to cache the message's dense model as its replica. The value is a downlink header, as JSON."""
+"""Key in the server's message: keep this uncompressed model as the base for later differences. Holds a `Header` as JSON."""
 
 BUNDLES = "robustcomp.bundles"
-"""Offer key: the version of the `bundle` format that the server can read."""
+"""Key in the server's message: the version of the `bundle` format (many Arrays sent as one) that the server can read."""
 
 
 def with_offer(content: RecordDict, offer: Mapping[str, str | int]) -> RecordDict:
-    """Return a copy of a message's content with these keys added to the server's offer record, `ROUND_RECORD`."""
+    """Return a copy of a message's content with ``offer`` merged into the record of the server's metadata for the mods."""
     return RecordDict({**content, ROUND_RECORD: ConfigRecord({**content.config_records.get(ROUND_RECORD, {}), **offer})})
 
 
 def withdraw(content: RecordDict, key: str) -> None:
-    """Remove a key from the server's offer in ``content``. The record is replaced, not edited, as other nodes may share it."""
+    """Remove a key from the server's metadata record in ``content``; the record is replaced, as other nodes may share it."""
     if key in (offer := content.config_records.get(ROUND_RECORD, ConfigRecord())):
         content[ROUND_RECORD] = ConfigRecord({name: value for name, value in offer.items() if name != key})
         if len(offer) == 1:

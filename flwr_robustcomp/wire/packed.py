@@ -38,10 +38,10 @@ __all__ = [
 ]
 
 MODEL_ARRAY = "robustcomp.model"
-"""Name of the packed Array that holds the whole model's update when it is compressed as one vector."""
+"""Name of the reply's Array that holds the whole model's update when it is compressed as one vector."""
 
 NORM_RECORD = "robustcomp"
-"""Name of the ConfigRecord in a reply that carries the norm of the uncompressed vector (Algorithm 1)."""
+"""Name of the ConfigRecord in which a client reports its update's norm before compression (the paper's Algorithm 1)."""
 
 IDENTITY = Identity()
 """The identity codec, which serialises dense bfloat16 arrays because NumPy lacks that dtype."""
@@ -52,7 +52,7 @@ _FRAMED = "robustcomp/low-rank+"
 
 
 def norm_key(order: float) -> str:
-    """Return the key of the reported ||x||_q, for example ``"norm-2"`` or ``"norm-inf"``."""
+    """Return the key under which a client reports its update's norm of this order, such as ``"norm-2"`` or ``"norm-inf"``."""
     return f"norm-{order:g}"
 
 
@@ -74,13 +74,16 @@ def packed_fields(payload: Payload, compressor: Compressor) -> tuple[str, tuple[
 
 
 def pack_values(x: Floats, dtype: str, compressor: Arraywise) -> Array:
-    """Compress a NumPy vector to the same Array as `pack` would give for a tensor of ``dtype``, without importing torch."""
+    """Compress a NumPy vector into a Flower Array without importing torch; the bytes equal those for a tensor of ``dtype``."""
     scalars, body = compressor.encode_values(x, dtype)
     return Array(dtype, x.shape, stype_of(compressor), struct.pack(compressor.header, *scalars) + body)
 
 
 def unpack_values(array: Array, compressor: Arraywise, shape: tuple[int, ...], dtype: str) -> Floats:
-    """Decode an untrusted Array from `pack_values` without torch, given its `compressor_of`; `WireError` if malformed."""
+    """Decompress an untrusted Array to a NumPy vector without importing torch; `WireError` if it is malformed.
+
+    ``compressor`` must be the one that the Array's header names (`compressor_of`); ``shape`` and ``dtype`` are those expected.
+    """
     if (array.dtype, tuple(array.shape)) != (dtype, shape):
         raise WireError(f"the array must be {shape} of {dtype}, got {tuple(array.shape)[:8]} of {array.dtype[:32]!r}")
     header = struct.Struct(compressor.header)
@@ -89,7 +92,7 @@ def unpack_values(array: Array, compressor: Arraywise, shape: tuple[int, ...], d
 
 @dataclass(frozen=True)
 class PackedReader:
-    """Validates and parses untrusted packed Arrays for one vector, caching the checks' constants across senders.
+    """Validates and parses untrusted compressed Arrays of one shape and dtype; one reader serves all senders.
 
     Parameters
     ----------
@@ -113,13 +116,13 @@ class PackedReader:
 
     @functools.cached_property
     def _others(self) -> dict[str, PackedReader]:
-        """Readers for the other codecs that the compressor accepts (`other_forms`), by stype; first access imports them."""
+        """Readers, by stype, for the other compressors whose payloads the configured one accepts; first access imports them."""
         readers = [PackedReader(other, self.shape, self.dtype) for other in self.compressor.other_forms]
         return {stype: reader for reader in readers for stype in reader._versions}
 
     @functools.cached_property
     def _versions(self) -> dict[str, int]:
-        """The wire version of each stype that this codec accepts."""
+        """The format version of each Array stype that this compressor reads: the current one and older ones."""
         versions = (*self.compressor.older_versions, self.compressor.version)
         return {stype_of(self.compressor, version): version for version in versions}
 
@@ -134,15 +137,15 @@ class PackedReader:
         return largest if self.compressor.exact_size else self._header.size, largest
 
     def _older_sizes(self, data: bytes) -> tuple[int, int]:
-        """Return `_sizes` for an older version, whose writer may have had other defaults."""
+        """Return the (minimum, maximum) valid size in bytes of a payload in an older format, whose defaults may differ."""
         if len(data) < self._header.size or "+" in self.compressor.codec:  # a composed codec checks the length of each part
             return self._header.size, self._sizes[1]
         return PackedReader(self.compressor.writer_of(self._header.unpack_from(data)), self.shape, self.dtype)._sizes
 
     def read(self, array: Array) -> Payload:
-        """Validate an untrusted Array and return its payload, the canonical encoding of a possible output of the compressor.
+        """Validate an untrusted Array and return its payload, which must be one that the compressor could have produced.
 
-        Anything else raises `WireError`, without allocating more than the announced length.
+        Anything else, even a non-canonical encoding, raises `WireError`, without allocating more than the announced length.
         """
         array = _without_low_rank_frame(array)
         other = None if array.stype in self._versions else self._others.get(array.stype)
@@ -182,7 +185,7 @@ class PackedReader:
 
 
 def _without_low_rank_frame(array: Array) -> Array:
-    """Convert a legacy ``low-rank+<codec>/1`` Array to a plain low-rank or inner-codec Array; others pass unchanged.
+    """Convert an Array of the legacy stype ``low-rank+<codec>/1`` to one of ``low-rank`` or ``<codec>``; others are unchanged.
 
     That version's header has a fifth byte: 1 before the factors of a matrix, 0 before a payload of the inner codec.
     """
@@ -206,20 +209,20 @@ def _class_named(name: str) -> type[Compressor] | None:
 
 
 def read_packed(array: Array, compressor: Compressor, shape: tuple[int, ...], dtype: torch.dtype) -> Payload:
-    """Validate one untrusted packed Array and return its payload, as `PackedReader.read` does."""
+    """Validate one untrusted compressed Array against the expected compressor, shape and dtype; return its payload."""
     return PackedReader(compressor, shape, dtype).read(array)
 
 
 def is_packed(array: Array) -> bool:
-    """Whether an Array is packed; a bfloat16 Array of the identity codec counts as dense, which is how those travel."""
+    """Whether an Array holds a compressed payload; uncompressed bfloat16, which uses the identity codec's stype, does not."""
     dense_bfloat16 = array.stype == stype_of(IDENTITY) and array.dtype == "bfloat16"
     return array.stype.startswith("robustcomp/") and not dense_bfloat16
 
 
 def compressor_of(array: Array) -> Compressor:
-    """Rebuild the compressor from a packed Array's stype and header. An untrusted sender can name any known compressor.
+    """Rebuild the compressor from a compressed Array's stype and header. An untrusted sender can name any known compressor.
 
-    Raises `WireError` if the Array is not packed, or has an unknown codec or version, or invalid parameters.
+    Raises `WireError` if the Array is not compressed, or has an unknown codec or version, or invalid parameters.
     """
     array = _without_low_rank_frame(array)
     parts = array.stype.split("/")
@@ -239,7 +242,7 @@ def compressor_of(array: Array) -> Compressor:
 
 
 def unpack_trusted(array: Array, shapes: Sequence[tuple[int, ...]] = ()) -> tuple[Compressor, Payload]:
-    """Return the compressor and payload of an Array that this process packed; ``shapes`` are those of the model's arrays.
+    """Return the compressor and payload of an Array that this process compressed; ``shapes`` are those of the model's arrays.
 
     Raises `WireError` as `compressor_of` and `read_packed` do.
     """

@@ -12,7 +12,7 @@ from flwr_robustcomp.wire import offer
 __all__ = ["KEY", "RECORD", "answer", "is_asked", "is_older"]
 
 KEY = "robustcomp.tell-release"
-"""The config key by which the server asks for a node's release: true in any ConfigRecord of a training message."""
+"""The config key that the server sets to true, in any ConfigRecord of a request, to ask for the node's package version."""
 
 RECORD = "robustcomp.release"
 """Name of the ConfigRecord in which a node reports its release of this package, under ``version``."""
@@ -31,7 +31,7 @@ def answer(content: RecordDict) -> None:
 
 
 def is_older(content: RecordDict) -> bool:
-    """Whether a node that was asked for its release reports none, or an older release than this one."""
+    """Whether a reply reports an older version of this package than ours, or none although the server asked for it."""
     if (record := content.get(RECORD)) is None:
         return True
     theirs = _numbers(record.get("version")) if isinstance(record, ConfigRecord) else ()

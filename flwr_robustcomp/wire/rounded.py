@@ -1,6 +1,7 @@
 """A downlink codec that rounds arrays to seven significant bits and Huffman-codes them, at under ten bits per entry.
 
-The error is relative, so signs, zeros and tiny rows survive. The data is one `Kind` byte and one zlib stream of byte planes.
+The error is relative, so signs, zeros and tiny rows survive. The data is one `Kind` byte and one zlib stream, which holds
+the first byte of every entry, then the second, and so on.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ STYPE = "robustcomp/rounded/1"
 
 
 class Kind(IntEnum):
-    """The content of a rounded Array: rounded values, or an instruction that modifies the node's current array."""
+    """What a downlink Array holds: rounded values, an order to round the node's own copy, or the bits that rounding dropped."""
 
     VALUES = 0
     ROUND = 1  # no data: the node rounds its current array
@@ -40,7 +41,11 @@ def nearest(values: Values) -> Values:
 
 
 def write(values: Values, dtype: str, kind: Kind = Kind.VALUES) -> Array:
-    """Encode values as a downlink Array of the given `Kind`; `Kind.VALUES` rounds them to seven significant bits."""
+    """Encode an array for the downlink; by default its values, rounded to seven significant bits and Huffman-coded.
+
+    `Kind.ROUND` sends no values, and tells the node to round its own copy. `Kind.REST` sends only the lower 17 bits of each
+    float32, which make the node's rounded copy exact.
+    """
     parts, coder = [bytes([kind])], zlib.compressobj(memLevel=9, strategy=zlib.Z_HUFFMAN_ONLY)
     if kind is not Kind.ROUND:
         bits = (values if kind is Kind.REST else nearest(values).astype(np.float32, copy=False)).view(np.uint32)
@@ -52,9 +57,10 @@ def write(values: Values, dtype: str, kind: Kind = Kind.VALUES) -> Array:
 
 
 def read(array: Array, old: Values | None = None) -> Values:
-    """Decode an untrusted rounded Array to working precision, given the node's current array ``old``; `WireError` if invalid.
+    """Decode an untrusted Array of the rounding downlink codec to at least float32; `WireError` if it is invalid.
 
-    A Huffman code needs at least one bit per symbol, so the received size bounds the memory allocated.
+    ``old`` is the node's current copy of the array, needed if the Array modifies it instead of replacing it. A Huffman code
+    needs at least one bit per symbol, so the received size bounds the memory allocated.
     """
     shape, data = tuple(array.shape), array.data
     if array.dtype not in DTYPE_NAMES or not 0 < len(shape) <= 32 or not all(type(n) is int and n > 0 for n in shape):

@@ -23,7 +23,7 @@ class SharedArray(Array):
     Notes
     -----
     Under `flwr run`, Flower's simulation keeps the `Context` of all m nodes in one process, and exchanges them with Ray's
-    workers as pickles. Without this class, that process would hold m copies of the same replica. `copy.copy` gives a plain
+    workers as pickles. Without this class, that process would hold m copies of the same model. `copy.copy` gives a plain
     Array, so user code gets a private object.
 
     Examples
@@ -61,5 +61,5 @@ def shared_arrays(tensors: Mapping[str, Tensor]) -> ArrayRecord:
 
 
 def shared_record(arrays: ArrayRecord) -> ArrayRecord:
-    """Wrap a record's Arrays as `SharedArray` objects. They are hashed only on unpickling, which deployed nodes never do."""
+    """Wrap a record's Arrays so that equal ones share memory once unpickled; deployed nodes never pay for that hashing."""
     return record_of((name, SharedArray(a.dtype, tuple(a.shape), a.stype, a.data)) for name, a in arrays.items())

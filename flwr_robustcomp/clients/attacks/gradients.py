@@ -83,7 +83,7 @@ class GradientAscent(UpdateAttack):
         return aimed.mul_(self.sign * self.factor)
 
     def train(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
-        """Collect the gradient on a copy of the node's state, train honestly, and replace the update."""
+        """Train once on a copy of the node's state to get the gradient, then honestly, and reply with the Byzantine update."""
         rehearsal = copy.copy(context)
         vars(rehearsal)["state"] = copy.deepcopy(context.state)
         gradients = _collected(lambda: self.ask(message, rehearsal, call_next)) if self.reply == "weights" else []
@@ -165,7 +165,7 @@ def _collected(train: Callable[[], object]) -> list[tuple[Tensor, Tensor]]:
 
 
 def _laid_out(gradients: Sequence[tuple[Tensor, Tensor]], exchange: Exchange, x: Tensor) -> Tensor:
-    """Flatten the gradients into the layout of the update x, matching parameters to arrays by value; x if none match."""
+    """Flatten gradients in the order of the update x, matching parameters to the model's arrays by value; x if none match."""
     flat, trained = torch.zeros_like(x), [slot for slot in exchange.layout.compressed if x[slot.start : slot.stop].any()]
     for parameter, gradient in gradients:
         matches = (slot for slot in trained if torch.equal(exchange.model[slot.name].to(parameter.dtype), parameter))

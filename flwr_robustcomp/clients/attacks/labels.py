@@ -223,13 +223,13 @@ class BackdoorTrigger(LabelAttack):
         return {"target": self.target, "size": self.size, "share": self.share}
 
     def relabel(self, labels: Tensor, num_classes: int, rng: np.random.Generator) -> Tensor:
-        """Return the labels with the first ``share`` of them, those of the triggered images, set to ``target``."""
+        """Set the leading fraction ``share`` of the labels, whose images get the trigger, to the class ``target``."""
         require(self.target < num_classes, "target", self.target, f"one of the {num_classes} classes")
         marked = torch.arange(len(labels)) < self._marked(len(labels))
         return torch.where(marked.to(labels.device), self.target, labels)
 
     def stamp(self, images: Tensor) -> Tensor:
-        """Return the images with the trigger stamped on the first ``share`` of them."""
+        """Return the images with the backdoor trigger stamped on the leading fraction ``share`` of them."""
         marked = self._marked(len(images))
         return torch.cat([with_trigger(images[:marked], self.size), images[marked:]])
 

@@ -62,15 +62,15 @@ class PoisonedFL(UpdateAttack):
         self.factor, self.period = factor, period
 
     def generator(self, seed: int, round_: int, partition: int) -> np.random.Generator:
-        """Return the same generator for all nodes and rounds."""
+        """Return the same generator for all nodes and rounds, so that all attackers always draw the same signs."""
         return super().generator(seed, 0, 0)
 
     def transform(self, x: Tensor, rng: np.random.Generator) -> Tensor:
-        """Return the magnitudes of x with the attack's signs."""
+        """Return the magnitudes of the update x with the random signs that all attackers share."""
         return x.abs_().mul_(torch.from_numpy(2 * rng.integers(2, size=len(x), dtype=np.int8) - 1))
 
     def rewrite(self, exchange: Exchange, context: Context) -> None:
-        """Replace the update by a malicious one, and store it with the model and the factor for the next round."""
+        """Replace the update by a malicious one; store it, the model and the attack's scale factor for the next round."""
         model, kept = exchange.layout.flatten(exchange.model), context.state.array_records.get(_RECORD)
         last = {} if kept is None else wire.from_arrays(kept)
         state = {"anchor": model, "factor": torch.tensor(float(self.factor))} | last | {"model": model}

@@ -58,7 +58,7 @@ class UpdateAttack(Attack, TrainingMod):
 
     kind: ClassVar[Kind] = "update"
     batches: ClassVar[bool] = True
-    """Whether the attack consists of `transform` alone, so that a batched simulation can call `falsify` instead of the mod."""
+    """Whether the attack needs only the honest update, so that a simulation can apply it to many nodes without messages."""
 
     def __init__(
         self,
@@ -80,7 +80,7 @@ class UpdateAttack(Attack, TrainingMod):
         return self.lies_to(message, context)
 
     def rewrite(self, exchange: Exchange, context: Context) -> None:
-        """Apply `transform` to the update in the reply."""
+        """Replace the honest update in the reply by the Byzantine one from `transform`."""
         self.replace(exchange, context, self.transform)
 
     def replace(self, exchange: Exchange, context: Context, transform: _Transform) -> None:

@@ -1,4 +1,4 @@
-"""The compression mod: from a training function's arrays to a packed reply."""
+"""The client mod that turns the arrays from a training function into a reply with a compressed update."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ class CompressionMod(TrainingMod):
 
     Notes
     -----
-    The model's ArrayRecord is replaced by packed Arrays (`wire`), and the other records are unchanged. As in the paper, the
+    The model's ArrayRecord is replaced by compressed Arrays (`wire`); the other records are unchanged. As in the paper, the
     server subtracts the update. x is computed in working precision (float32 for half-precision models) and cast to the model's
     dtype before compression; with error feedback the residual includes that rounding error.
 
@@ -135,7 +135,7 @@ class CompressionMod(TrainingMod):
         return f"CompressionMod({self.packing}, error_feedback={self.error_feedback}, reply={self.reply!r})"
 
     def __call__(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
-        """Let the node train and compress its reply; refuse secure aggregation."""
+        """Let the node train, and compress its reply; `ConfigurationError` if the server uses secure aggregation."""
         if SECAGG_CONFIG in message.content:
             raise ConfigurationError(SECAGG_REFUSED)
         return super().__call__(message, context, call_next)
@@ -150,11 +150,12 @@ class CompressionMod(TrainingMod):
         return True
 
     def for_message(self, message: Message) -> tuple[Packing, bool]:
-        """Return the `Packing` for the reply to a message, and whether to use error feedback.
+        """Return the compression settings for the reply to this request, and whether to use error feedback.
 
-        `Arraywise` falls back to `Drive` unless the server announces support for it. Biased `Drive` delivers 2/pi of an update,
-        and a rarely sampled node never sends the rest. Such a node uses the unbiased scale and keeps no residual, unless the
-        user has set ``error_feedback``.
+        They can differ from the configured ones. The compressor `Arraywise` falls back to `Drive` unless the server announces
+        that it can decode it. If the server says that it samples nodes rarely, `Drive` uses its unbiased scale and no error
+        feedback, unless the user has set ``error_feedback``: the biased scale delivers 2/pi of an update, and the rest would
+        never follow.
         """
         packing, feedback, content = self.packing, self.error_feedback, message.content
         if isinstance(packing.compressor, Arraywise) and not offer.reads(content, wire.stype_of(packing.compressor)):
@@ -183,7 +184,7 @@ class CompressionMod(TrainingMod):
             message.content.update(marked)
 
     def rewrite(self, exchange: Exchange, context: Context) -> None:
-        """Replace the model's arrays in the reply by the compressed update, freeing them part by part (`parts_of`)."""
+        """Replace the model's arrays in the reply by the compressed update, a few arrays at a time to bound memory."""
         check_names(exchange.layout, exchange.arrays, partial=self.partial)
         bound = clipping_norm(exchange.message)
         exact = dict(wire.to_arrays(self.exact_arrays(exchange))) if self._subclassed else self._exact(exchange)
@@ -204,14 +205,17 @@ class CompressionMod(TrainingMod):
 
     @property
     def _subclassed(self) -> bool:
-        """Whether this is a subclass, which may override the tensor methods and so cannot take the torch-free path."""
+        """Whether this mod is of a subclass, which may override methods on tensors and so cannot use NumPy alone."""
         return type(self) is not CompressionMod
 
     def _tensors(self, model: ArrayRecord) -> Mapping[str, Tensor]:
         return super()._tensors(model) if self._subclassed else LazyTensors(wire.npy.shared_model(model))
 
     def _sole_step(self, message: Message) -> Arraywise | None:
-        """Return this round's `Arraywise` if the torch-free path applies (whole model, no state, no reports); else None."""
+        """Return this round's compressor if the update can be compressed with NumPy alone, without importing torch; else None.
+
+        That needs `Arraywise` on the whole model, without error feedback, EF21, or a reported norm or compression quality.
+        """
         packing, feedback = self.for_message(message)
         more = feedback or ESTIMATE in message.content or self.report_norm is not None or self.report_delta
         if more or type(packing.compressor) is not Arraywise or packing.granularity != "model":
@@ -238,7 +242,7 @@ class CompressionMod(TrainingMod):
         return plan
 
     def _encode(self, trained: Trained, plan: _Plan, index: int) -> _Encoded:
-        """Encode one part of the model: compute its update, clip it, apply the estimate or residual, and compress."""
+        """Compress the update of one group of arrays after any error feedback, clipping, or subtracting the EF21 estimate."""
         part, exchange = plan.parts[index], trained.exchange
         buffer = VectorBuffer(part.stop - part.start, working_name(exchange.layout.dtype_name))
         trained.take_update(part.slots, buffer.view(), keep_range=any(isinstance(s.compressor, Arraywise) for s in part.spans))
@@ -334,7 +338,7 @@ def _encode_without_torch(trained: Trained, compressor: Arraywise) -> Array:
 
 @dataclass
 class _Plan:
-    """The inputs for compressing one reply: its parts, the clipping norm, the generator, and the estimate or residuals."""
+    """How to compress one reply: the groups of arrays, the clipping norm, the generator, and the EF21 estimate or residuals."""
 
     parts: Sequence[Part]
     bound: float | None
@@ -345,7 +349,10 @@ class _Plan:
 
 @dataclass
 class _Encoded:
-    """One compressed part of a reply, with its new residual. If a norm or delta is reported, the reply has only one part."""
+    """The compressed update of one group of arrays, with its new error feedback residual.
+
+    ``norms`` and ``deltas`` hold the norm and the compression quality, if reported; the group is then the whole model.
+    """
 
     arrays: dict[str, Array]
     norms: list[float]
@@ -354,7 +361,7 @@ class _Encoded:
 
 
 def _store(out: Tensor, residual: Tensor, held: Tensor | None) -> None:
-    """Copy the new residual to ``out``, unless it is already there, and add the ``held`` part of the old residual."""
+    """Write the new error feedback residual to ``out``, plus ``held``, the old residual of arrays that did not change."""
     if residual.data_ptr() != out.data_ptr():
         out.copy_(residual)
     if held is not None:
@@ -363,12 +370,12 @@ def _store(out: Tensor, residual: Tensor, held: Tensor | None) -> None:
 
 @dataclass(frozen=True)
 class Packed:
-    """The result of `CompressionMod.pack` for the updates of k nodes.
+    """The compressed updates of a batch of k nodes, as `CompressionMod.pack` returns them.
 
     Attributes
     ----------
     payloads : list of tuple of Payload
-        For each node, one payload per span.
+        For each node, one payload per separately compressed slice of its update.
     residuals : Tensor, shape (k, d), or None
         The new residuals; None without error feedback.
     norms, deltas : list of float

@@ -90,7 +90,7 @@ class ClientSettings(BaseModel):
             raise ConfigurationError(one_line(error, prefix=f"{TABLE}.")) from None  # pydantic says the same in more lines
 
     def make_packing(self) -> Packing:
-        """Build the `Packing` that clients and server share: compressor, granularity and uncompressed buffers."""
+        """Build the compression settings that clients and server share: compressor, granularity and uncompressed buffers."""
         patterns = tuple(pattern.strip() for pattern in self.uncompressed.split(",") if pattern.strip())
         return Packing(build_compressor(f"{TABLE}.compressor", self.compressor), self.granularity, patterns)
 
@@ -114,7 +114,7 @@ class ClientSettings(BaseModel):
 
 
 def _with_own_downlink(fields: Any) -> Any:
-    """Default the downlink to "dense" if the settings choose a compressor other than ``arraywise``."""
+    """Make raw settings send the model uncompressed by default if their uplink compressor is not the default ``arraywise``."""
     compressor = fields.get("compressor") if isinstance(fields, Mapping) else None
     name = compressor.get("name") if isinstance(compressor, Mapping) else getattr(compressor, "name", compressor)
     return fields if name in (None, "arraywise") else {"downlink": "dense", **fields}

@@ -67,7 +67,7 @@ def within_clip(
     residual : Tensor, shape (d,), or None
         The error feedback residual e.
     spans, rng
-        The spans and the generator for the coming compression. The generator is not advanced.
+        The separately compressed slices with their compressors, and the generator that they will use; it is not advanced.
 
     Returns
     -------

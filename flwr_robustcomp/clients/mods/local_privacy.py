@@ -108,7 +108,7 @@ class LocalPrivacy(TrainingMod):
         """Standard deviation of the noise in each coordinate."""
 
     def __call__(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
-        """Make a training reply private; refuse any other reply with arrays that the server did not send."""
+        """Clip and noise a training reply; raise if another kind of reply holds arrays that the server did not send."""
         if is_training(message) or message.metadata.message_type == "get_parameters":
             return super().__call__(message, context, call_next)
 
@@ -150,7 +150,7 @@ class LocalPrivacy(TrainingMod):
             exchange.answer.content[key] = wire.to_arrays(tensors)
 
     def _spend(self, context: Context) -> None:
-        """Charge one reply to the privacy budget, in the node's state and, if it has a state folder, in its ledger."""
+        """Charge one reply to the privacy budget in the node's state and, with a state folder, in a file that outlasts runs."""
         counted = self.counted(context.state)
         earlier = cast(int, counted["replies"]) - 1
         if self.deviation and (folder := OPEN_FOLDER.get()) is not None:

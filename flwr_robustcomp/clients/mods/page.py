@@ -150,7 +150,7 @@ class PAGE(TrainingMod):
         _keep(dense_update(exchange.layout, exchange.model, exchange.arrays, self.reply)[0], exchange, context)
 
     def _is_full(self, message: Message, context: Context) -> bool:
-        """Draw whether this is a full-batch round; always true without a round number, since the draw would never vary."""
+        """Draw whether this round uses the full batch; always true without a round number, which seeds the draw."""
         round_ = round_of(message)
         return not round_ or generator(seed_of(context, self.seed), "page", round_=round_).random() < self.probability
 
@@ -171,7 +171,7 @@ def wants_full_batch(message: Message) -> bool:
 
 
 def _asking_for_all(message: Message) -> Message:
-    """Return a copy of the request with `FULL_BATCH` set in the ConfigRecord that holds the round number."""
+    """Return a copy of the request whose config asks the training function for a full-batch gradient."""
     configs = message.content.config_records
     name = next((name for name, record in configs.items() if "server-round" in record), "config")
     wish = ConfigRecord({**configs.get(name, {}), FULL_BATCH: True})
@@ -188,7 +188,7 @@ def _fits(model: ArrayRecord, message: Message) -> bool:
 
 
 def _keep(x: Tensor, exchange: Exchange, context: Context) -> None:
-    """Store the gradient estimate x and its model; if x is not finite, clear both, so that the next round is full-batch."""
+    """Store the gradient estimate x and the model it was computed at; a non-finite x clears both, forcing a full batch next."""
     for name in (_ESTIMATE.record, _MODEL):
         context.state.pop(name, None)
     if is_finite(x):

@@ -141,7 +141,7 @@ def check_smoothness(smoothness: float) -> None:
 
 
 def _minimiser(gradient: Tensor, hessian: Tensor, smoothness: float) -> tuple[Tensor, Tensor]:
-    """Return p and v such that p + v and p - v both minimise the cubic model; v is zero except at saddle points."""
+    """Return (p, v) such that p + v and p - v both minimise the cubic-regularised Newton model; v is 0 except at saddles."""
     if not (gradient.isfinite().all() and hessian.isfinite().all()):
         return torch.full_like(gradient, math.nan), torch.zeros_like(gradient)
     eigenvalues, vectors = torch.linalg.eigh(hessian)
@@ -156,11 +156,13 @@ def _minimiser(gradient: Tensor, hessian: Tensor, smoothness: float) -> tuple[Te
 
 
 def _at_or_above(least: float, g: Tensor, gaps: Tensor, smoothness: float) -> Tensor:
-    """Solve the cubic model's secular equation in the Hessian's eigenbasis, and return p with p_i = g_i / (gaps_i + t).
+    """Return the cubic-regularised Newton step in the Hessian's eigenbasis, p_i = g_i / (gaps_i + t), by solving for t.
 
-    t >= 0 satisfies ||p|| = 2 (least + t) / M, or is 0 if p is already shorter. 1 / ||p|| - M / (2 (least + t)) is concave and
-    increasing in t, so Newton's method converges from any point below the root. It starts at the largest of the roots for
-    single entries of g.
+    ``g`` is the gradient in that basis, ``least`` is max(0, -lowest eigenvalue), ``gaps`` are the eigenvalues plus ``least``,
+    and M is ``smoothness``. t >= 0 solves the secular equation ||p|| = 2 (least + t) / M, or is 0 if p is already shorter.
+
+    1 / ||p|| - M / (2 (least + t)) is concave and increasing in t, so Newton's method converges from any point below the root.
+    It starts at the largest of the roots for single entries of g.
     """
     pull = smoothness * g.abs()
     roots = (pull - 2 * gaps * least) / (((gaps - least).square() + 2 * pull).sqrt() + gaps + least)

@@ -40,7 +40,7 @@ class Expansion:
 
     @classmethod
     def of(cls, loss: Loss, weights: Mapping[str, Tensor]) -> Expansion:
-        """Differentiate a loss at weights."""
+        """Compute the gradient of ``loss`` at ``weights``, and set up the Hessian-vector product there."""
         layout = Layout.of(weights, uncompressed=())
         model = {slot.name: weights[slot.name].detach() for slot in layout.compressed}
         counters = {slot.name: weights[slot.name] for slot in layout.uncompressed}

@@ -116,7 +116,7 @@ def _conjugate_gradients(g: Tensor, product: Product, iterations: int, tolerance
 
 
 def _solved(g: Tensor, product: Product, iterations: int, tolerance: float) -> Tensor:
-    """Run the iterations of `_conjugate_gradients` on a g that is scaled so that its largest entry is near 1."""
+    """Solve A p = g by conjugate gradients, where ``product`` computes A v and g is scaled so its largest entry is near 1."""
     p, residual, direction = torch.zeros_like(g), g.clone(), g.clone()
     squared = float(residual @ residual)
     enough = tolerance**2 * squared

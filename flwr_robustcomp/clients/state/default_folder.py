@@ -16,7 +16,7 @@ from flwr_robustcomp.flower.supernode import flower_home, supernode_address
 __all__ = ["SMALLEST", "clean_up", "count_loss", "default_folder"]
 
 SMALLEST = 1 << 20
-"""The minimum size in bytes of a record that is stored in the default folder. Flower copies smaller ones quickly."""
+"""The size in bytes from which a state record goes into a file in the default folder. Flower copies smaller ones quickly."""
 
 _LOSSES = "robustcomp.folder-losses"
 """Name of the ConfigRecord that counts consecutive messages for which the node's state files were missing."""
@@ -42,7 +42,7 @@ def default_folder(state: RecordDict) -> Path | None:
 
 
 def count_loss(state: RecordDict, *, lost: bool) -> None:
-    """Count consecutive losses of the node's state files, as happen if each message runs in a new container."""
+    """Count consecutive messages whose state files were ``lost``, as when each runs in a new container; reset otherwise."""
     if not lost:
         state.pop(_LOSSES, None)
         return

@@ -26,20 +26,20 @@ KEPT = NodeVector("robustcomp.estimate", "g", "Estimate")
 """The state entry for the EF21 estimate g that the server had at its last request."""
 
 FORMED = NodeVector("robustcomp.estimate.formed", "h", "Last update")
-"""The state entry for h, the node's previous update; only DASHA's partial correction (`mended`) needs it."""
+"""The state entry for h, the node's previous update. Only EF21 with an unbiased compressor (as in DASHA) needs it."""
 
 SENT = "robustcomp.estimate.sent"
-"""Name of the ArrayRecord in `Context.state` with the last payload sent."""
+"""Name of the ArrayRecord in `Context.state` with the last compressed update sent, from which the EF21 estimate is rebuilt."""
 
 _SENT_BEFORE = "robustcomp.estimate.sent-before"
-"""Name of the ArrayRecord in `Context.state` with the second-to-last payload sent."""
+"""Name of the ArrayRecord in `Context.state` with the second-to-last compressed update, which the server may use late."""
 
 _ROUND = ".round"
-"""Suffix of `SENT` and `_SENT_BEFORE` that names the record with the round in which the payload was sent."""
+"""Suffix that turns the name of a stored compressed update into that of the record with the round in which it was sent."""
 
 
 class _Sent(TypedRecord):
-    """The round in which a stored payload was sent."""
+    """The state record with the round in which a stored compressed update was sent; decoding it needs that round."""
 
     format: Literal[1] = 1
     round: int
@@ -52,11 +52,11 @@ class KeptEstimate:
     Attributes
     ----------
     parts : sequence of Tensor, or None
-        g, split into the parts in which the update is compressed; None for zeros.
+        g, split into parts, one for each group of arrays that is processed together; None for zeros.
     name : Estimate
         The digest of g, for the reply.
     partly : sequence of sequence of (slice, float)
-        For each part, the slices whose correction factor a (`mended`) is below 1, with that factor.
+        For each part, the slices in which a round corrects only a fraction a < 1 of g's error (`mended`), each with its a.
     last : sequence of Tensor, or None
         h, the node's previous update, in the same parts.
     formed : list of Tensor
@@ -83,7 +83,7 @@ class KeptEstimate:
 
     @classmethod
     def agreed(cls, message: Message, state: RecordDict, packing: Packing, layout: Layout, parts: Sequence[Part]) -> Self:
-        """Rebuild the estimate whose digest the server sent, in ``parts``; zeros if that fails. ``state`` is not changed."""
+        """Rebuild the EF21 estimate whose digest the server sent, or zeros, split by array group; ``state`` is only read."""
         asked, partly = Estimate.told_by(message), [_mended_in_part(part) for part in parts]
         if asked is None or not asked.digest:
             return cls(None, Estimate(), partly)
@@ -99,7 +99,10 @@ class KeptEstimate:
         return cls(None, Estimate(digest=asked.digest, anew=True), partly)
 
     def difference(self, x: Tensor, part: int) -> Tensor:
-        """Overwrite one part of the update x with the vector to compress, x - h - a (g - h), which is x - g for a = 1."""
+        """Subtract the EF21 estimate g, in place, from x, the update of the group of arrays with index ``part``; return x.
+
+        For an unbiased compressor the result is x - h - a (g - h), with the previous update h and a fraction a, as in DASHA.
+        """
         g = None if self.parts is None else self.parts[part]
         if any(self.partly):
             self.formed.append(x.clone())
@@ -113,7 +116,7 @@ class KeptEstimate:
         return x
 
     def keep(self, sent: Mapping[str, Array], round_: int, content: RecordDict, state: RecordDict) -> None:
-        """Add the estimate's digest to the reply's ``content``; store the estimate and the ``sent`` payload in ``state``."""
+        """Add the EF21 estimate's digest to the reply's ``content``; store the estimate and ``sent`` payload in ``state``."""
         content[ESTIMATE] = self.name.record()
         for vector, parts in ((KEPT, self.parts), (FORMED, self.formed)):
             state.pop(vector.record, None)
@@ -134,7 +137,7 @@ def _mended_in_part(part: Part) -> list[tuple[slice, float]]:
 def _after(
     before: Sequence[Tensor] | None, state: RecordDict, reply: str, packing: Packing, layout: Layout, parts: Sequence[Part]
 ) -> Sequence[Tensor] | None:
-    """Apply the payload stored under ``reply`` to an estimate, as the server would; None if it is missing or unreadable."""
+    """Return the EF21 estimate ``before`` plus the compressed update ``state[reply]``; None if it is missing or unreadable."""
     arrays = state.get(reply)
     if not isinstance(arrays, ArrayRecord):
         return None

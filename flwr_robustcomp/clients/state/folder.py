@@ -83,7 +83,7 @@ class Filed(TypedRecord):
         return cls(run=run, version=version, sizes=tuple(sizes), checksum=checksum)
 
     def read_from(self, path: Path, empty: ArrayRecord) -> ArrayRecord:
-        """Return the `hollow` record ``empty`` filled with the file's bytes, which are memory-mapped and paged in on demand.
+        """Return a record with the array names, dtypes and shapes of ``empty``, and the file's bytes, memory-mapped.
 
         Raises `OSError` if the file is missing or unreadable, and `ValueError` if its size or checksum is wrong.
         """
@@ -135,16 +135,16 @@ SETTING = "robustcomp.state_folder"
 """The key in a SuperNode's ``--node-config`` that sets the state folder."""
 
 OPEN_FOLDER: ContextVar[Path | None] = ContextVar("state_folder", default=None)
-"""The configured state folder during `with_vectors`, which hides the setting so that inner mods do not reopen it."""
+"""The configured folder for state files while a message is handled; inner mods no longer find it in the node config."""
 
 _INSIDE: ContextVar[bool] = ContextVar("inside_state_folder", default=False)
 
 _FORMAT = 1
 _FORMAT_FILE = "robustcomp.format-"
-"""Name prefix of the empty file whose name gives the folder's format version, 1 if absent. A name cannot be half written."""
+"""Name prefix of an empty marker file that ends in the state folder's format version; without one, the version is 1."""
 
 _FILED = ".file"
-"""Suffix of an ArrayRecord's name in `Context.state` that names its `Filed` entry, which describes its file."""
+"""Suffix for a state record's name; the entry under the longer name describes the file that holds the record's bytes."""
 
 _OURS = re.compile(r"robustcomp\.([a-z.-]+)")
 """Matches the names of this package's state records, which may be stored in files. The group becomes part of the file name."""
@@ -224,7 +224,7 @@ def with_vectors(context: Context, handle: Callable[[Context], T]) -> T:
 
 
 def _check_format(folder: Path) -> None:
-    """Raise `ConfigurationError` if the folder has another release's format, whose files would be deleted or misread."""
+    """Raise `ConfigurationError` if the state folder has another release's format, whose files would be misread or deleted."""
     with contextlib.suppress(OSError):
         for path in folder.glob(f"{_FORMAT_FILE}*"):
             version = path.name.removeprefix(_FORMAT_FILE)
@@ -232,7 +232,7 @@ def _check_format(folder: Path) -> None:
 
 
 def _filed_in(state: RecordDict, names: Collection[str]) -> dict[str, Filed]:
-    """Return the `Filed` entries of the named records; an entry of an unknown format is dropped with a warning."""
+    """Return the description of the file behind each named state record; one of unknown format is dropped with a warning."""
     filed = {}
     for name in names:
         try:
@@ -255,7 +255,7 @@ class _Files:
     node: int
     run: int
     begins: bool
-    """Whether the run has stored no state yet."""
+    """Whether this package has stored nothing in the node's state yet, so that files of other runs can be deleted."""
     smallest: int
     """The minimum size in bytes of a record that is stored in a file."""
 
@@ -281,7 +281,10 @@ class _Files:
             return None
 
     def put(self, state: RecordDict, before: Mapping[str, Filed], unchanged: Mapping[str, Filed]) -> RecordDict:
-        """Write the changed records to files, and return the state with references to the files in place of the data."""
+        """Write the changed records to files, and return the state with references to the files in place of the data.
+
+        ``before`` describes each record's file when the message arrived, and ``unchanged`` those that are still up to date.
+        """
         kept, cleared, folder = RecordDict(), False, self.folder
         for name in before.keys() - state.keys() if folder is not None else ():
             self._remove(name, before[name])
@@ -308,7 +311,7 @@ class _Files:
         return kept
 
     def _remove(self, name: str, filed: Filed) -> None:
-        """Delete the current and the previous file of a dropped record, since there may be no later write to clear them."""
+        """Delete the current and the previous file of a record that has left the state, since no later write may clear them."""
         for version in (filed.version - 1, filed.version):
             with contextlib.suppress(OSError):
                 (cast("Path", self.folder) / self.name(name, version)).unlink()

@@ -45,7 +45,7 @@ class NodeVector:
         return None if parts is None else parts[0]
 
     def load_parts(self, state: RecordDict, sizes: Sequence[int], dtype: torch.dtype) -> Sequence[Tensor] | None:
-        """Load the vector as `load` does, split into parts of these sizes; without a copy if it was stored in such parts."""
+        """Return the stored vector in read-only pieces of these sizes; None if it is missing or has another size or dtype."""
         record = state.get(self.record)
         if not isinstance(record, ArrayRecord) or self.key not in record:
             return None
@@ -58,11 +58,11 @@ class NodeVector:
         return parts if [part.numel() for part in parts] == list(sizes) else torch.split(torch.cat(parts), list(sizes))
 
     def kept(self, *parts: Tensor) -> ArrayRecord:
-        """Serialise the vector's parts as the ArrayRecord to store in the node's state under ``record``, one Array per part."""
+        """Serialise a vector, given as consecutive pieces, as the ArrayRecord for the node's state, one Array per piece."""
         return self.record_of([wire.to_array(part) for part in parts])
 
     def record_of(self, arrays: Sequence[Array]) -> ArrayRecord:
-        """Return the ArrayRecord to store in the node's state, given the vector's parts as Arrays."""
+        """Return the ArrayRecord to store in the node's state for a vector whose consecutive pieces are already Arrays."""
         record = ArrayRecord()
         for n, array in enumerate(arrays):
             record[f"{self.key}.{n}" if n else self.key] = array

@@ -15,19 +15,22 @@ from flwr_robustcomp.errors import ConfigurationError
 __all__ = ["ledger_path", "spend"]
 
 _FORMAT = 1
-"""The ledger's format version, written as the first line ``format 1``. Ledgers without that line stay valid as they are."""
+"""The format version of the file of spent privacy budget, its first line ``format 1``. Files without it stay valid."""
 
 _FORMAT_LINE = re.compile(rb"format ([0-9]{1,9})\n")
 
 
 def ledger_path(folder: Path, partition: object | None) -> Path:
-    """Return the path of a node's privacy ledger. It omits the run id and the node id, because the server chooses both."""
+    """Return the path of the file that records a node's spent privacy budget; ``partition`` is its partition id, if any.
+
+    The name omits the run id and the node id, because the server chooses both and could thereby reset the budget.
+    """
     suffix = "" if partition is None else f"-{quote(str(partition), safe='')}"
     return folder / f"privacy-spent{suffix}.txt"
 
 
 def spend(path: Path, cost: float, replies: int, *, earlier: int = 0) -> None:
-    """Charge one reply to the privacy ledger on disk, before the reply is sent.
+    """Add one reply's cost to the ledger, the file that records a node's spent privacy budget, before the reply is sent.
 
     Parameters
     ----------

@@ -32,8 +32,8 @@ RESIDUAL = NodeVector("robustcomp.residual", "e", "Residual")
 def feedback_helps(compressors: Iterable[Compressor]) -> bool:
     """Return whether error feedback is known to help: every lossy compressor is a contraction, and none is unbiased.
 
-    An unbiased compressor loses nothing on average, and one without a delta can let the residual grow without bound
-    (Karimireddy et al. 2019, section 3). `Arraywise` does not shrink the update, and is ignored.
+    An unbiased compressor loses nothing on average, and one that is no contraction can let the residual grow without bound
+    (Karimireddy et al. 2019, section 3). The compressor `Arraywise` does not shrink the update, and is ignored.
 
     Examples
     --------
@@ -71,7 +71,7 @@ def compress_with_feedback(
     Returns
     -------
     payloads : list of tuple of Payload
-        Q(p) of each node, one payload for each span.
+        Q(p) of each node, one payload for each slice in ``spans``.
     residuals : Tensor, shape (k, d)
         e' = p - Q(p), so that sent + e' = x + e to the rounding of one addition.
     """
@@ -86,9 +86,10 @@ def compress_with_feedback(
 
 
 def hold_back(x: Tensor, residual: Tensor | None, slots: Sequence[Slot]) -> tuple[Tensor | None, Tensor | None]:
-    """Split the residual of consecutive arrays into the part to send now and the part to hold back; None means zero.
+    """Split an error feedback residual into (what to add to the update x now, what to keep for later); None means zero.
 
-    An array's residual is held back while its update is zero, because the array is frozen or left out of the reply.
+    An array's residual is kept while its update is zero, because the array is frozen or left out of the reply. ``slots`` locate
+    the consecutive arrays that x and ``residual`` cover.
     """
     if residual is None:
         return None, None

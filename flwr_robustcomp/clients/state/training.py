@@ -19,7 +19,7 @@ from flwr_robustcomp.wire.offer import RESUMED, TRAINING, offered
 __all__ = ["RUN", "in_training", "is_inherited", "note_run", "remember_model"]
 
 _OF_ONE_TRAINING = ("robustcomp.residual", "robustcomp.momentum", "robustcomp.page", "robustcomp.estimate")
-"""Prefixes of the state records that a new training clears. Replicas (checked by digest) and spent privacy are kept."""
+"""Prefixes of the state records to clear when training starts afresh. The model's copy and the spent privacy budget stay."""
 
 RUN = "robustcomp.run"
 """Name of the state record with the ``id`` of the run that last trained, and checksums of the ``models`` last evaluated."""
@@ -27,7 +27,7 @@ RUN = "robustcomp.run"
 
 @contextlib.contextmanager
 def in_training(content: RecordDict, context: Context) -> Iterator[None]:
-    """Wrap a training call: first clear the state left by an earlier training, afterwards tag the state with the run id."""
+    """Wrap a training call: clear residual, momentum and estimates if training starts afresh; then tag them with the run id."""
     state = context.state
     if is_inherited(context):
         state.pop(TRAINING, None)  # each run counts its trainings from zero
