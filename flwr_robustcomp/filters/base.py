@@ -38,11 +38,11 @@ class Filter(ABC):
     honest_gain : float
         Bounds the norm of an output that replaces an honest vector, as a multiple of the largest honest norm R.
     spends : bool
-        Whether the vectors that it drops are deducted from the trim of later filters with ``shares``.
+        Whether the number of vectors that it drops is subtracted from the ``trim`` of later filters that set ``shares``.
     shares : bool
-        Whether its trim is reduced by the drops of earlier filters with ``spends``.
+        Whether its ``trim`` is lowered by the number of vectors that earlier filters with ``spends`` have dropped.
     looks_at : tuple of str
-        The fields of `Beside` that it needs. A strategy that cannot supply one refuses the filter.
+        The side information that it needs, as fields of `Beside`. A strategy that cannot supply one refuses the filter.
     trusts_root : bool
         Whether it relies on the server's clean (root) data. Then ``trim`` may be half of the vectors or more, and R includes
         the norm of the server's update.
@@ -109,11 +109,11 @@ class Filter(ABC):
 
     @property
     def most_relief(self) -> float:
-        """An upper bound on the scale factors that `relief` returns."""
+        """The largest factor by which `relief` may scale a clipped vector back up after the last filter; 1 by default."""
         return 1.0
 
     def relief(self, vectors: Vectors, trim: int) -> Matrix | None:
-        """Return factors, shape (k,), that scale this filter's outputs back up at the end of the chain; None for no scaling.
+        """Return factors, shape (k,), that partly undo this filter's clipping once all filters have run; None for no change.
 
         They apply only if all later filters just select vectors. A factor times its coefficient from `combine` is at most 1, so
         no vector exceeds its original norm.
@@ -122,14 +122,14 @@ class Filter(ABC):
 
 
 def check_trim(trim: int | float) -> None:
-    """Raise unless ``trim`` is a count or a fraction below one half."""
+    """Raise unless ``trim``, the expected number of Byzantine vectors, is a count or a fraction below one half."""
     allowed = "a count (integer >= 0) or a fraction in [0, 0.5)"
     require(isinstance(trim, int | float) and not isinstance(trim, bool), "trim", trim, allowed)
     require(trim >= 0 if isinstance(trim, int) else 0.0 <= trim < 0.5, "trim", trim, allowed)
 
 
 def trim_of(trim: int | float, m: int) -> int:
-    """Convert ``trim`` to a count out of m vectors; a fraction is rounded up, with a tolerance for floating-point error."""
+    """Return how many of m vectors may be Byzantine: ``trim`` if an integer, else ceil(trim m), tolerating float error."""
     return trim if isinstance(trim, int) else math.ceil(trim * m - 1e-9)
 
 
@@ -141,7 +141,10 @@ def kept_rows(kept: npt.NDArray[np.intp], m: int) -> Matrix:
 
 
 def all_but(vectors: Vectors, suspicion: Matrix | None, trim: int) -> Matrix:
-    """Return a selection matrix that drops up to ``trim`` vectors of positive suspicion, highest first, as weights allow."""
+    """Return the selection matrix that keeps all but the at most ``trim`` vectors of highest positive ``suspicion``.
+
+    With no ``suspicion`` all are kept. A vector stays if it is trusted, or if more weight would go than may be Byzantine.
+    """
     dropped: list[int] = []
     for index in [] if suspicion is None else np.argsort(-suspicion, kind="stable")[: (suspicion > 0).sum()].tolist():
         if len(dropped) < trim and (vectors.weights is None or vectors.weights.may_drop([*dropped, index])):

@@ -14,7 +14,7 @@ from flwr_robustcomp.filters.vectors import Matrix, Vectors, centred, is_roundin
 __all__ = ["CAF"]
 
 _ROUNDING = 1e-9
-"""A weight multiplier below this counts as zero, because rounding errors in the projections could explain it."""
+"""CAF sets a vector's weight to zero if one step would multiply it by less than this, which may be rounding error."""
 
 
 @dataclass(frozen=True)
@@ -67,14 +67,17 @@ class CAF(Filter):
         return 1
 
     def norm_bound(self, m: int, trim: int) -> float:
-        """Return the norm bound 1 + sqrt(2 h / (h - t)) (sqrt(t / h) + sqrt(m / (m - 2 t))), h = m - t; inf for t >= m/2."""
+        """Bound the output's norm, as a multiple of the largest honest norm; inf unless ``trim`` is below m/2.
+
+        With t = ``trim`` and h = m - t, the bound is 1 + sqrt(2 h / (h - t)) (sqrt(t / h) + sqrt(m / (m - 2 t))).
+        """
         if 2 * trim >= m:
             return math.inf
         honest = m - trim
         return 1 + math.sqrt(2 * honest / (honest - trim)) * (math.sqrt(trim / honest) + math.sqrt(m / (m - 2 * trim)))
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Down-weight outliers iteratively; return the weights, shape (1, m), with the smallest top covariance eigenvalue."""
+        """Down-weight outliers in steps; return the weights, shape (1, m), that gave the least top covariance eigenvalue."""
         m = len(vectors)
         weights = np.ones(m)
         best, smallest = weights / m, math.inf
@@ -96,7 +99,7 @@ class CAF(Filter):
 
 
 def _leading(gram: Matrix, shares: Matrix) -> tuple[float, Matrix]:
-    """Return the top eigenvalue of the weighted covariance, and the centred vectors' projections on its axis, up to scale."""
+    """Return the top eigenvalue of the covariance weighted by ``shares``, and the projections on its axis, up to scale."""
     roots, about = np.sqrt(shares), centred(gram, shares)
     values, axes = np.linalg.eigh(roots[:, None] * about * roots)
     return float(values[-1]), about @ (roots * axes[:, -1])

@@ -62,7 +62,10 @@ class CentredClipping(Filter):
         return 1
 
     def norm_bound(self, m: int, trim: int) -> float:
-        """Return the norm bound 2 (1 + trim/m)^(iterations - 1) - 1; inf for a fixed radius, which ignores the honest norms."""
+        """Bound the output's norm, as a multiple of the largest honest norm; inf for a fixed radius, which ignores that norm.
+
+        The bound is 2 (1 + trim/m)^(iterations - 1) - 1.
+        """
         return math.inf if self.radius is not None else 2 * (1 + trim / m) ** (self.iterations - 1) - 1
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:

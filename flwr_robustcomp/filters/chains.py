@@ -26,13 +26,14 @@ def chain(filters: Sequence[Filter], vectors: Vectors) -> Matrix:
 def chain_rows(filters: Sequence[Filter], vectors: Vectors) -> Matrix:
     """Apply filters in sequence to m vectors, and return the coefficients of the k final outputs, shape (k, m).
 
-    A fractional trim always refers to the original m. Raises `ConfigurationError` if a filter receives too few vectors.
+    A fractional ``trim`` (the share that may be Byzantine) always refers to the original m. Raises `ConfigurationError` if a
+    filter receives too few vectors.
     """
     return walk(filters, vectors, [False] * len(filters)).rows
 
 
 def chain_as_left(filters: Sequence[Filter], vectors: Vectors, yielding: Sequence[bool]) -> tuple[Matrix, list[Filter]]:
-    """Apply filters like `chain_rows`, but let some of them lower their trim if they receive too few vectors.
+    """Apply filters in sequence; one that receives too few vectors may lower its ``trim``, the Byzantine count it expects.
 
     Parameters
     ----------
@@ -83,7 +84,10 @@ class Walk:
 
 
 def walk(filters: Sequence[Filter], vectors: Vectors, yielding: Sequence[bool]) -> Walk:
-    """Apply filters like `chain_as_left`, and also record which filter dropped or down-weighted each vector."""
+    """Apply filters in sequence; return the output coefficients, and which filter dropped or down-weighted each vector.
+
+    ``yielding`` says for each filter whether, given too few vectors, it expects fewer Byzantine ones instead of raising.
+    """
     m = len(vectors)
     total: Matrix | None = None
     relief: Matrix | None = None
@@ -125,7 +129,7 @@ def walk(filters: Sequence[Filter], vectors: Vectors, yielding: Sequence[bool]) 
 
 
 def fitted(filters: Sequence[Filter], m: int, shares: Sequence[bool] | None = None) -> list[Filter]:
-    """Return the filters with integer trims for m vectors, lowering each fractional trim until the filter has enough inputs.
+    """Adapt a filter chain to m vectors: make each ``trim`` (Byzantine share) a count, lowered until the inputs suffice.
 
     Parameters
     ----------
@@ -154,13 +158,13 @@ def fitted(filters: Sequence[Filter], m: int, shares: Sequence[bool] | None = No
 
 
 def own_budgets(filters: Sequence[Filter]) -> list[Filter]:
-    """Return the filters with an independent trim budget, omitting those whose trim is reduced by an earlier filter's drops."""
+    """Return the filters whose ``trim`` (Byzantine vectors to expect) is not reduced by what an earlier filter drops."""
     spending = itertools.accumulate((stage.spends for stage in filters), operator.or_, initial=False)
     return [stage for stage, shared in zip(filters, spending, strict=False) if not (stage.shares and shared)]
 
 
 def reach_of(filters: Sequence[Filter], m: int) -> float:
-    """Return C such that the aggregate of `chain` has norm at most C times the largest honest norm.
+    """Return C such that the mean output of these filters, run in sequence, has norm at most C times the largest honest norm.
 
     The number of Byzantine vectors among the m inputs must not exceed the smallest ``trim`` of the filters. C is infinite for
     an empty chain, or if the last filter has no bound and no earlier one bounds individual vectors.
@@ -170,7 +174,7 @@ def reach_of(filters: Sequence[Filter], m: int) -> float:
     A filter never increases the number of Byzantine vectors, and scales the bound on honest norms by at most
     `Filter.honest_gain`. Its coefficient rows sum to at most 1 unless it sets `Filter.lengthens`. So a bound on individual
     vectors persists, and the last filter's bound applies to its inputs. A filter adds no bound on the mean if an earlier one
-    may have spent their shared budget on honest vectors. Bounds are multiplied by the rescaling of earlier filters
+    may have used up their shared ``trim`` on honest vectors. Bounds are multiplied by the rescaling of earlier filters
     (`Filter.relief`).
 
     Examples
@@ -218,7 +222,7 @@ class Bounds:
 def bounds_of(filters: Sequence[Filter], m: int, *, yielding: bool = False) -> Bounds:
     """Return the norm bounds and output counts that a filter chain guarantees for m vectors; see `reach_of`.
 
-    With ``yielding``, a filter that may receive too few vectors lowers its trim (`chain_as_left`), and contributes no bound.
+    With ``yielding``, a filter that may receive too few vectors to tolerate ``trim`` Byzantine ones contributes no bound.
     """
     bound, gain, outcome, count, spent, relief = math.inf, 1.0, math.inf, m, 0, 1.0
     for stage in filters:

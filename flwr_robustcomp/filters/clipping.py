@@ -57,7 +57,7 @@ class NormClipping(Filter):
         require(self.radius is None or self.quantile is None, "quantile", self.quantile, "None where a radius is given")
 
     def longest(self, m: int, trim: int) -> float:
-        """Return 1, as the radius is at most the largest honest norm; inf for a fixed radius or a quantile above 1 - trim/m."""
+        """Return 1: no output is longer than the longest honest vector; inf for a fixed radius or a quantile > 1 - trim/m."""
         return 1.0 if self.radius is None and self._rank(m, trim) <= m - trim else math.inf
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
@@ -69,13 +69,13 @@ class NormClipping(Filter):
         return np.diag(shortening(vectors.norms, float(radius)))
 
     def _rank(self, m: int, trim: int) -> int:
-        """Return the 1-based ascending rank of the norm that serves as the radius, tolerating floating-point error."""
+        """Return which of the m norms is the clipping radius, counting from 1 for the smallest; tolerates float error."""
         return m - trim if self.quantile is None else math.ceil(self.quantile * m - 1e-9)
 
 
 @dataclass(frozen=True)
 class LooseClipping(Filter):
-    """Clip norms for the later filters, then let the vectors that they keep count with up to ``margin`` times the radius.
+    """Clip all norms to a radius for the later filters, but let kept vectors enter the mean with up to ``margin`` times it.
 
     Parameters
     ----------
@@ -120,7 +120,7 @@ class LooseClipping(Filter):
 
     @property
     def most_relief(self) -> float:
-        """The largest factor by which `relief` scales a clipped vector back up, which is ``margin``."""
+        """The largest factor by which a clipped vector is scaled back up after the last filter, which is ``margin``."""
         return self.margin
 
     def longest(self, m: int, trim: int) -> float:
@@ -128,7 +128,7 @@ class LooseClipping(Filter):
         return self.margin
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Clip each vector to the (``trim`` + 1)-th largest norm; `relief` later undoes part of that."""
+        """Clip each vector to the (``trim`` + 1)-th largest norm; after the last filter, `relief` partly undoes that."""
         return NormClipping().combine(vectors, trim)
 
     def relief(self, vectors: Vectors, trim: int) -> Matrix:
@@ -170,7 +170,7 @@ class AdaptiveClipping(Filter):
     name: ClassVar[str] = "adaptive-clipping"
 
     def longest(self, m: int, trim: int) -> float:
-        """Return 1, as the radius is at most the largest honest norm; inf if half or more of the vectors may be Byzantine."""
+        """Return 1: no output is longer than the longest honest vector; inf if half or more of the m may be Byzantine."""
         return 1.0 if 2 * trim < m else math.inf
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:

@@ -66,15 +66,15 @@ class DnC(Filter):
         require(isinstance(self.iterations, int) and self.iterations >= 1, "iterations", self.iterations, "at least 1")
 
     def least(self, trim: int) -> int:
-        """Return the minimum number of inputs: at least 2 trim + 1, and more than all passes drop."""
+        """Return the minimum number of input vectors: at least 2 trim + 1, and more than all iterations together drop."""
         return max(2 * trim, self.iterations * self._dropped(trim)) + 1
 
     def left(self, m: int, trim: int) -> int:
-        """Return m minus the number of vectors dropped in all passes."""
+        """Return how many of the m vectors remain after all iterations, each of which drops ceil(factor * trim)."""
         return m - self.iterations * self._dropped(trim)
 
     def norm_bound(self, m: int, trim: int) -> float:
-        """Return the bound on the mean's norm that the class notes derive; inf with fewer ``iterations`` than ``trim``."""
+        """Bound the mean output's norm, as a multiple of the largest honest norm; inf with fewer iterations than ``trim``."""
         left = self.left(m, trim)
         honest = left + self._dropped(trim) - trim
         if self.iterations < trim or honest <= trim or left <= trim:
@@ -82,7 +82,7 @@ class DnC(Filter):
         return 1 + 2 * honest / (honest - trim) * math.sqrt(trim * m / (left * (left - trim)))
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Drop the top-scoring vectors in each pass, stopping early if the rest are identical up to rounding."""
+        """In each iteration, drop the vectors farthest along the top principal direction; stop if the rest are all equal."""
         kept = np.arange(len(vectors))
         for _ in range(self.iterations):
             gram = vectors.gram[np.ix_(kept, kept)]

@@ -14,12 +14,12 @@ from flwr_robustcomp.filters.vectors import Matrix, Vectors
 __all__ = ["FLTrust"]
 
 _SHORTEST = 2.0**-64
-"""Vectors shorter than this multiple of the root update's norm are ignored; their coefficients could overflow float32."""
+"""Updates shorter than this times the server's own update are ignored: scaling them to its norm could overflow float32."""
 
 
 @dataclass(frozen=True)
 class FLTrust(Filter):
-    """Average the vectors, each rescaled to the norm of the server's root update and weighted by its cosine with it.
+    """Average the updates, each rescaled to the norm of the server's own (root) update and weighted by its cosine with it.
 
     Parameters
     ----------
@@ -64,7 +64,7 @@ class FLTrust(Filter):
     lengthens: ClassVar[bool] = True
 
     def least(self, trim: int) -> int:
-        """Return 1, because the rule does not need an honest majority."""
+        """Return 1 as the minimum number of input vectors, because FLTrust does not need an honest majority."""
         return 1
 
     def left(self, m: int, trim: int) -> int:
@@ -72,11 +72,11 @@ class FLTrust(Filter):
         return 1
 
     def longest(self, m: int, trim: int) -> float:
-        """Return 1: the output is no longer than the server's root update, which counts as honest."""
+        """Return 1: the output is no longer than the longest honest vector, counting the server's own update as honest."""
         return 1.0
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Return the coefficients, shape (1, m), of the trust-weighted mean of the vectors rescaled to the root's norm."""
+        """Return the coefficients (1, m) that rescale each vector to the server's own update and weight it by their cosine."""
         root = vectors.root
         require(0 < root.norm < np.inf, "norm of the root's update", root.norm, "positive and finite")
         norms = np.where(vectors.norms > _SHORTEST * root.norm, vectors.norms, np.inf)

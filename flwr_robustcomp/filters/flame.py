@@ -49,11 +49,11 @@ class Flame(Filter):
     name: ClassVar[str] = "flame"
 
     def left(self, m: int, trim: int) -> int:
-        """Return the size of the smallest majority, floor(m/2) + 1."""
+        """Return the minimum number of vectors kept: the smallest majority, floor(m/2) + 1."""
         return m // 2 + 1
 
     def longest(self, m: int, trim: int) -> float:
-        """Return 1, as outputs are clipped to the median norm; inf if half or more of the vectors may be Byzantine."""
+        """Return 1: no output is longer than the longest honest vector; inf if half or more of the m may be Byzantine."""
         return 1.0 if 2 * trim < m else math.inf
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:

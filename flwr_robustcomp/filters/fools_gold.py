@@ -20,7 +20,7 @@ _SAME = 1e-12
 
 @dataclass(frozen=True)
 class FoolsGold(Filter):
-    """Down-weight each vector whose node's update history resembles another node's, as a defence against Sybils.
+    """Defend against Sybils: down-weight the nodes whose history (moving average of updates) resembles another node's.
 
     Parameters
     ----------
@@ -65,11 +65,11 @@ class FoolsGold(Filter):
         require(0 < self.confidence < math.inf, "confidence", self.confidence, "positive and finite")
 
     def least(self, trim: int) -> int:
-        """Return 1, because the rule does not need an honest majority."""
+        """Return 1 as the minimum number of input vectors, because FoolsGold does not need an honest majority."""
         return 1
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Return a diagonal matrix of the FoolsGold weights in [0, 1], computed from the nodes' histories."""
+        """Return a diagonal matrix of weights in [0, 1], low for nodes whose moving averages of updates resemble each other."""
         cosines = _cosines(vectors.history)
         max_cosine = cosines.max(axis=1)  # (m,)
         pardon = np.divide(max_cosine[:, None], max_cosine, out=np.ones_like(cosines), where=max_cosine > max_cosine[:, None])

@@ -69,7 +69,10 @@ class GeometricMedian(Filter):
         return 1
 
     def norm_bound(self, m: int, trim: int) -> float:
-        """Return the norm bound 1 + (4 + smoothing) (m - trim) / (m - 2 trim); inf without an honest majority."""
+        """Bound the median's norm, as a multiple of the largest honest norm; inf without an honest majority.
+
+        The bound is 1 + (4 + smoothing) (m - trim) / (m - 2 trim).
+        """
         return 1 + (4 + self.smoothing) * (m - trim) / (m - 2 * trim) if 2 * trim < m else math.inf
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
@@ -87,6 +90,6 @@ class GeometricMedian(Filter):
 
 
 def distances_to(gram: Matrix, weights: Matrix) -> Matrix:
-    """Return ||x_i - z|| for z = sum_j w_j x_j, shape (m,), from the Gram matrix, shape (m, m)."""
+    """Return each vector's distance to the combination sum_j weights[j] x_j, shape (m,), from their (m, m) Gram matrix."""
     projections = gram @ weights
     return np.sqrt(np.maximum(np.diag(gram) - 2 * projections + float(weights @ projections), 0.0))

@@ -33,10 +33,11 @@ class Length(Filter):
     Notes
     -----
     While fewer than half of the vectors are Byzantine, the median norm is at most the largest honest one, R. So every kept
-    vector, and any convex combination of them, has norm at most ``factor`` R. Unlike `Norm` it has no budget to spend: where no
+    vector, and any convex combination of them, has norm at most ``factor`` R. Unlike `Norm` it drops no fixed number: where no
     norm stands out by ``factor``, nothing is dropped. Colluders can lower the median to the honest quantile at
-    (1/2 - alpha) / (1 - alpha), and not below. A dropped vector affects the threshold only through its rank, not its norm. The
-    construction is this project's; thresholds relative to a median norm are folklore (Sun et al. 2019, section 4).
+    (1/2 - alpha) / (1 - alpha), alpha being their fraction, and not below. A dropped vector affects the threshold only through
+    its rank, not its norm. The construction is this project's; thresholds relative to a median norm are folklore (Sun et al.
+    2019, section 4).
 
     Examples
     --------
@@ -55,15 +56,15 @@ class Length(Filter):
         require(1 < self.factor < math.inf, "factor", self.factor, "above 1 and finite")
 
     def least(self, trim: int) -> int:
-        """Return 1, because the filter works on any number of vectors."""
+        """Return 1 as the minimum number of input vectors, because the filter works on any number."""
         return 1
 
     def left(self, m: int, trim: int) -> int:
-        """Return ceil(m/2), because vectors up to the median norm are always kept."""
+        """Return the minimum number of vectors kept, ceil(m/2): those up to the median norm always are."""
         return (m + 1) // 2
 
     def longest(self, m: int, trim: int) -> float:
-        """Return ``factor``, the output bound relative to the largest honest norm; inf without an honest majority."""
+        """Return ``factor``: no kept norm exceeds that multiple of the largest honest norm; inf without an honest majority."""
         return self.factor if 2 * trim < m else math.inf
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
@@ -77,7 +78,7 @@ def overlong(norms: Matrix, trim: int, factor: float = FACTOR) -> npt.NDArray[np
 
 
 def length_limit(norms: Matrix, trim: int, factor: float) -> float:
-    """Return ``factor`` times the lower median of one or more norms, or times the (trim + 1)-th largest if that is zero."""
+    """Return the largest allowed norm: ``factor`` times the lower median or, if that is 0, the (trim + 1)-th largest norm."""
     ordered = np.sort(norms)
     # Long Byzantine vectors cannot raise the lower median above the honest norms, even if they are exactly half.
     return factor * float(ordered[(norms.size - 1) // 2] or ordered[max(0, norms.size - 1 - trim)])

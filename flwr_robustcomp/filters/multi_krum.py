@@ -47,7 +47,7 @@ class MultiKrum(Filter):
         return m - trim
 
     def longest(self, m: int, trim: int) -> float:
-        """Return the bound on a kept vector's norm, relative to the largest honest norm; the class notes derive it."""
+        """Return C such that no kept vector's norm exceeds C times the largest honest norm, with ``trim`` of m Byzantine."""
         return 1 + 2 * math.sqrt((m - trim - 2) / (m - 2 * trim - 1))
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:

@@ -50,7 +50,7 @@ class Norm(Filter):
         return m - trim
 
     def longest(self, m: int, trim: int) -> float:
-        """Return 1: none of the m - trim shortest vectors exceeds the largest honest norm."""
+        """Return 1, the bound on a kept norm over the largest honest one: the ``trim`` longest vectors are dropped."""
         return 1.0
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:

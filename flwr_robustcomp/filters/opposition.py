@@ -16,7 +16,10 @@ __all__ = ["Opposition"]
 
 
 _MIRROR = 0.2
-"""To be dropped, a node's mean cosine must be below -0.2 times the typical magnitude; honest non-IID nodes stay nearer 0."""
+"""A node is dropped only if its mean cosine with the majority is below -0.2 times the magnitude of a typical node's.
+
+Honest non-IID nodes stay nearer to 0.
+"""
 
 
 @dataclass(frozen=True)
@@ -61,7 +64,7 @@ class Opposition(Filter):
         return m - trim
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Drop up to ``trim`` vectors whose nodes' mean cosine with the majority is below the threshold, lowest first."""
+        """Drop up to ``trim`` vectors whose nodes' recent mean cosine with the majority is unusually negative, lowest first."""
         trusted = False if vectors.weights is None else vectors.weights.trusted
         judged, suspicion = np.flatnonzero(np.where(trusted, 0, vectors.norms)), np.zeros(len(vectors))
         if trim := max(0, min(trim, (judged.size - 1) // 2)):
@@ -69,7 +72,10 @@ class Opposition(Filter):
         return all_but(vectors, suspicion, trim)
 
     def excess(self, agreement: Matrix, trim: int, dimension: float) -> Matrix:
-        """Return how far each node's ``agreement`` (mean cosine) is below the threshold, shape (m,); positive means suspect."""
+        """Return how far each node's ``agreement``, its mean cosine with the majority, lies below the threshold for dropping.
+
+        Positive means suspect. The threshold comes from all but the ``trim`` lowest; their spread is at least dimension^-0.5.
+        """
         majority = np.sort(agreement)[trim:]
         typical, spread = float(np.median(majority)), max(float(majority.std()), dimension**-0.5)
         return np.asarray(min(-_MIRROR * abs(typical), typical - self.deviations * spread) - agreement)

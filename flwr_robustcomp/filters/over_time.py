@@ -1,4 +1,4 @@
-"""A wrapper that applies a filter to the nodes' update histories instead of the current updates."""
+"""A wrapper that applies a filter to the moving averages of the nodes' updates, instead of this round's updates."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _DEFAULT = Spectral()
 
 @dataclass(frozen=True)
 class OverTime(Filter):
-    """Run another filter on the nodes' update histories, and apply its coefficients to this round's vectors.
+    """Run another filter on each node's history (moving average of updates), and apply its decision to this round's updates.
 
     Parameters
     ----------
@@ -38,8 +38,8 @@ class OverTime(Filter):
     ``"norm-clipping+over-time:spectral"``. A mixing filter can put a Byzantine vector of any norm in place of an honest one;
     then `reach_of` counts only the earlier filters.
 
-    *The budget* is shared as the wrapped filter shares it: the drops of ``over-time:directions`` reduce a later `Spectral`'s
-    trim.
+    *The trim* is shared as the wrapped filter shares it: each vector that ``over-time:directions`` drops lowers the ``trim`` of
+    a later `Spectral` by one.
 
     Examples
     --------
@@ -77,15 +77,15 @@ class OverTime(Filter):
 
     @property
     def most_relief(self) -> float:
-        """The wrapped filter's upper bound on the scale factors of `relief`."""
+        """The largest factor by which the wrapped filter scales a clipped vector back up after the last filter."""
         return self.filter.most_relief
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Return the coefficients that the wrapped filter computes from the nodes' histories."""
+        """Return the coefficients that the wrapped filter computes from the moving averages of the nodes' updates."""
         return self.filter.combine(_histories(vectors), trim)
 
     def relief(self, vectors: Vectors, trim: int) -> Matrix | None:
-        """Return the wrapped filter's final scale factors (`Filter.relief`), computed from the nodes' histories."""
+        """Return the wrapped filter's factors that partly undo its clipping, from the updates' moving averages, or None."""
         return self.filter.relief(_histories(vectors), trim)
 
 

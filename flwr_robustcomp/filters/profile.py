@@ -18,7 +18,7 @@ _MARGIN = 2.0
 
 
 def excess(array_norms: Matrix, trim: int) -> Matrix:
-    """Return the fraction of each vector's squared norm that exceeds each array's limit; both shapes are (m, arrays).
+    """Return, per update and array, the squared norm above that array's limit, as a fraction of the update's; (m, arrays).
 
     The limit is twice the array's (trim + 1)-th largest norm. Vectors are first clipped to the median norm, so scale alone is
     not flagged.
@@ -71,5 +71,5 @@ class Profile(Filter):
         return m - trim
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Drop up to ``trim`` vectors whose total per-array `excess` is above ``share``, largest first."""
+        """Drop up to ``trim`` vectors, worst first, with over ``share`` of their squared norm above the per-layer limits."""
         return all_but(vectors, excess(vectors.array_norms, trim).sum(axis=1) - self.share if trim else None, trim)

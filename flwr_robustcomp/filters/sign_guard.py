@@ -59,7 +59,7 @@ def _distances(a: Matrix, b: Matrix) -> Matrix:
 
 
 _RESOLUTION = 1e-12
-"""The tolerance within which sign fractions count as equal; far less than one coordinate's contribution."""
+"""Two updates' fractions of negative, zero or positive entries count as equal within this; far less than one entry adds."""
 
 
 @dataclass(frozen=True)
@@ -111,7 +111,7 @@ class SignGuard(Filter):
         return 1
 
     def longest(self, m: int, trim: int) -> float:
-        """Return 1, as outputs are clipped to the median norm; inf if half or more of the vectors may be Byzantine."""
+        """Return 1: no output is longer than the longest honest vector; inf if half or more of the m may be Byzantine."""
         return 1.0 if 2 * trim < m else math.inf
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:

@@ -26,7 +26,7 @@ _LINE = 0.7
 """Normalised updates count as collinear if one axis holds more than this fraction of their total squared norm."""
 
 _STEPS = 8
-"""The trim budget is spent in about this many batches; single drops are slower, and no better on the paper's regression."""
+"""`Spectral` drops its outliers in about this many batches; one by one is slower, and no better on the paper's regression."""
 
 
 @grown_method("is_quiet", "d")
@@ -134,12 +134,15 @@ class Spectral(Filter):
 
     @property
     def calm(self) -> float:
-        """The old name of ``resume_slack``; deprecated."""
+        """The deprecated name of ``resume_slack``, the eigenvalue ratio at which the filter stops once it has begun to drop."""
         _warn_of_calm()
         return self.resume_slack
 
     def least(self, trim: int) -> int:
-        """Return the minimum input count: 2 trim + 3, so that lambda_{trim+2} survives all drops; 2 trim + 1 if trim <= 1."""
+        """Return the minimum number of input vectors: 2 trim + 3, or 2 trim + 1 if trim <= 1.
+
+        The stopping rule needs trim + 2 eigenvalues of the scatter matrix, even after ``trim`` vectors have been dropped.
+        """
         return 2 * trim + (3 if trim > 1 else 1)
 
     def left(self, m: int, trim: int) -> int:
@@ -147,7 +150,7 @@ class Spectral(Filter):
         return m - trim
 
     def norm_bound(self, m: int, trim: int) -> float:
-        """Return the bound on the mean's norm that the class notes derive; it can be inf for ``trim`` just below m/2."""
+        """Bound the mean output's norm, as a multiple of the largest honest norm; it can be inf for ``trim`` just below m/2."""
         honest, crowd = m - trim, trim + (math.sqrt(2) - 1) * (math.ceil(trim / _STEPS) - 1)
         if honest <= crowd:
             return math.inf
@@ -156,7 +159,7 @@ class Spectral(Filter):
         return 1 + max(stopped, spent)
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Drop outliers in small batches until the eigenvalue test passes or ``trim`` vectors have been dropped."""
+        """Drop outliers along the top principal direction until its eigenvalue no longer stands out, or ``trim`` are gone."""
         m, d, slack = len(vectors), vectors.dimension, self.slack
         examined, most = np.arange(m), math.ceil(trim / _STEPS)
         # Most rounds pass the test, and eigenvalues alone cost a third of a full decomposition.
@@ -182,7 +185,10 @@ class Spectral(Filter):
         return kept_rows(np.delete(np.arange(m), dropped), m)
 
     def is_quiet(self, gram: Matrix, trim: int, d: float = math.inf) -> bool:
-        """Whether the Gram matrix passes the eigenvalue test, so that nothing is dropped; always False if ``slack`` is None."""
+        """Whether no eigenvalue of the centred Gram matrix stands out, so nothing is dropped; False if ``slack`` is None.
+
+        The largest must be at most ``slack`` times the (trim + 2)-th. The dimension d matters only below five vectors.
+        """
         values: Matrix = np.asarray(np.linalg.eigvalsh(centred(gram)), np.float64)
         return self.slack is not None and _is_met(gram, values, trim, self.slack, d)
 
@@ -193,7 +199,10 @@ def _warn_of_calm() -> None:
 
 
 def _is_met(gram: Matrix, values: npt.NDArray[np.floating[Any]], trim: int, slack: float, d: float) -> bool:
-    """Test the stopping rule lambda_1 <= slack * lambda_{trim+2} on ascending eigenvalues; see `Spectral` for m < 5."""
+    """Whether the largest of the scatter's ascending eigenvalues ``values`` is at most ``slack`` times the (trim + 2)-th.
+
+    Fewer than five vectors with trim 1 use a leave-one-out test on ``gram`` and the dimension d instead; see `Spectral`.
+    """
     if trim == 1 and len(gram) < 5:
         others = (np.delete(np.delete(gram, i, axis=0), i, axis=1) for i in range(len(gram)))
         honest = min(np.linalg.eigvalsh(centred(rest))[-1] for rest in others)
@@ -226,7 +235,7 @@ class Directions(Filter):
     *Norm bound.* There is none. Put a filter before it that bounds lengths (`NormClipping`, `Length`), as in
     ``"loose-clipping+directions+spectral"``.
 
-    *The budget* is shared: this filter's drops reduce the trim of a later `Spectral`.
+    *The trim* is shared: each vector that this filter drops lowers the ``trim`` of a later `Spectral` by one.
 
     Examples
     --------
@@ -258,14 +267,14 @@ class Directions(Filter):
         return m - trim
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Return the selection matrix that `Spectral` computes from the normalised vectors."""
+        """Run the spectral filter on the vectors scaled to unit norm, and return the selection matrix of those it keeps."""
         units = Vectors.of_gram(vectors.cosines, Beside(weights=vectors.weights, dimension=vectors.dimension))
         return Spectral(trim, self.slack, self.resume_slack).combine(units, trim)
 
 
 @dataclass(frozen=True)
 class Groups(Directions):
-    """Detect colluding groups like `Directions`, but with a higher threshold that tolerates honest non-IID nodes.
+    """Drop colluding groups by a spectral test on the unit vectors, with a high threshold that spares honest non-IID nodes.
 
     If two vectors are near-duplicates, it instead runs `Directions` and then `Spectral`, both with the usual threshold.
 
@@ -306,7 +315,7 @@ class Groups(Directions):
         require(self.slack <= self.wide_slack < math.inf, "wide_slack", self.wide_slack, f"finite and at least {self.slack}")
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Drop outliers by direction at the threshold ``wide_slack``, or at ``slack`` if there are near-duplicates."""
+        """Drop outliers by direction if the eigenvalue ratio exceeds ``wide_slack``, or ``slack`` given near-duplicates."""
         if trim and _at_both_ends(vectors, trim):
             return np.eye(len(vectors))
         gaps = 1 - vectors.cosines[np.triu_indices(len(vectors), 1)]
@@ -317,7 +326,7 @@ class Groups(Directions):
 
 
 def _at_both_ends(vectors: Vectors, trim: int) -> bool:
-    """Whether the vectors are nearly collinear, and each of the two orientations has too many to be all Byzantine."""
+    """Whether the vectors lie nearly on one line, with too many (over ``trim``) pointing each way to be all Byzantine."""
     line, weights = _LINE * len(vectors), vectors.weights
     if np.linalg.norm(vectors.cosines) <= line:  # bounds the leading eigenvalue, and spares most rounds the decomposition
         return False
@@ -338,9 +347,10 @@ class VectorSpread:
     Attributes
     ----------
     ratio : float or None
-        lambda_1 / lambda_{t+2} of the scatter, which `Spectral` compares with its slack. None with too few distinct vectors.
+        lambda_1 / lambda_{t+2} of the scatter matrix, for t expected Byzantine vectors; `Spectral` compares it with its
+        threshold. None with too few distinct vectors.
     direction_ratio : float or None
-        The same ratio for the unit vectors, which `Directions` compares with its slack.
+        The same ratio for the unit vectors, which `Directions` compares with its threshold.
     cosines : tuple of float, or None
         Quantiles of the cosines of all pairs, at 5, 50 and 95 %. None where there is no pair of vectors that are not zero.
 
@@ -375,7 +385,7 @@ class VectorSpread:
 
 
 def spread_of(vectors: Vectors, trim: int) -> VectorSpread:
-    """Return heterogeneity statistics of the vectors, expecting ``trim`` Byzantine ones; computes the Gram matrix if needed."""
+    """Return the vectors' eigenvalue ratios and cosine quantiles, expecting ``trim`` Byzantine; may compute the Gram matrix."""
     gram = vectors.gram
     lengths = np.sqrt(np.maximum(np.diag(gram), 0.0))  # not the exact norms: a sketched Gram matrix needs its diagonal
     scale = np.where(lengths > 0, lengths, 1.0)
@@ -389,7 +399,7 @@ def spread_of(vectors: Vectors, trim: int) -> VectorSpread:
 
 
 def eigenvalue_ratio(gram: Matrix, trim: int) -> float | None:
-    """Return lambda_1 / lambda_{t+2} of the scatter of m vectors, by their Gram matrix; None where lambda_{t+2} is zero."""
+    """Return the scatter matrix's largest eigenvalue over its (trim + 2)-th largest, from ``gram``; None if that is zero."""
     m = len(gram)
     if m < trim + 3:  # the scatter has m - 1 eigenvalues
         return None
@@ -399,7 +409,7 @@ def eigenvalue_ratio(gram: Matrix, trim: int) -> float | None:
 
 
 def spread_seen(filters: Sequence[Filter], vectors: Vectors, trim: int) -> VectorSpread | None:
-    """Return heterogeneity statistics of the input to the first filter that drops or merges vectors.
+    """Return the eigenvalue ratios and cosine quantiles of the vectors that reach the first filter that drops or merges any.
 
     Earlier clipping and mixing filters are applied first. Returns None if the Gram matrix has not been computed yet.
     """

@@ -68,17 +68,17 @@ class Beside:
     history : callable or None
         Returns the Gram matrix of the moving averages of each node's updates, shape (m, m), float64.
     root : callable or None
-        Returns the `Root`.
+        Returns the norm of the server's own update on clean data, and its inner products with the vectors.
     losses : callable or None
         Maps coefficients (k, m) to k float64 losses on the server's clean sample, of the model minus each combination.
     weights : Weights or None
         None where all vectors weigh the same and none is trusted.
     dimension : float
-        d; infinite if unknown.
+        The number of coordinates in a vector; infinite if unknown.
     array_norms : callable or None
         Returns the l2 norm of each array of each vector, shape (m, arrays), float64.
     agreement : callable or None
-        Returns each node's `agreement_of`, averaged over the last rounds, shape (m,), float64.
+        Returns each node's mean cosine with the majority, averaged over the last rounds, shape (m,), float64.
 
     Examples
     --------
@@ -140,9 +140,9 @@ class Vectors:
         Parameters
         ----------
         rows : numpy.ndarray, shape (m, d)
-            The vectors. They also serve as their nodes' histories.
+            The vectors. They also stand in for the moving averages of their nodes' updates.
         root : numpy.ndarray, shape (d,), optional
-            The server's root update. The loss of a combination is half its squared distance to this.
+            The server's own update on clean data. The loss of a combination is half its squared distance to this.
         gram : numpy.ndarray, shape (m, m), optional
             Replaces ``rows @ rows.T``, for example to control its rounding.
         """
@@ -220,11 +220,14 @@ class Vectors:
 
     @property
     def weights(self) -> Weights | None:
-        """The vectors' aggregation weights; None if they are equal, or after a filter has mixed the vectors."""
+        """The vectors' aggregation weights; None if they are equal, or after a filter has averaged vectors together."""
         return self._beside.weights
 
     def honest_norm(self, trim: int) -> float:
-        """Return a lower bound on the largest honest norm: the (trim + 1)-th largest norm, or its weighted counterpart."""
+        """Return the (trim + 1)-th largest norm, which is at most the largest honest one if at most ``trim`` are Byzantine.
+
+        If Byzantine nodes are limited by their total weight, as many of the longest vectors are skipped as fit in that weight.
+        """
         suspects = self.weights.longest_suspects(self.norms) if self.weights and not self.weights.by_count else trim
         return float(np.sort(self.norms)[len(self) - suspects - 1])
 
@@ -249,7 +252,7 @@ class Vectors:
         return Vectors.of_gram((gram + gram.T) / 2, beside)
 
     def _picked(self, picked: npt.NDArray[np.intp], scales: Matrix) -> Beside:
-        """Return the side information of the selected, rescaled vectors; signs and histories are not rescaled."""
+        """Return the side information of the vectors ``picked``, times ``scales``; signs and moving averages are not scaled."""
         side, chosen = self._beside, np.eye(len(self))[picked] * scales[:, None]  # (k, m)
         return Beside(
             signs=side.signs and (lambda: self.signs[picked]),
@@ -263,7 +266,10 @@ class Vectors:
         )
 
     def _mixed(self, coefficients: Matrix) -> Beside:
-        """Return the side information of linear combinations: histories, root products and losses, but not signs or weights."""
+        """Return the side information for linear combinations of the vectors, with ``coefficients`` of shape (k, m).
+
+        Moving averages, products with the server's update and losses carry over; sign statistics and weights do not.
+        """
         side = self._beside
         return Beside(
             history=side.history and (lambda: coefficients @ self.history @ coefficients.T),
@@ -298,7 +304,7 @@ def _distance_losses(rows: Matrix, root: Matrix, mixing: Matrix) -> Matrix:
 
 
 def _composed(losses: Callable[[Matrix], Matrix] | None, coefficients: Matrix) -> Callable[[Matrix], Matrix] | None:
-    """Wrap a loss function so that it takes coefficients over the k outputs of ``coefficients``, shape (k, m)."""
+    """Return the loss function ``c -> losses(c @ coefficients)``, for k mixtures of m vectors; None if ``losses`` is None."""
     return losses and (lambda mixing: losses(mixing @ coefficients))
 
 
@@ -331,13 +337,13 @@ def is_rounding(value: float, gram: Matrix) -> bool:
 
 
 _COSINE = 1e-6
-"""The upper bound on the cosines in `specimen`: far above rounding error, but too small to trigger a spectral filter."""
+"""A bound on the cosines of the synthetic vectors of `specimen`: far above rounding, too small to trip a spectral filter."""
 
 
 def specimen(m: int) -> Vectors:
     """Return m synthetic, nearly orthogonal unit vectors with all side information, for a dry run of a filter chain.
 
-    The root update points along their sum. Their cosines differ, so a majority-cluster filter keeps only the smallest majority.
+    The server's own update points along their sum. Their cosines differ, so that `Flame` keeps only the smallest majority.
 
     Examples
     --------

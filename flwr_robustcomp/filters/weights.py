@@ -1,4 +1,4 @@
-"""Filtering with unequal weights: weight caps, trim budgets by weight, and update norms expected from data set sizes."""
+"""Filtering with unequal weights: weight caps, limits on the weight dropped, and update norms expected from data set sizes."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ _Floats = npt.NDArray[np.float64]
 _Indices = npt.NDArray[np.intp]
 
 MOST_SHARE = 0.45
-"""The largest fraction of the total weight that `capped` lets any ``trim`` nodes hold; the cap stops at the median."""
+"""Weights are capped, though never below their median, so that the Byzantine nodes can hold at most this share of the total."""
 
 _ROUNDING = 1e-9
 _EXPONENTS = np.linspace(0, 1, 101)
 _HONEST_SPREAD = 0.4
-"""The scale of the Welsch loss on log norms: an update about 1.5 times off the fit starts to count as an outlier."""
+"""The scale of the Welsch loss that fits log update norms to data set sizes: about 1.5 times off counts as an outlier."""
 
 _NEARLY_EVEN = 1.25
 """Data set sizes count as nearly equal if the largest is at most this multiple of the mean."""
@@ -49,19 +49,19 @@ class Weights:
 
     @property
     def by_count(self) -> bool:
-        """Whether the trim budget counts vectors instead of their weight."""
+        """Whether filters are limited by how many vectors they drop, instead of by how much weight."""
         return self.budget == np.inf
 
     def subset(self, kept: _Indices) -> Weights:
-        """Return the weights of the ``kept`` vectors, deducting the dropped weight from the budget."""
+        """Return the weights of the ``kept`` vectors; the others' weight is deducted from what filters may still drop."""
         return Weights(self.shares[kept], self.trusted[kept], self.budget - float(np.delete(self.shares, kept).sum()))
 
     def may_drop(self, indices: list[int]) -> bool:
-        """Whether these vectors may all be dropped: none is trusted, and their total weight is within the budget."""
+        """Whether these vectors may all be dropped: none is trusted, and they weigh no more than filters may still drop."""
         return not self.trusted[indices].any() and bool(self.shares[indices].sum() <= self.budget * (1 + _ROUNDING))
 
     def longest_suspects(self, norms: _Floats) -> int:
-        """Return how many of the longest vectors fit in the Byzantine weight budget, at most (m - 1) // 2.
+        """Return how many of the longest vectors could all be Byzantine, judging by their total weight; at most (m - 1) // 2.
 
         Trusted vectors count as weightless. The next largest norm is then at most the largest honest norm.
         """
@@ -69,7 +69,7 @@ class Weights:
         return min(int((held <= self.budget * (1 + _ROUNDING)).sum()), (norms.size - 1) // 2)
 
     def average(self, rows: _Floats) -> tuple[_Floats, _Floats]:
-        """Return the coefficients of the weighted mean of the filtered vectors, given the filters' ``rows``, shape (k, m).
+        """Turn the filters' output coefficients ``rows``, shape (k, m), into a mean that respects the vectors' weights.
 
         Returns
         -------
@@ -83,7 +83,7 @@ class Weights:
 
 
 def capped(values: _Floats, trim: int, exempt: npt.NDArray[np.bool_]) -> _Floats:
-    """Cap m weights at the highest level at which no ``trim`` of them hold more than `MOST_SHARE` of the sum.
+    """Cap m weights as high as possible such that no ``trim`` of them together hold more than 45 % (`MOST_SHARE`) of the sum.
 
     The cap is at least the median, so a few tiny values cannot pull the others down. ``exempt`` values count in the sum
     uncapped.
@@ -109,10 +109,10 @@ def capped(values: _Floats, trim: int, exempt: npt.NDArray[np.bool_]) -> _Floats
 
 
 def weight_budget(fraction: float, sizes: Iterable[float]) -> float:
-    """Convert a trim ``fraction`` of the nodes to a fraction of the total weight, given the nodes' data set ``sizes``.
+    """Return the share of the total weight that filters may drop, if ``fraction`` of the nodes may be Byzantine.
 
-    For nearly equal sizes, the budget is raised to cover the largest nodes. Otherwise, with five nodes, one example above the
-    mean would make a node too heavy for any filter to drop.
+    That is ``fraction``, raised to cover the largest nodes if the data set ``sizes`` are nearly equal. Without that, among five
+    nodes, one example above the mean would make a node too heavy for any filter to drop.
     """
     positive = [size for size in sizes if size]
     excess = max(positive) * len(positive) / sum(positive) if positive else 1.0
@@ -120,7 +120,7 @@ def weight_budget(fraction: float, sizes: Iterable[float]) -> float:
 
 
 def counted_shares(rows: _Floats) -> _Floats:
-    """Return each input's relative weight in the mean of ``rows``, shape (k, m): 0 if dropped, 1 if simply kept."""
+    """Return how much of each of m inputs survives the filters' coefficients ``rows`` (k, m): 0 if dropped, 1 if kept whole."""
     sums = rows.sum(axis=0)
     return np.asarray(sums * (np.count_nonzero(sums) / max(1, len(rows))))
 

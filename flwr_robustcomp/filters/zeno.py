@@ -59,7 +59,7 @@ class Zeno(Filter):
         require(0 <= self.rho < math.inf, "rho", self.rho, "finite and not negative")
 
     def least(self, trim: int) -> int:
-        """Return trim + 1, because one vector must remain; no honest majority is needed."""
+        """Return the minimum number of input vectors, trim + 1: one must remain, and no honest majority is needed."""
         return trim + 1
 
     def left(self, m: int, trim: int) -> int:

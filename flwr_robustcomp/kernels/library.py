@@ -42,7 +42,7 @@ NUMPY = "numpy"
 """The name of the backend that uses the NumPy fallbacks instead of C kernels."""
 
 VARIABLE = "ROBUSTCOMP_KERNELS"
-"""The environment variable that selects a kernel backend from `available`; the default is the fastest."""
+"""The environment variable that selects the kernel backend (a C instruction set, or NumPy); the default is the fastest."""
 
 _TYPES = {"p": ctypes.c_void_p, "n": ctypes.c_size_t, "u": ctypes.c_uint64}
 _ARGUMENTS = {
@@ -85,7 +85,7 @@ _ARGUMENTS = {
 """Each kernel's C signature, shared by its float32 and float64 variants: p is a pointer, n a size_t, u a uint64."""
 
 _LEAST = 1 << 22
-"""The minimum work per thread, in kernel steps (about a millisecond); below it a thread costs more than it saves."""
+"""The least work worth a thread, in inner-loop steps of a kernel (about a millisecond); less costs more than it saves."""
 
 _NO_BYTES = ctypes.c_char * 0
 
@@ -107,7 +107,7 @@ _KNOWN: dict[tuple[str, str], Kernel] = {}
 
 
 def available() -> tuple[str, ...]:
-    """Return the kernel backends that this machine supports, fastest first: the compiled targets, then `NUMPY`."""
+    """Return the kernel backends that this machine supports, fastest first: C builds such as "avx2", and last "numpy"."""
     if _LIBRARY is None:
         return (NUMPY,)
     return (*reversed(list(TARGETS)[: _LIBRARY.robustcomp_level() + 1]), NUMPY)
@@ -203,7 +203,7 @@ def in_parts(work: Callable[[int, int], None], size: int, steps: int, unit: int 
 
 
 def mapped(work: Callable[[int], T], items: range, steps: int) -> list[T]:
-    """Return ``[work(i) for i in items]``, in up to torch's number of threads if the work estimate ``steps`` is large."""
+    """Return ``[work(i) for i in items]``, in up to torch's thread count if ``steps``, the estimated total cost, is large."""
     if (count := min(_threads(), steps // _LEAST, len(items))) < 2:
         return [*map(work, items)]
     with ThreadPoolExecutor(count) as pool:

@@ -1,4 +1,4 @@
-"""Lossless codes for the parts of a payload: bits, values, positions and levels."""
+"""Lossless codes for the contents of a payload: packed bits, floats, sparse indices and quantisation levels."""
 
 from __future__ import annotations
 

@@ -45,13 +45,13 @@ def view_bytes(body: bytes, start: int = 0) -> npt.NDArray[np.uint8]:
 
 
 def padding_is_zero(body: bytes, bits: int) -> bool:
-    """Whether the unused high bits of the last byte are zero, as in every canonical encoding."""
+    """Whether the last byte's unused high bits are zero, as a valid encoding requires; ``body`` holds ``bits`` bits."""
     used = bits % 8
     return used == 0 or body[-1] >> used == 0
 
 
 def check_padding(body: bytes, bits: int) -> None:
-    """Raise `WireError` unless `padding_is_zero`."""
+    """Raise `WireError` unless the last byte's unused high bits are zero; ``body`` holds ``bits`` bits of data."""
     if not padding_is_zero(body, bits):
         raise WireError("padding bits must be zero")
 
@@ -148,7 +148,7 @@ def _groups(count: int) -> int:
 
 
 def _places(width: int) -> list[tuple[int, int, int, int]]:
-    """Return (index, first byte, last byte, bit shift) for each integer in a packed group of eight."""
+    """Return (index, first byte, last byte, shift within the first byte) for each of eight packed ``width``-bit integers."""
     return [(k, k * width // 8, (k * width + width - 1) // 8, k * width % 8) for k in range(8)]
 
 

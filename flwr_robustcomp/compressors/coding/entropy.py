@@ -118,7 +118,7 @@ def histogram(body: bytes, n: int, alphabet: int) -> tuple[int, npt.NDArray[np.i
 
 
 def decode_chunks(body: bytes, n: int, alphabet: int) -> Iterator[tuple[int, Symbols]]:
-    """Decode the n symbols that `encode_symbols` wrote in chunks, yielding (start index, symbols).
+    """Decode the n symbols in [0, alphabet) that `encode_symbols` wrote; yield them in chunks, as (start index, symbols).
 
     Raises `WireError` as `histogram` and `decode_ranks` do, possibly only after the last chunk.
     """

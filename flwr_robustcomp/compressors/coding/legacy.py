@@ -1,9 +1,11 @@
-"""Decoders for the levels, positions and signs of earlier wire versions.
+"""Decoders for the quantisation levels, sparse indices and signs of earlier wire formats.
 
-These formats are read but never sent. A nested codec uses its format of the same release.
+These formats are read but never sent. A nested codec uses its format of the same release. Below, the number after a codec is
+its wire version, and a *form* is one of several encodings, named by a leading byte.
 
-- ``qsgd`` 2, ``tern-grad`` 1: with coding 1, form 1 is `encode_symbols`, used if shorter than form 0. They are also read with
-  the defaults of 0.1.0: no buckets, contraction, and 16 levels where 32 are configured (inside ``top-k``, in any version).
+- ``qsgd`` 2, ``tern-grad`` 1: with entropy coding, form 1 (`encode_symbols`) is used if shorter than form 0 (fixed width).
+  They are also read with the defaults of release 0.1.0: no buckets, scaled to be contractive, and 16 levels where 32 are
+  configured (inside ``top-k``, in any version).
 - ``low-rank+<codec>`` 1: a fifth header byte is 1 before a matrix's factors, or 0 before a vector in the oldest version of
   ``<codec>``.
 - ``sparse-ternary`` 1: signs are a bitmap or, if shorter, ANS-coded with counts (negative, positive).
@@ -12,7 +14,7 @@ These formats are read but never sent. A nested codec uses its format of the sam
 In ``top-k`` 2, ``sparse-ternary`` 1 and ``non-zeros`` 1, a byte before the positions names the shortest of three forms. Ties
 go to the first:
 
-- 0: the fixed form, as today;
+- 0: a bitmap or fixed-width integers, as today;
 - 1: gaps g with a Rice code: the quotients g >> r in unary, in one string of bits that is padded to a byte, and then the
   remainders of r = round(log2(max(1, ln(2) d / k))) bits;
 - 2: the bitmap, ANS-coded with counts (d - k, k), only if d / 128 < k < d. It visits all d coordinates.
@@ -44,7 +46,10 @@ __all__ = ["read_older_levels", "read_older_positions", "read_older_signs", "wri
 
 
 def read_older_levels(body: bytes, d: int, fixed: FixedLevels) -> Levels:
-    """Decode d levels that an older version wrote with ``coding="entropy"``; raises `WireError` unless canonical."""
+    """Decode d quantisation levels from the legacy entropy-coded format; raises `WireError` unless it is canonical.
+
+    A leading byte says whether they are ANS-coded or in the fixed-width encoding ``fixed``.
+    """
     form, data = body[:1], body[1:]
     if form == b"\0":
         levels = fixed.unpack(data, d)
@@ -77,7 +82,7 @@ def write_older_positions(index: Positions, d: int, coding: Coding) -> bytes:
 
 
 def read_older_positions(data: bytes, k: int, d: int, coding: Coding) -> Positions:
-    """Decode k sparse indices below d from the legacy format; the result and errors are as for `read_positions`."""
+    """Decode k ascending, distinct indices below d from the legacy format; raises `WireError` unless it is canonical."""
     if coding == "fixed":
         return read_fixed(data, k, d)
     if not 1 <= len(data) <= largest_size(k, d, coding):
@@ -108,7 +113,7 @@ def _is_canonical(index: Positions, data: bytes, d: int) -> bool:
 
 
 def _rice_parameter(k: int, d: int) -> int:
-    """Return the Rice parameter r, about log2(ln 2 * d/k), which minimises the code length of geometric gaps."""
+    """Return the Rice parameter, about log2(ln 2 * d/k), that best codes the gaps between k random indices below d."""
     return max(0, round(math.log2(max(1.0, math.log(2) * d / k))))
 
 

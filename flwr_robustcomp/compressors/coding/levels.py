@@ -59,24 +59,24 @@ class FixedLevels(Protocol):
 
     @property
     def s(self) -> int:
-        """The largest possible magnitude of a level."""
+        """The largest possible magnitude of a quantisation level: levels are integers in [-s, s]."""
 
     def size(self, d: int) -> int:
         """Return the encoded size of d levels in bytes."""
 
     def pack(self, levels: Levels) -> bytes:
-        """Encode levels, shape (d,)."""
+        """Encode a vector of quantisation levels, shape (d,), at a fixed number of bits each."""
 
     def unpack(self, body: bytes, d: int) -> Levels:
         """Decode d levels; raises `WireError` unless the encoding is canonical."""
 
     def part(self, body: bytes, d: int, start: int, stop: int) -> bytes:
-        """Return the encoding of ``levels[start:stop]``. Both bounds are multiples of 8, or ``stop`` is d."""
+        """Cut the encoding of levels [start, stop) out of ``body``, which encodes d. Each bound is a multiple of 8, or d."""
 
 
 @dataclass(frozen=True)
 class Integers:
-    """A fixed-width encoding that stores each level as the unsigned integer level + s, in ceil(log2(2 s + 1)) bits."""
+    """A fixed-width encoding of quantisation levels in [-s, s]: each is stored as level + s, in ceil(log2(2 s + 1)) bits."""
 
     s: int
 
@@ -103,7 +103,7 @@ class Integers:
         return (symbols.astype(np.int32) - self.s).astype(np.int16)
 
     def part(self, body: bytes, d: int, start: int, stop: int) -> bytes:
-        """Return the bytes that encode ``levels[start:stop]``."""
+        """Cut the bytes of levels [start, stop) out of ``body``, which encodes d. Each bound is a multiple of 8, or d."""
         return body[self.size(start) : self.size(stop)]
 
 
@@ -128,7 +128,7 @@ class Bitmaps:
         return unpack_bits(plus, d).astype(np.int16) - unpack_bits(minus, d)
 
     def part(self, body: bytes, d: int, start: int, stop: int) -> bytes:
-        """Return the two concatenated bitmaps that encode ``levels[start:stop]``."""
+        """Cut entries [start, stop) out of the +1 and the -1 bitmap in ``body``, and return the two slices concatenated."""
         return b"".join(plane[start // 8 : packed_size(stop)] for plane in self.planes(body, d))
 
     def planes(self, body: bytes, d: int) -> Planes:
@@ -139,16 +139,16 @@ class Bitmaps:
 
 
 LARGEST = 1023
-"""The largest level magnitude that the rANS code supports. It keeps sums of 1024 squares below 2^31."""
+"""The largest magnitude of a quantisation level that the rANS coder supports. It keeps sums of 1024 squares below 2^31."""
 
 _HEAD = struct.Struct("<hB")
 
 
 def encode_levels(levels: Levels) -> bytes:
-    """Encode levels with rANS. Their magnitudes must not exceed `LARGEST`, and their range must span at most 256 integers.
+    """Entropy-code quantisation levels with rANS. No magnitude may exceed `LARGEST`, and the range is at most 256 integers.
 
-    The layout is: the smallest level; the largest minus the smallest; the frequencies of that range except the last; half the
-    byte length of each segment except the last; the segments.
+    Each segment of 16,384 levels is coded independently. The layout is: the smallest level; the largest minus the smallest; the
+    frequencies of that range except the last; half the byte length of each segment except the last; the segments.
     """
     low, high = int(levels.min()), int(levels.max())
     head = _HEAD.pack(low, high - low)
@@ -161,7 +161,7 @@ def encode_levels(levels: Levels) -> bytes:
 
 @dataclass(frozen=True, eq=False)
 class CodedLevels:
-    """rANS-coded levels from `encode_levels`, with the header parsed and the segments still encoded.
+    """rANS-coded quantisation levels, with the header parsed and the segments (16,384 levels each) still encoded.
 
     Attributes
     ----------
@@ -185,9 +185,9 @@ class CodedLevels:
 
     @classmethod
     def read(cls, body: bytes, start: int, d: int, largest: int) -> CodedLevels | Levels:
-        """Parse the header of d levels in [-largest, largest] at ``body[start:]``; return a plain array if all are equal.
+        """Parse the header of d rANS-coded levels in [-largest, largest] at ``body[start:]``; a plain array if all are equal.
 
-        Raises `WireError` if the frequencies or segment sizes are truncated or invalid. The segments are not validated.
+        Raises `WireError` if the frequencies or segment sizes are truncated or invalid. The coded data is not checked.
         """
         if len(body) < start + _HEAD.size:
             raise WireError("truncated levels")
@@ -217,20 +217,20 @@ class CodedLevels:
         return cls(d, frequencies, words_of(frequencies, low), segments, ends)
 
     def levels(self) -> Levels:
-        """Decode all levels, shape (d,); raises `WireError` if a segment is invalid."""
+        """Decode all d quantisation levels to a dense array; raises `WireError` if the rANS data is invalid."""
         levels = read_segments(self.segments, self.ends, self.d, self.words)
         if levels is None:
             raise WireError("the segments are not an encoding of levels")
         return levels
 
     def part(self, start: int, stop: int) -> Levels:
-        """Decode ``levels[start:stop]``; the range must consist of whole segments."""
+        """Decode only levels [start, stop). Each bound is d or a multiple of `SEGMENT`, the unit of independent coding."""
         first, last = start // SEGMENT, -(-stop // SEGMENT)
         offset, ends = int(self.ends[first - 1]) if first else 0, self.ends[first:last]
         return replace(self, d=stop - start, segments=self.segments[offset : ends[-1]], ends=ends - offset).levels()
 
     def measured(self, s: int, bucket: int | None) -> Magnitudes:
-        """Return per-bucket magnitude statistics of the levels; raises `WireError` unless the encoding is canonical."""
+        """Return per-bucket counts, sums and maxima of |level|, for levels in [-s, s]; raises `WireError` unless canonical."""
         measure = kernels.kernel("measure_words")
         if measure is None:
             levels = self.levels()
@@ -243,7 +243,7 @@ class CodedLevels:
         return magnitudes
 
     def _measured_by(self, measure: kernels.Kernel, s: int, bucket: int | None) -> tuple[npt.NDArray[np.int64], Magnitudes]:
-        """Return the level histogram and the per-bucket statistics, in one pass of the C kernel over the segments."""
+        """Return each level's count, and per-bucket counts, sums and maxima of |level|, by the C kernel ``measure``."""
         cell = min(bucket or SEGMENT, SEGMENT)
         cells = np.zeros((-(-self.d // cell), 5), np.int64)
         tables, data, ends = (kernels.address(array) for array in (self.words.memory, self.segments, self.ends))
@@ -263,7 +263,7 @@ class CodedLevels:
         return counts, Magnitudes.of_cells(cells, bucket // cell if bucket else len(cells))
 
     def _levels_seen(self, seen: npt.NDArray[np.uint32]) -> npt.NDArray[np.int64]:
-        """Convert a histogram of words (runs of levels) to a histogram of levels."""
+        """Return how often each level occurs, given how often each rANS symbol (a short run of levels) was ``seen``."""
         tables = self.words.tables
         inside = np.arange(tables["levels"].shape[1]) < tables["lengths"][:, None]
         times = np.repeat(seen, tables["lengths"])
@@ -276,7 +276,7 @@ class CodedLevels:
 def add_coded(
     out: npt.NDArray[np.floating], coded: Sequence[CodedLevels], steps: npt.NDArray[np.floating], bucket: int | None
 ) -> None:
-    """Add m rANS-coded level vectors, scaled by their step sizes, to ``out`` in place, in order and segment by segment.
+    """Decode m rANS-coded vectors of quantisation levels, and add each, times its step sizes, to ``out``, in order.
 
     Parameters
     ----------
@@ -332,7 +332,7 @@ class LevelEntries:
         return levels
 
     def measured(self, s: int, bucket: int | None) -> Magnitudes:
-        """Return per-bucket magnitude statistics of the levels."""
+        """Return per-bucket counts, sums and maxima of |level|, for quantisation levels in [-s, s]."""
         size = bucket or self.d
         numbers = np.zeros((-(-self.d // size), 5), np.int64)
         buckets, starts = np.unique(self.index // size, return_index=True)
@@ -349,17 +349,17 @@ class LevelEntries:
 _FIXED, _WORDS, _ENTRIES, _WIDE = range(4)
 
 _SPARSE = 32
-"""The sparse form is used if at most one level in this many is non-zero; an rANS word covers only eight zeros."""
+"""Quantisation levels are sent as a sparse vector if at most 1 in this many is non-zero; an rANS symbol holds only 8 zeros."""
 
 _SIZES = struct.Struct("<II")
 
 PackedLevels = CodedLevels | LevelEntries | Levels
-"""Parsed levels in any representation: still rANS-coded, sparse, or a dense array."""
+"""A vector of quantisation levels as parsed from a payload: still rANS-coded, sparse, or a dense array."""
 
 
 @dataclass(frozen=True)
 class LevelForm:
-    """The wire encoding of a quantiser's levels.
+    """The writer and reader of a vector of quantisation levels in a payload, which chooses among several encodings (forms).
 
     Attributes
     ----------
@@ -387,7 +387,7 @@ class LevelForm:
         return self.fixed.size(d) + (self.coding == "entropy")
 
     def write(self, levels: Levels) -> bytes:
-        """Encode levels, shape (d,)."""
+        """Encode quantisation levels, shape (d,): at a fixed width or, with entropy coding, in a shorter code if one suits."""
         if self.coding == "fixed":
             return self.fixed.pack(levels)
         form, data = _suiting(levels), b""
@@ -404,7 +404,7 @@ class LevelForm:
         return bytes([_FIXED]) + self.fixed.pack(levels)
 
     def read(self, body: bytes, start: int, d: int) -> PackedLevels:
-        """Parse d levels at ``body[start:]``, decoding lazily. May raise `WireError`, but only `measured` validates fully."""
+        """Parse d levels at ``body[start:]``, leaving rANS data encoded. May raise `WireError`; `measured` checks fully."""
         if self.coding == "fixed":
             return self.fixed.unpack(body[start:], d)
         form, start = body[start] if start < len(body) else -1, start + 1
@@ -420,7 +420,7 @@ class LevelForm:
         raise WireError("the form of the levels must be 0, 1, 2 or 3")
 
     def measured(self, body: bytes, start: int, d: int, bucket: int | None) -> Magnitudes:
-        """Validate the d encoded levels at ``body[start:]``, and return their per-bucket magnitude statistics.
+        """Validate the d quantisation levels at ``body[start:]``, and return per-bucket counts, sums and maxima of |level|.
 
         Every byte is checked: raises `WireError` unless the encoding is canonical.
         """
@@ -443,7 +443,7 @@ class LevelForm:
     def add(
         self, out: npt.NDArray[np.floating], packed: Sequence[PackedLevels], steps: npt.NDArray[np.floating], bucket: int | None
     ) -> None:
-        """Add m level vectors, scaled by per-bucket step sizes of shape (m, n), to ``out`` in place.
+        """Add m parsed vectors of quantisation levels, times their per-bucket step sizes ``steps`` (m, n), to ``out`` in place.
 
         The order is the same on every processor: first the rANS-coded vectors, then the others, each in the given order.
         """
@@ -458,7 +458,10 @@ class LevelForm:
                 add_levels(out, vector, row, bucket)
 
     def reader(self, body: bytes, start: int, d: int, steps: npt.NDArray[np.floating], bucket: int | None) -> Reader | None:
-        """Return a slice reader of validated levels times their per-bucket steps; None for the wide form, which cannot seek."""
+        """Return a function (start, stop) -> that slice of the d levels at ``body[start:]``, times their buckets' ``steps``.
+
+        The levels must be validated already. Returns None if they are in the plain ANS code, which has no random access.
+        """
 
         def scaled(levels: Callable[[int, int], Levels], unit: int) -> Reader:
             return aligned(lambda a, b: levels(a, b).astype(steps.dtype) * spread(steps, bucket, a, b), unit, d)
@@ -491,12 +494,12 @@ class LevelForm:
 
 
 def unpacked(packed: PackedLevels) -> Levels:
-    """Decode parsed levels of any representation to a dense array, shape (d,)."""
+    """Return quantisation levels as a dense array, shape (d,), whether they are rANS-coded, sparse or already dense."""
     return packed if isinstance(packed, np.ndarray) else packed.levels()
 
 
 def _suiting(levels: Levels) -> int:
-    """Choose the variable-length form for these levels: `_ENTRIES`, `_WORDS` or `_WIDE`."""
+    """Choose the code for these levels: sparse (`_ENTRIES`), rANS (`_WORDS`), or ANS if too large for rANS (`_WIDE`)."""
     if 0 < int(np.count_nonzero(levels)) * _SPARSE <= levels.size:
         return _ENTRIES
     low, high = int(levels.min()), int(levels.max())

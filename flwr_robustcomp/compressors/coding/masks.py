@@ -1,4 +1,4 @@
-"""Segment masks, which mark the non-zero segments of an update, and their serialisation."""
+"""Masks that mark which segments of a flat update (its arrays' rows, or pieces of them) are non-zero, and their encoding."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class Runs:
 
 @dataclass(frozen=True)
 class Segments:
-    """A partition of a vector into n contiguous segments, with adjacent segments grouped into chunks.
+    """A partition of a flat update into n segments: it is cut at every array row and every chunk of `MAX_BLOCK` coordinates.
 
     Attributes
     ----------
@@ -92,18 +92,24 @@ class Segments:
         return touched
 
     def occupancy(self, mask: Mask) -> Integers:
-        """Return, for each chunk, the number of its coordinates that lie in segments marked by ``mask``."""
+        """Return how many coordinates of each chunk (`MAX_BLOCK` coordinates) lie in the segments that ``mask`` selects."""
         return np.asarray(np.add.reduceat(self.lengths * mask, self.firsts))
 
     def runs(self, mask: Mask, part: slice | None = None) -> Runs:
-        """Return the marked segments as merged ranges; if given, only within ``part`` (whole chunks) and relative to it."""
+        """Return the coordinate ranges of the segments that ``mask`` selects, with adjacent ones merged.
+
+        ``part`` restricts them to a slice whose bounds are multiples of `MAX_BLOCK` (or d); offsets then count from its start.
+        """
         first, last = (0, len(self)) if part is None else np.searchsorted(self.edges, [part.start, part.stop])
         changes = np.flatnonzero(np.diff(mask[first:last], prepend=False, append=False))
         bounds = self.edges[first + changes]
         return Runs(bounds[::2] - self.edges[first], bounds[1::2] - bounds[::2])
 
     def runs_in(self, mask: Mask, chunks: Integers) -> Runs:
-        """Return the marked segments of the given full chunks (ascending), as ranges in the concatenation of those chunks."""
+        """Return the coordinate ranges of the segments that ``mask`` selects, within some chunks of the vector only.
+
+        ``chunks`` holds ascending indices of full chunks of `MAX_BLOCK` coordinates. Offsets refer to their concatenation.
+        """
         firsts = self.firsts[chunks]
         counts = np.searchsorted(self.chunks, chunks, side="right") - firsts
         inside = np.repeat(firsts - np.cumsum(counts) + counts, counts) + np.arange(counts.sum())
@@ -112,7 +118,7 @@ class Segments:
 
 
 def write_mask(touched: Mask) -> bytes:
-    """Serialise a segment mask as a bitmap, or as the indices where it flips if they are few, as with frozen arrays."""
+    """Serialise a boolean mask as a bitmap or, if its value rarely changes (as with frozen layers), as where it changes."""
     changes = np.flatnonzero(np.diff(touched, prepend=True))
     if _is_bitmap(changes.size, touched.size):
         return pack_bits(touched)
@@ -120,12 +126,12 @@ def write_mask(touched: Mask) -> bytes:
 
 
 def _is_bitmap(changes: int, n: int) -> bool:
-    """Whether a mask of n segments with this many flips is written as a bitmap. The other form is always shorter."""
+    """Whether n flags whose value flips ``changes`` times are sent as a bitmap; if not, the list of flips is shorter."""
     return _COUNT.size + 1 + packed_size(changes, n.bit_length()) >= packed_size(n)
 
 
 def read_mask(data: bytes, n: int) -> Mask:
-    """Decode a mask of n segments from `write_mask`; raises `WireError` unless it is canonical and omits a segment."""
+    """Decode the n flags that `write_mask` wrote; raises `WireError` if the encoding is not canonical or all are True."""
     if len(data) == packed_size(n):
         touched = unpack_bits(data, n).view(np.bool_)
         changes = int(np.count_nonzero(touched[1:] != touched[:-1])) + (not touched[0])

@@ -1,4 +1,4 @@
-"""Nested payloads: a composed codec embeds the inner compressor's header and body in its body."""
+"""Payloads inside payloads: a composed codec, such as top-k with quantised values, embeds the inner compressor's payload."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def unnest(body: bytes, compressor: Compressor, shape: tuple[int, ...], dtype: t
 
 
 def upgraded_with(payload: Payload, compressor: Compressor) -> Payload:
-    """Upgrade the inner payload of an older composed codec to the inner codec's current format.
+    """Convert a payload of the inner ``compressor``, found inside an older composed payload, to its current wire format.
 
     The wire carries only the outer codec's version, which is raised whenever an inner format changes. So the inner payload is
     in the inner codec's previous format.
@@ -69,7 +69,7 @@ _AT_MOST = {True: "", False: " at most"}
 
 
 def nested_compressor(body: bytes, inner: Sequence[type[Compressor]]) -> Compressor:
-    """Rebuild the inner compressor from a nested payload's header, for a reader that was not configured with it."""
+    """Rebuild the inner compressor from the header at the start of ``body``; ``inner`` lists its classes, outermost first."""
     header = inner[0].header_of(inner[1:])
     size = struct.calcsize(header)
     if len(body) < size:
@@ -78,7 +78,7 @@ def nested_compressor(body: bytes, inner: Sequence[type[Compressor]]) -> Compres
 
 
 class Unspoken(Compressor):
-    """A placeholder for an inner compressor that encoded no values, so that the payload has its name but no parameters."""
+    """A placeholder for a composed codec's inner compressor that had no values to encode, so its parameters were not sent."""
 
     name: ClassVar[str] = "unspoken"
 
@@ -97,7 +97,7 @@ class Unspoken(Compressor):
         return self._header
 
     def delta(self, d: int) -> None:
-        """Return None, because the placeholder has no known compression guarantee."""
+        """Return None: the contraction factor is unknown, because the real compressor's parameters were not sent."""
         return None
 
     def body_size(self, d: int, dtype: torch.dtype) -> int:

@@ -58,11 +58,11 @@ __all__ = [
 # a / 16. For a = 8 a byte encodes exactly eight bits.
 
 SIXTEENTHS = 16
-"""The probability of a 1 bit is rounded to a multiple of 1 / 16; a finer grid would save only 0.1 %."""
+"""For the Tunstall code, the probability of a 1 bit is rounded to sixteenths; a finer grid would save only 0.1 %."""
 
 _CODES = 256
 _ONES = 8
-"""The maximum number of 1 bits in a Tunstall word."""
+"""The maximum number of 1 bits in a bit string that the Tunstall code maps to one byte."""
 
 Mask = npt.NDArray[np.bool_]
 
@@ -115,7 +115,7 @@ def words_of(a: int) -> Words:
 
 
 def write_bits(string: Mask, words: Words) -> bytes:
-    """Tunstall-encode a bit string, shape (n,), that ends with a 1; the last word is padded with zeros."""
+    """Encode a bit string, shape (n,), that ends with a 1, by the Tunstall tables ``words``; zeros pad the last symbol."""
     windows = np.zeros(string.size, np.uint16)
     padded = np.pad(string, (0, words.longest)).astype(np.uint16)
     for place in range(words.longest):
@@ -129,7 +129,7 @@ def write_bits(string: Mask, words: Words) -> bytes:
 
 
 def read_ones(data: bytes, words: Words) -> tuple[npt.NDArray[np.int64], int]:
-    """Tunstall-decode bytes; return the indices of the 1 bits, and the bit offset at which the last word starts."""
+    """Tunstall-decode bytes to a bit string; return the indices of its 1 bits, and where the last byte's bits start in it."""
     entries = words.entries[np.frombuffer(data, np.uint8)]
     ends = np.cumsum(entries[:, _ONES + 1], dtype=np.int64)
     starts = ends - entries[:, _ONES + 1]
@@ -138,7 +138,7 @@ def read_ones(data: bytes, words: Words) -> tuple[npt.NDArray[np.int64], int]:
 
 
 Coding = Literal["entropy", "fixed"]
-"""The encoding mode: "entropy" picks the shortest form, and "fixed" uses a form whose size is known in advance."""
+"""The encoding mode: "entropy" picks the shortest code for the data, and "fixed" one whose size is known in advance."""
 
 Positions = npt.NDArray[np.int64]
 
@@ -146,7 +146,7 @@ _FIXED, _GAPS = b"\0", b"\1"
 
 
 def check_coding(coding: str) -> None:
-    """Raise unless ``coding`` is a `Coding`."""
+    """Raise `ConfigurationError` unless ``coding`` is "entropy" or "fixed"."""
     require(coding in get_args(Coding), "coding", coding, f"one of {', '.join(get_args(Coding))}")
 
 
@@ -156,12 +156,15 @@ def fixed_size(k: int, d: int) -> int:
 
 
 def largest_size(k: int, d: int, coding: Coding) -> int:
-    """Return the maximum byte size that `write_positions` produces; exact with ``coding="fixed"``."""
+    """Return the most bytes that `write_positions` needs for k indices below d; exact with ``coding="fixed"``."""
     return fixed_size(k, d) + (coding == "entropy")
 
 
 def write_positions(index: Positions, d: int, coding: Coding) -> bytes:
-    """Encode k >= 1 ascending, distinct indices below d. With ``coding="entropy"`` a leading byte names the form."""
+    """Encode k >= 1 ascending, distinct indices below d, as a bitmap or as fixed-width integers.
+
+    With ``coding="entropy"`` their gaps are entropy-coded instead, unless that is longer; a leading byte says which.
+    """
     if coding == "fixed":
         return write_fixed(index, d)
     written = _write_gaps(index, d)
@@ -240,8 +243,9 @@ def _read_gaps(data: bytes, k: int, d: int) -> Positions:
 
 
 def _parameters(k: int, d: int) -> tuple[int, Words]:
-    """Return r, the number of raw low bits per gap, and the Tunstall code for k positions below d, 1 <= k <= d / 2.
+    """Choose how to code the gaps between k indices below d, 1 <= k <= d / 2; return r and the Tunstall tables.
 
+    A gap's r low bits (its remainder) are sent raw, and the rest (its quotient) in unary, which is then Tunstall-coded.
     The unary string has k ones, one per gap. The gaps sum to d - k, and their remainders average (2^r - 1) / 2. So the
     quotients sum to (d - k - k (2^r - 1) / 2) / 2^r, which is the number of zeros. The fraction of ones is therefore 2 k 2^r /
     (2 d + (2^r - 1) k). r is the largest value for which this is at most 1/2; it is then above 2/7.

@@ -1,4 +1,4 @@
-"""Interleaved rANS over words, which are short runs of quantisation levels.
+"""An interleaved rANS entropy coder for quantisation levels. Its symbols, called words, are runs of up to eight levels.
 
 The state x lies in [2^16, 2^32). To encode a word of frequency f whose slots begin at c, the lower 16 bits of x are emitted if
 x >= 2^20 f; then x becomes (x div f) 2^12 + x mod f + c. Decoding undoes both (Duda 2013). A single state would serialise the
@@ -39,19 +39,19 @@ __all__ = [
 # A word's probability is the product of its levels' probabilities, so only the level frequencies are sent.
 
 BITS = 12
-"""The precision of rANS frequencies in bits: level frequencies sum to 2^12, and so do word frequencies."""
+"""The precision of the rANS coder's probabilities, in bits: the frequencies in each of its tables sum to 2^12."""
 
 RANGE = 256
-"""The maximum span of levels in an rANS model, and also its maximum number of words."""
+"""The most consecutive quantisation levels that an rANS model covers, and also the largest size of its alphabet."""
 
 _LONGEST = 8
-"""The maximum number of levels in a word."""
+"""The maximum number of consecutive quantisation levels that the rANS coder combines into one symbol."""
 
 _SLOTS = 1 << BITS
-"""The number of rANS slots, which is the sum of all frequencies."""
+"""The sum of all symbol frequencies in an rANS model, and so the number of entries in its decoding table."""
 
 _WHOLE = 1 << 30
-"""Probability 1 in fixed point. Integer arithmetic makes the word tree identical on every machine."""
+"""Probability 1 in fixed point. Integer probabilities make every machine build the same rANS tables."""
 
 TABLES = np.dtype(
     [
@@ -64,7 +64,8 @@ TABLES = np.dtype(
 )
 """The layout of the rANS decoding tables, which matches `Tables` in kernels/words.h.
 
-Per slot: its word's frequency, its offset among that word's slots, and the word. Per word: its levels and their count.
+A symbol (word) is a short run of quantisation levels, and the state's low 12 bits select a slot. Per slot, the tables hold its
+symbol's frequency, its offset among that symbol's slots, and the symbol. Per symbol, they hold its levels and their count.
 """
 
 Frequencies = npt.NDArray[np.uint16]
@@ -122,7 +123,10 @@ def words_of(frequencies: Frequencies, low: int) -> Words:
 
 
 def _make(tables: npt.NDArray[np.void], nodes: npt.NDArray[np.uint32], frequencies: list[int], low: int) -> None:
-    """Build the word tree and fill ``tables`` and ``nodes`` in place; the Python fallback of the C kernel."""
+    """Build the rANS decoding ``tables`` and the encoder's trie ``nodes`` in place; the Python fallback of the C kernel.
+
+    ``frequencies`` are those of the levels from ``low`` upwards. Levels are grouped into symbols by Tunstall's method.
+    """
     levels = [level for level, frequency in enumerate(frequencies) if frequency]
     words: list[tuple[int, ...]] = [()]
     weights, places, node = [_WHOLE], [0], 0
@@ -158,29 +162,29 @@ def _make(tables: npt.NDArray[np.void], nodes: npt.NDArray[np.uint32], frequenci
 
 
 _LANES = 4
-"""The maximum number of interleaved rANS states in a segment."""
+"""The maximum number of rANS states that take turns on one byte stream, so that the processor can overlap their steps."""
 
 _PER_LANE = 1 << 12
-"""A segment gets one interleaved rANS state per this many levels."""
+"""An independently coded segment gets one interleaved rANS state for every this many quantisation levels in it."""
 
 SEGMENT = _LANES * _PER_LANE
-"""The number of levels in an independently coded rANS segment."""
+"""Quantisation levels are rANS-coded in independent segments of this many, which can be decoded separately."""
 
 READING = 10
-"""The estimated cost of decoding one level, in the work units (``steps``) of `kernels.in_parts`."""
+"""The estimated cost of decoding one quantisation level, in the units by which `kernels.in_parts` picks a thread count."""
 
 _LOWEST = 1 << 16
 """The lower bound of an rANS state, and its initial value."""
 
 _NO_WORD = RANGE
-"""The padding word for a segment that has ended, since NumPy decodes all segments in lockstep."""
+"""A dummy rANS symbol. The NumPy decoder advances all streams in lockstep, and emits this for those that have ended."""
 
 Levels = npt.NDArray[np.int16]
 Ends = npt.NDArray[np.int64]
 
 
 def write_segments(levels: Levels, words: Words) -> tuple[bytes, npt.NDArray[np.int64]]:
-    """Encode levels with rANS; return the concatenated segments and the byte length of each.
+    """rANS-encode quantisation levels in independent segments of `SEGMENT`; return all the bytes, and each segment's size.
 
     Every level must occur in the model ``words``. A segment holds its final states (4 bytes each), then its renormalisation
     output (2 bytes each).
@@ -231,7 +235,7 @@ def _write(levels: Levels, words: Words) -> list[bytes]:
 
 
 def _write_group(levels: npt.NDArray[np.int16], words: Words) -> list[bytes]:
-    """Encode each row of ``levels`` as one rANS segment, vectorised over the rows."""
+    """Encode each row of ``levels`` as an independent rANS stream with the tables ``words``, vectorised over the rows."""
     tables, lanes = words.tables, _lanes(levels.shape[1])
     cut = [_cut(row, words) for row in levels]
     shape = len(cut), -(-max(map(len, cut)) // lanes), lanes  # segments, steps, lanes
@@ -254,7 +258,7 @@ def _write_group(levels: npt.NDArray[np.int16], words: Words) -> list[bytes]:
 
 
 def _cut(levels: Levels, words: Words) -> npt.NDArray[np.int64]:
-    """Split a segment's levels into words and return their indices; the last word is padded with the smallest level."""
+    """Split levels into the short runs that are rANS symbols, and return the symbols; the smallest level pads the last run."""
     n = levels.size
     symbols = np.zeros(n + 8, np.int64)
     symbols[:n] = levels.astype(np.int64) - words.low
@@ -285,7 +289,7 @@ def _read(data: npt.NDArray[np.uint8], ends: Ends, d: int, words: Words) -> Leve
 
 
 def _read_group(data: npt.NDArray[np.uint8], starts: Ends, ends: Ends, n: int, words: Words) -> list[Levels] | None:
-    """Decode rANS segments of n levels each in lockstep; return None if any is invalid."""
+    """Decode the rANS streams ``data[starts[i]:ends[i]]``, of n levels each, in lockstep; return None if any is invalid."""
     tables, lanes = words.tables, _lanes(n)
     if ((ends - starts < 4 * lanes) | ((ends - starts) % 2 != 0)).any():
         return None

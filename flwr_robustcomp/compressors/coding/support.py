@@ -90,7 +90,7 @@ def read_older_support(data: bytes, shapes: tuple[Shape, ...]) -> Mask:
 
 
 class _Memory:
-    """A thread-safe LRU cache of decoded support masks, limited to 64 MiB."""
+    """A thread-safe LRU cache, limited to 64 MiB, of the decoded masks that mark an update's non-zero entries."""
 
     _BYTES = 1 << 26
 
@@ -139,7 +139,7 @@ def _read(data: bytes, shapes: tuple[Shape, ...], positions: Read) -> Mask:
 
 
 def _fill(some: Sequence[Mask], rest: _Reader) -> None:
-    """Decode the zero rows, zero columns and remaining zeros from ``rest`` into the masks of the partly zero arrays."""
+    """Fill in the non-zero masks ``some``, one matrix per partly zero array, from the encoded zeros that ``rest`` reads."""
     sides = _split(rest.left(sum(sum(part.shape) for part in some if len(part) > 1)), some)
     if not all(rows.any() and columns.any() for rows, columns in sides):
         raise WireError("an array of form 2 must have entries that are not zero")
@@ -164,7 +164,7 @@ def _fill(some: Sequence[Mask], rest: _Reader) -> None:
 
 
 class _Reader:
-    """A sequential parser of an encoded support."""
+    """A sequential parser of the bytes that `write_support` produces, which say where an update's non-zero entries are."""
 
     def __init__(self, data: bytes, positions: Read) -> None:
         self._data, self._positions = data, positions
@@ -175,7 +175,7 @@ class _Reader:
         return unpack_uints(data, count, width)
 
     def left(self, n: int) -> Mask:
-        """Read the next set of zero positions, and return a mask of n entries that is False at them."""
+        """Read the next encoded set of indices below n, and return a mask of n entries that is False at those indices."""
         left = np.ones(n, np.bool_)
         count = self._whole(n)
         if count > n:
@@ -186,7 +186,7 @@ class _Reader:
         return left
 
     def _whole(self, most: int) -> int:
-        """Read an unsigned integer from as many bytes as ``most`` needs; the value may exceed ``most``."""
+        """Read the next unsigned integer, stored in just enough bytes to hold ``most``; it is not checked against ``most``."""
         size = _number(most)
         return int(unpack_uints(self._take(size), 1, 8 * size)[0]) if size else 0
 
@@ -212,7 +212,7 @@ def _write_gone(left: Mask) -> bytes:
 
 
 def _largest_gone(n: int) -> int:
-    """Return the maximum byte size that `_write_gone` produces for a mask of n entries."""
+    """Return the most bytes that `_write_gone` needs to encode the False entries of a mask of n entries."""
     most = largest_size(n, n, "entropy") if n else 0
     return _number(n) + _number(most) + most
 
@@ -223,18 +223,21 @@ def _number(n: int) -> int:
 
 
 def _lengths(sides: Sequence[tuple[Mask, Mask]]) -> npt.NDArray[np.intp]:
-    """Return the length of every remaining row of all matrices, after all-zero rows and columns are removed."""
+    """Return the length of each row, over several matrices, once their all-zero rows and columns are removed.
+
+    ``sides`` holds two masks per matrix: of its non-zero rows, and of its non-zero columns.
+    """
     return np.concatenate([np.full(int(rows.sum()), int(columns.sum())) for rows, columns in sides])
 
 
 def _holed(left: Mask, lengths: npt.NDArray[np.intp]) -> Mask:
-    """Flag the rows in which more than 1 / `_HOLED` of the mask is False; ``left`` concatenates rows of these ``lengths``."""
+    """Flag the rows in which more than 1 entry in 16 is False; ``left`` concatenates boolean rows of these ``lengths``."""
     starts = np.cumsum(lengths) - lengths
     return np.asarray(_HOLED * np.add.reduceat(~left, starts, dtype=np.intp) > lengths)
 
 
 def _flags(some: Sequence[Mask], sides: Sequence[tuple[Mask, Mask]]) -> Mask:
-    """Concatenate the non-zero row and column masks of all arrays that have more than one row."""
+    """Concatenate the (row mask, column mask) pairs ``sides`` of the matrices ``some``, skipping one-row matrices."""
     masks = [flags for part, side in zip(some, sides, strict=True) if len(part) > 1 for flags in side]
     return np.concatenate(masks) if masks else np.zeros(0, np.bool_)
 
@@ -247,7 +250,7 @@ def _matrix(shape: Shape) -> tuple[int, int]:
 
 
 def _parts(mask: Mask, shapes: Sequence[Shape]) -> Iterator[Mask]:
-    """Yield a matrix view of the flat mask for each array."""
+    """Split a flat mask over arrays of these ``shapes``, and yield each array's slice as a 2-D view."""
     start = 0
     for shape in shapes:
         stop = start + math.prod(shape)
@@ -269,7 +272,7 @@ def _block(rows: Mask, columns: Mask) -> tuple[npt.NDArray[np.intp | np.bool_], 
 
 
 def _split(bits: Mask, some: Sequence[Mask]) -> list[tuple[Mask, Mask]]:
-    """Split concatenated flags into a (row mask, column mask) pair per array; the inverse of `_flags`."""
+    """Split ``bits`` into a (row mask, column mask) pair per matrix in ``some``; all True, using no bits, if it has one row."""
     sides, start = [], 0
     for part in some:
         n, c = part.shape

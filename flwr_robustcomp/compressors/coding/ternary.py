@@ -19,7 +19,7 @@ Planes = tuple[bytes, bytes]
 
 
 def check_planes(planes: Planes, d: int) -> None:
-    """Raise `WireError` unless the padding bits are zero and no bit is set in both bitmaps."""
+    """Validate a ternary vector's +1 and -1 bitmaps: raise `WireError` if a padding bit is set, or a bit is set in both."""
     if not all(padding_is_zero(plane, d) for plane in planes):
         raise WireError("padding bits must be zero")
     plus, minus = (np.frombuffer(plane, np.uint8) for plane in planes)
@@ -28,7 +28,7 @@ def check_planes(planes: Planes, d: int) -> None:
 
 
 def non_zeros_of(planes: Planes, d: int, bucket: int | None = None) -> npt.NDArray[np.int64]:
-    """Return how many entries of each bucket are not zero, shape (n,)."""
+    """Count the non-zero entries in each bucket of ``bucket`` coordinates, given a ternary vector's +1 and -1 bitmaps."""
     plus, minus = (np.frombuffer(plane, np.uint8) for plane in planes)
     counts = np.bitwise_count(plus | minus)  # no bit is set in both
     return np.asarray(np.add.reduceat(counts, np.arange(0, counts.size, (bucket or 8 * d) // 8), dtype=np.int64))
@@ -37,7 +37,7 @@ def non_zeros_of(planes: Planes, d: int, bucket: int | None = None) -> npt.NDArr
 def accumulate_ternary(
     out: npt.NDArray[np.floating], planes: Sequence[Planes], weights: npt.NDArray[np.float64], bucket: int | None = None
 ) -> None:
-    """Add the weighted sum of m ternary vectors to ``out``, shape (d,), float32 or float64, in place.
+    """Add the weighted sum of m ternary vectors, each a (+1, -1) pair of bitmaps, to ``out`` (d,), float32 or float64.
 
     ``weights`` has shape (m, n): one per vector and bucket of ``bucket`` coordinates (by default, a single bucket). The bitmaps
     are summed as sign vectors, using w b_plus - w b_minus = (w/2) (2 b_plus - 1) - (w/2) (2 b_minus - 1).

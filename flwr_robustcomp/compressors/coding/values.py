@@ -103,7 +103,7 @@ def check_finite(values: Tensor) -> None:
 def check_scale(scale: float, dtype: torch.dtype) -> None:
     """Raise `WireError` unless a scale is finite, not negative, not negative zero, and exact in the model's dtype.
 
-    Then the server (in working precision) and the client (in the model's dtype) decode the same Q(x), so the client's residual
+    Then the server (in float32 or wider) and the client (in the model's dtype) decode the same vector, so the client's residual
     matches the update that the server receives.
     """
     if not math.isfinite(scale) or math.copysign(1.0, scale) < 0 or round_to(scale, dtype) != scale:

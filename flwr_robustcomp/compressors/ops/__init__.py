@@ -1,4 +1,4 @@
-"""Arithmetic on packed vectors: rotations, norms, sums and inner products."""
+"""Arithmetic on compressed and dense vectors: rotations, norms, sums and inner products."""
 
 from __future__ import annotations
 

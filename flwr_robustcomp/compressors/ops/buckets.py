@@ -92,7 +92,7 @@ def bucket_sizes(d: int, bucket: int | None) -> Counts:
 
 
 def bucket_norms(x: Numbers, bucket: int | None) -> npt.NDArray[np.float64]:
-    """Return ||.||_2 of each bucket of a finite vector, shape (n,), float64, as `norms.array_norm` does."""
+    """Return the l2 norm of each run of ``bucket`` coordinates of a finite vector (None: of all of it), in float64."""
     if bucket is None:
         return np.array([array_norm(x.astype(np.float64, copy=False))])
     whole = x.size - x.size % bucket
@@ -140,7 +140,7 @@ def spread(values: Numbers, bucket: int | None, start: int, stop: int) -> Number
 
 
 def values_size(d: int, bucket: int | None, dtype: torch.dtype) -> int:
-    """Return the byte size of the per-bucket scales in a payload's body; the first bucket's scale is in the header."""
+    """Return the bytes that the per-bucket scales of d coordinates take in a payload's body; the first is in the header."""
     return (-(-d // (bucket or d)) - 1) * dtype.itemsize
 
 
@@ -160,7 +160,7 @@ def bucket_values(payload: Payload, bucket: int | None, dtype: torch.dtype) -> n
 
 
 _PART = 1 << 16
-"""Levels processed per chunk: few enough for a core's cache, and a multiple of every smaller bucket size."""
+"""Quantisation levels processed at a time: few enough for a core's cache, and a multiple of every smaller bucket size."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -177,7 +177,7 @@ class Magnitudes:
 
     @classmethod
     def of_cells(cls, numbers: Counts, cells: int) -> Magnitudes:
-        """Merge the statistics of sub-buckets (cells), shape (k, 5), into buckets of ``cells`` consecutive cells each."""
+        """Combine every ``cells`` consecutive rows of ``numbers``, statistics of shape (k, 5), into those of one bucket."""
         if cells == 1:
             return cls(numbers)
         starts = np.arange(0, len(numbers), cells)
@@ -211,7 +211,7 @@ class Magnitudes:
 
 
 def magnitudes_of(levels: npt.NDArray[np.signedinteger], s: int, bucket: int | None) -> Magnitudes:
-    """Compute per-bucket magnitude statistics of levels in [-s, s]; ``bucket`` is a power of two, or None for one bucket."""
+    """Return per-bucket counts, sums and maxima of |level|, for levels in [-s, s]; ``bucket`` is a power of two, or None."""
     cell = min(bucket or _PART, _PART)
     cells = []
     for start in range(0, levels.size, _PART):
@@ -308,7 +308,7 @@ def levels_at_random(x: Floats, norms: Norms, s: int, bucket: int | None, rng: n
 
 
 def signs_at_random(x: Floats, peaks: Norms, bucket: int | None, rng: np.random.Generator) -> Levels:
-    """Ternarise x: return sign(x_i) with probability |x_i| / (its bucket's peak), and otherwise 0."""
+    """Ternarise x: return sign(x_i) with probability |x_i| / peak, else 0; ``peaks`` holds each bucket's largest |x_i|."""
     least, units = _units(peaks)
     if least > _SINGLE and x.dtype == np.float32:
         if (levels := _round(x, (_STEPS / units).astype(np.float32), 0, bucket, rng)) is not None:
@@ -333,7 +333,10 @@ def _signed(levels: npt.NDArray[np.generic], x: Floats) -> Levels:
 
 
 def _round(x: Floats, factors: Floats, s: int, bucket: int | None, rng: np.random.Generator) -> Levels | None:
-    """Round ``x * factors`` stochastically in C, with the same result as NumPy; None if the kernel cannot be used."""
+    """Round ``x * factors`` (one per bucket) stochastically to [-s, s] in C, as NumPy would; None if C cannot be used.
+
+    s = 0 selects ternary rounding, for which the factors must map a bucket's largest magnitude to 2^16.
+    """
     round_levels = kernels.kernel("round_levels")
     if round_levels is None or not x.flags.c_contiguous:
         return None

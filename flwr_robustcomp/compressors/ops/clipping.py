@@ -69,7 +69,7 @@ class ClippedSum:
         return np.asarray(np.divide(squares, before, out=np.zeros_like(before), where=(before > 0) & (squares < np.inf)))
 
     def write(self, out: Floats, values: Floats, exempt: Mask) -> None:
-        """Write the clipped weighted sum of contiguous ``values`` (m, n) to ``out``; ``exempt`` columns are not clipped."""
+        """Clip m contiguous rows ``values``, except in the ``exempt`` columns, and write their weighted sum to ``out``."""
         m, n = values.shape
         if self._kernel is not None:
             bounds = np.empty((2, n), values.dtype)
@@ -86,7 +86,7 @@ class ClippedSum:
             self._sums += lane
 
     def clipped(self, values: Floats, exempt: Mask) -> Floats:
-        """Return ``values``, shape (m, n), after the clipping that `write` applies, without summing them."""
+        """Return ``values`` (m, n) with each column, unless ``exempt``, clipped to the range of most rows, as `write` does."""
         m, (widening, floor) = len(values), self._limits
         low, high = np.sort(values, axis=0)[[self._trim, m - 1 - self._trim]]
         size = np.maximum(high, -low)

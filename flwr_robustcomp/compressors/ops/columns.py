@@ -28,12 +28,12 @@ _BLOCK_BYTES = 32 << 20  # per block of columns; a rule allocates a second block
 Bytes = npt.NDArray[np.uint8]
 
 Reader = Callable[[int, int], npt.NDArray[np.floating]]
-"""A thread-safe function (start, stop) -> that slice of one decoded vector, in working precision. Do not modify the slice."""
+"""A thread-safe function (start, stop) -> that slice of one decoded vector, in float32 or float64. Do not modify the slice."""
 
 
 @dataclass(frozen=True)
 class Signs:
-    r"""A batch of m bit-packed sign or ternary vectors with entries -c, 0 or c, and a scale c >= 0 per vector and block.
+    r"""A batch of m bit-packed sign or ternary vectors: entries are -c, 0 or c, with a scale c >= 0 per block of coordinates.
 
     Attributes
     ----------
@@ -64,7 +64,9 @@ class Signs:
 
 @dataclass(frozen=True)
 class Columns:
-    """A column-wise view of m compressed vectors in a shared basis: the model's basis, or the round's rotated basis.
+    """m compressed updates, viewed as the rows of a matrix that coordinate-wise rules read a few columns at a time.
+
+    All rows share one basis: the model's own, or the round's random rotation of it.
 
     Attributes
     ----------
@@ -103,18 +105,18 @@ class Columns:
         return len(self.payloads)
 
     def in_model(self, vector: Tensor) -> Tensor:
-        """Map a vector from the shared basis, shape (d',), to the model's basis, shape (d,)."""
+        """Map a vector from the basis of these columns, which may be rotated, back to the model's coordinates, shape (d,)."""
         return vector if self.to_model is None else self.to_model(vector)
 
     def blocks(self) -> Iterator[tuple[int, Tensor]]:
-        """Yield (start coordinate, block of shape (m, c) in working precision) over all columns; see `column_blocks`."""
+        """Decode the m vectors in bounded memory; yield (start coordinate, next c columns as an (m, c) float32/64 tensor)."""
         return column_blocks(self.rows, self.payloads, self.size)
 
 
 def column_blocks(
     decode: Callable[[Sequence[Payload]], Tensor], payloads: Sequence[Payload], size: int
 ) -> Iterator[tuple[int, Tensor]]:
-    """Decode m vectors of ``size`` entries, and yield (start coordinate, block of columns) in working precision.
+    """Decode m vectors of ``size`` entries; yield (start coordinate, next c columns as an (m, c) float32 or float64 tensor).
 
     Memory use is one vector plus one 32 MiB block, for any m. Vectors that do not fit in one block are decoded once and spooled
     to a temporary file. Without disk space for that, they are decoded again for every block.
@@ -137,7 +139,7 @@ def column_blocks(
 
 
 def aligned(read: Reader, unit: int, d: int) -> Reader:
-    """Adapt a reader whose bounds must be multiples of ``unit`` (or d) so that it reads any slice."""
+    """Wrap ``read(start, stop)``, whose bounds must be multiples of ``unit`` or the length d, so that it takes any bounds."""
 
     def widened(start: int, stop: int) -> npt.NDArray[np.floating]:
         first = start - start % unit
@@ -163,7 +165,7 @@ def fits_a_block(payloads: Sequence[Payload]) -> bool:
 
 
 def decoded_rows(decode: Callable[[Payload], Tensor], payloads: Sequence[Payload]) -> list[npt.NDArray[np.floating]]:
-    """Decode m vectors in working precision. Above 32 MiB they are memory-mapped from a temporary file, if space allows."""
+    """Decode m vectors to float32 or float64. Above 32 MiB they are memory-mapped from a temporary file, if space allows."""
     if not fits_a_block(payloads):
         dtype = working_dtype(payloads[0].dtype)
         size = len(payloads) * payloads[0].size * dtype.itemsize
@@ -176,7 +178,7 @@ def decoded_rows(decode: Callable[[Payload], Tensor], payloads: Sequence[Payload
 
 @contextlib.contextmanager
 def _spooled(rows: Iterable[Tensor], size: int) -> Iterator[BufferedRandom | None]:
-    """Spool rows, ``size`` bytes in total, to a temporary file; yield None if that fails or needs half the free space."""
+    """Write rows, ``size`` bytes in all, to a temporary file and yield it; None if that fails or needs half the free disk."""
     file, written = None, False
     try:
         with contextlib.suppress(OSError):

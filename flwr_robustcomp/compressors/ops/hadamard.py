@@ -62,7 +62,7 @@ def block_sizes(d: int) -> tuple[int, ...]:
 
 
 def runs_of_blocks(sizes: Sequence[int], most: int = TOGETHER) -> Iterator[tuple[int, slice, int]]:
-    """Yield (first block index, coordinate slice, block count) for runs of up to ``most`` consecutive equal-sized blocks.
+    """Batch up to ``most`` consecutive blocks of equal size; yield (first block's index, coordinate slice, block count).
 
     Examples
     --------
@@ -199,7 +199,7 @@ Sums = npt.NDArray[np.float64]
 
 
 def pack_rotated(x: Floats, seed: int, round_: int, *, first: int = 0) -> tuple[Bytes, Sums]:
-    """Rotate x as `rotate` does, and return the packed signs of the result and the l1 norm of each block.
+    """Apply the randomised Hadamard rotation to x; return a bitmap of the result's signs, and each Hadamard block's l1 norm.
 
     The signs take ceil(d / 8) bytes, with bit 1 for a non-negative entry. The norms, shape (blocks,), come from `magnitudes`.
     """
@@ -213,7 +213,7 @@ def pack_rotated(x: Floats, seed: int, round_: int, *, first: int = 0) -> tuple[
 
 
 def unpack_rotated(out: Floats, bitmap: Bytes, factors: Floats, seed: int, round_: int, *, first: int = 0) -> None:
-    """Decode scaled signs and undo the rotation: write R^T (c s) to ``out``, shape (d,), contiguous, float32 or float64.
+    """Decode a sign bitmap and undo the Hadamard rotation R: write R^T (c s) to ``out`` (d,), contiguous, float32 or float64.
 
     s is the sign ``bitmap`` from `pack_rotated`, and c is ``factors``, one per block in the dtype of ``out``. The other
     arguments are as for `rotate`. R^T s is exact in any order of addition, except for a factor sqrt(2) if log2 of the block
@@ -228,7 +228,10 @@ def unpack_rotated(out: Floats, bitmap: Bytes, factors: Floats, seed: int, round
 
 
 def pack_blocks(rows: Floats, blocks: npt.NDArray[np.int64], seed: int, round_: int) -> tuple[Bytes, Sums]:
-    """Apply `pack_rotated` to k full blocks, shape (k, MAX_BLOCK), at indices ``blocks``; return k bitmaps and k l1 norms."""
+    """Hadamard-rotate k selected blocks of a vector, and return each one's sign bitmap and l1 norm after the rotation.
+
+    ``rows``, shape (k, MAX_BLOCK), holds the blocks, and ``blocks`` their indices in the vector.
+    """
     bitmaps, sums = np.zeros((blocks.size, MAX_BLOCK // 8), np.uint8), np.empty(blocks.size)
     if (kernel := kernels.kernel(f"pack_blocks_f{8 * rows.itemsize}")) is None:
         for i, block in enumerate(blocks.tolist()):
@@ -240,12 +243,12 @@ def pack_blocks(rows: Floats, blocks: npt.NDArray[np.int64], seed: int, round_: 
 
 
 def block_sums(of: Callable[[Floats], Sums], y: Floats, sizes: Sequence[int]) -> Sums:
-    """Apply the row reduction ``of`` (`magnitudes` or `squares`) to each block of y; return shape (blocks,)."""
+    """Split y into consecutive blocks of these ``sizes``, and return each one's l1 or squared l2 norm, as ``of`` computes."""
     return np.concatenate([of(y[part].reshape(count, -1)) for _, part, count in runs_of_blocks(sizes, most=len(sizes))])
 
 
 def set_codes(packed: Bytes, start: int, stop: int, code: int = 1, width: int = 1) -> None:
-    """Set the packed ``width``-bit integers at indices [start, stop) to ``code``, in place."""
+    """In the bit-packed array of ``width``-bit integers ``packed``, set entries [start, stop) to ``code``, in place."""
     touched = packed[start * width // 8 : packed_size(stop, width)]
     bits, skipped = np.unpackbits(touched, bitorder="little"), start * width % 8
     bits[skipped : skipped + (stop - start) * width] = np.tile(code >> np.arange(width) & 1, stop - start)

@@ -44,7 +44,7 @@ _FEW = 512
 """Rows up to this length are summed directly in float64, because float32 would be no faster."""
 
 _TINY = 1e-30
-"""Above this mean square, squares that underflow in float32 (below 1e-38 each) are negligible."""
+"""If a row's mean square is above this, the squares that underflow in float32 (below 1e-38 each) are negligible."""
 
 Rows = npt.NDArray[np.floating]
 Sums = npt.NDArray[np.float64]
@@ -148,7 +148,7 @@ def _fold(x: npt.NDArray[np.floating]) -> npt.NDArray[np.floating]:
 
 
 NORM_ORDERS = (1, 2, math.inf)
-"""The orders q of ||.||_q that norm thresholding understands."""
+"""The norms by which norm thresholding can rank updates: l1, l2 and max."""
 
 _SQUARABLE = (2.0**-480, 2.0**480)
 """The range of norms for which squaring the significant entries neither underflows nor overflows in float64."""

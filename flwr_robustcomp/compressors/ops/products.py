@@ -1,4 +1,4 @@
-"""Inner products of decoded vectors in bounded memory, exact or sketched."""
+"""Inner products of decoded vectors in bounded memory, either exact or estimated from a sample of the coordinates."""
 
 from __future__ import annotations
 
@@ -55,23 +55,23 @@ def entry_dots(entries: Iterable[tuple[npt.NDArray[np.int64], npt.NDArray[np.flo
 
 
 RUN = 64
-"""The number of consecutive coordinates that a Gram sketch samples as a unit: one 64-bit word of packed signs."""
+"""A Gram matrix can be estimated from sampled runs of this many consecutive coordinates: the sign bits of one uint64."""
 
 _COLUMNS = 1 << 15
 
 
 def runs_of(d: int) -> int:
-    """Return ceil(d / `RUN`), the number of coordinate runs from which a Gram sketch samples."""
+    """Return ceil(d / 64): how many runs of `RUN` consecutive coordinates there are to sample from for a Gram estimate."""
     return -(-d // RUN)
 
 
 def scale_of(d: int, chosen: npt.NDArray[np.intp] | None) -> float:
-    """Return the factor that scales inner products over the sampled runs up to all d coordinates; 1 without sampling."""
+    """Return the factor that extrapolates inner products from the ``chosen`` runs of 64 coordinates to all d; 1 for None."""
     return 1.0 if chosen is None else runs_of(d) / chosen.size
 
 
 def energies_of_runs(x: Tensor, chosen: npt.NDArray[np.intp]) -> npt.NDArray[np.float64]:
-    """Return the squared l2 norm of x on each sampled run of `RUN` coordinates, without rescaling by `scale_of`."""
+    """Cut x into runs of 64 coordinates, and return the plain squared l2 norm of each run whose index is in ``chosen``."""
     padded = torch.nn.functional.pad(x, (0, -x.numel() % RUN)).reshape(-1, RUN)[torch.from_numpy(chosen)]  # (s, 64)
     return total(np.square(padded.T.double().numpy()))  # in a fixed order, since this decides which updates are kept
 
@@ -79,7 +79,7 @@ def energies_of_runs(x: Tensor, chosen: npt.NDArray[np.intp]) -> npt.NDArray[np.
 def dense_products(
     decode: Callable[[Sequence[Payload]], Tensor], payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None
 ) -> npt.NDArray[np.float64]:
-    """Return the Gram matrix of m payloads, shape (m, m); estimated from the ``chosen`` coordinate runs, if given.
+    """Return the (m, m) Gram matrix of m payloads: exact, or estimated from the ``chosen`` runs of 64 coordinates if given.
 
     Each payload is decoded once, and memory does not grow with m (`column_blocks`). The products run in BLAS, so two machines
     agree to rounding, and not bit for bit. Symmetry is exact everywhere.
@@ -105,7 +105,7 @@ def decoded_products(
 
 
 def _runs(rows: Tensor, chosen: npt.NDArray[np.intp] | None) -> Tensor:
-    """Select the columns of ``rows`` that lie in the ``chosen`` runs of `RUN` coordinates; all columns for None."""
+    """Cut the columns of ``rows`` into runs of 64, and keep the runs whose indices are in ``chosen``; all for None."""
     if chosen is None:
         return rows
     index = (chosen[:, None] * RUN + np.arange(RUN)).reshape(-1)

@@ -1,4 +1,4 @@
-"""Counts, weighted sums and inner products of packed signs, bit-identical on every processor.
+"""Counts, weighted sums and inner products of sign vectors stored as bitmaps, bit-identical on every processor.
 
 For vectors over {-1, 1}, the inner product over B coordinates is B minus twice the number of differing bits. Over {-1, 0, 1},
 it is the number of coordinates where both are non-zero, minus twice the number of those with opposite signs.
@@ -48,7 +48,7 @@ __all__ = [
 ]
 
 PIECE = 4096
-"""The maximum number of coordinates in a piece of a block. It determines summation order, so it must stay constant."""
+"""Inner products of sign vectors are summed this many coordinates at a time. It fixes the rounding, so it must not change."""
 
 Integers = npt.NDArray[np.int64]
 Words = npt.NDArray[np.uint64]
@@ -57,7 +57,7 @@ Bytes = npt.NDArray[np.uint8]
 
 @dataclass(frozen=True)
 class Pieces:
-    """A split of consecutive coordinate blocks into p pieces of at most `PIECE` coordinates.
+    """A vector's blocks (coordinate ranges that share a scale), cut into p pieces of at most `PIECE` coordinates for summing.
 
     Attributes
     ----------
@@ -79,7 +79,7 @@ class Pieces:
 
     @classmethod
     def of(cls, sizes: Sequence[int]) -> Pieces:
-        """Split consecutive blocks of these positive sizes into pieces."""
+        """Cut consecutive blocks of coordinates, of these positive ``sizes``, into pieces of at most `PIECE` coordinates."""
         lengths = np.asarray(sizes, np.int64)
         counts = -(-lengths // PIECE)
         blocks = np.repeat(np.arange(lengths.size, dtype=np.int64), counts)
@@ -91,15 +91,16 @@ class Pieces:
         return self.blocks.size
 
     def by_block(self, counts: npt.NDArray[np.integer]) -> Integers:
-        """Sum per-piece counts, shape (p, ...), into per-block counts, shape (n, ...)."""
+        """Sum ``counts``, one row per piece, over the pieces that each block was cut into: shape (p, ...) -> (blocks, ...)."""
         first = np.flatnonzero(np.diff(self.blocks, prepend=-1))
         return np.asarray(np.add.reduceat(counts, first, axis=0, dtype=np.int64))
 
 
 def alike(sizes: Sequence[int], most: int) -> Iterator[tuple[int, int, int, int]]:
-    """Batch consecutive equal-sized blocks, yielding (first block index, block count, start coordinate, block size).
+    """Batch a bitmap's consecutive blocks of equal size; yield (first block's index, block count, start bit, block size).
 
-    A batch has at most ``most`` 64-bit words. A larger block is yielded in parts, each with the part's start and size.
+    ``sizes`` are in bits. A batch has at most ``most`` 64-bit words. A larger block is yielded in parts, each with its own
+    start and size.
     """
     block = start = 0
     while block < len(sizes):
@@ -116,7 +117,7 @@ def alike(sizes: Sequence[int], most: int) -> Iterator[tuple[int, int, int, int]
 
 
 def words_of(bitmaps: Bytes, start: int, size: int, count: int) -> Words:
-    """Return ``count`` blocks of ``size`` bits from ``start`` of k bitmaps, as zero-padded uint64, shape (k, count, words)."""
+    """Read ``count`` blocks of ``size`` bits, from bit ``start`` of k bitmaps, as zero-padded uint64, shape (k, count, -1)."""
     rows = bitmaps[:, start // 8 : packed_size(start + size * count)]
     if start % 8:  # only after a block of fewer than eight coordinates
         bits = np.unpackbits(rows, axis=1, bitorder="little")[:, start % 8 :][:, : size * count]
@@ -126,7 +127,7 @@ def words_of(bitmaps: Bytes, start: int, size: int, count: int) -> Words:
 
 
 def clear_beyond(words: Words, size: int) -> Words:
-    """Zero the padding bits in the last 64-bit word of blocks of ``size`` bits, in place, and return ``words``."""
+    """Zero all but the first ``size`` bits in each row (last axis) of the uint64 array ``words``, in place, and return it."""
     if size % 64:
         words[..., -1] &= np.uint64((1 << size % 64) - 1)
     return words
@@ -165,10 +166,10 @@ GROUP = 8
 """The number of sign vectors summed per table lookup; their bits at one coordinate form a byte."""
 
 _THIRD = 3
-"""The number of weights per partial sum: a group of eight is added as 3 + 3 + 2, as in the C kernel."""
+"""The weights of eight sign vectors are added in partial sums of this many (3 + 3 + 2), to round as the C kernel does."""
 
 _COORDINATES = 1 << 17
-"""Coordinates per table lookup in the NumPy fallback; it balances call overhead against cache size."""
+"""Coordinates processed at a time when NumPy sums sign vectors; it balances call overhead against cache size."""
 
 _STEPS = ((7, 0x00AA00AA00AA00AA), (14, 0x0000CCCC0000CCCC), (28, 0x00000000F0F0F0F0))
 """Shifts and masks that transpose 8 x 8 bits in a word (Warren, Hacker's Delight, section 7-3)."""
@@ -209,7 +210,7 @@ def accumulate_block_signs(out: Floats, bitmaps: Sequence[bytes], weights: Float
 
 
 def _add(out: Floats, bitmaps: Sequence[bytes], weights: Floats, ends: npt.NDArray[np.int64]) -> None:
-    """Add block-weighted sign vectors to ``out``; the NumPy fallback of `accumulate_block_signs`."""
+    """Add m sign bitmaps to ``out`` with NumPy, by ``weights`` (n, m), one row per block; the n blocks end at ``ends``."""
     for first in range(0, len(bitmaps), GROUP):
         group = bitmap_rows(bitmaps[first : first + GROUP])
         sums = signed_sums(weights[:, first : first + GROUP])  # (n, 256)
@@ -234,7 +235,7 @@ def subset_sums(weights: Floats) -> Floats:
 
 
 def _sums(if_set: Floats, if_clear: Floats) -> Floats:
-    """Tabulate sums for all k-bit indices, (n, k) -> (n, 2**k); bit i selects term i from ``if_set`` or ``if_clear``."""
+    """Tabulate 2**k sums per row, (n, k) -> (n, 2**k): term i of sum j is from ``if_set`` if j has bit i, else ``if_clear``."""
     partial_sums, *others = [
         _in_order(if_set[:, k : k + _THIRD], if_clear[:, k : k + _THIRD]) for k in range(0, if_set.shape[1], _THIRD)
     ]
@@ -244,7 +245,7 @@ def _sums(if_set: Floats, if_clear: Floats) -> Floats:
 
 
 def _in_order(if_set: Floats, if_clear: Floats) -> Floats:
-    """Tabulate the sums for all bit patterns like `_sums`, but add the terms strictly from left to right."""
+    """Tabulate 2**k sums per row, added left to right: term i of sum j is from ``if_set`` if j has bit i, else ``if_clear``."""
     sums = np.stack([if_clear[:, 0], if_set[:, 0]], axis=1)
     for with_bit, without in zip(if_set.T[1:], if_clear.T[1:], strict=True):
         sums = np.concatenate([sums + without[:, None], sums + with_bit[:, None]], axis=1)
@@ -277,7 +278,7 @@ Doubles = npt.NDArray[np.float64]
 
 
 def sign_dots(bitmaps: Sequence[bytes], x: Doubles, sizes: Sequence[int]) -> Doubles:
-    """Return the per-block inner products of m packed sign vectors with the dense vector x, shape (m, n).
+    """Return the inner products of m sign bitmaps with the dense vector x, separately on n coordinate blocks, shape (m, n).
 
     Each bitmap has ceil(d / 8) bytes, with bit 1 for +1 and bit 0 for -1. ``sizes`` gives the n consecutive blocks and sums to
     d. The rounding error is at most (70 + log2 d) 2^-53 sum_j |x_j|.
@@ -309,7 +310,7 @@ def sign_dots(bitmaps: Sequence[bytes], x: Doubles, sizes: Sequence[int]) -> Dou
 
 
 def _dot_with_numpy(out: Doubles, bitmaps: Sequence[bytes], x: Doubles, pieces: Pieces) -> None:
-    """Add each piece's inner products with x to ``out``, shape (pieces, m); the NumPy fallback of `sign_dots`."""
+    """Add the inner products of m sign bitmaps with x to ``out``, one row per coordinate range in ``pieces``, with NumPy."""
     rows = bitmap_rows(bitmaps)
     for out_row, start, stop in zip(out, pieces.starts[:-1].tolist(), pieces.starts[1:].tolist(), strict=True):
         words = words_of(rows, start, stop - start, 1)[:, 0]  # (m, words)
@@ -326,13 +327,13 @@ def _dot_with_numpy(out: Doubles, bitmaps: Sequence[bytes], x: Doubles, pieces: 
 
 
 _TILE = 3
-"""The Gram kernel works on tiles of this many vectors by this many vectors."""
+"""The C kernel computes the Gram matrix of sign vectors in square tiles with this many rows and columns."""
 
 _ROOM = 4 * PIECE // 64
-"""The Gram kernel's scratch space per vector, in 64-bit words."""
+"""The scratch space per vector, in 64-bit words, of the C kernel that computes the Gram matrix of sign vectors."""
 
 _WORDS = 512
-"""The 64-bit words per vector that the NumPy fallback compares at once: 0.8 MB for 200 vectors."""
+"""How many uint64 of each sign bitmap NumPy compares at once for the Gram matrix: 0.8 MB for 200 vectors."""
 
 
 def sign_products(signs: Signs, chosen: npt.NDArray[np.intp] | None = None, *, rows: int | None = None) -> Doubles:
@@ -366,7 +367,7 @@ def sign_products(signs: Signs, chosen: npt.NDArray[np.intp] | None = None, *, r
 
 
 def _at_runs(signs: Signs, chosen: npt.NDArray[np.intp]) -> Signs:
-    """Restrict sign vectors to the ``chosen`` runs of `RUN` coordinates, concatenated in ascending order."""
+    """Cut the sign vectors into runs of 64 coordinates, and keep those with indices in ``chosen``, in ascending order."""
     d, begins, runs = sum(signs.sizes), np.cumsum([0, *signs.sizes[:-1]]), np.sort(chosen)
     edges = np.union1d(runs * RUN, begins[np.isin(begins // RUN, runs)])  # starts of the sampled parts of blocks
     stops = np.minimum(np.append(edges[1:], d), (edges // RUN + 1) * RUN)
@@ -377,7 +378,7 @@ def _at_runs(signs: Signs, chosen: npt.NDArray[np.intp]) -> Signs:
 
 
 def _add_pairs(products: Doubles, signs: Signs, scales: Doubles, pieces: Pieces, wanted: int) -> None:
-    """Add the first ``wanted`` rows of the Gram matrix's upper triangle to ``products``; the lower triangle is undefined."""
+    """Add the first ``wanted`` rows of the sign vectors' Gram matrix to ``products``; only the upper triangle is valid."""
     add = kernels.kernel("multiply_signs")
     if add is None:
         _add_with_numpy(products, signs, scales, pieces, wanted)
@@ -416,7 +417,7 @@ def _add_with_numpy(products: Doubles, signs: Signs, scales: Doubles, pieces: Pi
 
 
 def _counts(words: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint16]:
-    """Count the set bits of each block, (k, count, words) -> (k, count); a block has at most `_WORDS` words."""
+    """Count the set bits along the last axis of a uint64 array, (k, count, n) -> (k, count), for n <= `_WORDS`."""
     k, count, n = words.shape
     counts = np.bitwise_count(words)
     sums = counts.reshape(k, n).sum(axis=1, dtype=np.uint16)[:, None] if count == 1 else counts.sum(axis=2, dtype=np.uint16)

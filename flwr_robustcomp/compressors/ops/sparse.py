@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 __all__ = ["DENSE", "Entries", "accumulate_entries", "sparse_products"]
 
 Entries = tuple[npt.NDArray[np.int64], npt.NDArray[np.floating]]
-"""Ascending positions of a vector and the values there, each of shape (k,)."""
+"""A sparse vector: the ascending indices of its k stored entries, and their values, each of shape (k,)."""
 
 _GROUP_ENTRIES = 8 << 20  # per group of vectors; two groups are in memory, 64 MB each (96 MB for float64)
 _BLOCK_BYTES = 8 << 20  # per densified block of columns; two are in memory
@@ -41,14 +41,14 @@ class _Group:
         return self.starts.size - 1
 
     def cuts(self, edges: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
-        """Return the offset of each vector's first entry at or after each of n column boundaries, shape (m, n)."""
+        """Return where each vector's entries reach each column in ``edges``, as offsets into the CSR arrays, shape (m, n)."""
         bounds = zip(self.starts, self.starts[1:], strict=False)
         return np.stack([a + np.searchsorted(self.positions[a:b], edges) for a, b in bounds])
 
     def entries(
         self, first: npt.NDArray[np.int64], last: npt.NDArray[np.int64], start: int
     ) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64], npt.NDArray[np.float64]]:
-        """Return COO (rows, columns - start, values) of each vector's entries between its offsets ``first`` and ``last``."""
+        """Return entries ``first[i]:last[i]`` of the CSR arrays, for each vector i, as COO (row, column - start, value)."""
         slices = [slice(a, b) for a, b in zip(first.tolist(), last.tolist(), strict=True)]
         rows = np.repeat(np.arange(len(self)), last - first)
         columns = np.concatenate([self.positions[piece] for piece in slices]).astype(np.int64) - start
@@ -100,7 +100,7 @@ def sparse_products(
 
 
 def _groups(counts: Sequence[int]) -> Iterator[slice]:
-    """Yield slices of consecutive vectors with at most `_GROUP_ENTRIES` entries in total; a larger vector stands alone."""
+    """Batch consecutive sparse vectors, with ``counts`` entries each, into slices of at most 2^23 entries (or one vector)."""
     start = total = 0
     for i, count in enumerate(counts):
         if i > start and total + count > _GROUP_ENTRIES:
@@ -127,7 +127,10 @@ def _chosen(positions: npt.NDArray[np.int64], values: npt.NDArray[np.floating], 
 
 
 def _products(a: _Group, b: _Group, d: int, dense: float) -> npt.NDArray[np.float64]:
-    """Return the float64 inner products between the vectors of two groups; exactly symmetric if ``a`` is ``b``."""
+    """Return the float64 inner products between two batches of sparse vectors; exactly symmetric if ``a`` is ``b``.
+
+    d is their dimension. A block of columns whose density is above ``dense`` is multiplied as a dense matrix.
+    """
     width = min(d, max(RUN, _BLOCK_BYTES // (8 * max(len(a), len(b)))))
     edges = np.arange(0, d + width, width)
     cuts = a.cuts(edges)
