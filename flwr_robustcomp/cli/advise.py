@@ -35,21 +35,21 @@ _MAX_FILTERED_NODES = 10_000
 
 
 def advise_command(
-    nodes: Annotated[int, typer.Option(help="m.")],
-    byzantine: Annotated[int, typer.Option(help="How many of them may lie.")],
+    nodes: Annotated[int, typer.Option(help="Number of nodes, m.")],
+    byzantine: Annotated[int, typer.Option(help="Number of Byzantine nodes.")],
     compressor: Annotated[str, typer.Option(help="A name, or a table as in scenarios: '{name = \"top-k\", ratio = 0.5}'.")],
-    trim: Annotated[int | None, typer.Option(help="How many the server trims; by default as many.")] = None,
-    dimension: Annotated[int, typer.Option(help="d, the parameters of the model.")] = 1000,
+    trim: Annotated[int | None, typer.Option(help="Updates that the server trims; by default --byzantine.")] = None,
+    dimension: Annotated[int, typer.Option(help="Number of weights in the model, d.")] = 1000,
     compressor_option: Annotated[list[str] | None, typer.Option(help="KEY=VALUE, for example ratio=0.5; repeatable.")] = None,
     error_feedback: Annotated[bool, typer.Option("--error-feedback", help="Clients keep what compression dropped.")] = False,
-    downlink: Annotated[str, typer.Option(help="What packs the changes of a replica of the model, as --compressor.")] = "drive",
+    downlink: Annotated[str, typer.Option(help="Compressor of the model differences sent to nodes.")] = "drive",
     downlink_model: Annotated[
-        str, typer.Option(help="What packs the model for nodes without a replica, as --compressor.")
+        str, typer.Option(help="Compressor of the whole model sent to new nodes.")
     ] = "{name = 'eden', bits = 4}",
     filters: Annotated[
-        str | None, typer.Option(help="Of robust-compressed, joined by +; by default Algorithms 1 and 2.")
+        str | None, typer.Option(help="Filters of robust-compressed, joined by +; by default the paper's threshold.")
     ] = None,
-    rule: Annotated[str, typer.Option(help="Of robust-compressed, after its filters.")] = "mean",
+    rule: Annotated[str, typer.Option(help="Rule that combines the updates after --filters.")] = "mean",
     quiet: Annotated[bool, typer.Option("-q", "--quiet", help="Print the verdicts only.")] = False,
 ) -> None:
     """Show which of the paper's theorems cover a configuration, changes that would help, and the traffic per round."""

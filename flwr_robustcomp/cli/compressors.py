@@ -17,7 +17,7 @@ __all__ = ["compressors_command"]
 
 
 def compressors_command(
-    dimension: Annotated[int, typer.Option(help="d of the vectors.")] = 100_000,
+    dimension: Annotated[int, typer.Option(help="Length of the test vectors.")] = 100_000,
     markdown: Annotated[Path | None, typer.Option(help="Also write the table there, as Markdown.")] = None,
     quiet: Annotated[bool, QUIET] = False,
 ) -> None:

@@ -43,7 +43,7 @@ other machines, give a wheel or a git URL that they can reach.
 
 
 def new_command(
-    name: Annotated[str, typer.Argument(help="Of the app and its folder: small letters, digits and dashes.")],
+    name: Annotated[str, typer.Argument(help="Name of the app and its folder: lower-case letters, digits and dashes.")],
     framework: Annotated[str, typer.Option(help=f"One of {', '.join(FRAMEWORKS)}.")] = "pytorch",
     publisher: Annotated[str, typer.Option(help="Your name on Flower's hub.")] = "me",
     quiet: Annotated[bool, QUIET] = False,

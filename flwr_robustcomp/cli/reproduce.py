@@ -16,10 +16,10 @@ __all__ = ["reproduce_command"]
 
 def reproduce_command(
     figure: Annotated[str, typer.Argument(help="figure1, figure2, figure3 or figure4.")],
-    runs: Annotated[int | None, typer.Option(help="Runs that a curve is the mean of; 20, for figure4 1.")] = None,
-    rounds: Annotated[int | None, typer.Option(help="Rounds of each run; 200, for figure4 40.")] = None,
+    runs: Annotated[int | None, typer.Option(help="Runs to average; by default 20, or 1 for figure4.")] = None,
+    rounds: Annotated[int | None, typer.Option(help="Rounds of each run; by default 200, or 40 for figure4.")] = None,
     seed: Annotated[int, typer.Option(help="Seed of the first run.")] = 0,
-    jobs: Annotated[int | None, typer.Option(help="Runs at a time; one for each core, for figure4 1.")] = None,
+    jobs: Annotated[int | None, typer.Option(help="Parallel runs; by default one per core, or 1 for figure4.")] = None,
     data_dir: Annotated[Path | None, typer.Option(help="Folder of MNIST's files, for figure4.")] = None,
     byzantine: Annotated[int | None, typer.Option(help="5, 10 or 20: figure4 with this count only.")] = None,
     panel: Annotated[str | None, typer.Option(help="a, b or c: figure4 with this panel only.")] = None,

@@ -31,7 +31,7 @@ def run(
     workers: Annotated[int | None, typer.Option(help="Ray actors; by default one for each core.")] = None,
     board: Annotated[Path | None, BOARD] = None,
     checkpoint: Annotated[
-        Path | None, typer.Option(help="Folder to keep the run in after every round; the run goes on from it if it is there.")
+        Path | None, typer.Option(help="Folder for checkpoints; the run resumes from one that is there.")
     ] = None,
     checkpoint_every: Annotated[int, typer.Option(help="Rounds between checkpoints; the last always leaves one.")] = 1,
     changes: Annotated[list[str] | None, SET] = None,

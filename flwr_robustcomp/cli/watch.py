@@ -21,7 +21,7 @@ __all__ = ["watch_command"]
 def watch_command(
     folder: Annotated[Path, typer.Argument(help="Folder that run, compare or a deployment's Recorder writes to.")],
     tui: Annotated[bool, typer.Option("--tui", help="Show it in this terminal; into a file or a pipe, once.")] = False,
-    port: Annotated[int, typer.Option(help="Of the page; 0 for a free one.")] = 0,
+    port: Annotated[int, typer.Option(help="Port of the page; 0 picks a free one.")] = 0,
     host: Annotated[
         str, typer.Option(help="Address to listen on. The page has no password: others reach it if you change this.")
     ] = "127.0.0.1",

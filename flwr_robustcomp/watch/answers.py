@@ -174,7 +174,7 @@ def _bytes(count: int) -> str:
     """Format a number of bytes with a decimal unit, such as kB or MB."""
     value, unit = float(count), "bytes"
     for larger in ("kB", "MB", "GB", "TB"):
-        if value < 1000:
+        if round(value) < 1000:
             break
         value, unit = value / 1000, larger
     return f"{value:.3g} {unit}"
