@@ -1,4 +1,4 @@
-"""A single-entry cache for consecutive calls with the same objects, such as those of a round's nodes."""
+"""A cache of one entry, for repeated calls with the same objects, as when all nodes of a round get the same model."""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ _DELIMITERS = "\t;|,"
 _SAMPLED_LINES = 200
 _MISSING = frozenset({"", "?", "-", "na", "n/a", "#n/a", "nan", "null", "none"})
 _NO_NUMBER = re.compile(r"unknown|missing|n\.a\.?|<na>|\\n|\.+|-+|[\u2013\u2014]|#[a-z/0]+[!?]", re.IGNORECASE)
-"""Missing-value markers, spreadsheet errors included, that apply only in numeric columns. In text they are categories."""
+"""Matches words and spreadsheet errors that mean "missing" in a numeric column. In a text column they are real values."""
 
 _UNIT = re.compile(r"\s*([$%\u00a2-\u00a5\u20a0-\u20bf])\s*")
 """Matches a currency or percent sign, with surrounding spaces."""

@@ -72,7 +72,7 @@ def read_bytes(path: Path, most: int | None = None) -> bytes:
 
 
 def check_unpacked(path: Path, packed: int, unpacked: int, most: int | None = None) -> None:
-    """Raise `ConfigurationError` if a file unpacks to over ``most`` bytes, by default a limit set by its ``packed`` size."""
+    """Raise `ConfigurationError` if ``unpacked`` bytes exceed ``most``. The default limit grows with the ``packed`` size."""
     if unpacked > (most := most or max(_UNPACKED_BYTES, _UNPACKED_RATIO * packed)):
         raise ConfigurationError(f"{path} must unpack to at most {most:,} bytes, got more: store it without compression")
 

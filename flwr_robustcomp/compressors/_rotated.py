@@ -80,7 +80,7 @@ class Rotated(Compressor):
         return False
 
     def largest_body_size(self, d: int, dtype: torch.dtype) -> int:
-        """Return the most body bytes for any length up to d. A shorter vector can need more blocks, and so more scales."""
+        """Return the largest body size in bytes over all lengths up to d. A shorter vector can have more blocks to scale."""
         # Below d, the lengths with the most blocks end in binary ones: clear one bit of d, and set all lower bits.
         ends = (((d >> i) << i) - 1 for i in range(1, largest_block(d).bit_length() + 1))
         return max(self.body_size(n, dtype) for n in (d, *ends) if n > 0)
@@ -123,7 +123,7 @@ class Rotated(Compressor):
         return np.cumsum(sizes) - sizes
 
     def _parts(self, d: int) -> Iterator[tuple[slice, slice]]:
-        """Split d coordinates into batches of at most `PART`; yield each as (coordinate slice, rotation block slice)."""
+        """Yield (slice of coordinates, slice of rotation blocks) for each batch of about a million of the d coordinates."""
         for start in range(0, d, PART):
             stop, first = min(start + PART, d), start // MAX_BLOCK
             yield slice(start, stop), slice(first, first + len(block_sizes(stop - start)))
@@ -154,7 +154,10 @@ class Rotated(Compressor):
         return torch.from_numpy(self._rotate_out(self._rotated(payload))).to(payload.dtype)
 
     def _check_header(self, payload: Payload, word: int, meaning: str) -> None:
-        """Raise `WireError` unless the header is (seed, round, ``word``): the packed settings, which ``meaning`` names."""
+        """Raise `WireError` unless the header is (seed, round, ``word``).
+
+        ``word`` holds the compressor's other settings as one integer. ``meaning`` names them in the error message.
+        """
         wanted: Scalars = (self.seed, self.round_, word)
         if payload.scalars != wanted:
             raise WireError(f"(seed, round, {meaning}) must be {wanted}, as configured, got {payload.scalars}")
@@ -163,7 +166,10 @@ class Rotated(Compressor):
         return is_finite(self.decode(payload))
 
     def _check_range(self, payload: Payload, bound: float) -> None:
-        """Raise `WireError` if the norm or a decoded entry overflows. Skip decoding if ``bound`` on the entries fits."""
+        """Raise `WireError` if the decoded vector's norm or one of its entries overflows.
+
+        ``bound`` is an upper bound on the entries' magnitude. If it fits the dtype, the payload is not decoded.
+        """
         with np.errstate(over="ignore", invalid="ignore"):
             fits = bound <= torch.finfo(payload.dtype).max or self._is_finite(payload)
             if not fits or not math.isfinite(self.norm(payload)):
@@ -242,7 +248,7 @@ class ScaledBlocks(Rotated):
         return scale_blocks(self._levels(payload), self._scales(payload), self._sizes(payload.size))
 
     def _decode_part(self, out: Floats, payload: Payload, first: int, factors: Floats) -> None:
-        """Fill ``out`` with the decoded entries from coordinate ``first`` on; ``factors`` are their blocks' scales."""
+        """Decode a range that starts at coordinate ``first`` into ``out``. ``factors`` holds one scale per block in it."""
         raise NotImplementedError
 
     def _levels(self, payload: Payload) -> Floats:

@@ -32,7 +32,7 @@ Scalars = tuple[int | float, ...]
 
 
 _LARGE = (2**12, 2**12)
-"""Shape of a typical large array, on which `Compressor.contracts` tests for an error bound when no model is known."""
+"""Shape of a typical large array. It replaces the unknown model when asking whether a compressor is a contraction."""
 
 _FLOATING_NAMES = f"one of {', '.join(DTYPE_NAMES)}"
 
@@ -132,11 +132,11 @@ class Compressor(ABC):
         return self.delta(math.prod(shape))
 
     def omega(self, d: int) -> float | None:
-        """Return the unbiased variant's variance factor, E||Q(x) - x||^2 <= omega ||x||^2 for every x; None if unknown."""
+        """Return the variance factor omega of Q's unbiased variant: E||Q(x) - x||^2 <= omega ||x||^2. None if unknown."""
         return None
 
     def omega_of(self, shape: Sequence[int]) -> float | None:
-        """Return the bound omega on E||Q(x) - x||^2 / ||x||^2 for arrays of this shape; None if Q is biased or has none."""
+        """Return a bound on the variance E||Q(x) - x||^2 / ||x||^2 for this array shape; None if biased or unknown."""
         return self.omega(math.prod(shape)) if self.unbiased else None
 
     @property
@@ -216,12 +216,18 @@ class Compressor(ABC):
         """
 
     def encode_array(self, array: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
-        """Encode a contiguous CPU tensor as (header scalars, body). It may hold NaN or inf only if `refuses_non_finite`."""
+        """Encode a contiguous CPU tensor as (header scalars, body).
+
+        The caller has already rejected NaN and infinity, unless the class sets `refuses_non_finite` to do so itself.
+        """
         return self.encode(array.reshape(-1), rng)
 
     @abstractmethod
     def encode(self, flat: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
-        """Encode a CPU vector, shape (d,), as (header scalars, body). It may hold NaN or inf only if `refuses_non_finite`."""
+        """Encode a CPU vector, shape (d,), as (header scalars, body).
+
+        The caller has already rejected NaN and infinity, unless the class sets `refuses_non_finite` to do so itself.
+        """
 
     @abstractmethod
     def decode(self, payload: Payload) -> Tensor:
@@ -277,7 +283,7 @@ class Compressor(ABC):
         return dense_products(self.decompress_rows, payloads, chosen)
 
     def columns(self, payloads: Sequence[Payload]) -> Columns:
-        """Return the payloads as `Columns`, for coordinate-wise aggregation. They must share one model and round."""
+        """Return a view of the payloads for coordinate-wise aggregation. They must be of the same model and round."""
         return Columns(payloads, payloads[0].size, self.decompress_rows)
 
     def reader(self, payload: Payload) -> Reader | None:
@@ -312,7 +318,7 @@ class Compressor(ABC):
         return self
 
     def for_part(self, count: int, d: int) -> Compressor:
-        """Return the compressor to use when only ``count`` of d entries are compressed; ``self`` unless, say, k must adapt."""
+        """Adapt the settings, such as top-k's k, to compress only ``count`` of d entries. By default return ``self``."""
         return self
 
     @property
@@ -341,7 +347,10 @@ class Compressor(ABC):
         return cls()
 
     def writer_of(self, scalars: Scalars) -> Compressor:
-        """Return the compressor that wrote this header: ``self``, or the same settings with an older release's defaults."""
+        """Return the compressor to decode a payload with this header: ``self``, or a variant for an older release.
+
+        The variant has the same settings, but that release's defaults.
+        """
         return self
 
     def upgraded(self, payload: Payload, version: int) -> Payload:
@@ -353,20 +362,20 @@ class Compressor(ABC):
 
     @property
     def plain(self) -> Compressor | None:
-        """The wrapped compressor, if this is a wrapper that also accepts that compressor's own payloads; otherwise None."""
+        """For a wrapper that also accepts unwrapped payloads, its inner compressor; None for any other compressor."""
         return None
 
     @property
     def other_forms(self) -> tuple[Compressor, ...]:
-        """The other compressors whose payloads this one also accepts, starting with the one that users configure."""
+        """Other compressors whose wire formats this one can also decode. The first is the one that users configure."""
         return () if self.plain is None else (self.plain,)
 
     def adopted(self, payload: Payload) -> Payload:
-        """Convert a payload in another accepted compressor's format (see `other_forms`) into this compressor's format."""
+        """Convert a payload that was received in another compressor's wire format into this compressor's own format."""
         return payload
 
     def sent_as(self, payload: Payload) -> tuple[Compressor, Payload]:
-        """Return (compressor, payload) as they go on the wire: a wrapper may send in its inner format. Undoes `adopted`."""
+        """Return the (compressor, payload) to put on the wire. A wrapper may unwrap both, which `adopted` reverses."""
         return self, payload
 
     def _with(self, name: str, value: object) -> Self:

@@ -36,12 +36,12 @@ __all__ = ["DOUBLINGS", "Clipping", "PackedArrays", "array_norms", "has_ranges",
 DOUBLINGS = 3
 
 FLOOR = 1 / 3
-"""Minimum half-width of a coordinate's clipping range, relative to the array's typical entry: about 2-bit rounding error."""
+"""A coordinate's clipping range has a half-width of at least this times the array's typical entry (2-bit rounding error)."""
 
 _SAMPLED_FROM = 2.0
-"""Smallest configured clipping margin (range-widening factor) at which margins are first tried on a sample, to save time.
+"""Coordinate clipping tries each range on a sample first, to save time, if set to widen ranges by at least this factor.
 
-Attackers know the sample and could use it to widen the range. That matters for narrow ranges, as among IID nodes.
+Narrower ranges, as among IID nodes, are tested in full: attackers know the sample and could use it to force a wider range.
 """
 
 Shapes = tuple[tuple[int, ...], ...]
@@ -68,9 +68,9 @@ def has_ranges(compressor: Compressor) -> bool:
 
 
 def unmasked_norms(compressor: Compressor, payload: Payload, shapes: Shapes) -> Doubles:
-    """Return a `MaskedDrive` payload's per-array norms, with the noise in its all-zero rows; zeros for other payloads.
+    """Return a `MaskedDrive` payload's per-array norms, including the quantisation noise in its all-zero rows.
 
-    `array_norms` leaves out that quantisation noise, but it enters a sum wherever another reply updates these rows.
+    Decoding clears that noise, but it enters a sum wherever another reply updates these rows. Other payloads give zeros.
     """
     if not _is_masked(compressor, payload):
         return np.zeros(len(shapes))
@@ -80,7 +80,7 @@ def unmasked_norms(compressor: Compressor, payload: Payload, shapes: Shapes) -> 
 
 @dataclass(frozen=True)
 class Clipping:
-    """Settings for clipping each coordinate to the range of the updates' values without the ``trim`` extremes on each side.
+    """Settings for coordinate clipping: each value is limited to the updates' range without ``trim`` extremes per side.
 
     ``margin`` is the initial factor that widens this range (`ClippedSum`). At 1, clipping removes up to a third of an honest
     array as noise, and at 2 far less. If more than ``trim`` updates lose over ``tolerance`` / margin^2 of an array, its
@@ -161,7 +161,10 @@ def _write_array(
     clipping: Clipping,
     array: int,
 ) -> Doubles:
-    """Write one array's coordinate-clipped sum into ``total``, widening the clipping range while it cuts off too much.
+    """Write the coordinate-clipped weighted sum of m updates into ``total``, for the model array at index ``array``.
+
+    The clipping range is widened while it cuts off too much. ``windows`` decodes the updates, ``spared`` marks those exempt
+    from clipping, and ``terms``, if given, receives the m summands.
 
     Returns shape (2, m): the fraction of each update's l1 norm that is left, then its relative l2 clipping error.
     """
@@ -197,7 +200,7 @@ def _values(compressor: Compressor, payload: Payload) -> Floats:
 
 
 def _readers(compressor: Compressor, payloads: Sequence[Payload]) -> list[Reader]:
-    """Return a function per payload that decodes a coordinate range. Small or unseekable payloads are decoded up front."""
+    """Return one function per payload that reads a coordinate range. Small or unseekable payloads are decoded up front."""
     at_once = fits_a_block(payloads) and type(compressor) is not Identity
     readers = [None if at_once else compressor.reader(payload) for payload in payloads]
     rows = iter(decoded_rows(compressor.decode, [p for p, read in zip(payloads, readers, strict=True) if read is None]))

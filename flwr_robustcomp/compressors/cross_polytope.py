@@ -90,7 +90,7 @@ class CrossPolytope(Compressor):
         return (d - 1) / self.repetitions
 
     def delta(self, d: int) -> float | None:
-        """Return the contraction factor for R draws: R/(R + d - 1), or if unbiased 1 - (d - 1)/R, None unless positive."""
+        """Return the contraction factor for R draws: R / (R + d - 1). If unbiased, 1 - (d - 1) / R, or None if <= 0."""
         omega = self.omega(d)
         if self.contraction:
             return 1 / (1 + omega)
@@ -123,7 +123,7 @@ class CrossPolytope(Compressor):
         return self._unit(payload) * float(np.linalg.norm(counts.astype(np.float64), ord=order))
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
-        """Return (lower, upper) bounds on the original vector's norm: the sent l1 norm over d^(1 - 1/order), and that norm."""
+        """Bound the original vector's norm by its transmitted l1 norm L: return (L / d^(1 - 1/order), L)."""
         norm = float(payload.scalars[1])
         return norm / payload.size ** (1.0 if order == math.inf else 1.0 - 1.0 / order), norm
 
@@ -167,7 +167,7 @@ class CrossPolytope(Compressor):
         return unpack_uints(payload.body, self.repetitions, _width(payload.size)).astype(np.int64)
 
     def _unit(self, payload: Payload) -> float:
-        """Return the magnitude that one sampled vertex contributes to its coordinate."""
+        """Return the magnitude that each draw of a coordinate adds to that coordinate in the decoded vector."""
         shrink = 1 + self.omega(payload.size) if self.contraction else 1.0
         return float(payload.scalars[1]) / self.repetitions / shrink
 

@@ -188,7 +188,7 @@ class Drive(ScaledBlocks):
     def inner_products(
         self, payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None = None
     ) -> npt.NDArray[np.float64]:
-        """Return the Gram matrix from the sign bits. A block of size B with scales c adds c_i c_j (B - 2 Hamming distance)."""
+        """Return the Gram matrix from the sign bits: per block, both scales times (size - 2 * Hamming distance)."""
         return sign_products(self._signs(payloads), chosen) if payloads else np.zeros((0, 0))
 
     def columns(self, payloads: Sequence[Payload]) -> Columns:
@@ -285,4 +285,7 @@ _BOUNDS: dict[tuple[bool, bool], dict[float, tuple[float, float]]] = {
     (False, False): {1: (1.0, 1.0), 2: (0.5, 1.0), math.inf: (0.0, 1.0)},
     (False, True): {1: (0.0, 1.0), 2: (0.0, 0.5), math.inf: (0.0, 0.5)},
 }
-"""Exponents (low, high) with c B^low <= ||x||_q <= c B^high for a block of size B and scale c. Keys: (rotate, unbiased), q."""
+"""Exponents for bounding a block's original q-norm from its size B and scale c: c B^low <= ||x||_q <= c B^high.
+
+Look up (low, high) by the compressor's settings (rotate, unbiased_scale), then by q.
+"""

@@ -36,7 +36,7 @@ __all__ = ["POSITIVE_LEVELS", "UNIT", "Cells", "Eden", "cells_of"]
 # up to less than 2^24, which float32 holds exactly, in any order of additions.
 
 UNIT = 512
-"""Fixed-point denominator of `POSITIVE_LEVELS`: an entry n stands for the level n / `UNIT`."""
+"""Quantisation levels are stored as integers in fixed point: the integer n stands for the level n / 512."""
 
 # fmt: off
 POSITIVE_LEVELS: dict[int, tuple[int, ...]] = {
@@ -71,7 +71,10 @@ POSITIVE_LEVELS: dict[int, tuple[int, ...]] = {
 
 
 _UNBOUNDED = 1 << 40
-"""Replaces infinity as the squared outer edge of the outermost quantisation intervals. 4096 of them sum below 2^53."""
+"""An integer used in place of infinity as the squared upper edge of the quantiser's outermost interval.
+
+It is small enough that its sum over a block of 4096 entries stays below 2^53, and so is exact in float64.
+"""
 
 _SQUARABLE = (1e-100, 1e100)
 """Range of a block's largest magnitude in which its entries can be squared in float64 without rescaling."""
@@ -89,7 +92,7 @@ def cells_of(bits: int) -> Cells:
 
 
 class Cells:
-    """A b-bit Lloyd-Max quantiser: its levels, and the cell edges half-way between them.
+    """A b-bit Lloyd-Max quantiser: its levels, and the decision thresholds (edges) half-way between them.
 
     Attributes
     ----------
@@ -181,7 +184,7 @@ class Cells:
         return np.asarray(counts @ np.square(self.levels))
 
     def possible(self, counts: Counts) -> npt.NDArray[np.bool_]:
-        """Return whether each block's histogram of codes could come from quantising a block normalised to mean square 1."""
+        """Return for each block whether its histogram of codes, ``counts``, can come from values of mean square 1."""
         size = counts.sum(axis=1) * (2 * UNIT) ** 2
         return np.asarray((counts @ self._inner <= size) & (size <= counts @ self._outer))
 
@@ -294,7 +297,7 @@ class Eden(ScaledBlocks):
         return self._scale_size(d, dtype) + packed_size(d, self.bits)
 
     def check(self, payload: Payload) -> None:
-        """Validate the header, the padding and the scales, and that a normalised block could have produced the codes."""
+        """Validate the header, padding and scales, and that each block's codes can come from values of mean square 1."""
         self._check_header(payload, self.bits, "bits")
         check_padding(payload.body, payload.size * self.bits)
         scales = self._scales(payload)

@@ -232,7 +232,7 @@ class LowRank(ShapeAware):
         return self.delta_of((d,))
 
     def delta_of(self, shape: Sequence[int]) -> float | None:
-        """Return the contraction factor rank / q for the shorter side q. For "atomo": 2 - q / rank if positive, else None."""
+        """Return the contraction factor rank / q, for a shorter side q. For "atomo" it is 2 - q / rank, or None if <= 0."""
         share = min(1.0, self.rank / min(_sides(shape)))
         if self.method != "atomo":
             return share
@@ -339,7 +339,7 @@ class LowRank(ShapeAware):
         return {1: (low, high * root), 2: (low, high), math.inf: (low / root, high)}[order]
 
     def accumulate(self, out: Tensor, payloads: Sequence[Payload], weights: Sequence[float]) -> None:
-        """Add the weighted sum to ``out``, with one matrix product per batch of up to `_STACKED` factor entries."""
+        """Add the payloads' weighted sum to ``out``. Their factors are stacked, so a batch takes one matrix product."""
         if not payloads:
             return
         shape = payloads[0].shape

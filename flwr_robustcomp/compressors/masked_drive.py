@@ -73,7 +73,7 @@ def segments_of(shapes: tuple[tuple[int, ...], ...]) -> Segments:
 HEADER = Drive.header + "I?"
 
 _SPARSE = MAX_BLOCK // 5
-"""If a full rotation block has at most this many coordinates in non-zero rows, these are sent instead of the block's signs."""
+"""If at most this many of a full rotation block's entries lie in non-zero rows, send those entries, not its signs."""
 
 _BATCH = 128
 """Number of mostly zero rotation blocks that are expanded to dense at a time: 2 MiB in float32."""
@@ -92,7 +92,10 @@ class MaskedForm:
     dtype: torch.dtype
 
     def write(self, x: Floats, touched: Mask, full: Payload) -> tuple[Scalars, bytes]:
-        """Encode x as (header, body), given its plain `Drive` payload ``full`` and the mask of its non-zero row segments."""
+        """Encode x with a row mask, as (header, body).
+
+        ``full`` is x's plain `Drive` payload. ``touched`` marks the non-zero segments: model rows, cut at block boundaries.
+        """
         occupancy = self.segments.occupancy(touched)
         sent, sparse = occupancy > 0, self._sparse(occupancy)
         entries = self._entries(x, touched, sparse) if sparse.size else b""
@@ -103,13 +106,16 @@ class MaskedForm:
         return (*full.scalars, len(mask), bool(entries)), b"".join([mask, *tables, entries])
 
     def touched(self, payload: Payload) -> Mask:
-        """Parse the payload's mask of the row segments that are non-zero. Raise `WireError` unless it is canonical."""
+        """Parse the mask of non-zero segments (model rows, cut at block boundaries). Raise `WireError` unless canonical."""
         if (length := int(payload.scalars[3])) > len(payload.body):
             raise WireError(f"the mask must be at most {len(payload.body)} bytes, got {length}")
         return read_mask(payload.body[:length], len(self.segments))
 
     def expand(self, payload: Payload, touched: Mask) -> Payload:
-        """Fill in the blocks that a masked payload omits, giving an unvalidated `Drive` payload; `WireError` if malformed."""
+        """Convert a masked payload to a plain `Drive` payload, not yet validated, by filling in the omitted blocks.
+
+        ``touched`` is the payload's mask of non-zero row segments. Raises `WireError` if the body is malformed.
+        """
         *scalars, length, has_entries = payload.scalars
         rest, occupancy = payload.body[int(length) :], self.segments.occupancy(touched)
         size = self.drive.body_size(payload.size, self.dtype)
@@ -158,10 +164,10 @@ class MaskedForm:
         return body
 
     def _tables(self, body: Bytes, sent: Mask) -> list[tuple[Bytes, Mask]]:
-        """Split a `Drive` body into four views, each paired with a mask of its rows that are ``sent``.
+        """Split a `Drive` body into four byte tables, and pair each with a mask of its rows to transmit, from ``sent``.
 
-        A row covers `MAX_BLOCK` coordinates or the shorter remainder. The views are the full blocks' scales, the remainder's
-        scales, the full blocks' signs and the remainder's signs.
+        The tables are views of the full blocks' scales, the remainder's scales, the full blocks' signs and the remainder's
+        signs. A table row covers one full rotation block, or the shorter remainder of the vector.
         """
         full, width = self._d // MAX_BLOCK, self.dtype.itemsize
         first_sign = len(block_sizes(self._d)) * width
@@ -298,7 +304,7 @@ class MaskedDrive(AsValues):
         return {_PLAIN: self.values, _NON_ZEROS: self._non_zeros, _MASKED: self}[len(payload.scalars)], payload
 
     def body_size_of(self, shape: Sequence[int], dtype: torch.dtype) -> int:
-        """Return the largest body size in bytes: a full `Drive` body, plus one mask bit per row and block that it overlaps."""
+        """Return the largest body size in bytes: a full `Drive` body, plus a mask bit per model row in each block."""
         return self.values.body_size_of(shape, dtype) + packed_size(len(self._segments(tuple(shape))))
 
     def check(self, payload: Payload) -> None:
@@ -324,7 +330,7 @@ class MaskedDrive(AsValues):
         return self._masked(u.to(working_dtype(u.dtype)), [payload]).to(u.dtype)
 
     def reader(self, payload: Payload) -> Reader | None:
-        """Return a function that decodes a coordinate range, keeping all-zero rows zero; None if `Drive` cannot seek."""
+        """Return a function that decodes a coordinate range; None if the inner compressor decodes only whole vectors."""
         if len(payload.scalars) == _NON_ZEROS:
             return self._non_zeros.reader(payload)
         unmasked, untouched = self.values.reader(self._shared(payload)), self._untouched([payload])
@@ -349,13 +355,13 @@ class MaskedDrive(AsValues):
             self._masked(row, [payload])
 
     def norm(self, payload: Payload, order: float = 2) -> float:
-        """Return the decoded norm, including the noise in all-zero rows. It bounds the reply's contribution to a sum."""
+        """Return the decoded norm before all-zero rows are cleared of noise. It bounds the reply's effect on a sum."""
         if len(payload.scalars) == _NON_ZEROS:
             return self._non_zeros.norm(payload, order)
         return self.values.norm(self._shared(payload), order)
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
-        """Return `Drive`'s bounds on the original vector's norm; (0, inf) if mostly zero blocks were quantised twice."""
+        """Return bounds on the original vector's norm; (0, inf) if mostly zero blocks were sent in their own encoding."""
         if len(payload.scalars) == _NON_ZEROS:
             return self._non_zeros.norm_bounds(payload, order)
         if len(payload.scalars) == _MASKED and payload.scalars[-1]:
@@ -379,7 +385,10 @@ class MaskedDrive(AsValues):
         self._non_zeros.accumulate(out, [payloads[i] for i in earlier], [weights[i] for i in earlier])
 
     def _sums(self, shared: Sequence[Payload], weights: Sequence[float], like: Tensor) -> Iterable[tuple[slice, Floats]]:
-        """Return the weighted sum of `Drive` payloads as (coordinates, values) slices; one if a subclass has its own sum."""
+        """Return the weighted sum of the `Drive` payloads ``shared`` as (coordinates, values) slices, in ``like``'s dtype.
+
+        If a `Drive` subclass overrides ``accumulate``, that is used instead, and there is a single slice.
+        """
         if type(self.values).accumulate is Drive.accumulate:
             return self.values.sums(shared, weights, like.numpy().dtype)
         total = torch.zeros_like(like)
@@ -406,7 +415,7 @@ class MaskedDrive(AsValues):
         return products
 
     def columns(self, payloads: Sequence[Payload]) -> Columns:
-        """Return a view for coordinate-wise aggregation: rotated signs and scales, unless most are legacy `NonZeros`."""
+        """Return a view for coordinate-wise aggregation, in the rotated basis unless most payloads are from old clients."""
         current, earlier = _by_form(payloads)
         if len(earlier) > len(current):
             return super().columns(payloads) if current else self._non_zeros.columns(payloads)
@@ -436,13 +445,13 @@ class MaskedDrive(AsValues):
         return cast("Mask", payload.notes["touched"])
 
     def _untouched(self, payloads: Sequence[Payload]) -> Mask | None:
-        """Return a mask of the row segments that are zero in all updates; None if one is plain `Drive`, which has no mask."""
+        """Return a mask of the row segments that are zero in all these updates; None if any was sent without a row mask."""
         if any(len(payload.scalars) == _PLAIN for payload in payloads):
             return None
         return ~functools.reduce(np.logical_or, map(self._touched, payloads))
 
     def _masked(self, x: Tensor, payloads: Sequence[Payload]) -> Tensor:
-        """Zero x (float32 or float64) in place in the model rows that are zero in all these updates, and return it."""
+        """Clear the model rows of x (float32 or float64) that none of these updates changes, in place, and return x."""
         if (untouched := self._untouched(payloads)) is not None:
             self._segments(payloads[0].shape).runs(untouched).clear(x.numpy())
         return x

@@ -54,11 +54,11 @@ class AsValues(Composed, ShapeAware):
         return replace(self, shapes=tuple(map(tuple, shapes)))  # type: ignore[type-var]
 
     def delta(self, d: int) -> float | None:
-        """Return the inner compressor's contraction factor for d coordinates, or None. It also holds for fewer entries."""
+        """Return the inner compressor's contraction factor for d entries, or None. It still holds if zeros are left out."""
         return self.values.delta(d)
 
     def omega(self, d: int) -> float | None:
-        """Return the inner compressor's variance factor for d coordinates. It also holds for fewer entries."""
+        """Return the inner compressor's variance factor for d entries, or None. It still holds if zeros are left out."""
         return self.values.omega(d)
 
     def check_size(self, d: int) -> None:
@@ -100,7 +100,7 @@ def joined(payloads: Sequence[Payload], rows: Callable[[Sequence[Payload]], Tens
 
 
 def _behind(entries: Columns, mask: npt.NDArray[np.bool_]) -> Columns:
-    """Return a copy of ``entries``, vectors restricted to ``mask``, that scatters aggregates back to full length."""
+    """Return a copy of ``entries``, vectors holding only the positions in ``mask``, whose aggregates expand to full length."""
 
     def to_model(vector: Tensor) -> Tensor:
         dense = torch.zeros(mask.size, dtype=vector.dtype)
@@ -111,7 +111,10 @@ def _behind(entries: Columns, mask: npt.NDArray[np.bool_]) -> Columns:
 
 
 def signs_among_zeros(groups: Iterable[OneSupport], m: int, d: int) -> Signs | None:
-    """Expand sign vectors from their supports to m ternary vectors of length d; None unless all are unrotated, of one scale."""
+    """Expand m sign vectors, grouped by their non-zero positions, into bit-packed ternary vectors of length d.
+
+    Returns None unless every vector consists of unrotated signs times a single scale.
+    """
     zeros = bytes(packed_size(d))
     scales, plus, minus = np.zeros((m, 1)), [zeros] * m, [zeros] * m
     for group in groups:
@@ -125,7 +128,7 @@ def signs_among_zeros(groups: Iterable[OneSupport], m: int, d: int) -> Signs | N
 
 
 def after_signs(rows: Iterable[npt.NDArray[np.floating]], signs: Signs) -> Signs:
-    """Bit-pack dense rows with entries in {-c, 0, c}, and prepend them to the batch ``signs`` (one scale per vector)."""
+    """Return the bit-packed vectors ``signs`` with ``rows`` packed and prepended. Each row holds only -c, 0 and c."""
     scales, plus, minus = zip(*(([np.abs(row).max()], pack_bits(row > 0), pack_bits(row < 0)) for row in rows), strict=True)
     return Signs(np.concatenate([scales, signs.scales]), signs.sizes, [*plus, *signs.plus], [*minus, *_minus(signs)])
 
@@ -147,7 +150,7 @@ def _spread(bitmap: bytes, places: npt.NDArray[np.intp] | None, d: int) -> bytes
 
 _LENGTH = "<I"
 _COUNTED = 4096
-"""`NonZeros.reader` stores a running count of non-zero entries every this many coordinates, so that it can seek."""
+"""Spacing, in coordinates, of the running counts of non-zero entries that let a range be decoded on its own."""
 
 _Group = tuple[list[int], npt.NDArray[np.bool_] | None, Compressor, list[Payload]]
 
@@ -227,7 +230,7 @@ class NonZeros(AsValues):
 
     @classmethod
     def from_payload(cls, scalars: Scalars, body: bytes, inner: Sequence[type[Compressor]]) -> Self:
-        """Reconstruct the wrapper and its inner compressor. A zero vector has no inner parameters, so it gets a placeholder."""
+        """Reconstruct the wrapper from a payload. An all-zero payload has no inner settings, so a placeholder is wrapped."""
         if not inner:
             raise WireError(f"{cls.name!r} is always composed with another compressor")
         if not any(scalars[1:]) and len(body) == scalars[0]:
@@ -306,7 +309,7 @@ class NonZeros(AsValues):
     def inner_products(
         self, payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None = None
     ) -> npt.NDArray[np.float64]:
-        """Return the Gram matrix. Payloads with the majority's non-zero positions stay compressed; others are decoded."""
+        """Return the Gram matrix. If most payloads have the same non-zero positions, those need not be decoded."""
         if not payloads:
             return np.zeros((0, 0))
         support, usual = max(self._by_support(payloads).items(), key=lambda group: len(group[1]))
@@ -336,7 +339,7 @@ class NonZeros(AsValues):
         return dense_products(self.decompress_rows, payloads, chosen) if signs is None else sign_products(signs, chosen)
 
     def _rows_on(self, mask: npt.NDArray[np.bool_] | None, support: bytes, payloads: Sequence[Payload]) -> Tensor:
-        """Decode k payloads at the n positions in ``mask`` (None for all), shape (k, n). ``support`` is the encoded mask."""
+        """Decode k payloads at the n positions in ``mask`` (None: all), shape (k, n). ``support`` is ``mask`` as bytes."""
 
         def row(payload: Payload) -> Tensor:
             if payload.body[: int(payload.scalars[0])] == support:
@@ -347,7 +350,7 @@ class NonZeros(AsValues):
         return torch.stack([row(payload) for payload in payloads])
 
     def _entries(self, payload: Payload) -> Entries:
-        """Return the positions in the full vector, and the values, of the entries that a sparsifying inner compressor kept."""
+        """Return (positions in the full vector, values) of the kept entries. The inner compressor must be a sparsifier."""
         for _, mask, q, (inner,) in self._groups([payload]):
             positions, values = cast("Sparsified", q).entries(inner)
             return positions if mask is None else np.flatnonzero(mask)[positions], values
@@ -361,7 +364,7 @@ class NonZeros(AsValues):
         return products
 
     def columns(self, payloads: Sequence[Payload]) -> Columns:
-        """Return `Columns` for coordinate-wise aggregation: on the shared support if there is one, else on all coordinates."""
+        """Return a view for coordinate-wise aggregation. If all payloads have the same zeros, it leaves those out."""
         return joined(payloads, self.decompress_rows, self._columns(payloads))
 
     def reader(self, payload: Payload) -> Reader | None:
@@ -471,9 +474,10 @@ class NonZeros(AsValues):
 
 
 def mixed_products(compressor: Compressor, payloads: Sequence[Payload], usual: Sequence[int]) -> npt.NDArray[np.float64]:
-    """Return the Gram matrix of payloads in mixed formats. Those at the indices ``usual`` share one and are not decoded.
+    """Return the Gram matrix of m payloads in mixed formats.
 
-    Every other payload costs two decodings and m inner products.
+    The payloads at the indices ``usual`` have the same format and are not decoded. Each other payload costs two decodings and m
+    inner products.
     """
     odd = sorted(set(range(len(payloads))) - set(usual))
     packed, gram = [payloads[i] for i in usual], np.empty((len(payloads), len(payloads)))

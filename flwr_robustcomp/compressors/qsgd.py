@@ -145,7 +145,7 @@ class QSGD(Compressor):
         return 1 - omega if omega < 1 else None
 
     def body_size(self, d: int, dtype: torch.dtype) -> int:
-        """Return the bytes of d levels and of all bucket norms except the first; an upper bound with entropy coding."""
+        """Return the body size in bytes (at most, if entropy-coded): d levels and all bucket norms but the header's one."""
         return self._norms_size(d, dtype) + self._form.largest(d)
 
     def upgraded(self, payload: Payload, version: int) -> Payload:
@@ -233,7 +233,7 @@ class QSGD(Compressor):
         return units / self._divisors(d) if self.contraction else units
 
     def _divisors(self, d: int) -> npt.NDArray[np.float64]:
-        """Return the number by which the ``contraction`` option divides each bucket. The wire format fixes the formula."""
+        """Return the divisor that shrinks each bucket to make QSGD a contraction. Its formula is part of the wire format."""
         sizes = bucket_sizes(d, self.bucket)
         return 1 + np.minimum(sizes / self.levels**2, np.sqrt(sizes) / self.levels)
 

@@ -108,7 +108,7 @@ class RandomK(Sparsified):
         require(not (self.shared and self.legacy_draws), "legacy_draws", True, "false where the choice is shared")
 
     def for_round(self, round_: int) -> Self:
-        """Return this compressor set to the round, which seeds the positions if all nodes share them; otherwise ``self``."""
+        """Return this compressor for the given round. It differs from ``self`` only if all nodes keep the same positions."""
         return self._with("round_", round_) if self.shared else self
 
     @classmethod
@@ -117,7 +117,7 @@ class RandomK(Sparsified):
         return cls(k=int(scalars[0]), unbiased=bool(int(scalars[1]) & _UNBIASED))
 
     def delta(self, d: int) -> float | None:
-        """Return the contraction factor, in expectation: k/d, or if unbiased 2 - d/k, which becomes None unless positive."""
+        """Return the expected contraction factor k/d. If ``unbiased``, it is 2 - d/k, or None if that is not positive."""
         k = self.kept(d)
         if not self.unbiased:
             return k / d
@@ -153,7 +153,7 @@ class RandomK(Sparsified):
         return vector_norm(self._values(payload), order)
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
-        """Return bounds on the original vector's norm: that of the kept entries, and infinity, as the others are unknown."""
+        """Return bounds on the original vector's norm: (norm of the kept entries, infinity), as the rest is unknown."""
         return vector_norm(values_from_bytes(payload.body, payload.dtype), order), float("inf")
 
     def sign_counts(self, payload: Payload) -> SignCounts:

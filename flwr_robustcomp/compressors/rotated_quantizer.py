@@ -98,7 +98,7 @@ class RotatedQuantizer(Rotated):
         return self._omega(largest_block(d))
 
     def delta(self, d: int) -> float | None:
-        """Return the contraction factor 1/(1 + omega), for variance factor omega; if unbiased, 1 - omega, or None if <= 0."""
+        """Return the contraction factor 1 / (1 + omega), omega being the variance factor. Unbiased: 1 - omega, or None."""
         omega = self.omega(d)
         if self.contraction:
             return 1 / (1 + omega)
@@ -109,7 +109,7 @@ class RotatedQuantizer(Rotated):
         return self._extremes_size(d, dtype) + packed_size(d, self._width)
 
     def check(self, payload: Payload) -> None:
-        """Validate the header, the padding and each block's minimum and maximum, both of which its codes must attain."""
+        """Validate the header, the padding and each block's range. A non-constant block must use its top and bottom level."""
         self._check_header(payload, self._word, "2 levels + contraction")
         check_padding(payload.body, payload.size * self._width)
         extremes = self._extremes(payload)
@@ -185,7 +185,7 @@ class RotatedQuantizer(Rotated):
         return self._rotated_reader(payload)(0, payload.size)
 
     def _rotated_reader(self, payload: Payload) -> Reader:
-        """Return a function that decodes a range, still rotated. It must start at a multiple of `MAX_BLOCK` and end a block."""
+        """Return a function that decodes a range of whole blocks, still rotated. Ranges start at multiples of `MAX_BLOCK`."""
         sizes = self._sizes(payload.size)
         shrink = np.array([1.0 + self._omega(size) for size in sizes]) if self.contraction else np.ones(len(sizes))
         low, step = self._ladder(payload)

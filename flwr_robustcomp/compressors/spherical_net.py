@@ -215,7 +215,7 @@ class SphericalNet(Compressor):
         return torch.from_numpy(out).to(payload.dtype)
 
     def _parts(self, x: _Floats) -> Iterator[tuple[_Floats, npt.NDArray[np.float64], int]]:
-        """Yield batches of blocks as (view of x with shape (blocks, size), codebook, index of the first block)."""
+        """Cut x into blocks, and yield batches of (blocks as rows of a view, their codebook, index of the first block)."""
         full = x.size // self.block
         step = max(1, _TABLE >> (self.bits - 1))
         for first in range(0, full, step):

@@ -146,7 +146,7 @@ class TernGrad(Compressor):
         return 1 - omega if omega < 1 and self.clip is None else None
 
     def body_size(self, d: int, dtype: torch.dtype) -> int:
-        """Return the bytes of two d-bit bitmaps and of all bucket scales except the first; an upper bound if entropy-coded."""
+        """Return the body size in bytes (at most, if entropy-coded): two d-bit bitmaps, and bucket scales after the first."""
         return self._scales_size(d, dtype) + self._form.largest(d)
 
     def upgraded(self, payload: Payload, version: int) -> Payload:
@@ -182,7 +182,7 @@ class TernGrad(Compressor):
         return array_norm(self._scales(payload) * roots, order)
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
-        """Return bounds on the original vector's norm from the scales: each bucket's largest magnitude, after any clipping."""
+        """Return bounds on the original vector's norm. Each bucket's scale reveals its largest magnitude after clipping."""
         sizes = bucket_sizes(payload.size, self.bucket)
         s, roots = self._scales(payload), np.sqrt(sizes)
         if self.contraction:

@@ -114,7 +114,7 @@ class TopK(Composed, Sparsified):
         return not isinstance(self.values, Identity)
 
     def for_round(self, round_: int) -> TopK:
-        """Return this compressor with the compressor of the kept entries set to the given round."""
+        """Return this compressor with its inner compressor, which encodes the kept values, set to the given round."""
         values = self.values.for_round(round_)
         return self if values is self.values else TopK(self.k, self.ratio, values, self.coding)
 
@@ -123,7 +123,7 @@ class TopK(Composed, Sparsified):
         return TopK(k=min(self.kept(d), count), values=self.values, coding=self.coding)
 
     def delta(self, d: int) -> float | None:
-        """Return the contraction factor: k/d times that of the compressor of the k kept entries; None if that has none."""
+        """Return the contraction factor: k/d times the inner compressor's factor for k entries; None if it has none."""
         k = self.kept(d)
         inner = self.values.delta(k)
         return None if inner is None else k / d * inner

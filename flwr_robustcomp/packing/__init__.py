@@ -33,7 +33,7 @@ __all__ = [
 ]
 
 RARELY_SAMPLED = "robustcomp.rarely-sampled"
-"""Train config key by which a server that samples each node rarely asks for unbiased compression instead of error feedback."""
+"""Train config key, set if the server samples each node rarely. It asks for unbiased compression, not error feedback."""
 
 Granularity = Literal["model", "array"]
 """Whether to compress all floating arrays as one vector ("model") or each array separately ("array")."""
@@ -88,7 +88,7 @@ class Packing:
         granularity: Granularity | None = None,
         uncompressed: Sequence[str] | None = None,
     ) -> Self:
-        """Build a `Packing`, with defaults for None. An existing one is returned as it is; further options then raise."""
+        """Build a `Packing`; None selects a default. If given a `Packing`, return it, and raise if options are given too."""
         given = {"granularity": granularity, "uncompressed": uncompressed}
         given = {name: value for name, value in given.items() if value is not None}
         if not isinstance(compressor, cls):
@@ -113,24 +113,24 @@ class Packing:
 
     @functools.cached_property
     def changing(self) -> tuple[Compressor, ...]:
-        """The compressors whose shared randomness changes every round. Decoding their payloads needs the original round."""
+        """The compressors with per-round shared randomness. To decode their payloads, the round must be known."""
         return tuple(q for q in self.compressors if any(q.for_round(t) is not q for t in (1, 2)))
 
     @functools.cached_property
     def unbiased(self) -> Packing | None:
-        """A copy with biased `Drive` switched to its unbiased scale, needing no error feedback; None for other compressors."""
+        """A copy that uses `Drive`'s unbiased scale, so needs no error feedback; None unless this uses biased `Drive`."""
         q = self.compressor
         biased = is_instance(q, "Drive") and type(q) is compressors.Drive and q.rotate and not q.unbiased_scale
         return replace(self, compressor=cast("compressors.Drive", q).with_scale(unbiased=True)) if biased else None
 
     @property
     def may_be_unbiased(self) -> bool:
-        """Whether clients can switch to `Drive`'s unbiased scale: true for biased `Drive` and for `Arraywise`, via fallback."""
+        """Whether clients can switch to unbiased `Drive`: true for biased `Drive`, and `Arraywise`, which falls back to it."""
         return isinstance(self.compressor, Arraywise) or self.unbiased is not None
 
     @functools.cached_property
     def fallback(self) -> Packing:
-        """The configuration for a server that does not announce `Arraywise`: `Drive` replaces it; otherwise ``self``."""
+        """The configuration for a server that does not offer `Arraywise`: a copy with `Drive` in its place, or ``self``."""
         return replace(self, compressor=compressors.Drive()) if isinstance(self.compressor, Arraywise) else self
 
     @functools.cached_property
@@ -194,18 +194,18 @@ class Packing:
 
 
 _SPANS: dict[bool, OneSlot[tuple[Span, ...]]] = {False: OneSlot(), True: OneSlot()}
-"""Caches of `Packing.spans`: True for decoding, False for encoding. A simulation's server and nodes alternate between them."""
+"""Caches of the update's slices and their compressors: key True for decoding, False for encoding. Simulations use both."""
 
 
 def build_compressor(field: str, component: Component) -> Compressor | Choice:
-    """Build the configured compressor or choice from a name in `COMPRESSORS` or `CHOICES`, or from a class's import path."""
+    """Build a compressor or per-array rule from its registered name or import path. Errors name the setting ``field``."""
     return cast(
         "Compressor | Choice", build(field, ChainMap[str, Any](COMPRESSORS, CHOICES), component, base=(Compressor, Choice))
     )
 
 
 OWN_COMPRESSOR: dict[str, str] = {"majority-vote": "sign"}
-"""Maps the name of each strategy that works with only one compressor to that compressor's name."""
+"""For each strategy that supports only one compressor, that compressor's name, keyed by the strategy's name."""
 
 
 def with_own_compressor(fields: Any) -> Any:

@@ -72,7 +72,10 @@ def _named_statistics(model: Mapping[str, Tensor | Values]) -> set[str]:
 
 
 def _vector_runs(model: Mapping[str, Tensor | Values]) -> Iterator[tuple[list[str], bool]]:
-    """If arrays are only numbered, yield (names, whether a matrix precedes them) for each run of equal-length vectors."""
+    """Yield (names, whether a matrix precedes them) for each run of consecutive, equally long vectors in a model.
+
+    These may be BatchNorm layers. Nothing is yielded unless the arrays' names differ only by numbers, as in a plain list.
+    """
     if len({re.sub(r"\d+(\.running_(mean|var))?", "", name) for name in model}) != 1:
         return
     names, tensors = list(model), list(model.values())
@@ -91,7 +94,7 @@ def _vector_runs(model: Mapping[str, Tensor | Values]) -> Iterator[tuple[list[st
 def _variances(positive: Sequence[bool], follows_weights: bool) -> list[int]:
     """Return the indices of the likely BatchNorm running variances among consecutive vectors. Each follows its mean.
 
-    ``positive`` says which are non-negative and not all zero; ``follows_weights``, whether a matrix precedes the first.
+    ``positive`` marks the vectors that are non-negative and not all zero. ``follows_weights`` is whether a matrix comes first.
     """
     match positive:
         case [_, True, False] if follows_weights:  # a bias, then LayerNorm's scale and shift

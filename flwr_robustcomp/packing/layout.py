@@ -41,7 +41,7 @@ class Shaped(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Slot:
-    """One model array's name, shape (``sides``), dtype and range in the flat vector. The range is empty if uncompressed."""
+    """A model array's name, shape (``sides``), dtype and range in the flat update. Uncompressed arrays have an empty range."""
 
     name: str
     sides: tuple[int, ...]
@@ -155,7 +155,7 @@ class Layout:
         return flat
 
     def split(self, flat: Tensor, slots: Sequence[Slot] | None = None) -> dict[str, Tensor]:
-        """Split a flat vector into named arrays of their original shapes and dtypes. ``slots`` lists them if it is partial."""
+        """Split a flat vector into named arrays with their shapes and dtypes. If it holds only some, pass their ``slots``."""
         slots = self.compressed if slots is None else slots
         first = slots[0].start
         return {s.name: flat[s.start - first : s.stop - first].reshape(s.shape).to(s.dtype) for s in slots}
@@ -181,7 +181,7 @@ def is_floating(array: Shaped) -> bool:
 
 
 def checked_patterns(patterns: Sequence[str]) -> tuple[str, ...]:
-    """Return the name patterns of uncompressed arrays as a tuple. Raise `ConfigurationError` unless a sequence of str."""
+    """Return the ``uncompressed`` setting's name patterns as a tuple; `ConfigurationError` unless a sequence of strings."""
     listed = isinstance(patterns, Sequence) and not isinstance(patterns, str)
     require(
         listed and all(isinstance(pattern, str) for pattern in patterns),

@@ -30,13 +30,13 @@ __all__ = [
 ]
 
 DELTA_METRIC = "robustcomp.delta"
-"""Metric key of a client's measured contraction factor, 1 - ||Q(x) - x||^2 / ||x||^2. Strategies use it for the median."""
+"""Metric key of a client's measured contraction factor, 1 - ||Q(x) - x||^2 / ||x||^2. Strategies report the median."""
 
 _AT_ONCE = 1 << 22
 """Most coordinates that are processed together when an update is compressed array by array: 16 MB in float32."""
 
 _FINE = 4
-"""Smallest dtype size in bytes whose rounding is negligible when the compression error is measured."""
+"""For dtypes of at least this many bytes (float32 and wider), rounding is ignored when measuring the compression error."""
 
 
 @dataclass(frozen=True, slots=True)

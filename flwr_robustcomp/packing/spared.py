@@ -20,7 +20,10 @@ _SMALL_MODEL = 16_384
 """A model of at most this many entries is sent unquantised. In float32 it takes 52 ms at 10 Mbit/s."""
 
 _SAMPLE = np.arange(2048) * 2_654_435_761
-"""Positions at which an array is sampled, modulo its size. The prime stride avoids aligning with its rows."""
+"""Indices, taken modulo an array's size, of the entries sampled to decide whether it is safe to quantise.
+
+The stride is prime, so that the sample does not align with the array's rows.
+"""
 
 
 def is_small_model(shapes: Iterable[Sequence[int]]) -> bool:
@@ -29,7 +32,7 @@ def is_small_model(shapes: Iterable[Sequence[int]]) -> bool:
 
 
 def is_non_negative(values: npt.NDArray[Any]) -> bool:
-    """Whether no entry is negative or NaN. The first 64 entries are tested first, which quickly rules out weights."""
+    """Whether no entry is negative or NaN. The first 64 entries are tested first, so most weight arrays fail quickly."""
     return bool(values.flat[:64].min(initial=0) >= 0 and values.min(initial=0) >= 0)
 
 
@@ -39,7 +42,7 @@ def _sampled(before: npt.NDArray[Any], after: npt.NDArray[Any], places: npt.NDAr
 
 
 def is_fragile(before: npt.NDArray[Any], after: npt.NDArray[Any]) -> bool:
-    """Whether quantising an array's update could ruin the array, because the noise is as large on tiny entries as on others.
+    """Whether quantisation noise in the update from ``before`` to ``after`` could ruin the array by swamping tiny entries.
 
     An array is fragile if all entries have one sign, like variances, counts and log-probabilities. It is also fragile if over a
     quarter of its entries change and are below 1/16 of the update's root mean square, like coefficients and covariances of raw
@@ -80,7 +83,10 @@ def replaced_arrays(moved: Iterable[tuple[str, npt.NDArray[Any], npt.NDArray[Any
 
 
 def size_beyond(sizes: Collection[int], share: float) -> float:
-    """Return a size threshold: the largest of ``sizes`` such that the smaller ones sum to at most ``share`` of all, or inf."""
+    """Return the size below which arrays count as small; inf if ``sizes`` is empty.
+
+    It is the largest of ``sizes`` for which all smaller ones add up to at most the fraction ``share`` of the total.
+    """
     ordered = sorted(sizes)
     return ordered[bisect_right(list(accumulate(ordered)), share * sum(sizes))] if sizes else math.inf
 

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 __all__ = ["Arraywise"]
 
 _FIELDS = 6
-"""Number of scalars in an `Arraywise` header. Payloads in the fallback format, `Drive`, are recognised by having fewer."""
+"""Number of scalars in an `Arraywise` header. A received payload with fewer is in the `Drive` format instead."""
 
 
 @dataclass(frozen=True)
@@ -109,7 +109,7 @@ class Arraywise(ShapeAware):
     def for_feedback(self) -> Self:
         """Return a copy for error feedback, which scales each block to minimise the error rather than to avoid shrinking it.
 
-        Local training also corrects the last round's error. With the default scale, this double correction can make it grow.
+        Error feedback and local training both correct the last round's error. With the default scale, it could then grow.
         """
         return self._with("least_error", True)
 
@@ -185,7 +185,7 @@ class Arraywise(ShapeAware):
         return torch.from_numpy(queries.decode(self.form(payload), self.coded(payload))).to(payload.dtype)
 
     def reader(self, payload: Payload) -> Reader | None:
-        """Return a function that decodes a range of a fallback `Drive` payload; None otherwise, as `Windows` does that job."""
+        """Return a function that decodes a coordinate range of a `Drive` payload. None for other payloads: use `Windows`."""
         return self._drive.reader(payload) if _is_drive(payload) else None
 
     def exact_entries(self, payload: Payload, array: int) -> Floats | None:
@@ -242,7 +242,7 @@ class Arraywise(ShapeAware):
 
     @property
     def other_forms(self) -> tuple[Compressor, ...]:
-        """The `Drive` variants whose payloads are also accepted. Clients use them unless the server announces `Arraywise`."""
+        """The `Drive` variants that can also be decoded. Clients fall back to them if a server does not offer `Arraywise`."""
         return (*self._drive.other_forms, self._drive)
 
     def sent_as(self, payload: Payload) -> tuple[Compressor, Payload]:
@@ -258,7 +258,7 @@ class Arraywise(ShapeAware):
         return not _is_drive(payload)
 
     def coded(self, payload: Payload) -> Coded:
-        """Parse a payload into its fields, and cache them. A fallback `Drive` payload becomes unquantised arrays, uncached."""
+        """Parse a payload into its fields, and cache them. A `Drive` payload is decoded into exact arrays, uncached."""
         if _is_drive(payload):  # the dense arrays are too large to cache
             return self.form(payload).encode(as_numpy(self.decode(payload)), range(len(self._shapes(payload.shape))))
         if "coded" not in payload.notes:

@@ -17,7 +17,7 @@ SMALL_ARRAY = 1024
 """Arrays of at most this many entries are sent exactly, without rotation or quantisation."""
 
 WORD = 64
-"""Smallest rotation block. An array's last size % 64 entries are sent unquantised: too few to be Gaussian after rotation."""
+"""Size of the smallest rotation block. An array's leftover entries are too few to rotate well, and are sent exactly."""
 
 _PIECE = 64 * MAX_BLOCK
 """Number of coordinates processed at a time: 1 MiB in float32."""
@@ -46,7 +46,7 @@ class Piece:
 
     @property
     def first_sign(self) -> int:
-        """The index at which these blocks start in the sequence of random signs of the round's Hadamard rotation."""
+        """Offset of this array slice in the sequence of random signs that the round's Hadamard rotation multiplies by."""
         return int(self.blocks.start) * MAX_BLOCK
 
 
@@ -91,14 +91,14 @@ class Blocks:
         self._end_rows = np.searchsorted(self.rows.edges, ends)
 
     def touched_by(self, rows: Mask | None) -> tuple[Mask, Mask]:
-        """Return masks of the arrays and of the rotation blocks that overlap a row marked in ``rows``. None marks all rows."""
+        """Given a mask of model rows (None: all), return masks of the arrays and of the rotation blocks that they overlap."""
         if rows is None:
             return np.ones(self.edges.size - 1, np.bool_), np.ones(self.sizes.size, np.bool_)
         before = np.append(0, np.cumsum(rows))
         return np.logical_or.reduceat(rows, self.rows.firsts), before[self._end_rows] > before[self._first_rows]
 
     def untouched_in(self, piece: Piece, rows: Mask) -> Runs:
-        """Return the ranges of ``piece``, a slice of an array, outside the rows marked in ``rows``, relative to its start."""
+        """Return the ranges in the array slice ``piece`` whose rows are False in ``rows``, as offsets into the slice."""
         first, end = self._first_rows[piece.blocks.start], self._end_rows[piece.blocks.stop - 1]
         changes = np.flatnonzero(np.diff(rows[first:end], prepend=True, append=True))
         bounds = np.clip(self.rows.edges[first + changes] - piece.coordinates.start, 0, piece.size)

@@ -30,13 +30,13 @@ from flwr_robustcomp.randomness import signs_seed
 __all__ = ["QUIET", "Coded", "Form", "exact_numbers"]
 
 QUIET = 1e-4
-"""A row whose mean square is below this fraction of the neighbouring rows' mean square is sent as zero."""
+"""A row of an update is sent as zero if its mean square is below this fraction of its neighbouring rows'."""
 
 _PEAKS = (1e-20, 1e30)
 """An array whose largest magnitude is outside this range is sent exactly: its rotation could overflow or lose precision."""
 
 _GROWTH = 2 * math.sqrt(MAX_BLOCK)
-"""Upper bound on the ratio of a quantised block's l2 norm to the largest magnitude in the input."""
+"""After quantisation, a rotation block's l2 norm is at most this many times the largest magnitude in the input."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -86,12 +86,12 @@ class Coded:
 
     @functools.cached_property
     def norm(self) -> float:
-        """The decoded vector's l2 norm, including the quantisation noise in all-zero rows, which decoding clears."""
+        """The decoded vector's l2 norm, taken before the quantisation noise is cleared from rows that were all zero."""
         return math.hypot(array_norm(self.tails), array_norm(self.norms), *self.exact_norms)
 
     @functools.cached_property
     def exact_norms(self) -> list[float]:
-        """The l2 norm of each large array that was sent unquantised, without its last size % 64 entries."""
+        """The l2 norm of each large unquantised array, excluding its last (size % 64) entries, which are stored apart."""
         return [*map(array_norm, self.exact.values())]
 
     @functools.cached_property
@@ -174,7 +174,7 @@ class Form:
         return Coded(blocks, None if rows.all() else rows, tails, bodies, sent, norms[sent], np.concatenate(planes, axis=1))
 
     def write(self, coded: Coded) -> tuple[int, int, bytes]:
-        """Serialise a quantised update. Return (number of unquantised large arrays, bytes in the row mask, body)."""
+        """Serialise a quantised update. Return (count of large arrays left exact, byte length of the row mask, body)."""
         mask = b"" if coded.rows is None else write_mask(coded.rows)
         tails = coded.tails[np.repeat(self.blocks.touched_by(coded.rows)[0], self.blocks.tails.lengths)]
         fields = [*map(self._narrowed, (tails, *coded.exact.values())), coded.norms.astype("<f4"), coded.planes.ravel()]
@@ -182,7 +182,10 @@ class Form:
         return len(coded.exact), len(mask), b"".join([numbers, mask, *cast("list[bytes]", fields)])
 
     def read(self, exact_count: int, mask_size: int, body: bytes) -> Coded:
-        """Parse a body, given its count of unquantised arrays and its row mask's bytes. Raise `WireError` unless canonical."""
+        """Parse a payload body. Raise `WireError` unless it is canonically encoded.
+
+        Two header fields are needed: the count of large unquantised arrays, and the byte length of the mask of non-zero rows.
+        """
         blocks, numbers = self.blocks, exact_numbers(exact_count, body)
         cursor = _Cursor(body, 4 * exact_count)
         rows = read_mask(cursor.take(mask_size, "u1").tobytes(), len(blocks.rows)) if mask_size else None
@@ -232,7 +235,7 @@ def exact_numbers(count: int, body: bytes) -> npt.NDArray[np.uint32]:
 
 
 def _quiet_rows(rows: Floats) -> Mask:
-    """Return a mask of the rows so small that their neighbours' quantisation noise would swamp them. They are sent as zero.
+    """Return a mask of the rows to send as zero, because quantisation noise from larger neighbours would swamp them.
 
     The dead filters of a pretrained network change only by weight decay, and BatchNorm would amplify any noise in them.
     """

@@ -30,10 +30,13 @@ STEPS = {1: 1.5958, 2: 0.9957, 3: 0.5860, 4: 0.3352}
 """Uniform quantiser step that minimises the squared error of a standard normal variable, by bit width (Max 1960)."""
 
 _MAX_GAIN = 1.75
-"""Cap on a block's scale, as a multiple of the error-minimising scale. One bit needs pi/2; at 2, Q no longer contracts."""
+"""A quantised block's scale is at most this many times the scale that minimises its error.
+
+Keeping an update's length at one bit needs pi/2. At 2, the compressor would no longer be a contraction.
+"""
 
 _NEGLIGIBLE = 1e-35
-"""Blocks with a root mean square below this are sent as zero, because its reciprocal would be near float32 overflow."""
+"""A block is sent as zero if its root mean square is below this, since normalising it could overflow float32."""
 
 
 def quantise(y: Floats, bits: int, *, least_error: bool) -> tuple[Planes, Doubles]:
@@ -60,7 +63,10 @@ def quantise(y: Floats, bits: int, *, least_error: bool) -> tuple[Planes, Double
 
 
 def _round(planes: Planes, rows: Floats, factors: Floats) -> None:
-    """Quantise ``rows`` times ``factors`` to odd integers q, stored in ``planes``, a bitmap per bit. Then ``rows`` *= q / 2."""
+    """Round each block in ``rows``, times its factor, to odd integer levels q, and store q in ``planes``, a bitmap per bit.
+
+    ``rows`` is multiplied by q / 2 in place, from which the caller gets each block's inner product with its levels.
+    """
     if (kernel := kernels.kernel(f"round_to_planes_f{8 * rows.itemsize}")) is not None:
         kernel(*map(kernels.address, (planes[0], rows, factors)), *rows.shape, len(planes), planes.strides[0] // 8)
         return
@@ -73,7 +79,7 @@ def _round(planes: Planes, rows: Floats, factors: Floats) -> None:
 
 
 def level_norms(planes: Planes, sizes: Integers) -> Doubles:
-    """Return the l2 norm of each block's integer levels, from the Hamming distances between ``planes``, a bitmap per bit."""
+    """Return the l2 norm of each block's integer levels. ``planes`` holds one bitmap per bit, ``sizes`` the block sizes."""
     starts, total = (np.cumsum(sizes) - sizes) // WORD, sizes * (2 ** len(planes) - 1) ** 2
     for j, k in itertools.combinations(range(len(planes)), 2):
         distances = np.add.reduceat(np.bitwise_count(planes[j] ^ planes[k]), starts, dtype=np.uint16)

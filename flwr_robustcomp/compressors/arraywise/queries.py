@@ -21,13 +21,13 @@ from flwr_robustcomp.compressors.ops.signs import accumulate_block_signs, sign_d
 __all__ = ["accumulate", "array_norms", "decode", "dots", "exact_entries", "gram"]
 
 _COLUMNS = 1 << 13
-"""Number of unquantised entries per vector that `_dense_gram` converts to float64 at a time."""
+"""Entries per vector that are converted to float64 at a time for the Gram matrix of the unquantised values."""
 
 T = TypeVar("T")
 
 
 def decode(form: Form, vector: Coded) -> Floats:
-    """Return the dense vector. The levels are small integers and are scaled last, so it is bit-identical on every processor."""
+    """Decode a parsed payload into a dense vector. It is bit-identical on every processor, as scaling is done last."""
     out = np.empty(form.blocks.edges[-1], vector.tails.dtype)
     form.blocks.tails.scatter(out, vector.tails)
     for piece in form.blocks.pieces:
@@ -94,7 +94,7 @@ def dots(form: Form, vectors: Sequence[Coded], x: Floats) -> Doubles:
 
 
 def gram(form: Form, vectors: Sequence[Coded], chosen: npt.NDArray[np.intp] | None = None) -> Doubles:
-    """Return the Gram matrix. ``chosen`` samples runs of 64 coordinates, from which the quantised part is estimated."""
+    """Return the Gram matrix. If given, ``chosen`` lists the 64-coordinate runs from which to estimate the quantised part."""
     products = _dense_gram([vector.tails for vector in vectors])
     for piece in form.blocks.pieces:
         quantised, exact = _present(Coded.quantised, vectors, piece), _present(Coded.values, vectors, piece)

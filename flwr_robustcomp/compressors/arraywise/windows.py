@@ -22,16 +22,16 @@ _ENTRIES = 1 << 18
 """Target number of entries decoded at a time, over all updates: 1 MiB in float32, which fits a core's cache."""
 
 _DECODED = 1 << 20
-"""Target number of entries that `DecodedWindows` decodes at a time. It is large because each step costs a call per update."""
+"""Entries decoded at a time, over all updates not in `Arraywise` format. Large, as each step costs a call per update."""
 
 _NARROWEST = 4 * MAX_BLOCK
-"""`DecodedWindows` cuts its coordinate ranges at multiples of this, to align with separately entropy-coded segments."""
+"""Updates are decoded in ranges cut at multiples of this many coordinates, where entropy-coded segments also start."""
 
 _TINY = 1e-30
-"""Replacement for a zero entry: clipping counts it as non-zero, but it adds nothing measurable to a sum."""
+"""A negligible value that replaces zeros in an update, so that coordinate clipping does not skip them as untrained."""
 
 _SAMPLED = 16
-"""To test a clipping range cheaply, sample one rotation block in this many, from every second 1 MiB slice of an array."""
+"""To try a clipping range cheaply, one rotation block in this many is read, within every second MiB of an array."""
 
 
 class Window(NamedTuple):
@@ -98,7 +98,7 @@ class Windows:
                 yield from self._of_piece(piece, buffer, step=_SAMPLED * MAX_BLOCK)
 
     def _of_piece(self, piece: Piece, room: Floats, step: int) -> Iterator[Window]:
-        """Yield all updates' values in ranges of an array slice, one every ``step`` coordinates, in the buffer ``room``."""
+        """Decode all updates in the array slice ``piece`` into the buffer ``room``; yield a range every ``step`` entries."""
         (m, width), first, factors = room.shape, piece.coordinates.start, self._factors[:, piece.array]
         quantised = [vector.quantised(piece) for vector in self._vectors]
         exact = {i: entries for i, vector in enumerate(self._vectors) if (entries := vector.values(piece)) is not None}
