@@ -16,13 +16,13 @@ Spec = dict[str, Any]
 """A Vega-Lite specification."""
 
 HIDDEN = "hidden"
-"""The name of the Vega signal that lists the labels of the series to hide: ``view.signal("hidden", ["ours"]).run()``."""
+"""The name of the Vega signal through which a page hides series by label: ``view.signal("hidden", ["ours"]).run()``."""
 
 HEIGHT = 260
 """The height of a chart's plotting area, in pixels."""
 
 _LONGEST = 2000
-"""The most characters kept of a string after its control characters are escaped; each escape takes up to six."""
+"""Chart text with control characters is cut to this length after escaping, which can make it six times longer."""
 
 CONFIG: Spec = {
     "background": None,
@@ -90,7 +90,7 @@ def number(value: float) -> float | None:
 
 
 def escaped(value: Any) -> Any:
-    """Escape control characters in all string values of a specification. vl-convert 1.9.0 aborts the process on them."""
+    """Escape control characters in the strings of a Vega-Lite specification, as they crash the vl-convert 1.9.0 renderer."""
     if isinstance(value, str):
         return value if value.isprintable() else printable(value, _LONGEST)
     if isinstance(value, dict):

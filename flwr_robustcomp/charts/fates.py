@@ -11,7 +11,7 @@ from flwr_robustcomp.records.record import RoundRecord, node_names
 __all__ = ["Fates", "Span", "fates_of", "node_labels"]
 
 _MOST = 40
-"""The most nodes in a chart. Of a larger federation, it shows those that were excluded most often."""
+"""The most nodes shown in a chart of excluded updates. If there are more, those excluded most often are shown."""
 
 
 @dataclass(frozen=True)
@@ -54,7 +54,7 @@ class Fates:
 
     @property
     def legend(self) -> list[tuple[str, int]]:
-        """An empty list of legend entries for the page, since this chart draws its own legend."""
+        """Always empty: this chart draws its own legend, so the page need not."""
         return []
 
     @property

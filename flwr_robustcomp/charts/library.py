@@ -13,7 +13,7 @@ __all__ = ["library"]
 def library() -> str:
     """Return the JavaScript bundle that defines ``vegaEmbed``.
 
-    vl-convert-python builds it from the versions that it renders with. That takes seconds, so the result is cached. Raises
+    vl-convert-python builds it from its own Vega versions. That takes seconds, so the result is cached. Raises
     `ConfigurationError` if that package, from the extra ``simulation``, is not installed.
     """
     try:

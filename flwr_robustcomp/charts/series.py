@@ -17,7 +17,7 @@ class Series:
     Attributes
     ----------
     look : int
-        The style index, which selects colour and dashes. Equal labels in a block of charts share it.
+        The style index, which selects colour and dashes. Lines with the same label in related charts share it.
     x : sequence of float
         The horizontal positions, ascending.
     mid, low, high : sequence of float

@@ -64,7 +64,7 @@ def lines(chart: Chart) -> Spec:
     """Return the Vega-Lite specification of a line chart, with bands, a label at each line's end, and a tooltip.
 
     A series's ``look`` fixes its colour and dashes across charts. Ctrl and the wheel zoom, dragging pans, and a double click
-    resets. To save space, remove the layer ``names``.
+    resets. A caller short of space can remove the end labels, which are the layer called ``names``.
     """
     labels = [series.label for series in chart.series]
     looks = [look(series.look) for series in chart.series]
@@ -215,7 +215,7 @@ def _pointer(field: str) -> Spec:
 
 
 def _columns(series: Series, across: str) -> Spec:
-    """Return a line's data as one row of lists, a third the size of a row per point. ``across`` names the x field."""
+    """Return a line's data as a list per field, which is a third the size of a dict per point. ``across`` names the x field."""
     low, high = series.low or series.mid, series.high or series.mid
     return {"label": series.label, **{name: [*map(number, of)] for name, of in ((across, series.x), ("y", series.mid))}} | {
         name: [*map(number, of)] for name, of in (("low", low), ("high", high))

@@ -1,4 +1,4 @@
-"""Readers for a folder of records: the index of its runs ("cells"), and each run's rounds."""
+"""Readers for a folder of records: the index of its runs (``cells.jsonl``), and each run's rounds (``rounds.jsonl``)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The single record file that `flwr run` writes with ``record=``. It has no index, so each line has a format version."""
+"""The standalone record file that `flwr run` writes if ``record`` is set. Each of its lines carries a format version."""
 
 from __future__ import annotations
 

@@ -46,13 +46,13 @@ are grouped into ``kept`` and ``trimmed``.
 """
 
 LONGEST = 2**24
-"""The maximum length of a line in bytes. A round that rejects 100,000 nodes needs a fifth of it."""
+"""The longest accepted line of a record file, in bytes. Even a round that rejects 100,000 nodes needs only a fifth of this."""
 
 _DEEPEST = 32
-"""The maximum nesting depth of a JSON record, so that later code can recurse safely. This package's own need five levels."""
+"""The deepest nesting accepted in a JSON record, so that later code can recurse safely. Genuine records need five levels."""
 
 _MOST_DIGITS = 300
-"""The maximum number of digits in an integer, so that it converts to a float and to a string."""
+"""The most digits accepted in a record's integers, so that converting one to a float or a string cannot fail."""
 
 
 class RecordError(RuntimeError):
@@ -108,7 +108,7 @@ class Recorder:
                 raise
 
     def _take_back(self, written: int) -> None:
-        """Remove the ``written`` bytes of an incomplete last line. If that fails, the next `Recorder` adds a newline."""
+        """Truncate the file by the ``written`` bytes of a failed write. If that fails too, reopening it ends the line."""
         try:
             self._file.truncate(os.fstat(self._file.fileno()).st_size - written)
         except OSError:

@@ -20,7 +20,7 @@ _SKIPPED = ("round", "kept", "kept_nodes", "arrived", "excess")
 
 
 def scalars(record: RoundRecord) -> Iterator[tuple[str, float]]:
-    """Yield (tag, value) pairs for a round record. Lists and mappings give their length, and norms their median.
+    """Yield (tag, value) pairs of a round record. A list or mapping gives its length, and update norms give their median.
 
     Examples
     --------

@@ -15,10 +15,10 @@ from flwr_robustcomp.strategies.report import NO_GARBAGE, STRANGERS, node_label
 __all__ = ["WINDOW", "Account", "Verdict", "accounts_of"]
 
 WINDOW = 50
-"""The number of recent rounds that the statistics cover, so that a repaired node stops being suspicious."""
+"""Statistics on a node's excluded updates cover this many recent rounds, so that a repaired node stops being suspicious."""
 
 FAR = 3.0
-"""A trimmed node is suspicious if its median norm is at least this many times the threshold. Honest ones seldom are."""
+"""A node is suspicious if its trimmed updates typically reach this multiple of the norm threshold; honest ones seldom do."""
 
 Verdict = Literal["suspicious", "unclear", "probably honest", "failing", "late"]
 """The assessments of a node, from most to least serious."""
@@ -105,8 +105,8 @@ class Account:
 def accounts_of(records: Sequence[RoundRecord], partitions: int = 0, byzantine: Collection[int] = ()) -> list[Account]:
     """Return statistics for each node with an excluded update in the last `WINDOW` rounds, the most suspicious first.
 
-    ``records`` are one run's, in order. ``partitions`` is the number of nodes, numbered from 0, that take part in every round;
-    pass 0 if the records list the kept nodes. ``byzantine`` holds the known attackers.
+    ``records`` are one run's, in order. If they do not list the kept nodes, nodes 0 to ``partitions`` - 1 are assumed to take
+    part in every round. ``byzantine`` holds the known attackers.
 
     Examples
     --------

@@ -17,15 +17,15 @@ from flwr_robustcomp.watch.watched import WatchedRun
 __all__ = ["Answer", "View", "view_of"]
 
 _MOST_NODES = 1_000_000
-"""The most nodes for which the view works out from a simulation's seed which are Byzantine; that takes memory per node."""
+"""Above this many nodes, a simulation's Byzantine nodes are not recomputed from its seed, since that takes memory per node."""
 
 _MOST_NAMES = 3
-"""The most nodes named in one answer; the table of nodes lists the rest."""
+"""The most nodes that one status line of `robustcomp watch` names; its table of nodes lists the rest."""
 
 
 @dataclass(frozen=True)
 class Answer:
-    """An operator's question and its answer (``text``). ``calls`` is true if the answer needs attention."""
+    """One status line of `robustcomp watch`: a question and its answer (``text``). ``calls`` is true if it needs attention."""
 
     question: str
     text: str

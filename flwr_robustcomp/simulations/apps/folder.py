@@ -35,7 +35,7 @@ _MARKERS = ("pyvenv.cfg", "conda-meta", "runs.jsonl", "rounds.jsonl")
 """File names that mark a subfolder as a virtual environment or as this package's output; such folders are ignored."""
 
 _DATA = re.compile(r"\.?(data|datasets?|.*cache)", re.IGNORECASE)
-"""The names of an app's top-level folders that are not reset between runs, so that data is copied or downloaded only once."""
+"""Matches an app's top-level data and cache folders. They survive between runs, so data is copied or downloaded once."""
 
 
 @dataclass(frozen=True)
@@ -118,7 +118,7 @@ class Workspace:
 
     @contextmanager
     def fresh(self) -> Iterator[None]:
-        """Reset the copy's files and make the app importable; on exit, unload its modules. Data folders persist."""
+        """Reset this copy of the app, except data folders, and make it importable. On exit, unload the app's modules."""
         if time.process_time() - self._collected_at > _COLLECT_SECONDS:
             gc.collect()  # dropped modules are reference cycles, and may hold whole models and data sets
             self._collected_at = time.process_time()
@@ -189,7 +189,10 @@ def remove_workspaces() -> None:
 
 
 def _mirror(origin: Path, root: Path) -> Path:
-    """Recreate the path ``origin`` as an empty folder under ``root``. Its siblings are symlinked, so ``../data`` works."""
+    """Recreate the absolute path ``origin`` under ``root``, and return the new, empty folder.
+
+    All other entries of its parent folders are symlinked, so that a relative path such as ``../data`` still works.
+    """
     real, mirrored = Path(origin.anchor), root
     for part in origin.parts[1:]:
         (mirrored / part).mkdir(parents=True)

@@ -25,7 +25,7 @@ class Call:
     """Measurements of one message to a node and its reply.
 
     ``down``, ``up`` and ``state`` are the bytes of array data in the message, the reply and the node's state. ``objects``
-    counts the pieces in which Flower transfers both messages. Times are in seconds; ``cpu`` includes app and mods.
+    counts the network requests that transfer the arrays both ways. Times are in seconds; ``cpu`` includes app and mods.
     """
 
     kind: str
@@ -110,8 +110,9 @@ def by_kind(calls: Sequence[Call]) -> dict[str, list[Call]]:
 def usage(calls: Sequence[Call], server_cpu: float) -> RoundRecord:
     """Return a round's traffic and CPU time as fields of its record.
 
-    ``bytes`` (up) and ``bytes_sent`` (down) are totals over all nodes. The fields for estimating run time count one node in
-    training plus one in evaluation, since nodes work in parallel: the busiest, or for the mods' CPU time the average one.
+    ``bytes`` (up) and ``bytes_sent`` (down) are totals over all nodes. The fields for estimating run time assume that nodes
+    work in parallel, so they add the busiest node in training to the busiest in evaluation. Only the mods' CPU time is averaged
+    over nodes instead.
     """
     phases = by_kind(calls).values()
     return {

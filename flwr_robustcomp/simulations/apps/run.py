@@ -1,4 +1,4 @@
-"""Run an app under a scenario and record its rounds, as `app.serve` does for a built-in problem."""
+"""Run a user's Flower app under a scenario's attack, compressor and defence, and record its rounds."""
 
 from __future__ import annotations
 
@@ -37,7 +37,10 @@ def run_app(app: FlowerApp, scenario: Scenario, observe: _Observe) -> list[Round
 
 
 def _roster(app: FlowerApp, scenario: Scenario) -> dict[str, Any]:
-    """Return the strategy argument that lists each node's honest example count and trust; {} unless ``roster = true``."""
+    """Return the strategy's ``roster`` keyword argument: each node's true example count, and whether the node is trusted.
+
+    The result is {} unless the scenario's strategy sets ``roster = true``.
+    """
     if scenario.strategy.params.get("roster") is not True:
         return {}
     trusted = [node_id_of(partition) for partition in scenario.strategy.params.get("trusted", [])]

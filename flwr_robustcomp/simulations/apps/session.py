@@ -1,7 +1,7 @@
 """Run an unchanged Flower app in this process, with hooks in its server loop.
 
-The ServerApp runs as written. When it calls a strategy's ``start``, or `Server.fit` of the old API, the session wraps the
-strategy as the patch from `robustcomp trial` does, lets the adversary alter replies, and captures the evaluation metrics.
+The ServerApp runs as written. Its call of a strategy's ``start``, or of the legacy `Server.fit`, is intercepted to wrap the
+strategy in this plugin, let the simulated attackers alter replies, and capture the evaluation metrics.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ class AppError(ConfigurationError):
 
 
 class Stop(BaseException):
-    """Ends an app's run early, bypassing the app's ``except Exception``. `Session.run` re-raises its cause, if any."""
+    """Ends an app's run early; the app's ``except Exception`` cannot catch it. ``raise Stop from error`` reports an error."""
 
 
 class Session:
@@ -83,7 +83,7 @@ class Session:
     Attributes
     ----------
     stock, plugin : Strategy or None
-        The app's strategy and its replacement, once the loop has started.
+        The app's own strategy, and the plugin's that replaces it; None until the server loop starts.
     server : PackedStrategy or None
         The plugin's inner strategy, which exchanges the messages.
     rounds, dimension : int
@@ -104,7 +104,7 @@ class Session:
         self._cpu_mark = 0.0
 
     def on_round(self, record: RoundRecord, calls: Sequence[Call]) -> None:
-        """Override to receive each round, from 0. Metric keys are ``server.NAME``, ``nodes.NAME`` or ``train.NAME``."""
+        """Override to receive each round's record. Metrics are keyed ``server.NAME``, ``nodes.NAME`` or ``train.NAME``."""
 
     def on_message(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
         """Act as the outermost client mod: pass the message on, and collect the reply's training metrics."""
@@ -253,7 +253,10 @@ class Session:
         return functools.partial(self._start, strategy, value) if name == "start" and not self._running else value
 
     def _start(self, stock: Strategy, start: Callable[..., Result], /, *args: Any, **options: Any) -> Result:
-        """Run a strategy's ``start`` with hooks that attack and record each round. A round ends when the next is configured."""
+        """Run a strategy's ``start`` with hooks that apply the plugin, simulate the attack, and record each round.
+
+        A round is recorded when ``configure_train`` is called for the next one, or when ``start`` returns.
+        """
         self._running, named = True, start_arguments(start, args, options)
         strategy = self._replace(stock, _rounds_of(start, named))
         configure, aggregate, sum_up = strategy.configure_train, strategy.aggregate_train, strategy.aggregate_evaluate

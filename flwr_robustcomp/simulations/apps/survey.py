@@ -52,7 +52,7 @@ class Survey:
     private : bool
         Whether its strategy is a wrapper for differential privacy.
     differences : bool
-        Whether its replies look like updates rather than weights.
+        Whether its replies look like model differences rather than weights.
     """
 
     strategy: str
@@ -71,7 +71,10 @@ class Survey:
 
 
 def resolve(base: Mapping[str, Any], suite_file: Path | None = None) -> dict[str, Any]:
-    """If the scenario fields ``base`` name a Flower app, run its first round to add its hash, rounds, metric and model size."""
+    """Return the scenario fields ``base``, completed with facts about the Flower app that they name, if any.
+
+    This runs the app's first round, and adds its hash, rounds, metric and model size. Its path is relative to ``suite_file``.
+    """
     if "app" not in base:
         return dict(base)
     fields = {"nodes": NODES, "error_feedback": "auto", **base}
@@ -175,7 +178,7 @@ class _Probe(Session):
 
 
 def _looks_like_update(request: RecordDict, reply: RecordDict) -> bool:
-    """Whether a reply x looks like an update rather than weights: |<w, x>| < ||w||^2 / 4 for the model w sent."""
+    """Whether a reply x looks like a model difference, not weights: |<w, x>| < ||w||^2 / 4, with w the request's model."""
     with contextlib.suppress(TypeError, ValueError):  # other arrays than the model's, or none that NumPy reads
         model, sent = (next(iter(content.array_records.values()), ArrayRecord()) for content in (request, reply))
         pairs = zip(model.to_numpy_ndarrays(), sent.to_numpy_ndarrays(), strict=True)

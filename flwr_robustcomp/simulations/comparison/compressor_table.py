@@ -22,7 +22,7 @@ __all__ = ["COLUMNS", "Measured", "as_markdown", "cells", "measure"]
 
 _PIXELS, _CLASSES = 64, 10
 _SECONDS, _REPETITIONS = 0.15, 9
-"""A timing repeats its call until it has used this many seconds or this many repetitions."""
+"""A timed call is repeated until either limit is reached: the total seconds, or the number of repetitions."""
 
 
 @dataclass(frozen=True)
@@ -169,7 +169,7 @@ def as_markdown(rows: list[Measured], dimension: int) -> str:
 
 
 def _gradients(dimension: int) -> dict[str, Tensor]:
-    """Return the gradient, by array, of a digit classifier with about ``dimension`` parameters (75 h + 10, h hidden units)."""
+    """Return a sample gradient, by array name, from a digit classifier sized to have about ``dimension`` parameters."""
     hidden = max(2, round((dimension - _CLASSES) / (_PIXELS + 1 + _CLASSES)))
     problem = Digits(1, 0, hidden=hidden)
     return problem.gradient(0, problem.initial(), lambda labels, classes: labels)

@@ -109,7 +109,10 @@ def _literal(text: str) -> str:
 
 
 def _look(look: tuple[int, int], place: int, length: int) -> dict[str, Any]:
-    """Return matplotlib's style options for the ``place``-th line, of ``length`` points; ``look`` is (colour, dash) indices."""
+    """Return matplotlib's style options for a line of ``length`` points.
+
+    ``look`` holds the indices of its colour and dash pattern. ``place``, the line's index in the plot, staggers its markers.
+    """
     step = max(1, length // _MARKED)
     return {
         "color": _COLOURS[look[0] % len(_COLOURS)],

@@ -25,8 +25,8 @@ class Row:
     final, spread : float
         The mean and the range of the metric after the last round; infinite if a run diverged.
     found : float or None
-        The fraction of the Byzantine nodes that were trimmed, averaged over the rounds in the run's second half that trimmed
-        any node. None without attackers or trimming, and under client sampling.
+        The mean fraction of the Byzantine nodes trimmed per round in the run's second half, ignoring rounds that trimmed
+        no node. None without attackers or trimming, and under client sampling.
     bytes_per_update : float
         The mean size of the array data in a client's reply.
     megabytes : float or None

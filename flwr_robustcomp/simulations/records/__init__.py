@@ -1,4 +1,4 @@
-"""What only simulations record: each run's scenario, its time and memory, and the command and machine that ran it.
+"""Records specific to simulations: each run's scenario, its time and memory, and the command and machine that ran it.
 
 The round records are in `flwr_robustcomp.records`.
 """

@@ -24,7 +24,7 @@ def known_settings(scenario: Scenario) -> dict[str, Any]:
 
 
 def as_scenarios(lines: Mapping[str, CellLine], curves: Curves) -> tuple[dict[str, CellLine], Curves]:
-    """Give each real deployment a placeholder scenario, and return the folder's index and round records under the new keys.
+    """Return copies of a folder's run index and round records, with each real deployment re-keyed by a placeholder scenario.
 
     The scenario's node count covers every node ever kept, trimmed or late, and its rounds are those so far. A deployment with
     fewer than two records is dropped.

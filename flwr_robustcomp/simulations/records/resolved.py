@@ -1,7 +1,7 @@
-"""Resolved settings of scenarios, so that a stored run resumes with the defaults that it began with.
+"""Scenario settings with all defaults filled in, so that a stored run resumes with the defaults that it began with.
 
-New runs in a folder inherit its defaults for the same components. Code fixes, and defaults inside filters or a user's own
-classes, are not pinned. A newer format is refused.
+New runs in the same folder inherit those defaults. Code fixes, and defaults inside filters or a user's own classes, are not
+pinned. Settings stored in a newer file format are refused.
 """
 
 from __future__ import annotations
@@ -77,10 +77,10 @@ def _compressors(text: str) -> tuple[Compressor, ...]:
 
 
 def _with_filters(stored: Mapping[str, Any], *, rooted: bool) -> Mapping[str, Any]:
-    """Return a run's stored settings, with the filters that it used filled in where an older version omitted them.
+    """Return a run's stored settings, with the strategy's ``filters`` filled in if an older version did not store them.
 
-    That happened when the compressor was chosen per array. ``rooted`` says whether the server has clean data of its own, in
-    which case nothing is filled in.
+    Those versions omitted them if the compressor was chosen per array. Nothing is filled in if ``rooted``, which means that the
+    server has clean data of its own.
     """
     strategy, compressor = stored.get("strategy"), stored.get("compressor")
     if not isinstance(strategy, dict) or not isinstance(compressor, dict) or compressor.get("name") not in CHOICES:
@@ -107,10 +107,10 @@ def _written(fields: Mapping[str, Any]) -> list[tuple[str, str]]:
 
 
 def as_recorded(cells: Mapping[str, Scenario], lines: Iterable[CellLine], out: Path) -> dict[str, Scenario]:
-    """Return the scenarios with the defaults that the runs recorded in ``out`` used, and log those that have since changed.
+    """Return the scenarios, under the same keys, with the default settings that earlier runs in the folder ``out`` used.
 
-    The keys stay the same. A scenario that has not run yet takes the defaults of recorded runs with the same strategy,
-    compressor or other component, so that the results stay comparable.
+    ``lines`` is the folder's index of runs. Defaults that have since changed are logged. A scenario that has not run yet takes
+    the defaults of recorded runs with the same strategy, compressor or other component, so that results stay comparable.
     """
     by_cell: dict[str, Mapping[str, Any]] = {}
     by_pair: dict[tuple[str, str, bool], dict[str, Any]] = {}
@@ -158,7 +158,7 @@ def as_checkpointed(scenario: Scenario, folder: str | Path | None, *, log: bool 
 
 
 def _pinned(scenario: Scenario, stored: Mapping[str, Any]) -> Scenario:
-    """Return the scenario with each ``stored`` parameter set explicitly where it differs from this version's value."""
+    """Return the scenario with an earlier run's ``stored`` settings made explicit, wherever they differ from today's values."""
     changes = {}
     for field, current in resolved(scenario).items():
         table = stored.get(field)

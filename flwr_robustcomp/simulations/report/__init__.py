@@ -21,7 +21,7 @@ PAGE_FILE = "report.html"
 """The report's file name, in the folder of the records."""
 
 PAIRS_FILE = "side-by-side.html"
-"""The file name of the page that compares two folders; it is written to the second."""
+"""The file name of the page that compares two result folders. The page is written into the second folder."""
 
 _LONGEST = 2000
 """The most characters in a printed summary line, since names in a record may have any length."""
@@ -50,7 +50,7 @@ def report(
     page : Path
         ``FOLDER/report.html``.
     words : list of str
-        Lines to print, escaped for a terminal: the summaries or a trial's verdict, and a notice of unreadable lines.
+        Lines to print, escaped for a terminal: the findings, and a notice of any unreadable lines in the records.
     files : list of Path
         The exported files.
 

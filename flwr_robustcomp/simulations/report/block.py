@@ -27,7 +27,7 @@ class Block(Generic[P]):
     Attributes
     ----------
     compressor : str or None
-        The compressor shown; None if there are several.
+        The compressor of the plotted runs; None if they use several.
     sides : sequence of str
         If the panels come in pairs, the headings of the left and the right one.
     """

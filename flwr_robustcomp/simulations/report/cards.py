@@ -60,7 +60,7 @@ def _most_robust(section: Section, verdicts: Verdicts, attacks: list[Setting]) -
 
 
 def _worst(verdicts: Verdicts, defence: Defence, settings: list[Setting]) -> tuple[float, Setting]:
-    """Return a defence's worst result over these attacks, as a sort key (larger is worse), and the attack that causes it."""
+    """Return a sort key (larger is worse) of a defence's worst result under the attacks in ``settings``, and that attack."""
     return max(((verdicts.cost(verdicts.finals[defence, setting]), setting) for setting in settings), key=lambda pair: pair[0])
 
 
@@ -117,7 +117,7 @@ def _sentence(words: str) -> str:
 
 
 def _saving(runs: list[Run], dimension: int | None) -> tuple[float, str]:
-    """Return the ratio of uncompressed to actual traffic (NaN if unknown), and its scope, "both ways" or "to the server"."""
+    """Return uncompressed / actual traffic (NaN if unknown), and the directions counted: "both ways" or "to the server"."""
     volumes = [volume(run.records) for run in runs]
     both = [sent.dense / sent.total for sent in volumes if sent.dense and sent.down is not None and sent.total]
     if both:

@@ -1,4 +1,4 @@
-"""Report charts of the measured contraction factor, delta = 1 - ||Q(p) - p||^2 / ||p||^2, and the one that theory needs."""
+"""Report charts that compare the measured contraction factor, 1 - ||Q(p) - p||^2 / ||p||^2, with what the theory requires."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ __all__ = ["contraction"]
 
 
 def contraction(section: Section) -> list[Block[Chart]]:
-    """Chart the measured contraction factor by round: a block per defence, a panel per attack, and a line per compressor.
+    """Chart the measured contraction factor by round, for each defence: a panel per attack, and a line per compressor.
 
-    Reference lines show the factor that Theorem 2 of Ghosh et al. needs, given the Byzantine fraction and the fraction excluded
-    in the last round. It needs less if the compressor is an orthogonal projection, so a panel may have several such lines.
+    A reference line shows the factor that Theorem 2 of Ghosh et al. requires, given the Byzantine fraction and the fraction of
+    nodes excluded in the last round. Orthogonal projections need a smaller factor, so a panel may have several such lines.
     """
     blocks, looks = [], {name: look for look, name in enumerate(section.compressors)}
     for strategy in section.strategies:

@@ -1,4 +1,4 @@
-"""Report charts of the metric against rounds, virtual time and traffic."""
+"""Report charts of a run's quality metric, such as accuracy, against rounds, simulated time and traffic."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from flwr_robustcomp.simulations.report.tables import MISSING, Table
 __all__ = ["against_bytes", "against_rounds", "against_time", "lone_compressors"]
 
 _CHECKPOINTS = (0.25, 0.5, 0.75, 1.0)
-"""The fractions of a run at which the tables list the metric."""
+"""A report's tables list the metric after these fractions of a run's rounds."""
 
 _AXIS = {True: "megabytes, both ways", False: "megabytes sent by all nodes; the way down is not recorded"}
-"""The label of the traffic axis. The key says whether every run recorded its downlink traffic."""
+"""The two labels of a chart's traffic axis: under True if every run recorded its downlink bytes, else under False."""
 
 
 def lone_compressors(section: Section) -> set[str]:
@@ -136,7 +136,7 @@ def _final(section: Section, runs: Sequence[Run]) -> Estimate:
 
 
 def _panels(section: Section, lines: dict[Setting, list[Series]], *, name: str, x: str = "round") -> list[Chart]:
-    """Return a chart of the lines for each pair of Byzantine count and attack, all with the same axes."""
+    """Return one chart per (Byzantine count, attack) in ``lines``, all with the same axes. ``name`` prefixes their names."""
     every = [series for members in lines.values() for series in members]
     percent = section.metric == "accuracy"
     y = axis_of(

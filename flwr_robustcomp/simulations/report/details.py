@@ -1,4 +1,4 @@
-"""The detail view of a heat-map cell."""
+"""The dialog that shows the results, settings and charts behind one cell of a report's heat map."""
 
 from __future__ import annotations
 

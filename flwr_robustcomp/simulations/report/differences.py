@@ -24,7 +24,7 @@ _POINT = 0.01
 """The largest difference between two accuracies that counts as no change."""
 
 _FACTOR = 2.0
-"""The largest ratio between two final values of a metric other than accuracy that counts as no change."""
+"""Two final values of a metric other than accuracy count as unchanged if they differ by at most this factor."""
 
 
 @dataclass(frozen=True)
@@ -41,7 +41,7 @@ class Difference:
 
 @dataclass(frozen=True)
 class Pair:
-    """One comparison of defences that is present in both of two result folders, under the second folder's title.
+    """The results of the same comparison of defences in two folders, matched up. ``title`` is that of the second folder.
 
     Attributes
     ----------

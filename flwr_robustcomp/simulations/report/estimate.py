@@ -34,7 +34,7 @@ class Estimate:
 
     @property
     def short(self) -> str:
-        """The mean as text, without its "± spread" over the seeds, but rounded to that spread's precision."""
+        """The mean alone as text, rounded as it would be in "mean ± spread over the seeds"."""
         return self._text(with_spread=False)
 
     def __str__(self) -> str:

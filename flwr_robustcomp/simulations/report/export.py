@@ -40,7 +40,7 @@ def file_name(*parts: str) -> str:
 
 
 def export_tables(chapters: Sequence[Chapter], folder: Path, ending: Literal["csv", "tex"]) -> list[Path]:
-    """Write every table to ``SUITE-TABLE.csv`` or ``.tex``; return the files."""
+    """Write each table of a report to ``folder`` as ``COMPARISON-TABLE.csv`` or ``.tex``; return the files."""
     write: Callable[[Table], str] = Table.csv if ending == "csv" else Table.latex
     paths: list[Path] = []
     for chapter in chapters:
@@ -52,7 +52,7 @@ def export_tables(chapters: Sequence[Chapter], folder: Path, ending: Literal["cs
 
 
 def export_figures(chapters: Sequence[Chapter], folder: Path, ending: Format) -> list[Path]:
-    """Save the heat map and every chart to ``SUITE-CHART.ENDING``, in the light theme; return the files."""
+    """Save a report's heat maps and charts to ``folder`` as ``COMPARISON-CHART.ENDING``, in light colours; return the files."""
     paths: list[Path] = []
     for chapter in chapters:
         name = chapter.section.name

@@ -18,7 +18,7 @@ from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions
 __all__ = ["detection", "filtered", "found", "most_left_out", "nodes", "norms", "unlikeness"]
 
 _MOST_NODES = 20
-"""The most rows in the table of a deployment's excluded nodes."""
+"""The most nodes listed in a report's table of the nodes whose updates a deployment excluded."""
 
 
 def filtered(record: RoundRecord) -> set[int]:
@@ -27,10 +27,10 @@ def filtered(record: RoundRecord) -> set[int]:
 
 
 def found(run: Run) -> list[tuple[float, float]]:
-    """Return, for each training round, the precision and recall with which it excluded the Byzantine nodes.
+    """Return the (precision, recall) of each training round's excluded nodes, taken as a detection of the Byzantine nodes.
 
-    Precision is NaN if no node was excluded. Recall is NaN without attackers, and under client sampling, since the record does
-    not say how many were sampled.
+    Precision is NaN if no node was excluded. Recall is NaN without attackers. It is also NaN under client sampling, since the
+    number of sampled attackers is not recorded.
     """
     scenario = run.cell.scenario
     attackers = scenario.byzantine_partitions
@@ -45,7 +45,7 @@ def found(run: Run) -> list[tuple[float, float]]:
 
 
 def detection(section: Section) -> list[Block[Chart]]:
-    """Chart the precision and recall of trimming by round: a block per compressor, and a panel per attack."""
+    """Chart by round the precision and recall with which Byzantine nodes were excluded, for each compressor and attack."""
     blocks = []
     for compressor in section.compressors:
         trimming = [run for run in section.of(compressor=compressor) if _trims(run) and run.cell.scenario.byzantine]
@@ -81,7 +81,7 @@ def detection(section: Section) -> list[Block[Chart]]:
 
 
 def nodes(section: Section) -> list[Block[Fates]]:
-    """Chart which nodes were excluded in which round: a block per defence and compressor, and a panel per attack."""
+    """Chart which nodes' updates were excluded in which round, for each defence, compressor and attack."""
     blocks = []
     for strategy in section.strategies:
         for compressor in section.compressors_of(strategy):
@@ -120,7 +120,7 @@ def _times_left_out(run: Run, attackers: Collection[int]) -> list[str]:
 
 
 def norms(section: Section) -> list[Block[Chart]]:
-    """Chart the first seed's update norms and norm threshold by round, for each compressor and defence that drops updates."""
+    """Chart the update norms and the norm threshold by round, on the first seed. Only defences that drop updates appear."""
     blocks = []
     for strategy in section.strategies:
         for compressor in section.compressors_of(strategy):
@@ -197,7 +197,7 @@ _Read = Callable[[RoundRecord], float | None]
 
 
 def unlikeness(section: Section) -> list[Block[Chart]]:
-    """Chart the updates' heterogeneity by round: a block per defence, a panel per attack, and a line per compressor."""
+    """Chart by round how much the nodes' updates differ, for each defence: a panel per attack, and a line per compressor."""
     blocks, looks = [], {name: look for look, name in enumerate(section.compressors)}
     for strategy in section.strategies:
         charts, rows = [], []
@@ -248,6 +248,6 @@ def _shown_mean(values: Iterable[float | None]) -> str:
 
 
 def _warned(runs: Sequence[Run]) -> str:
-    """Return, as a table cell, how many runs warned that the filters may be trimming an honest minority."""
+    """Return a table cell such as "2 of 3": the runs that warned that their filters may be dropping an honest minority."""
     count = sum(any(record.get("minority_warning") for record in run.records) for run in runs)
     return f"{count} of {len(runs)}" if count else MISSING

@@ -22,7 +22,7 @@ class Heat:
     Attributes
     ----------
     text, full : str
-        The mean, with the same decimals in all cells; and the mean with its spread.
+        The mean over seeds as text: alone, with the same decimals in all cells, and as "mean ± spread".
     best : bool
         Whether it is the best in its column among the defences with the same compressor.
     """
@@ -87,7 +87,7 @@ def heat_map(section: Section, verdicts: Verdicts) -> HeatMap:
 
 
 def _best(section: Section, verdicts: Verdicts) -> set[tuple[Defence, Setting]]:
-    """Return the heat-map cells to mark as best: per column and compressor, the best defence, if there are several."""
+    """Return the heat-map cells to highlight: the best defence for each attack and compressor, unless it has no rival."""
     winners = set()
     for setting in section.settings:
         ranked: dict[str, list[Defence]] = {}

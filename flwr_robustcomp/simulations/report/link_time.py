@@ -1,7 +1,7 @@
 """The time that compression saves on a link of a given speed.
 
 Every node has its own link, equally fast both ways, and nodes work in parallel. Training, and Flower's fixed cost per
-message, are the same with and without the plugin, and cancel. Flower sends a message in pieces, with one request for each.
+message, are the same with and without the plugin, and cancel. Flower transfers a message in many network requests.
 """
 
 from __future__ import annotations
@@ -19,7 +19,10 @@ LATENCY = 0.05
 """The assumed one-way latency of a link, in seconds."""
 
 _REQUEST = (2 * LATENCY + 0.01) / 2
-"""The seconds per piece of a Flower message: half of a round trip and the SuperLink's work, as two requests run at once."""
+"""The seconds that one network request adds to a Flower message, which is transferred in many requests.
+
+A request takes a round trip plus 10 ms of work in the SuperLink. That sum is halved, since two requests run at once.
+"""
 
 
 @dataclass(frozen=True)
@@ -53,8 +56,8 @@ class Saving:
 def saving(stock: Sequence[RoundRecord], plugin: Sequence[RoundRecord], import_seconds: float) -> Saving:
     """Return the traffic saved and the time added by a run with the plugin, against a run without (``stock``).
 
-    ``import_seconds`` is the time to import the plugin. It counts once per message, since a SuperNode starts a process for
-    each.
+    ``import_seconds`` is the time to import the plugin. It is paid for every message, since a SuperNode starts a new
+    process for each.
     """
     fewer_bytes = total(stock, "link_bytes") - total(plugin, "link_bytes")
     rounds = sum("seconds" in record for record in plugin)
@@ -64,7 +67,7 @@ def saving(stock: Sequence[RoundRecord], plugin: Sequence[RoundRecord], import_s
 
 
 def cpu_seconds(records: Sequence[RoundRecord], parts: Sequence[str] = ("node", "server")) -> float:
-    """Return the CPU seconds of the median round, which leaves out warm-up.
+    """Return the median CPU seconds per round. The median leaves out the warm-up in the first rounds.
 
     ``parts`` says what to add up: "app" (the ClientApp), "node" (the plugin's mods) and "server" (the strategy).
     """

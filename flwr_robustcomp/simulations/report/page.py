@@ -44,7 +44,7 @@ __all__ = ["TOPICS", "Chapter", "Topic", "chapters", "expense", "left_out", "ren
 class Topic:
     """A group of charts in the report, with its heading and an explanation (``words``).
 
-    ``key`` names its blocks, anchors and files. ``short`` appears in the table of contents, and ``title`` above the charts,
+    ``key`` identifies it in links and files. ``short`` appears in the table of contents, and ``title`` above the charts,
     with ``{metric}`` filled in.
     """
 
@@ -156,18 +156,18 @@ if TYPE_CHECKING:
 
 
 _NAMED = 5
-"""The most unreadable lines that the report lists; a damaged file may have millions."""
+"""The most invalid lines of the record files that a report lists; a damaged file may have millions."""
 
 STILLS = 8
-"""The number of charts in each of the report's chart groups that are also embedded as SVG, for readers without JavaScript."""
+"""For readers without JavaScript, this many charts at the start of each report topic are also embedded as static SVG."""
 
 
 @dataclass(frozen=True)
 class Chapter:
-    """The report's content for one comparison.
+    """The report's content for one comparison of defences under attacks.
 
-    ``words`` is the text summary, ``blocks`` holds the charts by key of `TOPICS`, and ``cost`` is the table of time and memory,
-    if they were recorded.
+    ``words`` is the text summary. ``blocks`` holds the charts by topic, such as "rounds" or "norms". ``cost`` is the table of
+    time and memory; None if they were not recorded.
     """
 
     section: Section
@@ -191,7 +191,7 @@ class Chapter:
 
     @property
     def incomparable(self) -> str | None:
-        """The notice that defences cannot be graded because no run without attack has a result; None if one has."""
+        """A notice that the defences cannot be graded for lack of an unattacked result; None if such a result exists."""
         return None if self.verdicts.comparable else incomparable(self.section)
 
     @property
@@ -220,8 +220,8 @@ class Chapter:
 def chapters(study: Study, trial: Verdict | None) -> list[Chapter]:
     """Return the report's content for each comparison in a folder of records.
 
-    ``trial`` is the outcome of `robustcomp trial`, if it wrote the folder. Its chapters use its grades and have no summary or
-    cards.
+    If `robustcomp trial` wrote the folder, ``trial`` is that command's outcome. It then supplies the heat map's grades, and the
+    usual text summary and summary cards are left out.
     """
     chapters = []
     for section in study.sections:

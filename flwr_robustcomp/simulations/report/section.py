@@ -32,7 +32,7 @@ class Run:
     guaranteed : float or None
         The contraction factor that its compressor guarantees; None if there is none, or it was not recorded.
     projects : bool or None
-        Whether its compressor is an orthogonal projection, for which the theorems need a smaller factor; None in older records.
+        Whether its compressor is an orthogonal projection, which needs a smaller contraction factor; None in older records.
     """
 
     cell: SuiteCell
@@ -43,13 +43,13 @@ class Run:
 
     @property
     def asked(self) -> int:
-        """The number of nodes sampled per round: as recorded, since a user's app samples by itself, or else as configured."""
+        """The number of nodes sampled per round: from the records if there, as for a user's app, else from the scenario."""
         recorded = self.records[:2][-1].get("asked")
         return recorded if isinstance(recorded, int) and recorded > 0 else self.cell.scenario.asked
 
     @property
     def is_dense_average(self) -> bool:
-        """Whether this run is the baseline: uncompressed FedAvg, or an unchanged app."""
+        """Whether this run is the baseline: uncompressed FedAvg, or a user's app without the plugin."""
         scenario = self.cell.scenario
         plain = scenario.strategy.name == "fed-avg" or (scenario.strategy.name == UNCHANGED and not scenario.strategy.params)
         return plain and scenario.compressor.name == "identity"
@@ -116,7 +116,7 @@ class Section:
 
     @cached_property
     def reference(self) -> str | None:
-        """The compressor of the uncompressed baseline run, which the page always shows; None if there is no such run."""
+        """The compressor label of the uncompressed baseline run, or None. The report's filters never hide its charts."""
         return next((run.cell.group.compressor for run in self.runs if run.is_dense_average), None)
 
     def of(self, **group: Any) -> list[Run]:
@@ -131,7 +131,7 @@ class Section:
 
     @cached_property
     def _indices(self) -> dict[tuple[str, ...], dict[tuple[Any, ...], list[Run]]]:
-        """The cache of `of`, which a page may call thousands of times: runs by the queried field names, then by value."""
+        """A cache for looking up runs: field names -> their values -> matching runs. A page makes thousands of lookups."""
         return {}
 
     def compressors_of(self, strategy: str) -> list[str]:
@@ -170,7 +170,7 @@ class Section:
         return len({count for count, name in self.settings if name != NO_ATTACK}) > 1
 
     def name_of(self, setting: Setting) -> str:
-        """Return the label of a (Byzantine count, attack) pair. It gives the count only if the comparison has several."""
+        """Return the label of a (Byzantine count, attack) pair. The count is left out if all attacked runs share it."""
         byzantine, attack = setting
         if attack == NO_ATTACK:
             return "as deployed" if self.deployed else "no attack"

@@ -1,7 +1,7 @@
 """Read a folder of records into a `Study`: its comparisons, with their finished and unfinished runs.
 
-The folder is untrusted. Nothing that it names is imported, and no problem, compressor or strategy is built from it. The facts
-that a report needs about those were stored with each run (`cell_index`).
+The folder is untrusted. Nothing that it names is imported, and no problem, compressor or strategy is built from it. What a
+report needs to know about these components is read from the folder's ``cells.jsonl`` instead.
 """
 
 from __future__ import annotations
@@ -30,21 +30,21 @@ from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, Group, Suite, 
 __all__ = ["Run", "Section", "Setting", "Study", "read_document", "read_study"]
 
 _MOST_NODES = 1_000_000
-"""The most nodes in a run that a report reads. Working out from the seed which were Byzantine takes memory for every node."""
+"""A report skips runs with more nodes than this, since recomputing the Byzantine nodes from the seed takes memory per node."""
 
 _MOST_RUNS = 100_000
-"""The most runs that a report reads from a folder's suites. A suite is a grid of scenarios, so a short file can name many."""
+"""The most planned runs that a report accepts from a folder. A short file can describe a huge grid of scenarios."""
 
 _LARGEST, _SMALLEST = 1e100, 1e-100
-"""Larger recorded values count as diverged, and smaller ones as zero, so that products and quotients stay finite."""
+"""Recorded magnitudes above the first count as divergence, and below the second as zero, so that arithmetic stays finite."""
 
 _KNOWN_METRICS = {"accuracy": "higher", "error": "lower", "loss": "lower"}
-"""The metrics to look for in records that do not name theirs, each with its better direction."""
+"""The metrics to look for if old records name no main metric, each with whether higher or lower is better."""
 
 
 @dataclass
 class _Found:
-    """The parsed files of a folder: each run's rounds, time and memory, and index entry, by its key; and invalid lines."""
+    """The parsed contents of a folder of records: by run key, the rounds, time and memory, and scenario; and invalid lines."""
 
     curves: Curves
     costs: Mapping[str, Mapping[str, Any]]
@@ -175,7 +175,7 @@ def _check_nodes(scenario: Scenario) -> None:
 
 
 def _loose(lines: Iterable[CellLine], known: set[str]) -> tuple[dict[str, list[SuiteCell]], int]:
-    """Group the recorded runs that belong to no suite, those not in ``known``, by problem, nodes and rounds.
+    """Group the recorded runs by problem, nodes and rounds, except those with a key in ``known``, which are already grouped.
 
     Return the groups by title, and the number of runs whose scenario cannot be parsed.
     """

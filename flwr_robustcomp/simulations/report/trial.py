@@ -1,4 +1,4 @@
-"""The verdict of `robustcomp trial`: compare each recipe (plugin configuration) with the unchanged app, and recommend one."""
+"""The verdict of `robustcomp trial`: compare a user's app with and without the plugin, and recommend a configuration."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ NOTES_FILE = "app.json"
 _SLOW_LINK, _FAST_LINK = 10, 100  # Mbit/s
 
 _NOTICED = 0.3
-"""The smallest time saving, in seconds per round, that the verdict counts as a gain."""
+"""The plugin must save more than this many seconds per round for `robustcomp trial` to call it faster."""
 
 
 class Notes(BaseModel):
-    """A trial's ``app.json``: the plugin's import time, and a patch to the app and a caveat for each configuration tried."""
+    """The ``app.json`` of `robustcomp trial`: the plugin's import time, and a source diff and caveat per configuration."""
 
     format: int = Field(default=1, ge=1, le=1)
     import_seconds: float = Field(ge=0, le=1e6)
@@ -83,7 +83,7 @@ def verdict_of(study: Study) -> Verdict | None:
 
 
 def _refusal(results: Results, best: Recipe, faster: bool) -> str | None:
-    """Return why even the best plugin configuration is not recommended; None if it is. ``faster``: whether it saves time."""
+    """Return why not even the ``best`` plugin configuration is recommended, or None. ``faster`` says if it saves time."""
     stock, gaps, name = results.stock, results.gaps(best), f'"{best.name}"'
     if not results.learns:
         once = "is reported only once" if results.evaluations < 2 else "does not improve from its first value to its last"

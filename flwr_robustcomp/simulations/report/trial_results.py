@@ -1,4 +1,4 @@
-"""Comparison of a trial's runs: which recipes (plugin configurations) keep the app's quality, and withstand which attacks."""
+"""Analysis of `robustcomp trial`: which plugin configurations train as well as the unchanged app, and withstand attacks."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class Metric:
 
     @property
     def allowance(self) -> float:
-        """How far the metric may worsen under attack. That is more than without attack, as the attackers' data are lost."""
+        """The tolerated worsening of the metric under attack. It exceeds the usual tolerance, as attackers' data are lost."""
         return max(2 * self.margin, self.progress / 10, 1e-300)
 
 
@@ -81,10 +81,10 @@ class Gap:
 
     @property
     def finding(self) -> Literal["level", "worse", "unclear"]:
-        """How the metric with the plugin compares with the unchanged app's.
+        """Whether the plugin makes the metric worse than in the unchanged app.
 
-        "worse" if the mean falls short by more than the tolerance and every seed is worse. "unclear" if the mean does but not
-        every seed is worse, or if only a single seed falls far short. Otherwise "level".
+        "worse" means that the mean worsens beyond the metric's tolerance, and every seed is worse. "unclear" means that the
+        mean does so but the seeds disagree, or that only some seed worsens by over three tolerances. The rest is "level".
         """
         gains, margin = self.gains, self.metric.margin
         if self.mean < -margin:
@@ -93,7 +93,10 @@ class Gap:
 
 
 class Recipe:
-    """All runs of one configuration in a trial. Its traffic, timings and counts of excluded nodes are those without attack."""
+    """The runs of a user's app in one configuration, over all attacks and seeds of `robustcomp trial`.
+
+    Its statistics of traffic, time and excluded nodes cover only the runs without attack.
+    """
 
     def __init__(self, name: str, runs: Sequence[Run]) -> None:
         self.name, self.cells = name, [run.cell for run in runs]
@@ -116,18 +119,25 @@ class Recipe:
         return Estimate(metric.key, tuple(_curve(run, metric.key)[-1] for run in runs))
 
     def cpu(self, *parts: str) -> float:
-        """Return the median CPU seconds per round, summed over ``parts``: "app" (ClientApp), "node" (its mods), "server"."""
+        """Return the median CPU seconds per round in ``parts``: "app" (ClientApp), "node" (the plugin's mods), "server"."""
         return cpu_seconds([record for run in self.runs for record in run.records], parts)
 
     def saving(self, stock: Recipe, import_seconds: float) -> Saving:
-        """Return the traffic saved and time added against the unchanged app (``stock``), on the seed of median added time."""
+        """Return the traffic saved and the time added, compared with the app without the plugin (``stock``).
+
+        Of several seeds, the one with the median added time is used. ``import_seconds`` is the plugin's import time.
+        """
         pairs = zip(stock.runs, self.runs, strict=False)
         savings = [saving(before.records, after.records, import_seconds) for before, after in pairs]
         return sorted(savings, key=lambda trade: trade.added_seconds)[(len(savings) - 1) // 2]
 
 
 class Results:
-    """A trial's runs: the unchanged app (``stock``), plugin configurations (``recipes``, default first), and baselines."""
+    """The runs of `robustcomp trial` on a user's app, grouped by configuration.
+
+    ``stock`` is the unchanged app. ``recipes`` are the plugin configurations, the default first. ``peers`` are other defences
+    for comparison, such as Flower's trimmed mean.
+    """
 
     def __init__(self, section: Section, stock: Recipe, recipes: Sequence[Recipe], peers: Sequence[Recipe]) -> None:
         self.stock, self.recipes, self.peers = stock, recipes, peers
@@ -170,14 +180,17 @@ class Results:
         ]
 
     def unjudged(self, recipe: Recipe) -> list[str]:
-        """Return the metrics that end over 10 % from the unchanged app's, but whose names do not say which way is better."""
+        """Return the metrics that change notably with this configuration, but cannot be judged.
+
+        They end over 10 % away from the unchanged app's values, and their names do not say whether higher or lower is better.
+        """
         pairs = {key: [_curve(row.runs[0], key)[-1] for row in (recipe, self.stock)] for key in self._unjudged}
         return [key for key, (ours, theirs) in pairs.items() if not math.isclose(ours, theirs, rel_tol=0.1)]
 
     def damage(self, recipe: Recipe, attack: str) -> float:
-        """Return how far an attacked configuration falls short of the unchanged app without attack, in its worst metric.
+        """Return how much worse a configuration ends under an attack than the unchanged app does without attack.
 
-        The unit is the shortfall that is tolerated under attack (`Metric.allowance`), so up to 1 means that it holds.
+        Each metric's worsening is divided by its tolerance, and the largest ratio counts. Up to 1, the attack is withstood.
         """
         return max(-gap.mean / gap.metric.allowance for gap in self.gaps(recipe, attack))
 
@@ -215,11 +228,11 @@ class Results:
         return "better" if _is_clearly_less(ours, theirs) else "worse" if _is_clearly_less(theirs, ours) else "level"
 
     def best(self, *, hoping: bool = False) -> Recipe:
-        """Return the plugin configuration to recommend.
+        """Return the plugin configuration to recommend: the default, unless another is clearly better.
 
-        That is the default, unless another keeps the app's quality where the default does not, or does clearly better under its
-        worst attack. With ``hoping``, one that has not run all seeds competes too, on its main metric alone, since one seed is
-        noisy.
+        A rival must match the unchanged app's final metrics without attack. It wins if the default is worse in those, or if its
+        own worst result under attack is clearly better. A rival that has not run all seeds competes only if ``hoping`` is true,
+        and then need match only the main metric, since one seed is noisy.
         """
         default, *others = self.recipes
         worst = {recipe.name: self.damage(recipe, self.worst_attack(recipe)) for recipe in self.recipes}
@@ -260,7 +273,7 @@ def results_of(study: Study) -> Results | None:
 
 
 def _is_clearly_less(damage: float, other: float) -> bool:
-    """Whether one attack damage is below ``other`` by over 1 and by over a third. Both are in multiples of the tolerance."""
+    """Whether ``damage`` is below ``other`` by over 1 and by over a third. Each is a metric's worsening / its tolerance."""
     return max(damage, 0) < min(other - 1, other * 2 / 3)
 
 

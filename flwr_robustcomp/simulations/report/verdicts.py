@@ -16,23 +16,26 @@ from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, SuiteCell
 __all__ = ["ACCURACY_MARGIN", "APP_MARGIN", "BACKDOOR_LIMIT", "ERROR_SHARE", "Defence", "Grade", "Verdicts", "judge"]
 
 Grade = Literal["holds", "weak", "beaten", "none"]
-"""A result's grade: near the best unattacked result ("holds"), short of it ("weak"), broken by the attack, or not judged."""
+"""The grade of a defence under an attack.
+
+"holds" is near the best unattacked result, "beaten" is broken by the attack, "weak" is neither, and "none" is not judged.
+"""
 
 ACCURACY_MARGIN = 0.05
 """The accuracy that a defence may lose under attack and still count as withstanding it."""
 
 ERROR_SHARE = 0.5
-"""The fraction of the unattacked run's decrease in log error that a defence must reach to withstand an attack.
+"""To withstand an attack, a defence must lower the log error by this fraction of what an unattacked run achieves.
 
-Errors fall geometrically, so the ratio of two runs' errors grows with the rounds and is a poor test. At 0.5, an attack may
-halve the rate of convergence.
+At 0.5, an attack may halve the rate of convergence. The ratio of final errors would be a poor test: errors fall geometrically,
+so that ratio grows with the rounds.
 """
 
 APP_MARGIN = 0.1
-"""How much a user app's metric may worsen, relatively, under an attack that it withstands. Accuracy has its own margin."""
+"""The relative worsening of a user app's metric up to which an attack counts as withstood. It does not apply to accuracy."""
 
 BACKDOOR_LIMIT = 0.1
-"""The backdoor success rate above which a defence is beaten, at any accuracy. A model without one scores a few percent."""
+"""Above this backdoor success rate, a defence counts as beaten at any accuracy. A clean model scores a few percent."""
 
 
 @dataclass(frozen=True, order=True)
@@ -58,7 +61,7 @@ class Verdicts:
     relative : bool
         Whether the tolerance is relative (`APP_MARGIN`), as for a user's app whose metric is not accuracy.
     trial : dict or None
-        The grades of `robustcomp trial`, keyed likewise. If given, `grade` returns these and ignores this module's margins.
+        Grades that `robustcomp trial` assigned, with the same keys as ``finals``. If given, they override the rules here.
     """
 
     finals: dict[tuple[Defence, Setting], Estimate]
@@ -97,7 +100,7 @@ class Verdicts:
         return results
 
     def grade(self, defence: Defence, setting: Setting) -> Grade:
-        """Return the verdict on one cell of the heat map."""
+        """Return the grade of a defence under an attack: "holds", "weak", "beaten", or "none" if it cannot be judged."""
         if self.trial is not None:
             return self.trial.get((defence, setting), "none")
         if self.beaten(defence, setting):
@@ -112,11 +115,11 @@ class Verdicts:
         return self._within(defence, setting, self.reference)
 
     def beaten(self, defence: Defence, setting: Setting) -> bool:
-        """Whether the attack breaks a defence.
+        """Whether the attack breaks a defence: a backdoor works, or the final metric is clearly worse than without attack.
 
-        It does if a backdoor works, or if the defence misses its unattacked result by more than the margin and every attacked
-        seed is worse than every unattacked one. A defence that is poor even without attack, for example through coarse
-        compression, is not beaten for that. Without an unattacked result, only a backdoor counts.
+        Clearly worse means that the mean worsens beyond a tolerance, and every attacked seed is worse than every unattacked
+        one. The comparison is with the same defence, so a poor result from coarse compression does not count. If the defence
+        has no unattacked result, only a backdoor counts.
         """
         if self.backdoored(defence, setting):
             return True
@@ -146,7 +149,7 @@ class Verdicts:
         return final.mean <= max(reference, allowed)
 
     def ranked(self, setting: Setting) -> list[tuple[Defence, Estimate]]:
-        """Return the results under one attack, best first; then backdoored ones by success rate, and diverged ones last."""
+        """Return the results under one attack, best first. Backdoored ones follow by success rate, and diverged ones last."""
         return list(self._ranked.get(setting, ()))
 
     @cached_property
@@ -168,7 +171,7 @@ class Verdicts:
 
 
 def judge(section: Section, grades: Mapping[SuiteCell, Grade] | None = None) -> Verdicts:
-    """Grade each defence under each attack from the finished runs. ``grades``, from `robustcomp trial`, overrides that."""
+    """Collect the final results for grading each defence under each attack. Any given ``grades`` are used as they are."""
     values: dict[tuple[Defence, Setting], list[float]] = {}
     successes: dict[tuple[Defence, Setting], list[float]] = {}
     trial: dict[tuple[Defence, Setting], Grade] = {}

@@ -72,7 +72,7 @@ def _has_clean(section: Section) -> bool:
 
 
 def _subjects(section: Section) -> list[str]:
-    """Return the strategies that the text summary discusses: the first listed and norm thresholding; for a user's app, all."""
+    """Return the strategies for the text summary to discuss: all for a user's app, else the first and norm thresholding."""
     if section.cells[0].scenario.app:  # the user chooses among all of them
         return section.strategies
     rows = {cell.group.strategy: cell.scenario.strategy for cell in section.cells}
@@ -119,7 +119,7 @@ def beaten_in_words(section: Section, verdicts: Verdicts, subject: str) -> list[
 
 
 def _with(some: Sequence[Defence], of: Sequence[Defence]) -> str:
-    """Return " with A and B", which names the compressors of ``some`` defences; empty if ``some`` is all of ``of``."""
+    """Return text such as " with A and B" that names the compressors in ``some``, a subset of ``of``; "" if it is all of it."""
     return "" if len(some) == len(of) else f" with {join(defence.compressor for defence in some)}"
 
 

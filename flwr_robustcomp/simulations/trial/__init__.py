@@ -1,4 +1,7 @@
-"""`robustcomp trial`, which tries the plugin on an app: `plan` picks the runs, `diff` patches, `report.trial` judges."""
+"""`robustcomp trial`: run a user's app with and without the plugin, and propose a source diff that adds it.
+
+`plan` chooses the runs, `diff` writes the diff, and `report.trial` judges the results.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The patch that adds the plugin to an app. It only inserts text, so comments and layout stay."""
+"""Build the source diff that adds the plugin to a user's app. It only inserts text, so comments and layout stay."""
 
 from __future__ import annotations
 
@@ -118,7 +118,7 @@ def _around(node: ast.expr | ast.keyword, before: str, after: str) -> list[_Inse
 
 
 def _add_mod(call: ast.Call, mods: ast.expr | None) -> list[_Insertion]:
-    """Return the source edits that put `configured_mod` first in a ClientApp's mods, so that the others see dense weights."""
+    """Return the source edits that make the plugin's mod a ClientApp's first, so that its other mods see dense weights."""
     if isinstance(mods, ast.List):
         return _around(mods.elts[0], f"{_MOD}, ", "") if mods.elts else [(mods.lineno, mods.col_offset + 1, _MOD)]
     if mods is not None:

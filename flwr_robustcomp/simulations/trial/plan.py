@@ -27,14 +27,17 @@ _ATTACKS: list[dict[str, Any]] = [
     {"name": "gradient-ascent", "per": "array"},
     {"name": "hidden-ascent"},
 ]
-"""The attacks of a trial, from crude to subtle.
+"""The attacks that `robustcomp trial` runs, from crude to subtle.
 
 The first reverses and lengthens the update, but passes the norm check. The second is gradient ascent with an honest norm, and
 the third also has honest inner products.
 """
 
 _EVEN = 1.25
-"""The ratio of largest to smallest node size above which a trial also tries weighting by a server-side list of the sizes."""
+"""Nodes count as equal in size if the largest has at most this many times the examples of the smallest.
+
+Otherwise, `robustcomp trial` also tries weighting the nodes by example counts that are configured on the server.
+"""
 
 _UNEQUAL = (
     'The diff sets weighting = "examples", because a roster must name your deployed nodes. That keeps the quality, but '
@@ -75,9 +78,9 @@ class Trial:
         )
 
     def notes(self, requirement: str | None) -> Notes:
-        """Build the patch to the app and any caveat for each plugin configuration, and measure the plugin's import time.
+        """Return the source diff and any caveat for each plugin configuration, and the plugin's measured import time.
 
-        ``requirement`` is the dependency on this package that the patches add, if any.
+        ``requirement`` is the requirement string for this package that the diffs add to the app's dependencies; None adds none.
         """
         notes, sizes = Notes(import_seconds=_import_seconds()), self.facts.examples.values()
         for recipe, scenario in {cell.group.strategy: cell.scenario for cell in self.suite.cells()}.items():
