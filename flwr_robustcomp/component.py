@@ -132,7 +132,7 @@ def build(
 
 
 def with_defaults(registry: Mapping[str, Callable[..., Any]], component: Component) -> dict[str, Any]:
-    """Return a component's name and parameters as a dict, plus its constructor's scalar defaults if it is in ``registry``."""
+    """Return a component's name and parameters as a dict, filling in scalar defaults from its class if ``registry`` has it."""
     table = component.model_dump()
     for parameter in parameters_of(registry[component.name]) if component.name in registry else ():
         name, default = parameter.name, parameter.default
@@ -145,7 +145,7 @@ def with_defaults(registry: Mapping[str, Callable[..., Any]], component: Compone
 
 
 def _whose(parameter: str, kin: Mapping[str, Callable[..., Any]]) -> str:
-    """Return "; it belongs to a, b" for an error message, naming the classes in ``kin`` that take ``parameter``; else ""."""
+    """Return an error message suffix, "; it belongs to a, b", naming the classes in ``kin`` with this parameter; "" if none."""
     owners = [name for name, factory in sorted(kin.items()) if any(known.name == parameter for known in parameters_of(factory))]
     return f"; it belongs to {', '.join(owners)}" if owners else ""
 

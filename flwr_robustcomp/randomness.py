@@ -120,7 +120,7 @@ def _torch_seed(seed: int, purpose: str, round_: int, partition: int) -> int:
 
 @contextmanager
 def sampling_from(sampler: Sampler) -> Iterator[None]:
-    """Temporarily make Flower sample nodes with ``sampler``; no privacy noise comes from it, so it is safe to checkpoint."""
+    """Temporarily make Flower sample nodes with ``sampler``. It draws no privacy noise, so its state is safe to store."""
     before = random.getstate()
     random.setstate(sampler.getstate())
     try:
@@ -200,7 +200,7 @@ def set_global_random_state(state: dict[str, Any]) -> None:
 
 
 def _generator_states(state: object) -> tuple[tuple[Any, ...], tuple[Any, ...]]:
-    """Validate a stored `global_random_state`, which the setters would not; return it as (Python's state, NumPy's state)."""
+    """Validate a stored `global_random_state`; return (Python's state, NumPy's state). Their own setters check too little."""
     match state:
         case {"numpy": ["MT19937", [*keys], position, 0 | 1 as spare, float(cached)]} if (
             len(keys) == 624
@@ -266,7 +266,7 @@ def random_signs(seed: int, round_: int, d: int, *, first: int = 0) -> npt.NDArr
 
 
 def signs_seed(seed: int, round_: int) -> int:
-    """Derive the seed of one round's random signs from the run's: output number ``round_ + 1`` of splitmix64 from ``seed``."""
+    """Derive the seed for a round's random signs: output number ``round_ + 1`` of splitmix64 started at the run's ``seed``."""
     z = seed + (round_ + 1) * int(_GOLDEN) & _MASK
     z = (z ^ z >> 30) * int(_MIX_1) & _MASK
     z = (z ^ z >> 27) * int(_MIX_2) & _MASK

@@ -77,7 +77,7 @@ class Roster:
         return self.sites.get(self.key(node)) or _UNLISTED
 
     def key(self, node: int) -> int | str:
-        """Return the key that a node is listed under (id, partition, fingerprint or name); if unlisted, the key to use."""
+        """Return the key of a node's entry: its id, partition, fingerprint or name. For an unlisted node, the key to add."""
         return node if node in self.sites else (self.keys or {}).get(node, node)
 
     @functools.cached_property
@@ -92,10 +92,10 @@ class Roster:
         return min((site.examples for site in self.sites.values() if site.examples), default=None)
 
     def weight(self, node: int, fallback: float = 0) -> float:
-        """Return a node's aggregation weight: its declared number of examples.
+        """Return a node's aggregation weight: the number of examples that the operator has declared for it.
 
-        If none is declared, use a non-zero ``fallback``, else the smallest declared number, so that being unlisted gains
-        nothing.
+        Without one, use ``fallback`` if it is non-zero. Otherwise use the smallest number declared for any node, so that a node
+        gains nothing by being unlisted.
         """
         declared = self[node].examples
         return (fallback or self.smallest or 1) if declared is None else declared

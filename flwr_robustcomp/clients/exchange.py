@@ -49,8 +49,8 @@ def allow_time_to_save(context: Context) -> None:
 class Exchange:
     """A training request and the node's reply, as a mod sees them after training.
 
-    ``received`` and ``key`` name the model's ArrayRecord in the request and in the reply. ``model`` is the model that the node
-    received, and ``layout`` maps its arrays to the flat update vector.
+    The model's ArrayRecord is named ``received`` in the request and ``key`` in the reply. ``model`` is the model that the node
+    received, and ``layout`` gives the position of each of its arrays in the flat update vector.
     """
 
     message: Message  # the server's request
@@ -161,9 +161,9 @@ class TrainingMod(ABC):
             raise
 
     def exact_arrays(self, exchange: Exchange) -> dict[str, Tensor]:
-        """Return further replied arrays that must bypass compression, such as running statistics that no name pattern matches.
+        """Return the replied arrays, such as running statistics, that need to be sent uncompressed but match no name pattern.
 
-        The result is empty if the mod has no ``uncompressed`` patterns, or if the app replies with an update instead of
+        The result is empty if the mod has no ``uncompressed`` name patterns, or if the app replies with an update instead of
         weights.
         """
         return {name: wire.read_dense(array) for name, array in self._exact(exchange).items()}

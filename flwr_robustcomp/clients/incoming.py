@@ -42,15 +42,15 @@ from flwr_robustcomp.wire.shared import shared_record
 __all__ = ["ARRAYS", "Received", "Unreadable", "receive", "with_arrays", "with_model"]
 
 ARRAYS = "robustcomp.replica.arrays"
-"""Name of the ArrayRecord in `Context.state` with the replica, the node's copy of the model; `HELD` has its version."""
+"""Name of the ArrayRecord in `Context.state` with the node's copy of the global model; the record `HELD` has its version."""
 
 
 @dataclass(frozen=True)
 class Received:
-    """The global model as decoded from the server's message, and what the node should store of it.
+    """The global model as decoded from the server's message, and the records with which the node keeps a copy of it.
 
-    ``key`` names its ArrayRecord. ``kept`` holds the state records with the node's copy of the model, which has version
-    ``held``.
+    ``key`` names the model's ArrayRecord in the message. ``kept`` holds the records to store in `Context.state`, and ``held``
+    is the version of the model in them.
     """
 
     key: str  # of its ArrayRecord in the message
@@ -94,7 +94,10 @@ def with_arrays(message: Message, handle: Callable[[Message], Message]) -> Messa
 
 
 def _marking_errors(handle: Callable[[Message], Message], message: Message) -> Message:
-    """Call ``handle``, and mark any error as raised after decoding the model, so the server does not suspect a missing mod."""
+    """Call ``handle``, and append a note to any error's text that the model had been decoded.
+
+    Without the note, the server would suspect that the node lacks the mod that decodes compressed models.
+    """
     try:
         reply = handle(message)
     except Exception as error:
@@ -153,7 +156,7 @@ def receive(content: RecordDict, state: RecordDict) -> Received | None:
 
 
 def _read_kept(content: RecordDict) -> Received | None:
-    """Read an uncompressed model as the node's new copy of the global model; None if its header is missing or mismatched."""
+    """Read an uncompressed model that the server asks the node to keep; None if it does not ask, or the hash does not match."""
     try:
         header = Header.model_validate_json(str(wire.offer.offered(content, wire.offer.KEEP)))
         arrays = content.array_records[header.key]
@@ -199,7 +202,7 @@ _READERS = {Form.QUANTISED: _read_quantised, Form.REPLICA: _read_replica, Form.D
 
 @dataclass(frozen=True)
 class _Version:
-    """One version of the global model, as ``arrays`` to store and as ``model`` for the app; shared by a process's nodes."""
+    """One version of the global model, shared by all nodes of a process: ``arrays`` for their state, ``model`` for the app."""
 
     arrays: ArrayRecord
     dtypes: tuple[str, ...]
@@ -219,7 +222,7 @@ def _received(header: Header, make: Callable[[], _Version]) -> Received:
 
 
 def _checked(replica: Replica, header: Header) -> _Version:
-    """Check a decoded model against the header's version and hash; return it ready to store and use, or raise `WireError`."""
+    """Verify a decoded model's version and hash against the server's header; return its ArrayRecords, or raise `WireError`."""
     same = replica.digest == header.digest if header.checksum is None else replica.checksum == header.checksum
     if not same or replica.version != header.version:
         got = Held(version=replica.version, digest=replica.digest)
@@ -230,7 +233,7 @@ def _checked(replica: Replica, header: Header) -> _Version:
 
 
 def _held(state: RecordDict) -> Held:
-    """Return the version of the node's copy of the model; `NOTHING` if there is none or its format is unknown (logged)."""
+    """Return the version of the node's copy of the model; `NOTHING` if it has none, or one in an unknown format."""
     if HELD not in state:
         return NOTHING
     try:

@@ -106,7 +106,7 @@ def through_old_api(
 
 
 class _AsItIs(Exception):
-    """Raised to carry an old-API client's failed reply past the mod unchanged; `through_old_api` always catches it."""
+    """An exception that carries an old-API client's failed reply out to `through_old_api`, so that the mod cannot alter it."""
 
     def __init__(self, reply: Message) -> None:
         super().__init__()

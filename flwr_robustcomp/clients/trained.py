@@ -50,7 +50,8 @@ class Trained:
     def taken(cls, exchange: Exchange, reply: Reply, exact: dict[str, Array], *, clipped: bool) -> Self:
         """Move the model's arrays out of the reply, and group them by how they will be sent; ``exact`` ones go uncompressed.
 
-        If the update is to be ``clipped``, tied weights are not detected: the server's copy of an array could raise the norm.
+        ``clipped`` says that the update's norm must stay within a bound. Tied weights are then treated as separate arrays,
+        since the server would copy one's update to the other and so raise the norm.
         """
         layout, model, arrays = exchange.layout, exchange.values, exchange.take()
         for name in exact:
@@ -70,9 +71,10 @@ class Trained:
         return spared | replaced_arrays((name, *self._values(slot)) for name, slot in moved.items())
 
     def prepare(self, spans: Sequence[Span], *, feedback: bool) -> Sequence[Span]:
-        """Adapt the `Arraywise` compressors of the update's slices (``spans``) to this reply; other compressors are unchanged.
+        """Return ``spans``, the separately compressed slices of the update, with their compressors adapted to this reply.
 
-        Each is told which arrays to send unquantised, and whether error ``feedback`` is in use.
+        Only `Arraywise` compressors change: each is told which arrays to send unquantised, and whether error ``feedback`` is
+        on.
         """
         if not any(isinstance(span.compressor, Arraywise) for span in spans):
             return spans
@@ -90,7 +92,7 @@ class Trained:
     def take_update(self, slots: Sequence[Slot], out: Values, *, keep_range: bool) -> None:
         """Write the update of the consecutive arrays ``slots`` into the zeroed vector ``out``, and free the replied arrays.
 
-        With ``keep_range``, rounding the update cannot turn a positive weight of a non-negative array into zero.
+        With ``keep_range``, an array without negative weights keeps its positive weights above zero when the update is rounded.
         """
         for slot in reversed(slots):  # malloc gives memory back from the end of its heap
             if slot.name in self.arrays:
@@ -112,7 +114,7 @@ class Trained:
 
 
 def _keep_positive(x: Values, before: Values, after: Values, dtype: str) -> None:
-    """Reduce the update x in place where rounding to ``dtype`` would make before - x zero, although ``after`` is positive."""
+    """Shrink the update x = before - after in place where rounding it to ``dtype`` would make a positive new weight zero."""
     lost = np.flatnonzero((after > 0) & (rounded(x, dtype) >= before))
     if dtype == "bfloat16":
         limits = torch.from_numpy(before[lost]).bfloat16()

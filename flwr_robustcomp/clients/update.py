@@ -110,7 +110,10 @@ def read_update(
 
 
 def write_update(out: Values, before: Values, after: Values, reply: Reply) -> None:
-    """Write one array's update to ``out``: before - after, or ``after`` if that is the update. Unchanged NaN or inf gives 0."""
+    """Write one array's update to ``out``: before - after, or ``after`` itself if the app replies with updates.
+
+    With weights, an unchanged array or an unchanged infinite entry gives 0, not NaN.
+    """
     out = out.reshape(before.shape)
     if reply == "update":
         out[...] = after
@@ -125,7 +128,7 @@ def write_update(out: Values, before: Values, after: Values, reply: Reply) -> No
 
 
 def replied_values(array: Array, slot: Slot) -> Values:
-    """Read a replied array in the dtype of the model's array ``slot``; raise if the shape differs or an integer changes."""
+    """Read a replied array in the dtype of the model's array ``slot``; raise for a wrong shape or a lossy integer cast."""
     try:
         stored = npy.read(array, slot.sides)
         values = stored.values
@@ -162,9 +165,10 @@ def read_exact(layout: Layout, model: Mapping[str, Values], arrays: Mapping[str,
 
 
 def tied_arrays(layout: Layout, model: Mapping[str, Values], arrays: Mapping[str, Array]) -> dict[str, str]:
-    """Detect tied weights: map each array that training changed to an earlier array that it equals both before and after.
+    """Detect tied weights; return {name of an array: name of the earlier array that it is tied to}.
 
-    Equality in the model alone proves nothing: cloned layers and target networks start equal, too.
+    Two arrays are tied if training changed them and they are equal both before and after. Equality before training proves
+    nothing: cloned layers and target networks start equal, too.
     """
     sources: dict[tuple[tuple[int, ...], str, bytes], list[str]] = {}
     tied = {}
@@ -210,7 +214,7 @@ def packed_names(arrays: ArrayRecord, layout: Layout) -> list[str]:
 def packed_update(arrays: ArrayRecord, names: Sequence[str], layout: Layout) -> tuple[Tensor, list[tuple[Compressor, Payload]]]:
     """Decompress a reply's named Arrays; return the flat update, shape (d,), and each Array's compressor and payload.
 
-    The compressors are returned in their variant that keeps zeros exact (`keeping_zeros`), which every server accepts.
+    The compressors are wrapped so that all-zero arrays and rows stay zero (`keeping_zeros`); every server accepts that format.
     """
     packed = []
     for name in names:

@@ -179,7 +179,10 @@ def sent_again(message: Message, content: RecordDict) -> Message:
 
 
 def answering(reply: Message, first: Mapping[str, Metadata]) -> Message:
-    """Relabel a reply to a resent message as one to the original, in place; ``first`` maps resent ids to original metadata."""
+    """Make a reply to a resent message look like a reply to the original message, in place; return the reply.
+
+    ``first`` maps the id of each resent message to the metadata of its original.
+    """
     if (asked := first.get(reply.metadata.reply_to_message_id)) is not None:
         reply.metadata.__dict__["_reply_to_message_id"] = asked.message_id
     return reply

@@ -48,7 +48,7 @@ _UNAVAILABLE, _OFFLINE = 4, 5
 """Flower's error codes for an unavailable reply and an unavailable node."""
 
 _AT_ONCE = 256
-"""The most message objects to download per call. Flower keeps a task for each, and listing one costs a node just 64 bytes."""
+"""The most objects of a reply to download in one call. Flower creates a task for each, and a node can cheaply list many."""
 
 _PAUSE, _RATE = 0.5, 100
 """The polling interval in seconds for an object that is still uploading, and the limit of polls per second over all nodes.
@@ -59,7 +59,10 @@ _PIECE = f"{ArrayChunk.__qualname__} ".encode()
 
 
 class Most(NamedTuple):
-    """Size limits of a reply in bytes: ``total``, and ``besides`` for non-array data, which grows up to 30-fold in memory."""
+    """Size limits of a reply in bytes: ``total`` for all of it, and ``besides`` for the data outside its arrays.
+
+    The latter has its own limit because it grows up to 30-fold when it is parsed.
+    """
 
     total: float = math.inf
     besides: float = math.inf
@@ -85,7 +88,7 @@ class Announced:
         threading.Thread(target=self._download, name="reply", daemon=True).start()
 
     def wait(self, most: float) -> bool:
-        """Wait up to ``most`` seconds until the download ends or stalls on data that the node has yet to upload; else False."""
+        """Wait up to ``most`` seconds; return whether the download has ended, or is waiting for the node to upload more."""
         return self._told.wait(most)
 
     def message(self) -> Message | None:
@@ -146,9 +149,10 @@ class Announced:
 
 
 def _array_bytes(content: bytes, contents: Mapping[str, bytes]) -> int:
-    """Return the bytes that a serialised Flower Array takes once assembled from its chunks; 0 if ``content`` is no Array.
+    """Return the size in bytes of a serialised Flower Array once its chunks are joined; 0 if ``content`` is no Array.
 
-    ``contents`` holds the downloaded objects by id. An Array can list one chunk many times, and so far exceed its download.
+    ``contents`` holds the downloaded objects by id. An Array can list a chunk many times, so it can be larger than its
+    download.
     """
     kind, pieces, _ = get_object_head_values_from_object_content(content)
     if kind != Array.__qualname__:
@@ -166,7 +170,7 @@ def _lost(error: Exception, request: Metadata) -> Message:
 
 
 class _Question:
-    """A proxy for a Grid's SuperLink client that records which replies are ready, but tells the Grid of none to download."""
+    """A proxy for a Grid's SuperLink client that keeps the list of ready replies from the Grid, so the Grid downloads none."""
 
     def __init__(self, client: Any) -> None:
         self._client = client

@@ -30,7 +30,7 @@ class Bundled(SentAs):
     """An ArrayRecord that Flower sends as one Array (a bundle), while mods and Grid wrappers still see the separate arrays."""
 
     def sent(self) -> ArrayRecord:
-        """Return the record to send, with all arrays joined into one; cached until they change, as Flower asks often."""
+        """Return the record to send, with all arrays joined into one. It is cached until an array changes."""
         entries, kept = bundle.entries_of(self), vars(self)
         if kept.get("_entries") != entries:
             kept.update(_entries=entries, _bundle=bundle.write(entries))
@@ -64,8 +64,9 @@ def bundled(content: RecordDict, made: dict[int, ArrayRecord] | None = None) -> 
 def offering(contents: Sequence[tuple[RecordDict, bool]]) -> list[RecordDict]:
     """Return the server's outgoing contents, each announcing that the server reads bundles (many Arrays sent as one).
 
-    A content that is paired with True is also bundled itself, unless it is uncompressed and shares most of its bytes with
-    others, as per-node models with a common backbone do: Flower uploads equal arrays only once. Shared contents stay shared.
+    The bool beside each content says whether to bundle that content too. Uncompressed models that share most of their bytes,
+    such as per-node models with a common backbone, are never bundled, because Flower uploads equal arrays only once. A content
+    that several messages share remains one object.
     """
     dense = {
         id(r): r for content, wanted in contents if wanted and HEADER not in content for r in content.array_records.values()

@@ -56,7 +56,7 @@ NORM_METRIC = f"{wire.NORM_RECORD}.reported."
 """Prefix of the metric in which a client reports its update's norm under the old API, which drops unknown records."""
 
 EXACT_METRIC = f"{wire.exact.RECORD}."
-"""Prefix of the metrics that list a reply's uncompressed and tied arrays under the old API, which drops unknown records."""
+"""Prefix of the metrics that list a reply's uncompressed arrays and tied weights; the old API would drop an extra record."""
 
 STYPES_METRIC = f"{wire.NORM_RECORD}.stypes"
 """The metric that lists the ``stype`` of each Array in a reply, because the old API keeps only the first."""

@@ -53,7 +53,7 @@ _METRICS = ("train_metrics_aggr_fn", "evaluate_metrics_aggr_fn")
 _OLD_OPTIONS = ("initial_parameters", "evaluate_fn", "on_fit_config_fn", "on_evaluate_config_fn")
 
 _PRIVATE = {"filters": "norm", "length_screen": 0}
-"""Defence defaults under differential privacy: only the norm filter bounds one client's effect by the clipping norm."""
+"""Strategy defaults under differential privacy: only the norm filter runs, as others could amplify one client's effect."""
 
 _PRIVATE_ALWAYS = ("trim", "seed", "radius", "norm", "norm_order", "roster", "step_size")
 _PRIVATE_WITH = {"filters": ("norm", ""), "length_screen": (0,), "rule": ("mean",), "weighting": ("equal",)}
@@ -118,7 +118,7 @@ def check_stock(strategy: Any) -> None:
 
 
 def optimiser_of(stock: Any) -> ServerStep | None:
-    """Return the server optimiser that equals an unmodified FedAvgM's, FedAdam's, FedAdagrad's or FedYogi's; else None."""
+    """Return this package's equivalent of the optimiser in an unmodified FedAvgM, FedAdam, FedAdagrad or FedYogi; else None."""
     name = flower_ancestors(stock)[0] if _is_plain(stock, _MEANS) else None
     if name == "FedAvgM":
         return Momentum(stock.server_learning_rate, stock.server_momentum)
@@ -206,7 +206,7 @@ def _voiding_privacy(strategy: Any, settings: Settings, options: Mapping[str, An
 
 
 def _with_options(stock: Any, options: Mapping[str, Any]) -> Any:
-    """Return a copy of a Flower strategy with ``options`` overridden; these use the new API's names."""
+    """Return a copy of a Flower strategy with ``options`` set as attributes, renamed from the new API to the old if needed."""
     names = SAMPLING if isinstance(stock, OldApiStrategy) else {}
     other = copy.copy(stock)
     vars(other).update({names.get(name, name): value for name, value in options.items()})
@@ -215,7 +215,10 @@ def _with_options(stock: Any, options: Mapping[str, Any]) -> Any:
 
 
 def _fitted(settings: Settings, strategy: Any, core: Any) -> Settings:
-    """Return the settings with defaults that keep ``strategy``'s privacy or robustness guarantee; ``core`` is it unwrapped."""
+    """Return the settings with defence defaults that preserve the differential privacy or robust rule of the app's strategy.
+
+    ``core`` is ``strategy`` without its wrappers.
+    """
     name, params, defaults = settings.strategy.name, settings.strategy.params, dict[str, Any]()
     if is_private(strategy):
         defaults = _PRIVATE

@@ -62,7 +62,7 @@ class LazyTensors(Mapping[str, "Tensor"]):
 
 
 def stored_bytes(record: ArrayRecord) -> dict[str, bytes]:
-    """Return each Array's bytes by name, without a copy; they are immutable, so the same object means the same values."""
+    """Return each Array's bytes by name, without a copy. Bytes are immutable, so callers can detect changes by identity."""
     return {name: array.data for name, array in record.items()}
 
 
@@ -74,7 +74,10 @@ def for_numpy(tensors: Mapping[str, Tensor]) -> npy.DenseModel:
 
 
 class LazyArray(Array):
-    """A dense Array shaped as ``like``, serialised on access from ``read()``, which must widen bfloat16 to float32."""
+    """A dense Array that gets its values from ``read()``, and serialises them, only when they are accessed.
+
+    ``like`` gives the shape and dtype. If it is bfloat16, ``read()`` must return float32.
+    """
 
     _read: Callable[[], Tensor]
 

@@ -26,7 +26,7 @@ RECORD = "robustcomp.buffers"
 
 
 def array_name(position: int) -> str:
-    """Return the name under which a reply sends the array at ``position`` in its list of arrays that bypass compression."""
+    """Return the Array name for one of the arrays that a reply sends uncompressed; ``position`` is its index among them."""
     return f"robustcomp.exact.{position}"
 
 

@@ -13,10 +13,10 @@ from flwr.app import ConfigRecord, RecordDict
 __all__ = ["BUNDLES", "KEEP", "READS", "RESUMED", "ROUND_RECORD", "TRAINING", "offered", "reads", "with_offer", "withdraw"]
 
 ROUND_RECORD = "robustcomp.round"
-"""Name of the ConfigRecord with the server's metadata for the mods: supported formats and, if missing elsewhere, the round."""
+"""Name of the ConfigRecord in which the server tells the mods its supported formats, and the round if the config lacks it."""
 
 READS = "robustcomp.reads"
-"""Key in the server's message: the comma-separated Array stypes that it can decode, besides the `Drive` compressor's."""
+"""Key in the server's message that lists the Array stypes it can decode, comma-separated; `Drive`'s stype is implied."""
 
 TRAINING = "robustcomp.training"
 """Key in the server's message: how often this run has restarted training with another model; omitted if never."""
@@ -25,14 +25,17 @@ RESUMED = "robustcomp.resumed"
 """Key in the server's message: present if this run continues an earlier run's training, at a round after the first."""
 
 KEEP = "robustcomp.keep"
-"""Key in the server's message: keep this uncompressed model as the base for later differences. Holds a `Header` as JSON."""
+"""Key by which the server asks a node to keep this uncompressed model, so that later messages can send only differences.
+
+Its value is the model's `Header` (version and hash) as JSON.
+"""
 
 BUNDLES = "robustcomp.bundles"
 """Key in the server's message: the version of the `bundle` format (many Arrays sent as one) that the server can read."""
 
 
 def with_offer(content: RecordDict, offer: Mapping[str, str | int]) -> RecordDict:
-    """Return a copy of a message's content with ``offer`` merged into the record of the server's metadata for the mods."""
+    """Return a copy of a message's content with the keys of ``offer`` added to the server's metadata record for client mods."""
     return RecordDict({**content, ROUND_RECORD: ConfigRecord({**content.config_records.get(ROUND_RECORD, {}), **offer})})
 
 

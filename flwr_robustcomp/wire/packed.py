@@ -74,7 +74,7 @@ def packed_fields(payload: Payload, compressor: Compressor) -> tuple[str, tuple[
 
 
 def pack_values(x: Floats, dtype: str, compressor: Arraywise) -> Array:
-    """Compress a NumPy vector into a Flower Array without importing torch; the bytes equal those for a tensor of ``dtype``."""
+    """Compress a NumPy vector into a Flower Array without importing torch, to the same bytes as for a tensor of ``dtype``."""
     scalars, body = compressor.encode_values(x, dtype)
     return Array(dtype, x.shape, stype_of(compressor), struct.pack(compressor.header, *scalars) + body)
 
@@ -116,7 +116,7 @@ class PackedReader:
 
     @functools.cached_property
     def _others(self) -> dict[str, PackedReader]:
-        """Readers, by stype, for the other compressors whose payloads the configured one accepts; first access imports them."""
+        """Readers, by stype, for other compressors' formats that this reader also accepts; built on first access."""
         readers = [PackedReader(other, self.shape, self.dtype) for other in self.compressor.other_forms]
         return {stype: reader for reader in readers for stype in reader._versions}
 
@@ -137,7 +137,7 @@ class PackedReader:
         return largest if self.compressor.exact_size else self._header.size, largest
 
     def _older_sizes(self, data: bytes) -> tuple[int, int]:
-        """Return the (minimum, maximum) valid size in bytes of a payload in an older format, whose defaults may differ."""
+        """Return the (minimum, maximum) valid size in bytes of an older-format payload, given the parameters in its header."""
         if len(data) < self._header.size or "+" in self.compressor.codec:  # a composed codec checks the length of each part
             return self._header.size, self._sizes[1]
         return PackedReader(self.compressor.writer_of(self._header.unpack_from(data)), self.shape, self.dtype)._sizes
@@ -185,9 +185,9 @@ class PackedReader:
 
 
 def _without_low_rank_frame(array: Array) -> Array:
-    """Convert an Array of the legacy stype ``low-rank+<codec>/1`` to one of ``low-rank`` or ``<codec>``; others are unchanged.
+    """Convert an Array of the legacy stype ``low-rank+<codec>/1`` to stype ``low-rank`` or ``<codec>``; others are unchanged.
 
-    That version's header has a fifth byte: 1 before the factors of a matrix, 0 before a payload of the inner codec.
+    The fifth byte of the legacy header decides which: 1 means that low-rank factors follow, 0 that a ``<codec>`` payload does.
     """
     if not (array.stype.startswith(_FRAMED) and array.stype.endswith("/1")):
         return array

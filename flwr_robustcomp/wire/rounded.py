@@ -23,7 +23,10 @@ STYPE = "robustcomp/rounded/1"
 
 
 class Kind(IntEnum):
-    """What a downlink Array holds: rounded values, an order to round the node's own copy, or the bits that rounding dropped."""
+    """What an Array of the rounding downlink codec carries.
+
+    Rounded values; or no data, to make the node round its own copy; or the low bits that make a rounded copy exact again.
+    """
 
     VALUES = 0
     ROUND = 1  # no data: the node rounds its current array
@@ -31,7 +34,7 @@ class Kind(IntEnum):
 
 
 def nearest(values: Values) -> Values:
-    """Round values to float32 and then to seven significant bits, ties away from zero; an all-bfloat16 array is unchanged."""
+    """Round values to float32 and then to seven significant bits, ties away from zero, unless all of them fit in bfloat16."""
     with np.errstate(over="ignore"):
         bits = values.astype(np.float32).view(np.uint32)
     if bits.astype(np.uint16).any():

@@ -61,5 +61,5 @@ def shared_arrays(tensors: Mapping[str, Tensor]) -> ArrayRecord:
 
 
 def shared_record(arrays: ArrayRecord) -> ArrayRecord:
-    """Wrap a record's Arrays so that equal ones share memory once unpickled; deployed nodes never pay for that hashing."""
+    """Wrap a record's Arrays so that equal ones share memory once unpickled. Only unpickling, as in simulation, hashes them."""
     return record_of((name, SharedArray(a.dtype, tuple(a.shape), a.stype, a.data)) for name, a in arrays.items())

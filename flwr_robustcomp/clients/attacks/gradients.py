@@ -141,7 +141,7 @@ class FewWeights(UpdateAttack):
         self.count = count
 
     def transform(self, x: Tensor, rng: np.random.Generator) -> Tensor:
-        """Return an update with the norm of x that increases only the last ``count`` weights at which x is non-zero."""
+        """Return an update with the norm of x that only raises ``count`` weights: those at the last non-zero entries of x."""
         direction = torch.zeros_like(x)
         direction[x.nonzero()[-self.count :]] = -1
         return with_length_of(direction, x)
@@ -165,7 +165,10 @@ def _collected(train: Callable[[], object]) -> list[tuple[Tensor, Tensor]]:
 
 
 def _laid_out(gradients: Sequence[tuple[Tensor, Tensor]], exchange: Exchange, x: Tensor) -> Tensor:
-    """Flatten gradients in the order of the update x, matching parameters to the model's arrays by value; x if none match."""
+    """Flatten (parameter, gradient) pairs into a vector ordered like the update x.
+
+    Each parameter is located by finding the model's array with equal values. If no parameter is found, x is returned.
+    """
     flat, trained = torch.zeros_like(x), [slot for slot in exchange.layout.compressed if x[slot.start : slot.stop].any()]
     for parameter, gradient in gradients:
         matches = (slot for slot in trained if torch.equal(exchange.model[slot.name].to(parameter.dtype), parameter))

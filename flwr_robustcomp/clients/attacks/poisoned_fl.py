@@ -22,7 +22,7 @@ __all__ = ["PoisonedFL"]
 _RECORD = "poisoned-fl"
 _DECAY, _SMALLEST_FACTOR = 0.7, 0.5
 _Z = 2.326
-"""The normal quantile at 99 %."""
+"""The standard normal quantile at 99 %, for testing whether the model has moved in the direction of the attack's signs."""
 
 
 class PoisonedFL(UpdateAttack):
@@ -70,7 +70,7 @@ class PoisonedFL(UpdateAttack):
         return x.abs_().mul_(torch.from_numpy(2 * rng.integers(2, size=len(x), dtype=np.int8) - 1))
 
     def rewrite(self, exchange: Exchange, context: Context) -> None:
-        """Replace the update by a malicious one; store it, the model and the attack's scale factor for the next round."""
+        """Replace the update by a malicious one. Keep that update, the model and the attack's scale for the next round."""
         model, kept = exchange.layout.flatten(exchange.model), context.state.array_records.get(_RECORD)
         last = {} if kept is None else wire.from_arrays(kept)
         state = {"anchor": model, "factor": torch.tensor(float(self.factor))} | last | {"model": model}

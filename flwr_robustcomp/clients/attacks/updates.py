@@ -84,7 +84,7 @@ class UpdateAttack(Attack, TrainingMod):
         self.replace(exchange, context, self.transform)
 
     def replace(self, exchange: Exchange, context: Context, transform: _Transform) -> None:
-        """Replace the reply's update, dense or compressed, by ``transform`` of it."""
+        """Apply ``transform`` to the update in the reply, in place, whether the reply is dense or already compressed."""
         layout, model, arrays = exchange.layout, exchange.model, exchange.arrays
         rng = self.generator(seed_of(context, self.seed), round_of(exchange.message), partition_of(context))
         if packed := packed_names(arrays, layout):

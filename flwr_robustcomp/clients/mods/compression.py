@@ -205,7 +205,7 @@ class CompressionMod(TrainingMod):
 
     @property
     def _subclassed(self) -> bool:
-        """Whether this mod is of a subclass, which may override methods on tensors and so cannot use NumPy alone."""
+        """Whether this mod is an instance of a subclass. Its overrides may need tensors, so the torch-free path is skipped."""
         return type(self) is not CompressionMod
 
     def _tensors(self, model: ArrayRecord) -> Mapping[str, Tensor]:
@@ -242,7 +242,7 @@ class CompressionMod(TrainingMod):
         return plan
 
     def _encode(self, trained: Trained, plan: _Plan, index: int) -> _Encoded:
-        """Compress the update of one group of arrays after any error feedback, clipping, or subtracting the EF21 estimate."""
+        """Compress the update of the ``index``-th group of arrays, applying error feedback, clipping and EF21 as configured."""
         part, exchange = plan.parts[index], trained.exchange
         buffer = VectorBuffer(part.stop - part.start, working_name(exchange.layout.dtype_name))
         trained.take_update(part.slots, buffer.view(), keep_range=any(isinstance(s.compressor, Arraywise) for s in part.spans))
@@ -338,7 +338,7 @@ def _encode_without_torch(trained: Trained, compressor: Arraywise) -> Array:
 
 @dataclass
 class _Plan:
-    """How to compress one reply: the groups of arrays, the clipping norm, the generator, and the EF21 estimate or residuals."""
+    """The inputs for compressing one reply: its arrays in groups, clipping norm, generator, and EF21 estimate or residuals."""
 
     parts: Sequence[Part]
     bound: float | None
@@ -351,7 +351,8 @@ class _Plan:
 class _Encoded:
     """The compressed update of one group of arrays, with its new error feedback residual.
 
-    ``norms`` and ``deltas`` hold the norm and the compression quality, if reported; the group is then the whole model.
+    ``norms`` and ``deltas`` hold the update's norm and the measured contraction factor, if the mod reports them. In that case
+    all of the model's arrays form one group.
     """
 
     arrays: dict[str, Array]
@@ -361,7 +362,7 @@ class _Encoded:
 
 
 def _store(out: Tensor, residual: Tensor, held: Tensor | None) -> None:
-    """Write the new error feedback residual to ``out``, plus ``held``, the old residual of arrays that did not change."""
+    """Set ``out`` to the new error feedback residual plus ``held``, the old residual of any arrays that were not trained."""
     if residual.data_ptr() != out.data_ptr():
         out.copy_(residual)
     if held is not None:

@@ -114,7 +114,7 @@ class ClientSettings(BaseModel):
 
 
 def _with_own_downlink(fields: Any) -> Any:
-    """Make raw settings send the model uncompressed by default if their uplink compressor is not the default ``arraywise``."""
+    """Make ``downlink`` default to "dense" in unvalidated settings that choose a compressor other than ``arraywise``."""
     compressor = fields.get("compressor") if isinstance(fields, Mapping) else None
     name = compressor.get("name") if isinstance(compressor, Mapping) else getattr(compressor, "name", compressor)
     return fields if name in (None, "arraywise") else {"downlink": "dense", **fields}

@@ -150,7 +150,7 @@ class LocalPrivacy(TrainingMod):
             exchange.answer.content[key] = wire.to_arrays(tensors)
 
     def _spend(self, context: Context) -> None:
-        """Charge one reply to the privacy budget in the node's state and, with a state folder, in a file that outlasts runs."""
+        """Charge one reply to the privacy budget. Count it in `Context.state`, and in a file if a folder is configured."""
         counted = self.counted(context.state)
         earlier = cast(int, counted["replies"]) - 1
         if self.deviation and (folder := OPEN_FOLDER.get()) is not None:
@@ -161,7 +161,7 @@ class LocalPrivacy(TrainingMod):
         context.state[self.record] = counted
 
     def counted(self, state: RecordDict) -> ConfigRecord:
-        """Return the node's reply counter plus one, as a record to store; `ConfigurationError` if the budget is spent."""
+        """Return a record with the node's number of replies plus one; `ConfigurationError` if its privacy budget is spent."""
         kept = state.config_records.get(self.record)
         given = 0 if kept is None else kept.get("replies")
         if not isinstance(given, int) or not 0 <= given < self.replies:

@@ -150,7 +150,7 @@ class PAGE(TrainingMod):
         _keep(dense_update(exchange.layout, exchange.model, exchange.arrays, self.reply)[0], exchange, context)
 
     def _is_full(self, message: Message, context: Context) -> bool:
-        """Draw whether this round uses the full batch; always true without a round number, which seeds the draw."""
+        """Decide at random, seeded by the round number, whether to use the full batch; True if the request has no round."""
         round_ = round_of(message)
         return not round_ or generator(seed_of(context, self.seed), "page", round_=round_).random() < self.probability
 

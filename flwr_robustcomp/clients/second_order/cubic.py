@@ -16,7 +16,7 @@ from flwr_robustcomp.randomness import generator
 __all__ = ["check_smoothness", "cubic_direction", "cubic_weights", "krylov"]
 
 _NOISE = 100
-"""A vector counts as linearly dependent if orthogonalisation shrinks it to this many machine epsilons of its norm."""
+"""A vector counts as linearly dependent if orthogonalisation leaves at most this many machine epsilons times its norm."""
 
 
 def krylov(gradient: Tensor, product: Product, products: int) -> tuple[Tensor, Tensor]:
@@ -141,7 +141,10 @@ def check_smoothness(smoothness: float) -> None:
 
 
 def _minimiser(gradient: Tensor, hessian: Tensor, smoothness: float) -> tuple[Tensor, Tensor]:
-    """Return (p, v) such that p + v and p - v both minimise the cubic-regularised Newton model; v is 0 except at saddles."""
+    """Minimise the cubic-regularised second-order expansion of the loss; return (p, v), where the minimisers are p +- v.
+
+    v is zero unless the gradient is orthogonal to the direction of most negative curvature, as at a saddle point.
+    """
     if not (gradient.isfinite().all() and hessian.isfinite().all()):
         return torch.full_like(gradient, math.nan), torch.zeros_like(gradient)
     eigenvalues, vectors = torch.linalg.eigh(hessian)

@@ -16,7 +16,7 @@ from flwr_robustcomp.flower.supernode import flower_home, supernode_address
 __all__ = ["SMALLEST", "clean_up", "count_loss", "default_folder"]
 
 SMALLEST = 1 << 20
-"""The size in bytes from which a state record goes into a file in the default folder. Flower copies smaller ones quickly."""
+"""State records of at least this many bytes are stored as files in the default folder; Flower copies smaller ones quickly."""
 
 _LOSSES = "robustcomp.folder-losses"
 """Name of the ConfigRecord that counts consecutive messages for which the node's state files were missing."""
@@ -42,7 +42,10 @@ def default_folder(state: RecordDict) -> Path | None:
 
 
 def count_loss(state: RecordDict, *, lost: bool) -> None:
-    """Count consecutive messages whose state files were ``lost``, as when each runs in a new container; reset otherwise."""
+    """Count, in the node's state, the consecutive messages at which its state files were missing; reset unless ``lost``.
+
+    Files go missing when, for example, each message is handled in a new container.
+    """
     if not lost:
         state.pop(_LOSSES, None)
         return

@@ -23,19 +23,19 @@ if TYPE_CHECKING:
 __all__ = ["FORMED", "KEPT", "SENT", "KeptEstimate"]
 
 KEPT = NodeVector("robustcomp.estimate", "g", "Estimate")
-"""The state entry for the EF21 estimate g that the server had at its last request."""
+"""Where a node stores its copy of the server's EF21 estimate g, as it was at the server's last request."""
 
 FORMED = NodeVector("robustcomp.estimate.formed", "h", "Last update")
-"""The state entry for h, the node's previous update. Only EF21 with an unbiased compressor (as in DASHA) needs it."""
+"""Where a node stores its previous update h. Only EF21 with an unbiased compressor (as in DASHA) needs it."""
 
 SENT = "robustcomp.estimate.sent"
 """Name of the ArrayRecord in `Context.state` with the last compressed update sent, from which the EF21 estimate is rebuilt."""
 
 _SENT_BEFORE = "robustcomp.estimate.sent-before"
-"""Name of the ArrayRecord in `Context.state` with the second-to-last compressed update, which the server may use late."""
+"""Name of the ArrayRecord in `Context.state` with the node's second-to-last payload, in case the server applies it late."""
 
 _ROUND = ".round"
-"""Suffix that turns the name of a stored compressed update into that of the record with the round in which it was sent."""
+"""Name suffix of the state record that says in which round a stored compressed update was sent."""
 
 
 class _Sent(TypedRecord):
@@ -83,7 +83,11 @@ class KeptEstimate:
 
     @classmethod
     def agreed(cls, message: Message, state: RecordDict, packing: Packing, layout: Layout, parts: Sequence[Part]) -> Self:
-        """Rebuild the EF21 estimate whose digest the server sent, or zeros, split by array group; ``state`` is only read."""
+        """Rebuild the server's EF21 estimate from the node's ``state``, which is only read.
+
+        The request identifies the estimate by its hash; if nothing matches, it is all zeros. The result has one piece for each
+        group of arrays in ``parts``.
+        """
         asked, partly = Estimate.told_by(message), [_mended_in_part(part) for part in parts]
         if asked is None or not asked.digest:
             return cls(None, Estimate(), partly)
@@ -116,7 +120,7 @@ class KeptEstimate:
         return x
 
     def keep(self, sent: Mapping[str, Array], round_: int, content: RecordDict, state: RecordDict) -> None:
-        """Add the EF21 estimate's digest to the reply's ``content``; store the estimate and ``sent`` payload in ``state``."""
+        """Add the EF21 estimate's hash to the reply's ``content``; store the estimate and compressed update in ``state``."""
         content[ESTIMATE] = self.name.record()
         for vector, parts in ((KEPT, self.parts), (FORMED, self.formed)):
             state.pop(vector.record, None)
@@ -137,7 +141,10 @@ def _mended_in_part(part: Part) -> list[tuple[slice, float]]:
 def _after(
     before: Sequence[Tensor] | None, state: RecordDict, reply: str, packing: Packing, layout: Layout, parts: Sequence[Part]
 ) -> Sequence[Tensor] | None:
-    """Return the EF21 estimate ``before`` plus the compressed update ``state[reply]``; None if it is missing or unreadable."""
+    """Return the EF21 estimate ``before`` plus the compressed update stored as ``state[reply]``, or None if that is unreadable.
+
+    Estimates have one piece for each group of arrays in ``parts``. ``before`` is None for zeros. A missing update gives None.
+    """
     arrays = state.get(reply)
     if not isinstance(arrays, ArrayRecord):
         return None

@@ -135,19 +135,19 @@ SETTING = "robustcomp.state_folder"
 """The key in a SuperNode's ``--node-config`` that sets the state folder."""
 
 OPEN_FOLDER: ContextVar[Path | None] = ContextVar("state_folder", default=None)
-"""The configured folder for state files while a message is handled; inner mods no longer find it in the node config."""
+"""The node's configured folder for state files, set while a message is handled; inner mods cannot see that config key."""
 
 _INSIDE: ContextVar[bool] = ContextVar("inside_state_folder", default=False)
 
 _FORMAT = 1
 _FORMAT_FILE = "robustcomp.format-"
-"""Name prefix of an empty marker file that ends in the state folder's format version; without one, the version is 1."""
+"""An empty file named with this prefix and a number marks the format version of a node's state folder; 1 if there is none."""
 
 _FILED = ".file"
-"""Suffix for a state record's name; the entry under the longer name describes the file that holds the record's bytes."""
+"""If a state record's data is stored in a file, the entry that describes the file has the record's name plus this suffix."""
 
 _OURS = re.compile(r"robustcomp\.([a-z.-]+)")
-"""Matches the names of this package's state records, which may be stored in files. The group becomes part of the file name."""
+"""Matches the names of this package's state records. If a record is stored in a file, the captured part names the file."""
 
 T = TypeVar("T")
 
@@ -255,7 +255,7 @@ class _Files:
     node: int
     run: int
     begins: bool
-    """Whether this package has stored nothing in the node's state yet, so that files of other runs can be deleted."""
+    """Whether the node's state holds nothing from this package yet. If so, files of other runs can be deleted."""
     smallest: int
     """The minimum size in bytes of a record that is stored in a file."""
 
@@ -311,13 +311,13 @@ class _Files:
         return kept
 
     def _remove(self, name: str, filed: Filed) -> None:
-        """Delete the current and the previous file of a record that has left the state, since no later write may clear them."""
+        """Delete the last two file versions of a record removed from the node's state, so that they are not left behind."""
         for version in (filed.version - 1, filed.version):
             with contextlib.suppress(OSError):
                 (cast("Path", self.folder) / self.name(name, version)).unlink()
 
     def _clear(self, folder: Path, before: Mapping[str, Filed]) -> None:
-        """Delete this node's files that its state does not refer to; at the start of a run, those of other runs too."""
+        """Delete this node's files that its state no longer refers to. At the start of a run, also those of other runs."""
         named = {self.name(name, filed.version) for name, filed in before.items()}
         for path in folder.glob(f"robustcomp-{self.node}-*" if self.begins else f"{self._prefix}*"):
             if path.name not in named:

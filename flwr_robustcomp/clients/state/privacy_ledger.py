@@ -15,7 +15,7 @@ from flwr_robustcomp.errors import ConfigurationError
 __all__ = ["ledger_path", "spend"]
 
 _FORMAT = 1
-"""The format version of the file of spent privacy budget, its first line ``format 1``. Files without it stay valid."""
+"""The format version of the file that records a node's spent privacy budget. Files that state no version are accepted."""
 
 _FORMAT_LINE = re.compile(rb"format ([0-9]{1,9})\n")
 

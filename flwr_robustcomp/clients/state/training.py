@@ -19,15 +19,18 @@ from flwr_robustcomp.wire.offer import RESUMED, TRAINING, offered
 __all__ = ["RUN", "in_training", "is_inherited", "note_run", "remember_model"]
 
 _OF_ONE_TRAINING = ("robustcomp.residual", "robustcomp.momentum", "robustcomp.page", "robustcomp.estimate")
-"""Prefixes of the state records to clear when training starts afresh. The model's copy and the spent privacy budget stay."""
+"""Name prefixes of the state records to clear when training starts afresh; not the model's copy or the privacy budget."""
 
 RUN = "robustcomp.run"
-"""Name of the state record with the ``id`` of the run that last trained, and checksums of the ``models`` last evaluated."""
+"""Name of the state record with the ``id`` of the node's last training run, and checksums of the evaluated ``models``."""
 
 
 @contextlib.contextmanager
 def in_training(content: RecordDict, context: Context) -> Iterator[None]:
-    """Wrap a training call: clear residual, momentum and estimates if training starts afresh; then tag them with the run id."""
+    """Wrap a training call, first clearing the node's residual, momentum and gradient estimates if training starts afresh.
+
+    Afterwards, the node's state records the current run id. ``content`` is that of the server's request.
+    """
     state = context.state
     if is_inherited(context):
         state.pop(TRAINING, None)  # each run counts its trainings from zero
