@@ -28,7 +28,7 @@ def _check_shapes(self: Any, shapes: Sequence[Sequence[int]]) -> None:
 
 
 def call_check_shapes(compressor: object, shapes: Sequence[Sequence[int]]) -> None:
-    """Call the deprecated ``check_shapes`` if the compressor's class overrides it."""
+    """Call a compressor's deprecated ``check_shapes`` method, but only if its class overrides that method."""
     if (check := getattr(type(compressor), "check_shapes", _check_shapes)) is not _check_shapes:
         check(compressor, shapes)
 
@@ -80,7 +80,10 @@ def _with_bytes(method: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _delegate(cls: type, names: Sequence[str], choose: Callable[[Any, Any], Any]) -> None:
-    """Patch ``cls`` so that the named methods and `accumulate` forward to the compressor ``choose(self, first_argument)``."""
+    """Patch a compressor class so that the methods in ``names``, and `accumulate`, can forward calls to another compressor.
+
+    ``choose(self, first_argument)`` returns the compressor to use; if that is ``self``, the original method runs.
+    """
 
     def delegating(method: Callable[..., Any]) -> Callable[..., Any]:
         parameter = method.__code__.co_varnames[1]

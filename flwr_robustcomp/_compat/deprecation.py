@@ -168,7 +168,7 @@ def with_members(**members: object) -> Callable[[Class], Class]:
 
 
 def removed_names(module: str) -> dict[str, Callable[[str], Any]]:
-    """Return ``{"__getattr__": ...}`` for a module's globals, to serve its removed names with a warning; {} if it has none."""
+    """Return ``{"__getattr__": f}`` for a module's globals, where f serves removed names with a warning; {} if it has none."""
 
     def find(name: str) -> Any:
         if name not in REMOVED_NAMES[module]:

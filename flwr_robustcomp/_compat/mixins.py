@@ -16,7 +16,7 @@ __all__ = ["Form", "Queries", "Remembering", "Resumable", "ResumableWrapper", "S
 
 
 def _part_of(owner: type, name: str, members: str) -> Any:
-    """Build a mixin class ``name`` from the space-separated ``members`` of ``owner``, which becomes its virtual subclass."""
+    """Build a mixin class from the space-separated ``members`` of ``owner``, and register ``owner`` as its virtual subclass."""
     mixin = ABCMeta(name, (), {"__module__": __name__, **{member: vars(owner)[member] for member in members.split()}})
     mixin.register(owner)
     return mixin

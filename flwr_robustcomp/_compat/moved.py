@@ -235,7 +235,7 @@ MOVED = {
 """Module paths of earlier releases, mapped to their current paths."""
 
 _SUCCESSORS = {"strategies.account": "strategies.nodes.history", "strategies.norm_filter": "filters.Norm"}
-"""The replacement to name in the deprecation warning, for old modules that redirect into `_compat`."""
+"""For old modules that now live in `_compat`: the current module or class that their deprecation warning recommends."""
 
 
 class _Compatible(SourceFileLoader):

@@ -44,7 +44,10 @@ def _adding(**values: object) -> _Upgrade:
 
 
 def _default_fields(value: Any) -> None:
-    """Give an unpickled slotted dataclass's missing fields their defaults. It pickles as a list, so new ones must come last."""
+    """Set the fields that an unpickled slotted dataclass lacks to their defaults.
+
+    Such a dataclass is pickled as a list of values, so new fields must be declared last.
+    """
     for field in dataclasses.fields(value):
         if not hasattr(value, field.name):
             default = field.default if field.default_factory is dataclasses.MISSING else field.default_factory()
@@ -101,7 +104,7 @@ def _history(history: Any) -> None:
 
 
 def _transport(state: dict[str, Any]) -> Any:
-    """Move an old pickled strategy's attributes for sampling, sending and receiving from ``state`` into a new `Transport`."""
+    """Return a new `Transport` (sampling, sending, receiving) from attributes popped off an old pickled strategy's state."""
     if isinstance(state.get("account"), Account):
         account, former = vars(state.pop("account")), vars(state.pop("receiver"))
         sampling = state["strategy"] if "strategy" in state else SimpleNamespace(**state)

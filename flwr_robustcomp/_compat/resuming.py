@@ -19,7 +19,7 @@ __all__ = ["as_released", "combining_record"]
 
 _RECORD = "robustcomp.combining"
 _CHOSEN = ("trim", "filters", "clipping", "length_screen", "_auto_screen", "step")
-"""The defence's attributes that depend on the app's strategy, and that resuming an older release's checkpoint may override."""
+"""The defence's attributes that depend on which Flower strategy it wraps. Resuming an old checkpoint may override them."""
 
 
 def _ours(path: str) -> Any:
@@ -27,7 +27,10 @@ def _ours(path: str) -> Any:
 
 
 def combining_record(protected: Any) -> dict[str, ConfigRecord]:
-    """Return a checkpoint flag: whether the run replaces Flower's robust rule by a mean of filtered updates, as 0.2.0 did."""
+    """Return a checkpoint record that says whether the strategy wrapper ``protected`` aggregates as version 0.2.0 did.
+
+    That version averaged the filtered updates instead of applying the wrapped Flower strategy's robust rule.
+    """
     return {_RECORD: ConfigRecord({"former_mean": bool(vars(protected).get("_former_mean"))})}
 
 
@@ -56,7 +59,7 @@ def _had_the_mean(protected: Any, state: RecordDict) -> bool:
 
 @contextlib.contextmanager
 def as_released(protected: Any, state: RecordDict, *, keep: bool) -> Iterator[None]:
-    """Make the strategy wrapper ``protected`` aggregate as did the release that began the run in the checkpoint ``state``.
+    """Make the strategy wrapper ``protected`` aggregate like the release under which the checkpointed run (``state``) began.
 
     The change is undone on exit, unless the block succeeds and ``keep`` is set.
     """

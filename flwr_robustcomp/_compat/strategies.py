@@ -99,7 +99,7 @@ def _skip(self: Any, report: Any, screened: Any, why: str, *, quorum: bool = Fal
 
 
 def own_ending(strategy: object, name: str) -> Callable[..., tuple[Any, Any]] | None:
-    """Return a strategy's override of the 0.1.0 method ``name`` (conclude or skip); None if absent or of another signature."""
+    """Return a strategy's override of ``conclude`` or ``skip``, which end a round in 0.1.0; None if absent or incompatible."""
     method = getattr(type(strategy), name)
     if method in (_conclude, _skip) or not inspect.isfunction(method):
         return None

@@ -84,7 +84,7 @@ def advise_command(
 
 
 def _of_filters(advice: Advice, filters: str | None, rule: str) -> str | None:
-    """Return a sentence on what is proved for these filters and aggregation rule; None if the paper's theorems apply."""
+    """Return a sentence on the guarantees for these filters and this aggregation rule; None if the paper's theorems apply."""
     if filters is None and rule == "mean":
         return None
     allowed = f"at most {_MAX_FILTERED_NODES:,} with --filters or --rule (the nodes of one round)"
@@ -106,7 +106,7 @@ def _of_filters(advice: Advice, filters: str | None, rule: str) -> str | None:
 
 
 def _table(advice: Advice) -> Table:
-    """Return a table of the contraction factor that each theorem needs, and whether the guaranteed and typical ones suffice."""
+    """Tabulate each theorem's required contraction factor, and whether the compressor's guaranteed or measured one meets it."""
     guarantee = "none" if advice.guaranteed is None else f"{advice.guaranteed:.3g}"
     kind = "guaranteed" if advice.compressor.pointwise else "guaranteed in expectation"
     table = Table("delta needed", "as stated", "by its proof", "at the least", f"{kind}: {guarantee}", box=box.SIMPLE)
@@ -136,7 +136,10 @@ def _verdict(coverage: Coverage, advice: Advice) -> str:
 
 
 def _changes(advice: Advice) -> list[str]:
-    """Return lines on the Byzantine counts, trim counts and compressors that the theorems allow, or on error feedback."""
+    """Return lines of advice on which Byzantine counts, trim counts and compressors the convergence theorems cover.
+
+    If the configuration uses error feedback, the lines say what is proved for that instead.
+    """
     if advice.error_feedback and not advice.byzantine:
         return [
             "",
@@ -164,7 +167,7 @@ def _changes(advice: Advice) -> list[str]:
 
 
 def _more_nodes(advice: Advice) -> list[str]:
-    """Return lines that recommend a change so that the compression error falls with more nodes; empty if it already does."""
+    """Return lines that advise error feedback or an unbiased compressor, if more nodes would not otherwise lower the error."""
     if advice.remedy is None:
         return []
     remedy = "--error-feedback" if advice.remedy == "error feedback" else "an unbiased compressor, for example QSGD()"
@@ -204,7 +207,7 @@ def _both_ways(advice: Advice) -> Table:
 
 
 def _catching_up(advice: Advice) -> list[str]:
-    """Return lines on how far the nodes' copy of the model can lag, and how many missed rounds a node can catch up on."""
+    """Return lines on a compressed downlink: the lag of the nodes' model copy, and the cost of catching up on missed rounds."""
     (guaranteed, typical), rounds = advice.down.lags, advice.down.shared.down.worth_sending
     bounds = ["no bound" if lag is None else f"at most {lag:.3g}" for lag in (guaranteed, typical)]
     return [

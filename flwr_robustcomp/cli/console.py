@@ -53,7 +53,7 @@ SET = typer.Option("--set", help="KEY=VALUE in the place of the file's, such as 
 DRY_RUN = typer.Option("--dry-run", help="Check everything, say what would run, and run nothing.")
 QUIET = typer.Option("-q", "--quiet", help="Print errors only.")
 VERBOSE = typer.Option("-v", "--verbose", help="Also print a line for every finished run.")
-"""The ``--verbose`` option; like those above it, it is shared by the commands that run simulations or write files."""
+"""The ``--verbose`` option. Commands that run simulations or write files share it, and the other options of this module."""
 
 CONFIGURATION, FAILED, INTERRUPTED = 2, 1, 130
 """Exit statuses for an invalid setting, a failed run, and Ctrl-C."""
@@ -149,7 +149,10 @@ def number(value: float | None) -> float:
 
 @contextmanager
 def interruptible(folder: Path, *, resumes: bool = False) -> Iterator[None]:
-    """On Ctrl-C, exit with a line naming the file of rounds recorded in ``folder``; ``resumes`` adds that a rerun resumes."""
+    """Turn Ctrl-C inside the block into an exit message that says where in ``folder`` the finished rounds are recorded.
+
+    With ``resumes``, the message adds that the same command resumes the work.
+    """
     from flwr_robustcomp.records.curves import ROUNDS_FILE
 
     try:

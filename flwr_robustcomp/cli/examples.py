@@ -8,7 +8,7 @@ __all__ = ["or_example", "shipped"]
 
 
 def shipped(path: str | Path) -> Path:
-    """Return the path of a bundled repository file: the wheel's copy (listed in hatch_build.py), or the file in the clone."""
+    """Locate a repository file that ships with the package: in the installed wheel (see hatch_build.py), or in the clone."""
     copies = Path(__file__).with_name("shipped")
     return (copies if copies.is_dir() else Path(__file__).parents[2]) / path
 

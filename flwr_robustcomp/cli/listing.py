@@ -29,10 +29,10 @@ KINDS: dict[str, Mapping[str, object]] = {
     "filters": FILTERS,
     "problems": PROBLEMS,
 }
-"""The components that `robustcomp list` shows, by kind and name. The filters belong to the defence ``robust-compressed``."""
+"""The components that `robustcomp list` shows, by kind and name. Filters are stages of the ``robust-compressed`` defence."""
 
 _ALSO = {"strategies": "defences"}
-"""Other names that `robustcomp list` accepts for a kind of component: those that scenario files use."""
+"""Aliases for the argument of `robustcomp list`, as {word used in scenario files: kind of component}."""
 
 
 def list_command(

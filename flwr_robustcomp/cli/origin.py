@@ -17,7 +17,10 @@ _CLONE = Path(__file__).resolve().parents[2]
 
 
 def requirement(extra: str = "") -> str | None:
-    """Return ``flwr-robustcomp[extra] @ URL`` for the clone, wheel or git commit in use; None if unknown or since deleted."""
+    """Return the pip requirement ``flwr-robustcomp[extra] @ URL`` for the clone, wheel or git commit that is running.
+
+    Return None if that source is unknown, or has been deleted since the installation.
+    """
     url = _CLONE.as_uri() if (_CLONE / "hatch_build.py").is_file() else _installed_from()
     name = f"flwr-robustcomp[{extra}]" if extra else "flwr-robustcomp"
     return f"{name} @ {url}" if url else None

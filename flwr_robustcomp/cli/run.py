@@ -130,7 +130,7 @@ def run(
 
 
 def _notes(scenario: Scenario) -> list[str]:
-    """Return the warnings to print before a run: unused settings, fewer trimmed than Byzantine nodes, no theorem applies."""
+    """Return the warnings to print before a run: unused settings, too few trimmed updates, or no convergence guarantee."""
     from flwr_robustcomp.simulations.scenario.setup import outside_theory, too_small_a_trim
     from flwr_robustcomp.simulations.scenario.unused import unused_settings
 

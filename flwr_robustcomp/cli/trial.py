@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 __all__ = ["trial_command"]
 
 _WORTH_RAY = 60.0
-"""The estimated work, in seconds, above which parallel runs repay the cost of starting Ray."""
+"""By default, runs go in parallel only if their estimated total time exceeds this many seconds: Ray is slow to start."""
 
 
 def trial_command(
@@ -105,7 +105,10 @@ def trial_command(
 
 
 def _repeat(trial: Trial, out: Path, run_seconds: float, jobs: int | None, ray_address: str | None) -> None:
-    """Run the further seeds for the default plugin configuration, and for each other one that then appears to beat it."""
+    """Rerun the most promising plugin configurations with more seeds, to compare them reliably on the user's app.
+
+    The default configuration goes first. Any other that then appears to be the best is rerun too, until no new one does.
+    """
     from flwr_robustcomp.simulations.records.provenance import note_start
     from flwr_robustcomp.simulations.report.study import read_study
     from flwr_robustcomp.simulations.report.trial_results import REPEATS, results_of
@@ -146,7 +149,7 @@ def _announce(runs: int, run_seconds: float, jobs: int | None, basis: str) -> in
 
 
 def _print_verdict(verdict: Verdict) -> None:
-    """Print the patch that adds the plugin to the app, the result tables and, last so that it stays on screen, the verdict."""
+    """Print the source diff that adds the plugin to the app, the tables, and the conclusion (last, to stay in view)."""
     if verdict.diff:
         typer.echo()
         for line in verdict.diff.removesuffix("\n").split("\n"):  # not through rich, which would expand tabs

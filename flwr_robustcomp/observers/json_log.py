@@ -15,7 +15,7 @@ from flwr_robustcomp.strategies.report import RoundReport
 __all__ = ["JsonLog"]
 
 _FIELDS = "robustcomp"
-"""The name of the log-record attribute that holds extra JSON fields."""
+"""The attribute of a `logging.LogRecord` under which extra fields are passed to the JSON formatter."""
 
 
 class _Lines(logging.Formatter):

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 __all__ = ["OpenTelemetry"]
 
 _UNITS = {"": "1", "bytes": "By", "seconds": "s"}
-"""The UCUM code that OpenTelemetry expects for each instrument unit."""
+"""Each metric unit's code in UCUM, the unit notation that OpenTelemetry expects."""
 
 
 class OpenTelemetry(Meters):

@@ -78,7 +78,7 @@ class Recorder(Observer):
         self._write({"round": report.round_, **deployed_record(report)})
 
     def evaluated(self, server_round: int, metrics: Metrics, seconds: float | None) -> None:
-        """Write the round's record again, with the evaluation's metrics added."""
+        """Record an evaluation: append the round's statistics to the file again, now with the metrics and duration added."""
         if not self._runs or server_round == 0:  # Flower evaluates the initial model once in a run, before its first round
             self._begin()
         known = self._last if server_round == self._last["round"] else {"round": server_round}

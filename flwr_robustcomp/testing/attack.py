@@ -56,7 +56,7 @@ def _labels(attack: LabelAttack, count: int, seed: int) -> None:
 
 
 def _seen(honest: Tensor, byzantine: int, seed: int) -> Seen:
-    """Build a colluding attack's input for a test round: uncompressed ``honest`` updates, and ``byzantine`` random ones."""
+    """Build a colluding attack's test input: the uncompressed ``honest`` updates, and a random update per Byzantine node."""
     byzantine_rows = torch.stack([gaussian(honest.shape[1], honest.dtype, seed + i) for i in range(byzantine)])
     norms = tuple(vector_norm(x, 2) for x in honest)
     nodes = tuple(range(100, 100 + len(honest)))

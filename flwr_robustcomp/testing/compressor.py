@@ -40,7 +40,10 @@ def _bit_exact(q: Compressor, x: Tensor) -> None:
 
 
 def _read_or_refuse(q: Compressor, data: bytes, like: Payload) -> None:
-    """Assert that ``data``, read in place of the payload ``like``, raises `WireError` or is finite and round-trips exactly."""
+    """Assert that the bytes ``data`` are either rejected with `WireError`, or decode to finite values and re-encode exactly.
+
+    They are parsed as a payload with the shape and dtype of ``like``.
+    """
     array = wire.pack(like, q)
     array.data = data
     try:

@@ -16,7 +16,7 @@ from flwr_robustcomp.testing.promise import Promise, hold, hold_all, promise, rn
 __all__ = ["FILTER_PROMISES", "check_filter"]
 
 _more = st.integers(0, 20)
-"""Hypothesis strategy for how many test vectors to add to the fewest that a filter needs."""
+"""Hypothesis strategy for the number of extra test vectors, beyond the minimum count that a filter needs."""
 _d = st.integers(1, 40)
 _seeds = st.integers(0, 100)
 _exponents = st.integers(-30, 60)
@@ -29,7 +29,7 @@ def _rows(filter_: Filter, more: int, d: int, seed: int) -> Matrix:
 
 
 def _shares(filter_: Filter, rows: Matrix) -> Matrix:
-    """Return each row's weight in the filter's aggregate; the rows' mean stands in for the server's own trusted update."""
+    """Return the weight that the filter gives each row. A filter that needs a trusted update gets the rows' mean as that."""
     return chain([filter_], Vectors.of_rows(rows, root=rows.mean(axis=0)))
 
 

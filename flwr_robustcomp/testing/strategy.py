@@ -30,7 +30,7 @@ __all__ = ["STRATEGY_PROMISES", "check_strategy"]
 
 _D = 60
 _FAR = 100.0
-"""The most that a step's norm under attack may be, as a multiple of the largest honest update's; as in `filters.Length`."""
+"""Under attack, a model step may be at most this many times as long as the longest honest update (as in `filters.Length`)."""
 
 Played = tuple[Round, dict[str, Tensor]]
 """The arguments of one call to a strategy's `aggregate`: the round, and the state from the previous round."""
@@ -57,7 +57,7 @@ def _client(strategy: CompressedStrategy, seed: int, attackers: int, factor: flo
 
 
 def _nodes(strategy: CompressedStrategy) -> int:
-    """Return the smallest number of nodes, from 12, that the strategy accepts."""
+    """Return the smallest node count of at least 12 that the strategy accepts."""
     for nodes in range(12, 400):
         try:
             strategy.check_nodes(nodes)
@@ -78,7 +78,10 @@ def _quiet() -> Iterator[None]:
 
 
 def _play(strategy: CompressedStrategy, seed: int, attackers: int = 0, factor: float = 1.0) -> list[Played]:
-    """Run two rounds in this process, and return the arguments of the strategy's `aggregate` in each."""
+    """Simulate two rounds in this process, and return the arguments that the strategy's `aggregate` received in each.
+
+    The first ``attackers`` nodes multiply their update by ``-factor``.
+    """
     played: list[Played] = []
     original, strategy.carried = strategy.aggregate, {}  # the previous run's state belongs to other nodes
 

@@ -19,7 +19,7 @@ from flwr_robustcomp.theory.lag import lag_factor
 __all__ = ["Advice", "Down", "Remedy", "advise", "gaussian_delta"]
 
 Remedy = Literal["error feedback", "unbiased compressor"]
-"""A change of configuration that makes the compression error fall as the number of nodes grows."""
+"""A recommended configuration change, after which adding nodes lowers the aggregate's compression error."""
 
 _LARGEST_DIMENSION = 10**8
 _MAX_NODES = 10**9
@@ -27,16 +27,19 @@ _MAX_NODES = 10**9
 
 @dataclass(frozen=True)
 class Down:
-    """The traffic of three downlinks: the dense model, the compressed model, and compressed model differences.
+    """A round's traffic for three kinds of downlink: the dense model, the compressed model, and compressed differences.
 
     Attributes
     ----------
-    replica, model : Compressor
-        The compressors for the differences that update the replica (the nodes' copy of the model), and for the model itself.
+    replica : Compressor
+        The compressor for model differences, which nodes add to their copy of the model.
+    model : Compressor
+        The compressor for the whole model.
     dense, quantised, shared : Traffic
         A float32 round's bytes in both directions, if nodes get the dense model, the compressed one, or differences.
     lags : tuple of (float or None, float or None)
-        The replica's worst lag in model steps, by the guaranteed and the Gaussian-vector contraction factor; None if unbounded.
+        How many model steps the nodes' copy can lag behind; None if unbounded. The first bound uses the guaranteed
+        contraction factor of ``replica``, and the second the factor measured on a Gaussian vector.
     """
 
     replica: Compressor
@@ -68,7 +71,7 @@ class Advice:
     remedy : {"error feedback", "unbiased compressor"} or None
         The change needed for more nodes to lower the error; None if they already do.
     alternatives : tuple of (Compressor, bool, bool)
-        Each catalogue compressor for vectors, and whether Theorem 1 and Theorem 2 would cover its guaranteed delta.
+        Example compressors, as (compressor, covered by Theorem 1, covered by Theorem 2) at their guaranteed delta.
     down : Down
         The traffic of a round with each kind of downlink.
     """
@@ -170,10 +173,11 @@ def advise(
 
 
 def _remedy(compressor: Compressor, deltas: tuple[float | None, float], nodes: int, byzantine: int, trim: int) -> Remedy | None:
-    """Return the change that makes the compression error fall with more nodes; None if the compressor is unbiased or lossless.
+    """Return what to change so that more nodes lower the compression error; None if the compressor is unbiased or lossless.
 
-    A biased one leaves the term (1 - delta)/n of the paper's equation (5). The remedy is error feedback if its theorem holds
-    for one of ``deltas``, the guaranteed and the typical contraction factor; otherwise a (stateless) unbiased compressor.
+    A biased compressor leaves the error (1 - delta)/n of the paper's equation (5). ``deltas`` are its guaranteed and its
+    typical contraction factor. Advise error feedback if it provably converges with either; else an unbiased compressor,
+    which needs no state.
     """
     if compressor.unbiased or deltas[0] == 1:
         return None

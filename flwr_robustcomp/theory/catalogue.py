@@ -91,9 +91,9 @@ def entropy_of_entries(compressor: Compressor, payload: Payload) -> float:
 
 
 def entropy_in_buckets(compressor: Compressor, payload: Payload) -> float:
-    """Return the entropy in bits of a payload quantised with one scale per bucket: that of its d symbols, plus the scales.
+    """Return the entropy in bits of a payload quantised in buckets: the entropy of its symbols, plus one float per bucket.
 
-    A symbol is a decoded entry divided by the smallest non-zero magnitude in its bucket.
+    The float is the bucket's scale. A symbol is a decoded entry divided by the smallest non-zero magnitude in its bucket.
     """
     bucket = getattr(compressor, "bucket", None)
     if bucket is None:
@@ -158,4 +158,4 @@ def _catalogue() -> Iterator[tuple[str, Entry]]:
 
 
 CATALOGUE: dict[str, Entry] = dict(_catalogue())
-"""The example configurations of each registered compressor, by name. If none are listed, its defaults are used."""
+"""Example configurations by registered compressor name, for tables and advice. An unlisted compressor gets its defaults."""

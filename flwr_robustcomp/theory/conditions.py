@@ -1,4 +1,4 @@
-"""The compressor's contraction factor delta that the paper's Theorems 1 and 2 need: as printed, as proved, and tightened."""
+"""The conditions of the paper's Theorems 1 and 2 on a compressor's contraction factor: as printed, as proved, and tightened."""
 
 from __future__ import annotations
 
@@ -121,7 +121,7 @@ def needed_delta(alpha: float, beta: float, *, theorem: Theorem = 2, form: Form 
     theorem : {1, 2}
         The paper's theorem to apply.
     form : {"stated", "exact", "sharp", "drawn", "projection", "drawn-projection"}
-        The variant of the condition, see `Form`.
+        The condition as printed ("stated"), as the paper's proof needs it ("exact"), or one of our weaker ones (`Form`).
     lambda0 : float
         The paper's lambda_0 >= 0, from Young's inequality. 0 gives the infimum: a delta above it meets the condition for some
         lambda_0 > 0, at the price of a factor 1 + 1/lambda_0 in the error floor. The projection forms ignore it.
@@ -245,7 +245,7 @@ def allowed_trims(
 ) -> range:
     """Return the numbers of trimmed nodes for which a convergence theorem holds at the contraction factor ``delta``.
 
-    The range may be empty. It starts at ``byzantine``: every theorem needs at least that many trimmed, and more make it harder.
+    The range may be empty. It starts at ``byzantine``: no theorem covers a smaller trim, and a larger one needs a larger delta.
     """
     _check_nodes(nodes, byzantine)
 

@@ -21,7 +21,7 @@ class Cost:
     Attributes
     ----------
     packed, dense : int
-        Bytes of array data with and without compression. The former is an upper bound, unless some arrays go uncompressed.
+        Bytes of array data with and without compression. ``packed`` is an upper bound, provided that all arrays are compressed.
     bits : float
         Compressed bits per coordinate.
     """
@@ -37,7 +37,7 @@ class Cost:
 
     @property
     def worth_sending(self) -> int:
-        """The most missed rounds whose compressed model differences together take fewer bytes than the dense model."""
+        """The most missed rounds for which sending the compressed model differences is cheaper than sending the dense model."""
         return (self.dense - 1) // self.packed
 
 
@@ -48,7 +48,7 @@ class Traffic:
     Attributes
     ----------
     up, down : Cost
-        The updates, and the model sent for training. Evaluation sends ``down`` once more, to the evaluating nodes.
+        The bytes of the nodes' updates, and of the model sent for training. Evaluation, not counted, sends the model again.
     """
 
     up: Cost

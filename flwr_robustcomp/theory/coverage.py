@@ -27,8 +27,9 @@ class Coverage:
     theorem : {1, 2}
         The paper's theorem that was checked.
     needed : dict of str to float
-        The required delta, at lambda_0 = 0: as printed ("stated"), as the paper's proof needs it ("exact") and, last, by our
-        weakest condition (`deciding_form`). With error feedback the first two are infinite, and the last is "feedback".
+        The required delta by three conditions, in the limit lambda_0 = 0 of the paper's free constant: as printed ("stated"),
+        as the paper's proof needs it ("exact"), and our weakest proved one (its key is `deciding_form`). With error feedback
+        the first two are infinite, and the third key is "feedback".
     measured : float
         The required delta if it is measured on every update of a run, after any random draws.
     guaranteed : float or None

@@ -88,7 +88,7 @@ class ErrorFeedback:
 
     @property
     def remark_10_asymptotic(self) -> float:
-        """The closed form that the optimal step size nears for many rounds or strong compression; infinite if lossless."""
+        """A closed-form approximation of the optimal step size for many rounds or strong compression; infinite if delta = 1."""
         if self._compression == 0:
             return math.inf
         return math.cbrt(self._descent / (2 * self._compression)) / self.smoothness

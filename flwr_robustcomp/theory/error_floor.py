@@ -175,10 +175,11 @@ def convergence_bound(
 
 
 def _deviation(dimension: int, points: float, lipschitz: float, diameter: float | None, directional: bool) -> float:
-    """Return a bound on the error norm of a gradient averaged over ``points`` samples, in units of the sub-exponential scale v.
+    """Return a high-probability bound on the sampling error (l2 norm) of a gradient averaged over ``points`` samples.
 
-    It holds on a finite cover of the parameter space. Each coordinate, or if ``directional`` each direction of a net, errs by
-    at most t = v max(a, sqrt(a)), so that the tail bound's min(t / v, t^2 / v^2) is a. See `epsilon_1` for a and the rest.
+    The unit is v, the gradients' sub-exponential scale. The bound holds on a finite cover of the parameter space. It assumes
+    an error of at most t = v max(a, sqrt(a)) per coordinate, or per direction of a net if ``directional``. This t makes the
+    tail bound's min(t / v, t^2 / v^2) equal to a. `epsilon_1` defines a and the other parameters.
     """
     if directional:
         require(diameter is not None, "diameter", diameter, "a number where directional: the paper prints no such form")

@@ -21,7 +21,7 @@ _DRAWS = 10
 
 
 def gain(longest: float, typical: float, *, rule: SortRule, embeds_norm: bool = True) -> float:
-    """Return how many times longer than an honest payload a Byzantine one can be while both rank equally in norm trimming.
+    """Return how many times longer than an honest payload a Byzantine one can be, yet be ranked the same by norm trimming.
 
     Parameters
     ----------

@@ -10,9 +10,10 @@ __all__ = ["lag_factor", "memoryless_floor", "replica_lag"]
 
 
 def lag_factor(delta: float) -> float:
-    """Return how far, in model steps, a copy that is updated by compressed differences can lag behind the model.
+    """Return how far the nodes' copy of the model can lag behind the server's, as a multiple of the longest model step.
 
-    It is theta = s / (1 - s) with s = sqrt(1 - delta), for the compressor's contraction factor ``delta`` in (0, 1]; 0 at 1.
+    The copy is updated by differences, compressed with the contraction factor ``delta`` in (0, 1]. The result is
+    theta = s / (1 - s) with s = sqrt(1 - delta), so 0 without compression.
     """
     require(0 < delta <= 1, "delta", delta, "in (0, 1]")
     s = math.sqrt(1 - delta)

@@ -164,9 +164,10 @@ def filtered_contraction(
 
 
 def filtered_floor(alpha: float, delta: float, *, slack: float = 3.0, lost: float = 0.0) -> float:
-    """Return the spectrally filtered aggregate's error at the optimum, per unit of the honest gradients' spread there.
+    """Return a bound on the spectral filter's aggregation error at the optimum, in units of the honest gradients' spread.
 
-    ``alpha`` is the Byzantine share and ``delta`` the contraction factor. See `filtered_contraction`, whose c_0 this is.
+    ``alpha`` is the Byzantine share, ``delta`` the contraction factor, and ``lost`` the share of nodes that are honest but
+    dropped. The filter stops at the eigenvalue ratio ``slack``. The result is c_0 in `filtered_contraction`.
     """
     a = _amplification(alpha, slack, lost)
     return _residual(delta) * (1 + a) + a

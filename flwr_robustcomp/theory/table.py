@@ -9,7 +9,7 @@ from flwr_robustcomp.theory.conditions import Form, largest_alpha, needed_delta
 __all__ = ["as_markdown"]
 
 _SETTINGS = ((5, 7), (10, 12), (20, 22), (5, 5), (10, 10), (20, 20), (40, 40))
-"""The table's rows, as (Byzantine, trimmed) counts among 200 nodes: the paper's experiments (section 7), then equal counts."""
+"""The (Byzantine, trimmed) counts among 200 nodes to tabulate: the paper's experiments (section 7), then equal counts."""
 
 _BOTH: tuple[Form, ...] = ("sharp", "projection")
 
@@ -17,8 +17,9 @@ _DELTAS = (("1 (no compression)", 1.0), ("2/pi (scaled sign, Gaussian)", 2 / mat
 
 
 def as_markdown() -> str:
-    """Return two Markdown tables: required contraction factor by Byzantine count, and tolerated Byzantine share by factor.
+    """Return two Markdown tables of the convergence theorems' conditions on a compressor's contraction factor delta.
 
+    The first gives the required delta for each Byzantine count, and the second the tolerated Byzantine share for each delta.
     Both use the limit lambda_0 = 0 of the paper's constant from Young's inequality.
     """
     lines = [

@@ -39,7 +39,8 @@ def delta_for_feedback(alpha: float, beta: float, *, projects: bool = False, dra
     """Return the contraction factor above which error feedback with norm trimming provably converges; infinite if none does.
 
     ``alpha`` and ``beta`` are the Byzantine and trimmed shares, and ``drawn`` means that the factor holds only in expectation.
-    It is 1 - (1 - z)^2 if the compressor ``projects`` orthogonally, else 4 z / (1 + z)^2, for z < 1 of `TrimmedErrorFeedback`.
+    The result is 1 - (1 - z)^2 if the compressor ``projects`` orthogonally, else 4 z / (1 + z)^2. Here z < 1 bounds the
+    relative shift of the mean by trimming and attack (`TrimmedErrorFeedback`).
     """
     z = _diverted(alpha, beta, drawn)
     if z >= 1:
@@ -169,7 +170,7 @@ class TrimmedErrorFeedback:
 
 
 def _diverted(alpha: float, beta: float, drawn: bool) -> float:
-    """Return the bound z on the distance between the kept vectors' mean and the honest mean, in units of an honest norm.
+    """Return how far the mean after norm trimming can be from the honest mean, in units of an honest vector's norm (z).
 
     ``alpha`` and ``beta`` are the Byzantine and trimmed shares; ``drawn`` asks for the bound in expectation over random draws.
     """

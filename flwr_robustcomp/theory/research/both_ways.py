@@ -1,4 +1,4 @@
-"""Convergence bounds for compression in both directions: error feedback up with model differences down, and Byz-EF21-BC."""
+"""Convergence bounds for compressing both uplink and downlink: with error feedback on honest nodes, and for Byz-EF21-BC."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ __all__ = ["ByzEF21BC", "FeedbackBothWays"]
 
 @dataclass(frozen=True, kw_only=True)
 class FeedbackBothWays:
-    """Convergence bound for error feedback up and compressed model differences down, with honest nodes and one step per round.
+    """Convergence bound for honest nodes and one step per round: error feedback uplink, compressed differences downlink.
 
     Parameters
     ----------

@@ -95,6 +95,9 @@ class LearntHessians:
         return distance
 
     def _factor(self, unknown: float, distance: float) -> float:
-        """Return the bound on the next distance to the minimum over this one; ``unknown`` is the Hessian estimates' error."""
+        """Return a bound on the ratio ||w_{t+1} - w*|| / ||w_t - w*|| for one Newton step towards the minimum w*.
+
+        ``distance`` is ||w_t - w*||, and ``unknown`` is the error of the server's Hessian estimates.
+        """
         s = math.sqrt(1 - self.delta)
         return ((s + self.shift * (1 + s)) * unknown + self.roughness * distance / 2) / self.curvature

@@ -135,9 +135,10 @@ class ByzDM21:
         return bound_of_descent(self._lag, step_size * self.smoothness, 0.0, error, 2 * self.gap / (step_size * self.rounds))
 
     def _error(self, steady: float, changing: float, start: float) -> float:
-        """Return the gradient error from heterogeneity, noise and compression (c in the theorem).
+        """Return the aggregate's absolute gradient error from heterogeneity, noise and compression (c in the class's theorem).
 
-        ``steady`` and ``changing`` scale the noise variance in the momentum and in its change; ``start`` is the initial error.
+        ``steady`` is the fraction of the gradient noise's variance that remains in a node's momentum, and ``changing`` the
+        fraction in the momentum's change per round. ``start`` is the initial error of the server's gradient estimates.
         """
         s, rho = math.sqrt(1 - self.delta), self.robustness
         compression = lag_factor(self.delta) * self.noise * math.sqrt(changing) + s * start / math.sqrt(self.delta)
@@ -152,7 +153,7 @@ class ByzDM21:
 
     @property
     def _shares(self) -> tuple[float, float, float]:
-        """The factors that scale the noise variance: in the momentum, in its change per round, and from the first gradient."""
+        """Three multipliers of the gradient noise's variance: for a momentum, its change per round, and the first gradient."""
         q, h, grown = self.beta, 1 - self.beta, 1 + self.beta
         if not self.double:
             return h / grown, 2 * h**2 / grown, 1 / (h * grown)

@@ -194,7 +194,7 @@ def bound_of_descent(lag: float, x: float, kappa: float, c: float, budget: float
     """Return the bound on the mean squared gradient norm for descent with stale, inexact gradients; infinite if x is too large.
 
     ``x`` is step size times smoothness, and ``lag`` the staleness in model steps. ``kappa`` and ``c`` are the relative and the
-    absolute gradient error. ``budget`` is the bound without these errors: A in the theorem of `PrimalErrorFeedback`.
+    absolute gradient error. ``budget`` is the bound for fresh, exact gradients (A in `PrimalErrorFeedback`).
     """
     square = 1 - (lag * x) ** 2 / (1 - x) if x < 1 else 0.0
     if square <= kappa**2:  # rounding can cause this just below the largest step
@@ -204,7 +204,7 @@ def bound_of_descent(lag: float, x: float, kappa: float, c: float, budget: float
 
 
 def largest_root(q: float, c: float, budget: float) -> float:
-    """Return the largest D with D^2 - (q D + c)^2 <= budget, for q in [0, 1); infinite if rounding makes q reach 1."""
+    """Solve D^2 - (q D + c)^2 <= budget for the largest D, with q in [0, 1); infinite if rounding makes q = 1."""
     if 1 - q**2 <= 0:
         return math.inf
     return (q * c + math.sqrt(c**2 + (1 - q**2) * budget)) / (1 - q**2)

@@ -139,5 +139,5 @@ class RoSDHB:
 
     @property
     def _diverted(self) -> float:
-        """The theorem's bound R on the distance between the robust aggregate and the mean of the honest momenta."""
+        """The bound on the distance between the robust aggregate and the honest nodes' mean momentum (R in the theorem)."""
         return self.robustness * (self._grown * self.dissimilarity + self.noise * self._noisy)

@@ -113,7 +113,7 @@ class TrimmedCubic:
 
     @property
     def floor(self) -> float:
-        """The length of the exact cubic Newton step above which a round must lower the loss; infinite if there is none."""
+        """A round provably lowers the loss if its exact cubic Newton step is longer than this; infinite if none suffices."""
         return 6 * self.smoothness * self.kappa**2 / self._cubic if self._cubic > 0 else math.inf
 
     def fall(self, length: float) -> float:

@@ -106,12 +106,18 @@ class TrimmedNewton:
 
     @property
     def factor(self) -> float:
-        """The per-round contraction factor of the distance to the minimum, near it and for IID nodes; useful only below 1."""
+        """The factor by which each round shrinks the distance to the minimum; convergence is guaranteed only below 1.
+
+        It holds near the minimum, for IID nodes.
+        """
         return self._terms[1]
 
     @property
     def floor(self) -> float:
-        """The bound on the limiting distance to the minimum, if the start is near enough (`reach`); infinite if none holds."""
+        """The error floor: a bound on the distance to the minimum after many rounds; infinite if there is no guarantee.
+
+        The initial distance must be below `reach`, the radius of convergence.
+        """
         constant, linear, quadratic = self._terms
         root = (1 - linear) ** 2 - 4 * constant * quadratic
         return 2 * constant / (1 - linear + math.sqrt(root)) if linear < 1 and root >= 0 else math.inf
@@ -137,7 +143,7 @@ class TrimmedNewton:
         return min(1.0, (1 - short) / (1 - share))
 
     def bound(self, distance: float, rounds: int) -> float:
-        """Return the bound on the distance to the minimum after ``rounds``, given the initial one; it can be infinite."""
+        """Return a bound, possibly infinite, on the distance to the minimum after ``rounds``, from the initial ``distance``."""
         require(distance >= 0, "distance", distance, "at least 0")
         require(rounds >= 0, "rounds", rounds, "at least 0")
         constant, linear, quadratic = self._terms
