@@ -236,7 +236,7 @@ class Checkpointed(Strategy):
         evaluate_fn: Callable[[int, ArrayRecord], MetricRecord | None] | None,
         evaluated: bool,
     ) -> Callable[[int, ArrayRecord], MetricRecord | None]:
-        """Return an ``evaluate_fn`` that also writes due checkpoints. ``evaluated`` skips round 0, for a resumed run."""
+        """Wrap ``evaluate_fn`` to also write checkpoints when due. If ``evaluated`` (on resuming), round 0 is skipped."""
 
         def end_round(counted: int, arrays: ArrayRecord) -> MetricRecord | None:
             server_round = self._done + counted

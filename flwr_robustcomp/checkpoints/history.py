@@ -29,9 +29,10 @@ HISTORIES = ("train_metrics_clientapp", "evaluate_metrics_clientapp", "evaluate_
 
 @dataclass(frozen=True)
 class Mark:
-    """The end of the part of the history file that a checkpoint covers. Later lines are from rounds that a killed run left.
+    """A position in the append-only metrics file: where the rounds covered by a checkpoint end.
 
-    ``size`` is in bytes. ``crc32`` covers all entries up to the mark, and detects another run's history.
+    Any later lines were left by a killed run. ``size`` is in bytes. ``crc32`` covers all entries up to this position, and
+    detects another run's file.
     """
 
     lines: int = 0
@@ -41,7 +42,7 @@ class Mark:
 
 @dataclass(frozen=True)
 class Entry:
-    """One round in the history file: its metrics, keyed by attribute of Flower's `Result`, and the app's saved JSON notes."""
+    """One round in a checkpoint's metrics file: its metrics by attribute of Flower's `Result`, and the app's JSON notes."""
 
     round_: int
     metrics: dict[str, MetricRecord]

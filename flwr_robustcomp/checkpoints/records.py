@@ -66,7 +66,10 @@ def _value(value: Any, add: Callable[[bytes], int]) -> Any:
 
 
 def _row(value: Any, what: str, of: str) -> list[Any]:
-    """Return ``value`` if it is a list with one entry for each item in the phrase ``of`` ("key and value"); else ValueError."""
+    """Return ``value`` if it is a list of the expected length; else raise ValueError, naming it ``what``.
+
+    ``of`` lists the expected entries in words: "key and value" means two.
+    """
     count = of.count(",") + of.count(" and ") + 1
     if not isinstance(value, list) or len(value) != count:
         raise ValueError(f"{what} must be a list of {of}")

@@ -41,7 +41,7 @@ class KeepsNodeStates(Protocol):
 
 
 _ALWAYS = (LEDGER_RECORD, "robustcomp.step", "robustcomp.byzfl", CLIP_RECORD, SPENT_RECORD)
-"""Names of the state records that a checkpoint must hold if the strategy uses them. Other records may be missing."""
+"""Names of the strategy's state records whose absence from a checkpoint is an error, if the strategy has them at all."""
 
 
 def name_of(strategy: Strategy) -> str:
@@ -152,7 +152,7 @@ def _model(snapshot: Snapshot) -> ArrayRecord:
 
 
 def _check_model(path: Path, model: ArrayRecord, initial: ArrayRecord) -> None:
-    """Raise `ConfigurationError` if a saved array is unreadable although the same array of ``initial`` is dense and valid."""
+    """Raise `ConfigurationError` if a saved model array is unreadable. Arrays also unreadable in ``initial`` are skipped."""
     for name, array in model.items():
         try:
             wire.read_dense(initial[name])

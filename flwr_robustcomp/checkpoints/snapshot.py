@@ -65,7 +65,7 @@ _SCENARIO_RECORDS = "robustcomp.records"
 
 
 def take_rounds(records: dict[str, RecordDict]) -> tuple[Entry, ...]:
-    """Pop and return the per-round history that the oldest checkpoint format kept in ``records``; ValueError if malformed."""
+    """Remove and return the per-round metrics that checkpoint format 1 stored in ``records``; ValueError if malformed."""
     metrics: dict[int, dict[str, MetricRecord]] = {}
     for name in HISTORIES:
         for key, record in records.pop(name, RecordDict()).items():
@@ -168,7 +168,10 @@ def read_snapshot(path: Path) -> Snapshot | None:
 
 
 def read_settings(path: Path, run: str) -> dict[str, Any] | Release | None:
-    """Read a checkpoint's settings (for old ones, the release that wrote it) but no arrays; None unless it is of ``run``."""
+    """Read a checkpoint's settings without loading its arrays; None if it is unreadable or not from this ``run``.
+
+    Old checkpoints hold no settings, and give the package release that wrote them.
+    """
     with contextlib.suppress(Exception), open_regular(path) as file:  # `read_snapshot` says what is wrong with it
         manifest = json.loads(Members(file).take(_MANIFEST))
         if manifest["run"] == run:

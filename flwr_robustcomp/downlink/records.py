@@ -63,7 +63,7 @@ RESEND = "robustcomp.resend"
 """Name of the ConfigRecord with which a node asks for the model again, in a form that it can decode."""
 
 UNPACKED = " (raised after the model was unpacked)"
-"""Suffix that the mod adds to an app's error text. Without it, an error may mean that the node lacks the mod."""
+"""Suffix that the client mod adds to an app's errors, so the server knows that a missing mod did not cause them."""
 
 Version = Annotated[int, Field(ge=0, lt=2**32)]
 """The version number of the model copy that server and nodes share. It also seeds the random rotation, hence 32 bits."""
@@ -178,7 +178,7 @@ def model_record(replica: Replica) -> ArrayRecord:
 
 
 def narrow_dtypes(replica: Replica) -> tuple[str, ...]:
-    """Return each array's original dtype if the model copy stores any in a wider one (half as float32); else an empty tuple."""
+    """Return the original dtype of each array if the model copy stores half-precision arrays as float32; else ``()``."""
     if all(working_name(dtype) == dtype for dtype in replica.dtypes.values()):
         return ()
     return tuple(dtype if dtype in DTYPE_NAMES else "" for dtype in replica.dtypes.values())
@@ -191,7 +191,10 @@ def array_bytes(content: RecordDict | ArrayRecord) -> int:
 
 
 def objects_of(content: RecordDict) -> int:
-    """Count Flower's network requests for the arrays: one per Array (or record sent as one), plus one per 5 MiB chunk."""
+    """Count the network requests in which Flower transfers a message's arrays: one per Array, plus one per 5 MiB chunk.
+
+    A record whose arrays travel joined into one counts as a single Array.
+    """
     sizes = []
     for record in content.array_records.values():
         sizes += [array_bytes(record)] if isinstance(record, SentAs) else [len(array.data) for array in record.values()]
@@ -248,7 +251,7 @@ def read_change(arrays: Mapping[str, Array], replica: Replica) -> Replica:
 
 
 def part_of(array: Array, name: str, replica: Replica) -> Part:
-    """Parse an untrusted Array as a difference or new values for array ``name`` of the node's model copy; else `WireError`."""
+    """Parse an untrusted Array as a change to array ``name`` of the node's model copy; `WireError` if it is malformed."""
     old = replica.values.get(name)
     if old is None and replica.version:
         raise WireError(f"the replica has no array {name[:64]!r}")

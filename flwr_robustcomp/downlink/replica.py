@@ -119,7 +119,7 @@ class Replica:
 
     @classmethod
     def of(cls, version: int, model: Mapping[str, Tensor]) -> Replica:
-        """Return a model, without any loss, as this ``version`` of the copy that server and nodes share."""
+        """Wrap ``model``, without any loss, as the given ``version`` of the model copy that server and nodes share."""
         values = {name: _kept(tensor) for name, tensor in model.items()}
         return cls(version, values, {name: dtype_name(tensor.dtype) for name, tensor in model.items()})
 
@@ -134,7 +134,7 @@ class Replica:
         return sum(values.nbytes for values in self.values.values())
 
     def after(self, change: Change) -> Replica:
-        """Return the next version, with a diff applied. Past version 0, a wrong name, shape or dtype raises `WireError`."""
+        """Return the next version, with a model diff applied; `WireError` if the diff does not fit a non-empty copy."""
         for name, part in change.items():
             known = self.values.get(name)
             if known is None and self.version:
@@ -204,9 +204,10 @@ def packed_sizes(model: Mapping[str, Tensor], compressor: Compressor, uncompress
 def lossy_arrays(
     model: Mapping[str, Tensor], replica: Replica, uncompressed: Sequence[str], resting: Collection[str]
 ) -> list[str]:
-    """Return the names of the arrays whose differences from the nodes' copy ``replica`` the default downlink may compress.
+    """Return the names of the arrays that the default downlink may send as lossy diffs to the nodes' copy ``replica``.
 
-    The rest stay exact: unchanged arrays (``resting``), matches of ``uncompressed``, and small or noise-sensitive ones.
+    The others are sent exactly: those in ``resting`` (unchanged since the last round), those that match a pattern in
+    ``uncompressed``, and small or noise-sensitive ones.
     """
     shapes = {name: tuple(tensor.shape) for name, tensor in model.items() if _is_compressible(tensor)}
 
@@ -219,9 +220,10 @@ def lossy_arrays(
 
 
 def _exact_arrays(model: Mapping[str, Tensor], uncompressed: Sequence[str]) -> set[str]:
-    """Return the names of the arrays that are sent exactly.
+    """Return the names of the arrays that the server sends exactly.
 
-    These are non-floating arrays and matches of ``uncompressed``; unless that is empty, also running statistics and masks.
+    These are non-floating arrays, and those that match a pattern in ``uncompressed``. If there is any pattern, running
+    statistics and masks are included too.
     """
     exact = {name for name, x in model.items() if not _is_compressible(x) or any(fnmatchcase(name, p) for p in uncompressed)}
     if uncompressed:

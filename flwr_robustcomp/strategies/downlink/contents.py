@@ -41,7 +41,7 @@ class Shot:
 
 
 def _quantised(arrays: ArrayRecord, compressor: Compressor, uncompressed: tuple[str, ...]) -> Shot:
-    """Return the model, to be quantised on first use. Its hash seeds the random rotation, so a resumed run repeats it."""
+    """Return a lazily quantised model. The model's hash seeds the quantiser's rotation, so a resumed run repeats it."""
     model = wire.shared_tensors(arrays)
     packed = packed_sizes(model, compressor, uncompressed)
 
@@ -53,7 +53,7 @@ def _quantised(arrays: ArrayRecord, compressor: Compressor, uncompressed: tuple[
 
 
 _MOST_FOR_A_REPLICA = 1.5
-"""Size limit of a model sent dense for a node to keep, as a multiple of the model's bytes; half types double, as float32."""
+"""A dense model that a node is to keep may be at most this many times the original's size; float16 stored as float32 is 2."""
 
 
 class Contents:
@@ -78,9 +78,9 @@ class Contents:
         self.ring = self.ring_class(self._downlink) if self._downlink is not None and self._downlink.rungs else None
 
     def take(self, arrays: ArrayRecord, nodes: Nodes, asked: Collection[int], step: float | None) -> dict[int, Form]:
-        """Move the replica (the model copy shared with nodes) towards ``arrays``; return each ``asked`` node's encoding.
+        """Update the model copy that the nodes share towards ``arrays``; return the encoding for each ``asked`` node.
 
-        ``step`` is the largest norm of recent model steps, if known. The replica's allowed error is proportional to it.
+        ``step`` is the largest norm of recent model steps, if known. The copy's allowed error is proportional to it.
         """
         model = self._begin(arrays, nodes)
         if self._downlink is not None and self._downlink.model is not None:
@@ -146,7 +146,7 @@ class Contents:
         return RecordDict({**content, self.key: arrays, HEADER: header.record()})
 
     def _dense(self, content: RecordDict, ring: Ring, node: Node) -> RecordDict:
-        """Return ``content`` with the shared model copy, dense, for the node to keep; unchanged if that is too large."""
+        """Put the shared model copy, dense, into ``content`` for the node to keep; skip this if the copy is too large."""
         self._snapshot = self._snapshot or records.snapshot_record(ring.replica)
         if array_bytes(self._snapshot) > _MOST_FOR_A_REPLICA * self._dense_size:
             return content

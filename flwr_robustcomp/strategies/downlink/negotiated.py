@@ -31,17 +31,21 @@ from flwr_robustcomp.wire.rounded import Kind, nearest
 __all__ = ["NegotiatedContents", "NegotiatedRing"]
 
 _EXACT_SHARE = 1 / 32
-"""Fraction of the weights left exact when a model is sent rounded, smallest arrays first (in ResNet-18, the first layers)."""
+"""In a model sent rounded, the smallest arrays (ResNet-18's first layers) stay exact, up to this fraction of all weights."""
 
 _ROUNDS_AFTER = 8
-"""Model versions after which a minority of nodes may have the shared model copy rounded again; most error is gone by then."""
+"""Minimum number of versions between two roundings of the nodes' shared model copy, if only a minority needs the rounding.
+
+A node that lost its copy is sent a rounded model, and all others must round theirs to match. After this many versions, the
+diffs have corrected most of the previous rounding error.
+"""
 
 _CHECKSUMS = "robustcomp.downlink.checksums"
 """Name of the checkpoint record with the default downlink's array checksums and rounding state."""
 
 
 class _Checksums(TypedRecord):
-    """The default downlink's extra state: the last model's CRC-32 per array, its lossy arrays, and the last rounding."""
+    """The default downlink's state: each model array's CRC-32, which arrays may be compressed, and when it last rounded."""
 
     arrays: Annotated[tuple[int, ...], Field(strict=False)] = ()
     lossy: Names = ()
@@ -51,9 +55,9 @@ class _Checksums(TypedRecord):
 
 
 class NegotiatedRing(Ring):
-    """The default downlink's replica (the model copy shared with the nodes), with a buffer of its recent diffs.
+    """The default downlink's copy of the model as the nodes hold it, with a buffer of its recent compressed diffs.
 
-    It equals the global model in small and frozen arrays, and in all arrays after a step too large to compress well.
+    Small and frozen arrays always equal the global model's. So do all arrays after a step that is too large to compress well.
     """
 
     _checksums = _Checksums()
@@ -72,7 +76,7 @@ class NegotiatedRing(Ring):
         return self._checksums.rounded_at > 0
 
     def is_plain_since(self, version: int) -> bool:
-        """Whether older releases can decode all model diffs after ``version``: none uses the `wire.rounded` codec."""
+        """Whether a node on an older release can decode all model diffs after ``version``: none uses `wire.rounded`."""
         return version >= self._checksums.coded_at
 
     def follow(self, model: Mapping[str, Tensor], step: float | None, whole: int, in_use: Collection[int]) -> None:
@@ -118,7 +122,7 @@ class NegotiatedRing(Ring):
         return change, replica
 
     def roundable(self) -> list[str]:
-        """Return the names of the arrays to round when the whole model is sent."""
+        """Return the names of the arrays to round to about ten bits per weight when a node is sent the whole model."""
         values, dtypes, lossy = self.replica.values, self.replica.dtypes, () if self.downlink.exact else self._checksums.lossy
         large = size_beyond([values[name].size for name in lossy], _EXACT_SHARE)
         return [name for name in lossy if values[name].size >= large and _is_roundable(values[name], dtypes[name])]
@@ -129,7 +133,7 @@ class NegotiatedRing(Ring):
         return change_record({n: Replaced(values[n], dtypes[n], Kind.VALUES if n in names else None) for n in values})
 
     def round(self, names: Collection[str], model: Mapping[str, Tensor]) -> None:
-        """Round the named arrays of the shared model copy, as a new version; record its distance from the true ``model``."""
+        """Round the named arrays of the nodes' model copy to about ten bits, as a new version; note its gap to ``model``."""
         change = {name: Replaced(nearest(self.replica.values[name]), self.replica.dtypes[name], Kind.ROUND) for name in names}
         self._append(change, replica := self.replica.after(change))
         self._note(rounded_at=replica.version, coded_at=replica.version, gap=distance(model, replica.arrays))
@@ -146,9 +150,9 @@ class NegotiatedRing(Ring):
 
 
 def _moved_rows(tensor: Tensor, old: Values) -> Tensor:
-    """Return ``tensor``, with each row taken from the nodes' copy ``old`` if that row is just the rounded row of ``tensor``.
+    """Return the target for the next model diff: ``tensor``, but with its untrained rows as in the nodes' copy ``old``.
 
-    Untrained rows, as in an embedding, thus cost no traffic until they change.
+    A row counts as untrained if rounding it gives the row in ``old``. Such rows, common in embeddings, then cost no traffic.
     """
     if old.ndim < 2:
         return tensor
@@ -177,10 +181,10 @@ class NegotiatedContents(Contents):
     ring: NegotiatedRing
 
     def take(self, arrays: ArrayRecord, nodes: Nodes, asked: Collection[int], step: float | None) -> dict[int, Form]:
-        """Move the replica (the model copy shared with nodes) towards ``arrays``; return each ``asked`` node's encoding.
+        """Update the model copy that the nodes share towards ``arrays``; return the encoding for each ``asked`` node.
 
-        If some nodes need the whole model, the replica may be rounded, so that they can keep the rounded model as theirs.
-        ``step`` is the largest recent step norm, which scales the replica's allowed error.
+        If some nodes need the whole model, all copies may be rounded to about ten bits, to equal the model sent to those nodes.
+        ``step`` is the largest recent step norm, which scales the copy's allowed error.
         """
         model, ring, known = self._begin(arrays, nodes), self.ring, nodes.by_id
         ring.follow(model, step, self._dense_size, {node.version for node in known.values()})
@@ -197,9 +201,10 @@ class NegotiatedContents(Contents):
         return forms
 
     def _may_round(self, lacking: Collection[Node], asked: int) -> bool:
-        """Whether to round the shared model copy now, so that the nodes ``lacking`` it can keep the rounded model they get.
+        """Whether all nodes should round their model copies now, to match the rounded model sent to nodes ``lacking`` one.
 
-        Yes if they are most of the ``asked`` nodes, if one has never caused a rounding, or if the last one is old enough.
+        Yes if those nodes are a majority of the ``asked``, if one of them has never caused a rounding, or if the last rounding
+        is at least `_ROUNDS_AFTER` versions old.
         """
         if 2 * len(lacking) > asked:
             return True
@@ -222,8 +227,8 @@ class NegotiatedContents(Contents):
     def _with_model(self, content: RecordDict, header: Header, arrays: ArrayRecord, node: Node) -> RecordDict:
         """Return ``content`` with the encoded model ``arrays`` and its header.
 
-        A rounded model that equals the shared model copy gets its version, so that the node keeps it. Once that copy has been
-        rounded, the header also carries its CRC, except for nodes of older releases.
+        If a rounded model equals the copy that the other nodes hold, the header gives it that copy's version, and the node
+        keeps it. After the first rounding, the header also carries the copy's CRC, except for nodes of older releases.
         """
         if header.form is Form.QUANTISED and not self.ring.age:
             header = header.model_copy(update=self.ring.held.model_dump())

@@ -18,7 +18,7 @@ __all__ = ["Handler", "Node", "Nodes"]
 
 @dataclass
 class Handler:
-    """Tracks whether a node's handler for one message type has the mod, so that it can read compressed or bundled arrays."""
+    """Tracks whether a node's train or evaluate function has this package's mod, and so can read compressed messages."""
 
     unpacks: bool = False  # it has answered a packed message
     bundles: bool = False  # its last reply said that it reads bundles
@@ -39,9 +39,10 @@ class Handler:
         return packed and self.blind
 
     def answered(self, *, packed: bool, bundles: bool) -> None:
-        """Record a successful reply. A handler thought to lack the mod gets one more try if the reply shows that it has it.
+        """Record a successful reply. If it shows that the node has the mod after all, compression is tried once more.
 
-        ``packed`` says that the request needed the mod; ``bundles``, that the reply offers to read arrays joined into one.
+        ``packed``: the request was unreadable without the mod. ``bundles``: the node says that it can read many arrays joined
+        into one.
         """
         self.bundles = bundles
         if packed:
@@ -51,7 +52,7 @@ class Handler:
 
 
 _UNUSED = 3
-"""Penalty for a node that does not keep the dense model it was sent: it waits 1 + this many times as long for the next."""
+"""A node that discards a dense model sent for it to keep waits 1 + this many times as long before it is sent another."""
 
 
 @dataclass
@@ -73,10 +74,10 @@ class Node:
         self.pause, self.losses = (0, 0) if could else (4**self.losses - 1, self.losses + 1)
 
     def buys(self, rent: int, price: int) -> bool:
-        """Return whether sending the node a dense model to keep now pays off (the ski rental problem).
+        """Decide whether to send the node a dense model now, so that it can get cheap diffs later (ski rental).
 
-        ``rent``, the bytes that diffs would have saved in this round, accumulates until it reaches ``price``, the dense model's
-        extra bytes. A Byzantine client that does not keep that model waits four times as long for the next.
+        ``rent`` is the bytes that diffs would have saved in this round, and ``price`` is the dense model's extra bytes. Return
+        True once the accumulated rent reaches the price. A node that then discards the model waits four times as long.
         """
         debt = self.debt + max(rent, 0)
         self.debt = -_UNUSED * price if debt >= price else debt
@@ -84,7 +85,7 @@ class Node:
 
 
 _NODES, _DEBTS = "robustcomp.downlink.nodes", "robustcomp.downlink.debts"
-"""Names of the records in a checkpoint."""
+"""Names of two checkpoint records: each node's downlink state, and the extra bytes spent on sending it whole models."""
 
 _Pair = Annotated[str, Field(pattern=r"^\S+ -?[0-9]{1,20}$")]
 """A string of a message type and a node id, such as ``"train 7"``."""
@@ -115,7 +116,7 @@ class Nodes:
         self._last: ArrayRecord | None = None
 
     def __getstate__(self) -> dict[str, Any]:
-        """Omit the last model; its digest is enough."""
+        """Omit the last global model from a pickle; its hash is enough to detect a change."""
         return vars(self) | {"_last": None}
 
     def moves(self, arrays: ArrayRecord) -> bool:

@@ -55,7 +55,7 @@ class Sent:
 
     @property
     def compressed(self) -> bool:
-        """Whether the last message has a model that must be decoded."""
+        """Whether the latest message to this node holds the model in a downlink encoding, which the node must decode."""
         return HEADER in self.message.content
 
     @property
@@ -211,7 +211,7 @@ class Outgoing:
         return self.contents.model_of(self._sent[node].message) if node in self._sent and self.traffic.forms else None
 
     def learn(self, replies: Sequence[Message]) -> Sequence[Message]:
-        """Note the model version that each late reply says its node holds, if newer; return the replies without it."""
+        """Read from each late reply which model version its node holds; return the replies with that record removed."""
         for reply in replies:
             try:
                 reply.content.pop(bundling.READS, None)
@@ -288,7 +288,7 @@ class Outgoing:
     # -- reading replies --------------------------------------------------------------------------------------------------
 
     def _request(self, reply: Message, asked: Mapping[str, int], first: Mapping[str, Metadata]) -> Sent | None:
-        """Return the sent message that a reply answers, or None. A reply to a resend is readdressed to the original.
+        """Return the sent message that a reply answers, or None. A reply to a resend is marked as answering the original.
 
         ``asked`` maps message ids to node ids, and ``first`` maps the ids of resends to their originals' metadata.
         """
@@ -343,7 +343,7 @@ class Outgoing:
     # -- resending --------------------------------------------------------------------------------------------------------
 
     def _now(self, asking: Iterable[tuple[Sent, str]]) -> list[Sent]:
-        """Log each (message, reason) that needs a resend; return those within the resend limit and the round's timeout."""
+        """Given (sent message, reason) pairs, log each failure to decode; return those that may be resent this round."""
         in_time = self._deadline is None or time.monotonic() < self._deadline
         most = (1 if self.downlink is None else self.downlink.resends) if in_time else 0
         now: list[Sent] = []

@@ -36,7 +36,7 @@ from flwr_robustcomp.wire.dense import record_of
 __all__ = ["Ring", "distance"]
 
 _REPLICA, _CHANGES, _VERSION = "robustcomp.downlink.replica", "robustcomp.downlink.changes", "robustcomp.downlink.version"
-"""Names of the records in a checkpoint."""
+"""Names of the checkpoint records with the nodes' shared model copy, its buffered diffs, and its version metadata."""
 
 
 class Ring:
@@ -59,7 +59,7 @@ class Ring:
 
     @property
     def model(self) -> ArrayRecord:
-        """The model that the nodes train from: the current shared copy, in the model's own dtypes."""
+        """The model that nodes train from: the global model as they rebuild it from diffs, in its original dtypes."""
         return self._model.get([self.replica], None, lambda: model_record(self.replica))
 
     @property
@@ -72,7 +72,7 @@ class Ring:
         return said.version if self._digests.get(said.version) == said.digest else 0
 
     def made(self, said: Held) -> bool:
-        """Whether the server may have sent the model version that a node claims. Any hash passes for an evicted version."""
+        """Whether a node's claimed model version and hash are plausible. Versions too old to check count as plausible."""
         return said.version <= self.replica.version and self._digests.get(said.version, said.digest) == said.digest
 
     def at(self, version: int) -> Held:
@@ -80,7 +80,7 @@ class Ring:
         return Held(version=version, digest=self._digests[version]) if version in self._digests else NOTHING
 
     def chain(self, base: Held) -> ArrayRecord | None:
-        """Return the model diffs from version ``base`` to the current one; None if one was evicted, or no version exists."""
+        """Return the diffs that bring a node's model from version ``base`` up to date; None if they are not available."""
         versions = range(base.version + 1, self.replica.version + 1)
         if not self.replica.version or any(version not in self._changes for version in versions):
             return None
@@ -175,7 +175,7 @@ def _joined(changes: Iterable[ArrayRecord]) -> ArrayRecord:
 
 
 def _by_version(changes: ArrayRecord, kept: _Known) -> dict[int, ArrayRecord]:
-    """Group a checkpoint's model diffs by the version that prefixes their names; `WireError` for one not in ``kept``."""
+    """Group a checkpoint's model diffs, named ``<version>:<array>``, by version; `WireError` if ``kept`` lacks a version."""
     by_version: dict[int, ArrayRecord] = {}
     for label, array in changes.items():
         number = label.partition(":")[0]

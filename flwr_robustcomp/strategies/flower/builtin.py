@@ -135,7 +135,7 @@ def is_finite_state(strategy: Strategy, model: Mapping[str, Tensor] | None = Non
 
 
 def check_named(field: str, name: str, params: Mapping[str, Any]) -> None:
-    """Raise `ConfigurationError`, citing setting ``field``, if ``params`` lacks the parameter that strategy ``name`` needs."""
+    """Raise `ConfigurationError` if ``params`` lacks a required parameter of strategy ``name``; the error cites ``field``."""
     needed = NEED_CLIENTS.get(name)
     if needed is not None and needed not in params:
         raise ConfigurationError(f"{field}.{needed} must be given for {name!r}, got none")
@@ -174,7 +174,7 @@ def layers_of(strategy: Layer) -> list[Layer]:
 
 
 def check_hostable(strategy: Any, wrapper: str) -> None:
-    """Raise `ConfigurationError` if a strategy cannot run on decompressed replies. ``wrapper`` is the caller's name."""
+    """Raise `ConfigurationError` if the strategy cannot run on decompressed replies inside the class named ``wrapper``."""
     for layer in layers_of(strategy):
         name = type(layer).__name__
         if is_instance(layer, "Checkpointed"):
@@ -187,7 +187,7 @@ def check_hostable(strategy: Any, wrapper: str) -> None:
 
 
 def start_arguments(start: Callable[..., Any], args: Sequence[Any], options: Mapping[str, Any]) -> dict[str, Any]:
-    """Name the arguments of a call to a strategy's ``start``. Those that go to its ``*args`` take Flower's parameter names."""
+    """Return the arguments of a call to a strategy's ``start`` by name. Values in its ``*args`` get Flower's own names."""
     parameters = inspect.signature(start).parameters.values()
     names = [parameter.name for parameter in parameters if parameter.kind < parameter.VAR_POSITIONAL]
     names += [name for name in _START[len(names) :] if name not in (*names, *options)]

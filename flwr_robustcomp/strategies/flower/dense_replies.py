@@ -51,7 +51,10 @@ def model_key(updates: Sequence[Update], default: str) -> str:
 
 
 def contents_as_sent(updates: Sequence[Update], expected: RoundRequest, *, bare: bool = False) -> list[RecordDict]:
-    """Rebuild each reply as the training function returned it, with a lazily decoded model. ``bare`` gives only metrics."""
+    """Rebuild each accepted reply as the client's training function returned it, before compression.
+
+    The model is decoded only when it is read. With ``bare``, each result holds only the metrics.
+    """
     models: dict[int, dict[str, Tensor]] = {}
 
     def read(update: Update, name: str) -> Tensor:
@@ -94,8 +97,9 @@ def changed_arrays(model: Mapping[str, Tensor], before: Mapping[str, Tensor], kn
 def warn_of_updates(updates: Sequence[Update], expected: RoundRequest, wrapper: str | None = None) -> None:
     """Warn if most clients seem to reply with updates where weights are expected. The advice names the class ``wrapper``.
 
-    The mod then compresses x = w_t - update, which is about the model w_t, and the error is as large as the model. For trained
-    weights <x, w_t> is near zero. The threshold is half of <w_t, w_t>, since `Drive` keeps only 2 / pi of an inner product.
+    The mod compresses x = w_t - reply, for the global model w_t. If the reply is an update, x is about w_t, and the compression
+    error is as large as the model. The test is <x, w_t> > <w_t, w_t> / 2, since `Drive` keeps only 2 / pi of an inner product.
+    If the reply holds trained weights, <x, w_t> is near zero.
     """
     updates = [update for update in updates if update.node_id not in expected.personal]
     w = expected.layout.flatten(expected.model).nan_to_num_(0.0, 0.0, 0.0)
@@ -125,7 +129,7 @@ class _PackedArray(Array):
 
 
 def mark_packed(replies: Iterable[Message], reader: str) -> None:
-    """Make still-compressed arrays in these replies raise `ConfigurationError` when read; it names the strategy ``reader``."""
+    """Make the compressed arrays in these replies raise `ConfigurationError` when read, blaming the strategy ``reader``."""
     for reply in replies:
         with contextlib.suppress(Exception):  # the reply is untrusted
             for record in reply.content.array_records.values():

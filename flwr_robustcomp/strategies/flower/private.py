@@ -48,7 +48,7 @@ NORM_BIT = "norm_bit"
 
 
 def check_wrapped(strategy: Strategy) -> None:
-    """Raise `ConfigurationError` if the call stack shows a privacy wrapper around ``strategy`` that needs dense replies."""
+    """Raise `ConfigurationError` if ``strategy`` is called by a Flower privacy wrapper that cannot read compressed replies."""
     for _, owner in callers("flwr", {"configure_train"}):
         if isinstance(owner, _READ_REPLIES):
             wrapper, name = type(owner).__name__, type(strategy).__name__
@@ -98,8 +98,8 @@ def never_zero(w: Tensor, step: Tensor) -> Tensor:
 def leave_out(screened: Screened, strategy: Strategy, weight_key: str | None) -> None:
     """Reject, in place, accepted replies whose metrics would make a Flower strategy raise or compute NaN.
 
-    This checks q-FedAvg's loss and the bit of client-side adaptive clipping. A privacy accountant needs equal weights, so with
-    one and a ``weight_key``, replies whose weight differs from the majority's are rejected too.
+    This checks the loss that q-FedAvg needs, and the "was clipped" flag of client-side adaptive clipping. A privacy accountant
+    needs equal weights. So if there is one, and ``weight_key`` is set, a reply must also have the majority's weight.
     """
     layers, accepted = layers_of(strategy), list(screened.accepted)
     weight = _usual_weight(accepted) if weight_key and any(getattr(layer, "accountant", None) for layer in layers) else None

@@ -71,7 +71,7 @@ def tensors_in(state: RecordDict, name: str) -> dict[str, Tensor]:
 
 
 class _Flowers:
-    """`Stateful` adapter for Flower's strategies: optimiser arrays, or a privacy wrapper's norm, accountant and inner state."""
+    """Saves and restores a Flower strategy's state: optimiser arrays, clipping norm, privacy accountant, wrapped strategy."""
 
     def __init__(self, strategy: Any) -> None:
         self._strategy, self._inner = strategy, strategy.strategy if isinstance(strategy, PRIVATE) else None
@@ -119,7 +119,7 @@ class _Flowers:
 
 
 def _value(name: str, record: ArrayRecord) -> Any:
-    """Convert a saved record to the type of the optimiser attribute ``name``."""
+    """Convert a checkpoint's ArrayRecord to the type that Flower's server optimiser uses for its attribute ``name``."""
     if name == "current_arrays":
         return record
     return record.to_numpy_ndarrays() if name == "momentum_vector" else {key: array.numpy() for key, array in record.items()}

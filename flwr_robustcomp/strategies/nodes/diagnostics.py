@@ -27,13 +27,13 @@ _STREAK = 3
 """Number of consecutive participations in which a node must be dropped or clipped hard before a warning."""
 
 _MISPLACED = 0.2
-"""A warning is logged once underweighted nodes' share of the data exceeds their share of the weight by this much."""
+"""Warn when a group of nodes' share of the data exceeds its share of the aggregation weight by at least this much."""
 
 _NEGLIGIBLE = 0.02
-"""Share of the data below which filtered nodes cause no warning: tiny nodes have noisy updates, and are often outliers."""
+"""No warning is given about filtered nodes with less than this share of the data: tiny nodes are often honest outliers."""
 
 _MOST_ENTRIES = 20
-"""A warning prints a corrected roster (the list of known nodes) only if it has at most this many unaffected entries."""
+"""A warning spells out a corrected list of the known nodes only if that lists at most this many besides the suspect ones."""
 
 
 class NodeWatch(BaseModel):
@@ -53,7 +53,7 @@ class NodeWatch(BaseModel):
 
     @classmethod
     def restored(cls, state: object) -> NodeWatch:
-        """Rebuild the watch from a checkpoint's JSON; None, as in older checkpoints, gives a new one."""
+        """Rebuild this tracker of filtered nodes from a checkpoint's JSON; None (older checkpoints) gives an empty one."""
         try:
             return cls() if state is None else cls.model_validate_json(str(state), strict=True)
         except ValidationError as error:
@@ -116,7 +116,7 @@ class NodeWatch(BaseModel):
         )
 
     def _rotating(self, report: RoundReport) -> str | None:
-        """Return a warning if the filters drop nodes in most rounds but none stands out, which suggests honest outliers."""
+        """Return a warning if most rounds drop nodes, but no node more often than chance: they are probably honest."""
         self.drops = [*self.drops, (frozenset(report.kept), frozenset(report.trimmed))][-_ROUNDS:]
         count = sum(bool(out) for _, out in self.drops)
         if len(self.drops) < _ROUNDS or count < _WITH_DROPS or _tested(self.drops) != (set(), True):
@@ -131,7 +131,8 @@ class NodeWatch(BaseModel):
 def unlisted_warning(roster: Roster, connected: Collection[int], *, believed: bool) -> str | None:
     """Return a warning about mismatches between the roster (the declared nodes) and the ``connected`` nodes; else None.
 
-    It names entries that match no node, and nodes without a declared size, unless reported sizes are ``believed``.
+    It names entries that match no node. It also names nodes without a declared number of examples, unless ``believed`` says
+    that the nodes' own reports of that number are used.
     """
     unmatched = [printable(str(key)) for key in roster.sites.keys() - map(roster.key, connected)]
     unsized = [node for node in connected if roster[node].examples is None] if roster.smallest and not believed else []
@@ -143,7 +144,7 @@ def unlisted_warning(roster: Roster, connected: Collection[int], *, believed: bo
 
 
 def uncovered_warning(weights: Mapping[int, float], roster: Roster, budget: float) -> str | None:
-    """Return a warning naming each untrusted node whose share of the weight exceeds the Byzantine share ``budget``, or None."""
+    """Return a warning if an untrusted node alone has more weight than the tolerated Byzantine share ``budget``; else None."""
     shares = _shares(weights)
     heavy = [node for node, share in shares.items() if share > budget + 1e-9 and not roster[node].trusted]
     if not heavy:
@@ -230,7 +231,7 @@ class StepWatch:
 
 
 _MANY = 10
-"""Number of sampled nodes from which a failure of all counts as a setup fault, even if most connected nodes were left out."""
+"""If at least this many nodes are sampled and all fail alike, the setup is blamed, even if they are a minority of all nodes."""
 
 _VARYING = re.compile(r"[-+]?[\w.,-]*\d[\w.,-]*")
 """Matches words with a digit (addresses, ids, numbers), which are ignored when the errors of nodes are compared."""

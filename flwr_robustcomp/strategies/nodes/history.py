@@ -35,7 +35,7 @@ LEDGER_RECORD = "robustcomp.ledger"
 
 
 class RunHistory:
-    """Stores and publishes the round reports of a run, and enforces the policy's quorum, patience and quarantine.
+    """Stores and publishes the round reports of a run, and enforces its `Policy`: quorum, failed rounds and quarantine.
 
     ``on_round`` gets each report; an `Observer` also gets evaluations. The quorum may not exceed the number of replies that
     ``arrivals`` waits for.
@@ -79,8 +79,8 @@ class RunHistory:
     ) -> list[Message]:
         """Sample the round's nodes by calling ``sample`` on the Grid, with quarantined nodes hidden; return its messages.
 
-        Raises as `_check_patience` does. In the first round, raises `ConfigurationError` if the options of ``sampling`` can
-        never meet the strategy's ``need`` or the policy's quorum.
+        Raises as `_check_patience` does. The first round also raises `ConfigurationError` if the options of ``sampling`` can
+        never give enough nodes for the strategy (``need``) or for the policy's quorum.
         """
         self._check_patience()
         self._connected, self.resting = len(list(grid.get_node_ids())), 0
@@ -91,7 +91,10 @@ class RunHistory:
         return ask_enough(draw, (need, Need(f"policy.quorum = {self.policy.quorum}", self._check_quorum)), view, sampling)
 
     def _available(self, server_round: int, sampling: FedAvg, need: Need, nodes: Iterable[int]) -> list[int]:
-        """Return the nodes outside quarantine; all nodes if a sample of the rest could not trim as many replies as before."""
+        """Return the nodes that may be sampled: those outside quarantine, as a rule.
+
+        Return all nodes if the others alone would be too few to sample from, or to trim as many replies as without quarantine.
+        """
         connected = list(nodes)
         self._connected, self.resting = len(connected), 0  # nodes register while sampling waits
         admitted = self.ledger.available(server_round, connected, max(sampling.min_available_nodes, sampling.min_train_nodes))
@@ -117,7 +120,7 @@ class RunHistory:
         require(self.policy.needed(nodes) <= first, "policy.quorum", quorum, f"at most {waited}")
 
     def _check_patience(self) -> None:
-        """Run `check`, then raise `QuorumError` if ``policy.patience`` consecutive rounds had no quorum.
+        """Raise `QuorumError` after ``policy.patience`` consecutive rounds without a quorum. Calls `check` first.
 
         Raising here, not in `aggregate_train`, lets the last round finish its evaluation, record and checkpoint.
         """
@@ -192,7 +195,10 @@ class RunHistory:
         self._ended_at = time.monotonic()
 
     def state(self) -> ConfigRecord:
-        """Return rejection counts, recent step norms and filter drops for a checkpoint; not the streak without a quorum."""
+        """Return the nodes' rejection counts, the recent step norms and the filters' recent drops, for a checkpoint.
+
+        The count of consecutive rounds without a quorum is not saved.
+        """
         state = self.ledger.state()
         state["steps"] = list(self._watch.norms)
         state["held-back"] = self.node_watch.model_dump_json()

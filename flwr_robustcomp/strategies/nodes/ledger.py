@@ -56,7 +56,7 @@ class Ledger:
         self.names: dict[int, str] = {}
 
     def enter(self, server_round: int, asked: Collection[int], accepted: Iterable[int], rejected: Sequence[Rejection]) -> None:
-        """Record a round: reset the streaks of accepted nodes, and quarantine nodes that keep sending malformed replies."""
+        """Record a round's rejections, and quarantine nodes after repeated malformed replies; acceptance resets the count."""
         for node in accepted:
             if (standing := self.standings.get(node)) is not None:
                 standing.in_a_row = standing.quarantines = standing.out_until = 0

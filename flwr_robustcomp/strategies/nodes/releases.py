@@ -16,7 +16,7 @@ from flwr_robustcomp.strategies.report import listed, node_label
 __all__ = ["Releases"]
 
 _TRIES = 2
-"""Maximum number of times that a node is asked for its release, in case its replies are always rejected."""
+"""A node is asked at most this often which version of this package it runs; rejected replies never give an answer."""
 
 _OLDER = (
     "These nodes run an older release of flwr_robustcomp than the server's %s, or pack their replies without its mod: %s. "
@@ -35,10 +35,10 @@ class Releases:
         self._named_in = 0  # the round of the last warning
 
     def ask(self, messages: Sequence[Message], config_key: str, *, first: bool) -> None:
-        """Add a query for the node's package release to a round's messages, in place, if any recipient's is still unknown.
+        """Edit a round's messages to ask which release of this package each node runs, if that is unknown for any of them.
 
-        The query goes into the plugin's own ConfigRecord, or else into the app's config. There an older mod lets the app see
-        it, which may make it fail. So the config is not used in the ``first`` round, in which a failure of all ends the run.
+        The query goes into the plugin's own ConfigRecord if there is one, or else into the app's config. An older mod passes
+        that config on to the app, which may then fail. So it is not used in the ``first`` round, when failures can end the run.
         """
         nodes = {message.metadata.dst_node_id for message in messages} - self._known
         wanted = any(self._tries[node] < _TRIES for node in nodes)
@@ -51,11 +51,11 @@ class Releases:
         self.sent(messages)
 
     def sent(self, messages: Sequence[Message]) -> None:
-        """Record which nodes were actually asked for their release, since a user's strategy may have replaced the messages."""
+        """Record which nodes the final ``messages`` ask for their package release; a user's strategy may have edited them."""
         self._asked = {message.metadata.dst_node_id for message in messages if wire.release.is_asked(message.content)}
 
     def judge(self, server_round: int, screened: Screened, names: Mapping[int, str]) -> None:
-        """Log newly found outdated nodes. After a warning in round t, the next one waits until round 2 t."""
+        """Log the nodes found to run an older release of this package. After a warning in round t, wait until round 2 t."""
         asked, self._asked = self._asked - self._known, set()
         self._tries.update(asked)
         replied = {update.node_id for update in (*screened.accepted, *screened.abstentions) if update.payloads}

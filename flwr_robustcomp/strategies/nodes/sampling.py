@@ -22,7 +22,7 @@ _RARE = 0.25
 
 
 def mark_rare_sampling(messages: Sequence[Message], nodes: int, config_key: str) -> None:
-    """If at most a quarter of the ``nodes`` is sampled, flag each message's config in place, so clients compress unbiasedly."""
+    """Tell clients to compress without bias if at most a quarter of all ``nodes`` is sampled; edits each message's config."""
     for message in messages:
         if isinstance(config := message.content.get(config_key), ConfigRecord):
             config.pop(RARELY_SAMPLED, None)
@@ -44,7 +44,7 @@ class SamplingView(PassingGrid):
 
 @dataclass(frozen=True)
 class Need:
-    """A setting's demand for enough nodes per round, as of a trim or a quorum. ``check`` raises for too small a count."""
+    """The minimum number of nodes per round that a setting (trim, quorum) requires. ``check(n)`` raises if n is too few."""
 
     subject: str  # the setting, for messages: "trim = 1"
     check: Callable[[int], None]  # raises `ConfigurationError` if so many nodes cannot move the model, even if all reply
@@ -54,20 +54,23 @@ class Need:
 
 _PAUSE = 0.5  # seconds
 _LOOKS, _BRIEF_LOOKS = 20, 4
-"""Polls to wait for a new node if more are required, and if more would only help; simulations register nodes gradually."""
+"""How many times to poll for another node to connect: when too few are connected, and when more would merely help.
+
+Simulations register their nodes gradually.
+"""
 
 _FEW = "the filters work better with more"
 
 _SEARCHED = 64
-"""How many larger node counts to try in search of the smallest sufficient one, which an error message then suggests."""
+"""When too few nodes are sampled, up to this many larger counts are tried, so that the error can suggest one that works."""
 
 
 def ask_enough(sample: Callable[[], Iterable[Message]], needs: Sequence[Need], grid: Grid, sampling: FedAvg) -> list[Message]:
     """Return the first round's messages once enough nodes are sampled; else raise `ConfigurationError` with advice.
 
-    While ``sample`` draws too few nodes for ``needs``, this waits for more and resamples, until none has joined for ten
-    seconds. Grids with ``partition_of`` have all nodes from the start, and are not waited for. ``fraction_train = 0`` skips the
-    check.
+    While ``sample`` draws fewer nodes than the settings require (``needs``), this waits for more and resamples. It gives up
+    when none has joined for ten seconds, or at once on this package's simulation Grids, which have all nodes from the start.
+    ``fraction_train = 0`` skips the check.
     """
     while True:
         connected = len(list(grid.get_node_ids()))

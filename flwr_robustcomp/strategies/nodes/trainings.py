@@ -20,10 +20,10 @@ class Training:
     number: int = 0
     model: ArrayRecord | None = None
     resumed: bool = False
-    """Whether the first round on this Grid was later than round 1, as after a checkpoint, so nodes keep their state."""
+    """Whether the first round on this Grid was later than round 1, as after a checkpoint. If so, nodes keep their state."""
 
     def enter_round(self, server_round: int, model: ArrayRecord) -> int:
-        """Return the training run's number. Round 1 starts a new run, unless it continues from the latest model."""
+        """Record a round and return its run's number. A round 1 starts a new run, unless its model is the last one seen."""
         self.resumed |= server_round > 1 and self.model is None
         if server_round == 1 and self.model is not None and not same_model(model, self.model):
             self.number += 1
@@ -32,6 +32,6 @@ class Training:
 
 
 def training_on(grid: Grid) -> Training:
-    """Return the tracker of a Grid's training runs. The innermost Grid holds it, so it outlives strategies, like node state."""
+    """Return the tracker of a Grid's training runs. It is stored on the unwrapped Grid, so successive strategies share it."""
     training: Training = getattr(grids_in(grid)[-1], "__dict__", {}).setdefault("_robustcomp_training", Training())
     return training

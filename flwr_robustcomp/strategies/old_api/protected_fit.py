@@ -56,17 +56,17 @@ class _LazyParameters(Parameters):
 
 
 class OldHost(Host):
-    """Translates between a `Server` and a strategy of ``flwr.server.strategy``.
+    """Lets this package's round loop (`Server`) drive a user's strategy of Flower's old API, ``flwr.server.strategy``.
 
-    `OldStrategy` passes the client ``manager`` and a round's ``results`` and ``failures`` in the `call` dictionary, and reads
-    the strategy's ``metrics`` back from it. These need not be numbers.
+    The `call` dictionary carries what only the old API has. `OldStrategy` puts the client ``manager`` and a round's ``results``
+    and ``failures`` there, and reads back the strategy's ``metrics``, which need not be numbers.
     """
 
     method: ClassVar[str] = "aggregate_fit"
     base: ClassVar[type] = OldFedAvg
 
     def sampling(self) -> dict[str, Any]:
-        """Return the strategy's sampling options; all zero under `DecompressedFit`, where it waits for clients itself."""
+        """Return the user's strategy's sampling options; all zero under `DecompressedFit`, which leaves waiting to it."""
         return super().sampling() if self.wrapper is None else dict.fromkeys(SAMPLING, 0)
 
     def _configure_train(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> list[Message]:
@@ -186,7 +186,7 @@ def _summed_up(function: Callable[[_Pairs], Mapping[str, Scalar]], pairs: _Pairs
 
 
 class HostedFit(OldStrategy):
-    """Base class of adapters that run an old-API strategy inside a `Server`. That strategy builds the configs and evaluates."""
+    """Base class of this package's wrappers for old-API strategies. The wrapped strategy builds the configs and evaluates."""
 
     strategy: Any
 
@@ -203,7 +203,7 @@ class HostedFit(OldStrategy):
 
 
 class ProtectedFit(Facade, HostedFit):
-    """Puts a strategy of ``flwr.server.strategy`` behind a defence, like `Protected`. Rejected replies are ``failures``."""
+    """Adds a Byzantine defence to an old-API strategy, like `Protected`. That strategy sees rejected replies as failures."""
 
     def __init__(self, strategy: OldApiStrategy, defence: CompressedStrategy, *, differences: bool = False) -> None:
         self._stand_for(OldHost(strategy, defence.ledger, differences=differences), defence)

@@ -133,7 +133,7 @@ def evaluations(
 
 
 def _request(requests: Mapping[int, Message], node: int, kind: str) -> Message:
-    """Return a node's request, or a dummy for an unsampled node, whose reply screening then rejects."""
+    """Return the message that was sent to a node; for an unsampled node a dummy, so that its reply is later rejected."""
     return requests[node] if node in requests else request_to(node, 0, kind)
 
 
@@ -161,7 +161,7 @@ def metrics_records(metrics: Mapping[str, Any], examples: int) -> dict[str, Any]
 
 
 def metrics_of(content: RecordDict, result: FitRes | EvaluateRes | None) -> dict[str, Any]:
-    """Return the metrics in a result's records, without those that the mod added."""
+    """Return a reply's metrics as the old-API client reported them in ``result``, without those that the mod added."""
     metrics: dict[str, Any] = {**content.get(OTHER_METRICS, {}), **content["metrics"]}
     for name in (WEIGHT_KEY, "loss") if isinstance(result, EvaluateRes) else (WEIGHT_KEY,):  # the result's own fields
         del metrics[name]
@@ -170,7 +170,10 @@ def metrics_of(content: RecordDict, result: FitRes | EvaluateRes | None) -> dict
 
 
 def _arrays(result: FitRes, expected: RoundRequest) -> ArrayRecord:
-    """Name a result's tensors by the order in which the mod writes them: compressed, never compressed, then sent exactly."""
+    """Convert an old-API result's unnamed tensors to an ArrayRecord, taking their names from ``expected``.
+
+    The mod writes the compressed arrays first, then those that are never compressed, then any that it chose to send exactly.
+    """
     spans, buffers = expected.spans, expected.layout.uncompressed
     tensors, first, record = result.parameters.tensors, result.parameters.tensor_type, ArrayRecord()
     extra = len(tensors) - len(spans) - len(buffers)
@@ -188,7 +191,7 @@ def _arrays(result: FitRes, expected: RoundRequest) -> ArrayRecord:
 
 
 def _failed(requests: Mapping[int, Message], heard: set[int], failures: Sequence[Failure]) -> list[Message]:
-    """Return an error reply for each node without a result. Flower's exceptions name no node, so their texts are pooled."""
+    """Return an error reply for each sampled node not in ``heard``. Flower's exceptions name no node, so texts are pooled."""
     by_node = {node_of(failure[0]): failure[1] for failure in failures if isinstance(failure, tuple)}
     errors = [
         Message(Error(_RAISED, f"{result.status.message}{UNPACKED}"), reply_to=_request(requests, node, "train"))

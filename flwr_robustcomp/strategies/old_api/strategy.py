@@ -110,7 +110,7 @@ class OldStrategy(OldApiStrategy):
 
     @property
     def _call(self) -> dict[str, Any]:
-        """The dictionary that carries the client manager, results and failures to a wrapped old-API strategy, and back."""
+        """The dictionary for passing the client manager, results and failures to a wrapped old-API strategy, if any."""
         host = getattr(getattr(self._packed, "_server", None), "host", None)
         return {"results": [], "failures": []} if host is None else cast("dict[str, Any]", host.call)
 
@@ -163,7 +163,10 @@ class OldStrategy(OldApiStrategy):
     def _aggregate(
         self, kind: str, server_round: int, results: list[Any], failures: list[Any]
     ) -> tuple[Any, dict[str, Scalar]]:
-        """Call ``aggregate_<kind>`` (train or evaluate); return its result, and any wrapped old-API strategy's metrics."""
+        """Call ``aggregate_train`` or ``aggregate_evaluate``, by ``kind``; return (its result, old-API metrics).
+
+        Those metrics come from a wrapped strategy of the old API, and are empty if there is none.
+        """
         (call := self._call).update(results=list(results), failures=list(failures), metrics={})
         try:
             aggregate = getattr(self._packed, f"aggregate_{kind}")

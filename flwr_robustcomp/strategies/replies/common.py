@@ -254,7 +254,7 @@ def evaluation_limits(request: RecordDict) -> Limits:
 
 
 def training_limits(layout: Layout, models: float = MODELS) -> Limits:
-    """Return the size limits of a training reply: ``models`` times the dense model over all ArrayRecords, plus overhead."""
+    """Return a training reply's size limits: its arrays may total ``models`` times the dense model's bytes, plus overhead."""
     slots = (*layout.compressed, *layout.uncompressed)
     besides = _BESIDES + sum(_ENTRY + len(slot.name) for slot in slots)
     return Limits(int(models * sum(slot.shape.numel() * slot.dtype.itemsize for slot in slots)) + besides, besides)
@@ -286,7 +286,7 @@ def size_of(message: Message, limits: Limits) -> Size:
 
 
 def check_size(size: Size, limits: Limits) -> None:
-    """Raise `Rejected` for a reply with too many records or bytes, or whose arrays are still joined into one (a bundle)."""
+    """Raise `Rejected` if a reply has too many records or bytes, or holds joined arrays that the server did not split."""
     if size.records > _MAX_RECORDS:
         raise Rejected(Reason.RECORDS, f"a reply holds at most {_MAX_RECORDS} records, got {size.records}")
     if not size.within(limits):
@@ -363,7 +363,7 @@ class Update:
 
 @dataclass(frozen=True)
 class Timing:
-    """A round's timestamps: when its messages were ready, when its last reply was read, and each node's first reply."""
+    """A round's timestamps: when its messages were ready, when its last reply was read, and when each node first replied."""
 
     asked_at: float
     read_at: float

@@ -50,7 +50,10 @@ class Overflow:
         self._left = limit
 
     def put(self, update: Update) -> Update:
-        """Return the update, moved to a file if memory is full. Of its cached values, only derived payloads move with it."""
+        """Return the update, with its payloads moved to a memory-mapped file if the memory limit is reached.
+
+        Other payloads that are cached on them move too. All other cached values are dropped.
+        """
         bodies = [stored.body for payload in update.payloads for stored in (payload, *_derived(payload).values())]
         if (size := sum(map(len, bodies))) <= self._left:
             self._left -= size
@@ -71,7 +74,7 @@ class Overflow:
 
 
 def _derived(payload: Payload) -> dict[str, Payload]:
-    """Return the other payloads that were computed from this one and cached on it, by name. They can be far larger."""
+    """Return, by name, the payloads in this payload's cache, which were computed from it. They can be far larger than it."""
     return {name: note for name, note in payload.notes.items() if isinstance(note, Payload)}
 
 
@@ -123,7 +126,7 @@ class Inbox(Generic[T]):
         self.came: dict[int, float] = {}  # when each node first replied, whatever it sent, by `time.monotonic`
 
     def take_all(self, replies: Iterable[Message], enough: int | None = None) -> None:
-        """Parse replies as they arrive. A `Stream` stops waiting after ``enough`` valid ones, but is still drained."""
+        """Parse replies as they arrive. After ``enough`` valid ones, a reply `Stream` yields only those already received."""
         try:
             for message in replies:
                 self.take(message)

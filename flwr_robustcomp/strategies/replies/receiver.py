@@ -95,7 +95,7 @@ class UpdateReceiver:
 
     @property
     def offer(self) -> dict[str, str | int]:
-        """The metadata for each training message: the run's number, whether it was resumed, and the codec the server reads."""
+        """What each training message tells its node: the run's number, whether it resumed, and the codec for replies."""
         offer: dict[str, str | int] = {wire.offer.TRAINING: self.training} if self.training else {}
         if self.resumed:
             offer[wire.offer.RESUMED] = 1
@@ -172,7 +172,7 @@ class UpdateReceiver:
         return Most(max(limit.total for limit in limits) + besides, besides)
 
     def screen(self, replies: Iterable[Message], arrivals: Arrivals | None = None) -> Screened:
-        """Screen a round's replies as they arrive. ``arrivals`` sets the number to wait for, and the memory limit."""
+        """Validate a round's replies as they arrive. ``arrivals`` sets how many to wait for, and the memory limit."""
         arrivals = Arrivals() if arrivals is None else arrivals
         screened = screen(replies, self.expected, arrivals.fewer(len(self.expected.nodes)), arrivals.bytes_in_memory)
         self._warn_of_compressed_statistics(screened)
@@ -181,9 +181,9 @@ class UpdateReceiver:
     def rebase(self, screened: Screened, model_of: Callable[[int], ArrayRecord | None]) -> bool:
         """Handle arrays that most clients overwrite, such as SCAFFOLD's control variates; return whether there are any.
 
-        Each update is rewritten in place as if those arrays had been zero in the model that its node received (``model_of``).
-        Otherwise clipping and the downlink's compression error would mix the old values into the result. Such arrays have the
-        shapes of the weights, so nothing is done unless one of the largest arrays is among them.
+        Each update is rewritten in place as if its node had received zeros in those arrays; ``model_of`` gives the model that
+        it did receive. Otherwise clipping and the downlink's compression error would mix the old values into the result. Such
+        arrays mirror the weights' shapes, so nothing is done unless one of the model's largest arrays is overwritten.
         """
         expected, updates, layout = self.expected, screened.accepted, self.expected.layout
         if expected.personal or self.packing.granularity != "model" or self.norm_order is not None:

@@ -66,12 +66,12 @@ class RoundRequest:
     _equal: dict[tuple[str, str], bool] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     def of(self, node_id: int) -> RoundRequest:
-        """Return the request for a node: its personal one if it was sent another model, else this one."""
+        """Return the request to validate a node's reply against: a separate one if it got its own model, else ``self``."""
         return self.personal.get(node_id, self)
 
     @functools.cached_property
     def statistics(self) -> set[str]:
-        """The names of the arrays that a client may treat as running statistics, and send exactly."""
+        """The names of the arrays that may be running statistics (as of batch norm), which a client may send exactly."""
         return possible_statistics(self.model)
 
     def abstains(self, update: Update) -> bool:
@@ -140,7 +140,7 @@ class Screened:
 
     @property
     def missing(self) -> int:
-        """The number of nodes that did not reply in time, and for which no earlier update is reused."""
+        """The number of late nodes, not counting those whose update from an earlier round is used instead."""
         return len(self.late) - len(self.staleness)
 
     @property
@@ -152,10 +152,11 @@ class Screened:
 def screen(
     replies: Iterable[Message], expected: RoundRequest, enough: int | None = None, in_memory: float = math.inf
 ) -> Screened:
-    """Validate a training round's replies as they arrive. A `Stream` stops waiting after ``enough`` accepted ones.
+    """Validate a training round's replies as they arrive, and sort them into accepted updates and rejections.
 
-    Payloads beyond ``in_memory`` bytes are spilled to disk (`Overflow`). `Inbox` handles duplicates. An oversized reply adds to
-    ``bytes_received`` only until it exceeds the limit.
+    If ``replies`` is a `Stream`, waiting ends after ``enough`` accepted ones. Payloads beyond ``in_memory`` bytes go to disk.
+    Duplicate replies are rejected. An oversized reply is measured only up to its size limit, so ``bytes_received`` undercounts
+    it.
     """
     outcome, overflow = Screened(asked=expected.nodes), Overflow(in_memory)
 

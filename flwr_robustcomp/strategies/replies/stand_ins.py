@@ -26,7 +26,7 @@ from flwr_robustcomp.strategies.streaming.arrivals import GRACE, Arrivals
 __all__ = ["StandIns"]
 
 _SKETCHED = 1 << 15
-"""Length of the count sketch of each round's model; it estimates a cosine to within 0.006."""
+"""Length of the count sketch that is kept of each recent global model; cosines estimated from it are within 0.006."""
 
 
 class _Past(NamedTuple):
@@ -67,14 +67,15 @@ class StandIns:
             self.suspend("the nodes get different models")
 
     def suspend(self, why: str) -> None:
-        """Discard the cached updates, and cache none from this round; log ``why``."""
+        """Stop reusing late nodes' earlier updates: discard those cached, cache none this round, and log ``why``."""
         LOG.info("\t> no update stands in for a late node, because %s", why)
         self._past, self._latest = {}, {}
 
     def patience(self, node: int) -> float | None:
         """Return how long to wait for a node, as a multiple of the median reply time; None to wait as usual.
 
-        Only asynchronous runs set a limit, for nodes with a cached update: `GRACE` if it is from the last round, else 1.
+        A limit applies only in asynchronous runs, and only if an earlier update of the node can replace its reply. It is
+        `GRACE` if that update is from the last round, and 1 if it is older.
         """
         if not self._arrivals.asynchronous or node not in self._latest:
             return None
@@ -115,7 +116,10 @@ class StandIns:
         screened.accepted.sort(key=lambda update: update.node_id)
 
     def _repacked(self, update: Update, then: _Past) -> Update:
-        """Shorten a stale update by how far the model has moved along it since ``then``; recompress it for this round."""
+        """Prepare an update from the earlier round ``then`` for reuse: recompress it with this round's compressors.
+
+        An asynchronous run first shortens it by the distance that the model has since moved in its direction.
+        """
         now, left = self._past[self._round], 1.0
         x = decompress_spans(update.payloads, then.spans, self._now.layout.working_dtype)
         # A difference from an estimate says nothing of where its node wants the model to go.
@@ -134,7 +138,7 @@ class StandIns:
 
 
 def _sparing_as(compressor: Compressor, payload: Payload) -> Compressor:
-    """Return ``compressor``, set to keep exact the same arrays that are exact in ``payload``."""
+    """Return ``compressor``, set to leave uncompressed the same arrays that ``payload`` holds uncompressed."""
     if isinstance(compressor, Arraywise) and compressor.is_own(payload):
         return compressor.sparing(compressor.coded(payload).exact)
     return compressor

@@ -85,7 +85,7 @@ class ByzEF21(NodeVectors):
         super().summary()
 
     def told(self, messages: Iterable[Message]) -> Iterable[Message]:
-        """Add to each message the hash of the server's EF21 estimate for its node, to compare with the node's own."""
+        """Add to each message a hash of the server's EF21 estimate for that node, so the node can check that they agree."""
         held = self.vectors_in(self.carried)
         return [
             addressed(
@@ -100,7 +100,10 @@ class ByzEF21(NodeVectors):
         return self.vectors_in(self.carried).get(node_id)
 
     def changed(self, vector: Tensor | None, update: Update, round_: Round) -> Tensor:
-        """Return a node's new EF21 estimate: ``vector`` plus the received difference, or the whole update if it sent that."""
+        """Return a node's new EF21 estimate: the old one, ``vector``, plus the difference that the node sent.
+
+        A whole update replaces the estimate. A difference from another estimate than the server's is ignored.
+        """
         reported, dtype = Estimate.told_by(update.message), round_.layout.working_dtype
         if reported is not None and reported.digest != _name(vector).digest:
             # A late reply can be the difference from an estimate that is gone: by itself it says nothing of the update.

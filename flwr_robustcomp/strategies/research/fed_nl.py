@@ -88,7 +88,7 @@ class FedNL(ByzEF21):
         super().summary()
 
     def shown(self, round_: Round, vectors: Mapping[int, Tensor]) -> Round:
-        """Return the round for the first filter pass: each update is the gradient part of its node's EF21 estimate."""
+        """Return the round with each node's estimated gradient as its update; Hessians are filtered in a second pass."""
         d = _coordinates(round_.layout)
         return super().shown(round_, vectors) if d is None else _part(round_, vectors, 0, d)
 
@@ -109,7 +109,10 @@ class FedNL(ByzEF21):
         return replace(outcome, step=torch.cat([direction, torch.zeros_like(learnt)]))
 
     def _solved(self, hessian: Tensor, gradient: Tensor, changes: list[float]) -> Tensor:
-        """Return the Newton direction [H + l I]^-1 g; l is ``shift`` times the median of ``changes``, one norm per Hessian."""
+        """Return the Newton direction [H + l I]^-1 g, where l = ``shift`` * median(``changes``).
+
+        ``changes`` holds, for each node, the norm of this round's change in its Hessian estimate.
+        """
         symmetric = (hessian + hessian.T).double() / 2
         if not bool(torch.isfinite(symmetric).all()):
             raise SkippedRound("the mean Hessian overflows")
@@ -126,7 +129,7 @@ def _coordinates(layout: Layout) -> int | None:
 
 
 def _part(round_: Round, vectors: Mapping[int, Tensor], start: int, stop: int) -> Round:
-    """Return a copy of the round whose updates are the slices ``start:stop`` of the nodes' vectors, as a one-array model."""
+    """Return a copy of the round in which node i's update is ``vectors[i][start:stop]``, treated as a one-array model."""
     dtype = round_.layout.working_dtype
     layout = Layout.of({"part": torch.zeros((), dtype=dtype).expand(stop - start)}, uncompressed=())
     span = Span(None, (stop - start,), dtype, 0, stop - start, Identity())

@@ -117,14 +117,14 @@ class NodeVectors(RobustCompressed):
 
     @abstractmethod
     def changed(self, vector: Tensor | None, update: Update, round_: Round) -> Tensor:
-        """Return a node's vector after an update, shape (d,), in working precision.
+        """Return a node's stored vector (such as its momentum) after ``update``, shape (d,), in working precision.
 
-        ``vector`` is the previous one, read-only and in the storage ``precision``, or None. ``round_.spans`` decodes the
-        update.
+        ``vector`` is the previous one, read-only and in the storage ``precision``, or None. ``round_.spans`` holds the
+        compressors that decode the update.
         """
 
     def shown(self, round_: Round, vectors: Mapping[int, Tensor]) -> Round:
-        """Return the round to aggregate; by default the nodes' vectors replace their updates (`as_sent`)."""
+        """Return the round to aggregate. By default, each node's stored vector (such as its momentum) acts as its update."""
         return as_sent(round_, vectors)
 
     @classmethod
@@ -142,7 +142,7 @@ class NodeVectors(RobustCompressed):
         super().check_carried(others, d, dtype)
 
     def aggregate(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
-        """Update each node's vector, and aggregate the vectors as if they were uncompressed updates."""
+        """Fold each update into its node's stored vector (such as a momentum); then filter and average those vectors."""
         before, after = self.vectors_in(state), {}
         self._expect(
             len({*before, *round_.nodes}) + len(round_), round_.layout.dim * self._kept(round_.layout.working_dtype).itemsize
@@ -183,7 +183,7 @@ class NodeVectors(RobustCompressed):
             self.carried = others | self._named({node: self.vector_memory.put(vector) for node, vector in vectors.items()})
 
     def handed(self) -> dict[str, Tensor]:
-        """Return the strategy's state for a round to work on: the read-only per-node vectors uncopied, and the rest copied."""
+        """Return the strategy's state for one round to modify. All is copied but the read-only per-node vectors."""
         vectors, others = self._divided(self.carried)
         return {name: vector.clone() for name, vector in others.items()} | self._named(vectors)
 
@@ -191,7 +191,7 @@ class NodeVectors(RobustCompressed):
         return {f"{self.what} {node}": vector for node, vector in vectors.items()}
 
     def _kept(self, dtype: torch.dtype) -> torch.dtype:
-        """Return the dtype in which the vectors are kept, given the working precision."""
+        """Return the dtype in which per-node vectors are stored, given the ``dtype`` in which they are computed."""
         return torch.bfloat16 if self.precision == "half" else dtype
 
     def _expect(self, count: int, size: int) -> None:

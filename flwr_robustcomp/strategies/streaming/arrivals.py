@@ -15,7 +15,7 @@ LateReplies = Literal["drop", "next"]
 """The policy for a reply that arrives after its round: drop it, or use it in the next round."""
 
 GRACE = 1.5
-"""An asynchronous round lasts at most this multiple of the median reply time, if the missing nodes have cached updates."""
+"""In asynchronous mode, a round waits this multiple of the median reply time before it reuses late nodes' earlier updates."""
 
 _STALEST = 32
 """Maximum age in rounds of a cached update in an asynchronous run; enough for a node 16 times as slow as the others."""

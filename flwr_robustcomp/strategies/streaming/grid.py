@@ -66,7 +66,10 @@ class Overdue:
         allowed: float = math.inf,
         on_late: OnLate | None = None,
     ) -> None:
-        """Track an ending round's unanswered requests, by message id. ``allowed`` is the round's time limit in seconds."""
+        """Start tracking the requests still unanswered at a round's end. ``allowed`` was its time limit in seconds.
+
+        ``requests`` and their send times ``sent_at`` are keyed by message id. ``on_late`` is called with each late reply.
+        """
         now = self._clock()
         for message_id, metadata in requests.items():
             self._open[message_id] = request = _Request(metadata, (sent_at or {}).get(message_id, now), now, allowed, on_late)
@@ -177,7 +180,7 @@ class Downloads:
     def pull(self, requests: Mapping[str, Metadata]) -> Iterator[list[Message]]:
         """Yield the available replies to ``requests``, which are keyed by message id.
 
-        A slow download is yielded by a later call. Each node has at most one; a newer one replaces it.
+        A slow download goes on in the background, and a later call yields it. A node's newer reply cancels its pending one.
         """
         under_way = {download.request.message_id for download in self._slow.values()}
         left = {key: request for key, request in requests.items() if key not in under_way}
@@ -216,19 +219,19 @@ def _drop(replies: dict[int, Announced]) -> None:
 
 
 _SHORTEST, _LONGEST, _SHARE = 0.05, 3.0, 0.05
-"""The polling interval is `_SHARE` of the time waited so far, between `_SHORTEST` and `_LONGEST` (Flower's) seconds."""
+"""The pause between polls for replies: minimum seconds, maximum seconds (Flower's own), and fraction of the time waited."""
 
 _IDLE = 0.5
-"""Cap in seconds on the pause after an empty poll, which is otherwise 20 times its duration, to spare the SuperLink."""
+"""A poll that finds no reply is followed by a pause 20 times as long, to spare the SuperLink, but at most this many seconds."""
 
 _REST = 0.005
-"""Seconds of pause per request in a poll, so that the SuperLink has time to serve its nodes."""
+"""Between polls for replies, pause this many seconds per network request made, so that the SuperLink can serve its nodes."""
 
 _LEAST = 60.0
 """Minimum seconds to wait for stragglers; long enough for the SuperLink to notice a lost SuperNode."""
 
 _RETRY = 3600.0
-"""Seconds for which a node that has not replied counts as busy and gets no new message, unless the run's timeout is longer."""
+"""A node that has not replied gets no new message for this many seconds, or for the run's timeout if that is longer."""
 
 _SLOW = 3.0
 """The log suggests asynchronous mode if a round takes this multiple of the median reply time, and at least a minute."""
@@ -330,7 +333,7 @@ class GridStream(Stream):
 
     @property
     def _has_most(self) -> bool:
-        """Whether more than half of the messages have a reply; those that the Grid could not send do not count."""
+        """Whether more than half of the round's messages have a reply, ignoring messages that the Grid failed to send."""
         return self._replied > len(self._waiting) + len(self.held)
 
     def push(self, messages: Sequence[Message]) -> None:
@@ -428,7 +431,7 @@ class GridStream(Stream):
         return self._awaited_until() > self._clock()
 
     def _awaited_until(self) -> float:
-        """Return the clock time until which to wait for replies. Habitually late nodes count only until most have replied."""
+        """Return the clock time until which to wait for replies. Once most have come, habitually late nodes are ignored."""
         until, has_most = -math.inf, self._has_most
         for request in self._pending(busy=self._wait_for_busy or not has_most):
             if (factor := self.patience(request.dst_node_id)) is not None:
@@ -441,7 +444,7 @@ class GridStream(Stream):
         return self._factor is not None and self._overdue.lost(request.dst_node_id, kind_of(request))
 
     def _more_may_come(self, in_vain: float) -> bool:
-        """Pause, then return whether to poll again. ``in_vain`` is the last poll's seconds if it found nothing, else 0."""
+        """Pause, then return whether to poll again. ``in_vain`` is the last poll's duration if it found no reply, else 0."""
         now = self._clock()
         left = max(0.0, min(self._end, self._awaited_until()) - now)
         if (wait := getattr(self._grid, "wait_for_any", None)) is not None:
