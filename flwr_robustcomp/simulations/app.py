@@ -45,7 +45,7 @@ CLIENT_APP = "flwr_robustcomp.simulations.app:client_app"
 
 
 def _scenario_mods(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
-    """Run the client mods of the scenario in the run config around ``call_next``; the first mod is the outermost."""
+    """Run ``call_next`` inside the client mods of the simulation that the run config describes, the first mod outermost."""
     for mod in reversed(setup_of(context.run_config).mods):
         call_next = functools.partial(_call_mod, mod, call_next)
     return call_next(message, context)
@@ -137,7 +137,7 @@ def serve(
     checkpoint_every : int
         Rounds between checkpoints. The last round is always saved.
     run : str, optional
-        The hash that identifies the scenario in a checkpoint. Pass it if `as_checkpointed` has since changed the defaults.
+        The scenario's original hash, which identifies its checkpoint. Needed if `as_checkpointed` restored older defaults.
 
     Returns
     -------

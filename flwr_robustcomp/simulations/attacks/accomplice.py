@@ -19,8 +19,8 @@ MARK = "robustcomp.accomplice"
 class Accomplice(Attack):
     """The outermost client mod of a colluding attack: it marks Byzantine replies for `ColludingGrid` to overwrite.
 
-    The mark works on every Grid. Under `flwr run` node ids are random, and only the node knows its partition. The options are
-    those of `Attack`.
+    The node itself must do this: under `flwr run` node ids are random, so only it knows whether its partition is Byzantine.
+    The options of `Attack` choose the partitions and the rounds.
     """
 
     name: ClassVar[str] = "accomplice"

@@ -27,7 +27,7 @@ class HiddenTails(Unseen):
     filters : str
         The server's filters, as names joined by ``+``.
     trim : int, optional
-        The server's trim budget t; by default the strategy's, or the number of colluders if that is unknown.
+        The number t of values trimmed at each end; by default the strategy's, else the colluder count.
 
     Notes
     -----
@@ -50,7 +50,10 @@ class HiddenTails(Unseen):
         require(0 < self.margin <= 1, "margin", self.margin, "in (0, 1]")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return b equal updates, shape (b, d), and as state the fraction of the full attack that the filters let through."""
+        """Return the b colluders' identical updates, shape (b, d): the honest mean plus a bias that survives a trimmed mean.
+
+        The bias is scaled down until the server's filters drop no colluder. The factor, at most 1, is the returned state.
+        """
         mean = seen.mean
         low, high = edges(seen.honest, believed_trim(seen, self.trim), self.margin)
         against = torch.where(mean > 0, low, torch.where(mean < 0, high, mean)) - mean  # (d,)
@@ -78,7 +81,7 @@ def edges(honest: Tensor, trim: int, margin: float) -> tuple[Tensor, Tensor]:
 
 @dataclass(frozen=True)
 class MostAgreedSignFlip(Collusion):
-    """Send an honest update with its signs set against the majority in the coordinates where honest nodes agree most.
+    """Send an honest update, but oppose the majority's sign in the coordinates where honest nodes agree most.
 
     Parameters
     ----------
@@ -106,7 +109,7 @@ class MostAgreedSignFlip(Collusion):
         require(0 < self.share <= 1, "share", self.share, "in (0, 1]")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return the colluders' own updates, shape (b, d), flipped where honest signs agree most, and ``state`` unchanged."""
+        """Return the colluders' updates, shape (b, d), opposing the most agreed honest signs, and ``state`` unchanged."""
         votes = torch.sign(seen.honest).sum(dim=0)  # (d,)
         by_size = torch.argsort(seen.mean.abs(), descending=True, stable=True)
         order = by_size[torch.argsort(votes[by_size].abs(), descending=True, stable=True)]

@@ -19,7 +19,7 @@ __all__ = ["ClipAware", "Spike", "UnderThreshold", "clipping_radius", "largest_k
 _STEPS = 60
 _TINY = 1e-12
 _ROUNDING = 2e-7
-"""Relative tolerance of the norm search: above float32 rounding error, and below any useful safety margin."""
+"""Relative tolerance when an attack is scaled to a norm limit: above float32 rounding, below any useful safety margin."""
 
 
 @dataclass(frozen=True)
@@ -74,7 +74,10 @@ class UnderThreshold(Collusion):
 
 
 def largest_kept_norm(norms: Sequence[float], trim: int) -> float:
-    """Return the ``trim``-th largest honest norm, clamped to the list. A shorter update survives trimming by norm."""
+    """Return the norm below which an update survives when the server drops the ``trim`` longest ones.
+
+    That is the ``trim``-th largest of the honest ``norms``, with ``trim`` clamped to between 1 and their number.
+    """
     return sorted(norms, reverse=True)[min(max(trim, 1), len(norms)) - 1]
 
 
@@ -84,8 +87,8 @@ def longest(direction: Tensor, norm: Callable[[Tensor], float], limit: float) ->
     ``norm`` gives the norm that the server sees after compression, and must not decrease with c beyond rounding. ``limit`` is
     non-negative. The result is 1 if the norm does not depend on c, as with plain sign compression, and 0 if no c fits.
 
-    Every other compressor is positively homogeneous, so the first guess, limit / norm(direction), is usually right up to
-    rounding. Otherwise the bisection starts near it.
+    All compressors except plain sign satisfy Q(c x) = c Q(x), so limit / norm(direction) is usually right up to rounding.
+    Otherwise the bisection starts near that guess.
     """
     length = norm(direction)
     if length <= _TINY * limit or norm(2 * direction) == length:
@@ -105,7 +108,7 @@ def longest(direction: Tensor, norm: Callable[[Tensor], float], limit: float) ->
 
 
 _TURNED = 2.0**20
-"""The largest multiple of the attack direction that `ClipAware` adds to a unit-norm update; more rounds the update away."""
+"""Cap on the weight of the bias that the attack `ClipAware` adds to a unit-norm update; more would round the update away."""
 
 
 @dataclass(frozen=True)
@@ -117,7 +120,7 @@ class ClipAware(Unseen):
     filters : str
         The server's filters, as names joined by ``+``.
     trim : int, optional
-        Their trim budget t; by default the strategy's, or the number of colluders if that is unknown.
+        Their budget t of updates to drop or clip; by default the strategy's, else the colluder count.
 
     Notes
     -----
@@ -135,9 +138,9 @@ class ClipAware(Unseen):
     name: ClassVar[str] = "clip-aware"
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return updates at the clipping radius, turned against the honest mean, shape (b, d), and the next state.
+        """Return the colluders' updates, shape (b, d), tilted against the honest mean and just short enough to escape clipping.
 
-        The state is how far they were turned, at which the next round's search starts.
+        Also return the next state: the largest tilt that passed the server's filters. The next round's search starts there.
         """
         u = against(seen)
         if not u.any():

@@ -47,7 +47,7 @@ class UnderEigenvalue(Collusion):
     slack : float
         The slack kappa of the server's `Spectral` filter, above 1.
     trim : int, optional
-        Its trim budget t; by default the strategy's, or the number of colluders if that is unknown.
+        Its budget t of updates to drop; by default the strategy's, else the colluder count.
 
     Notes
     -----
@@ -70,7 +70,10 @@ class UnderEigenvalue(Collusion):
         check_filter(self.slack, self.trim)
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return the colluders' updates minus c times the honest mean, shape (b, d), and c to start the next search from."""
+        """Return the colluders' updates minus c times the honest mean, shape (b, d), and c as the next state.
+
+        c is the largest factor that does not trigger the spectral filter. The next round's search starts from it.
+        """
         direction = -seen.mean
         spectral = Spectral(trim=believed_trim(seen, self.trim), slack=self.slack)
         return largest_quiet(seen, lambda c: seen.own + c * direction, spectral, state)
@@ -87,9 +90,9 @@ def largest_quiet(
 ) -> tuple[Tensor, float]:
     """Find the largest attack scale at which a spectral filter drops no update; return the crafted updates and that scale.
 
-    ``make`` maps a scale to the colluders' updates, shape (b, d), of which the filter is shown the rows ``looked_at``. The
-    search begins at ``start``, or 1, and gives 0 if nothing passes. Passing need not be monotonic in the scale; the result
-    passes, and the next doubling failed. `largest_unseen` is less strict: it lets honest updates be dropped.
+    ``make`` maps a scale to the colluders' updates, shape (b, d). The filter is tried on the honest updates plus the crafted
+    rows ``looked_at``. The search begins at ``start``, or 1, and gives 0 if nothing passes. Passing need not be monotonic: the
+    result passes, and the next doubling failed. `largest_unseen` is less strict: it lets honest updates be dropped.
     """
     honest = seen.honest
     honest_gram = (honest @ honest.T).double().numpy()  # (h, h)
@@ -105,7 +108,7 @@ def largest_quiet(
 
 @dataclass(frozen=True)
 class Spread(Collusion):
-    """Like `UnderEigenvalue`, but each group of colluders opposes the honest mean on a separate set of coordinates.
+    """Split a bias to hide it from a spectral filter: each group of colluders opposes the honest mean on its own coordinates.
 
     Parameters
     ----------
@@ -133,7 +136,10 @@ class Spread(Collusion):
         check_filter(self.slack, self.trim)
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return the updates, shape (b, d), each biased on its group's coordinates, and the bias scale as the next state."""
+        """Return the colluders' updates, shape (b, d), and the next state: the largest bias scale that the filter misses.
+
+        The colluders form groups, and each group opposes the honest mean on a separate set of coordinates.
+        """
         groups = min(self.directions, seen.byzantine)
         coordinates = torch.arange(seen.honest.shape[1]) % groups
         nodes = torch.arange(seen.byzantine) % groups
@@ -144,7 +150,7 @@ class Spread(Collusion):
 
 @dataclass(frozen=True)
 class Decoys(Collusion):
-    """Let half of the colluders copy honest nodes to get those dropped, while the rest attack like `UnderEigenvalue`.
+    """Let half of the colluders copy honest nodes so that a spectral filter drops those, while the rest add a hidden bias.
 
     Parameters
     ----------
@@ -176,7 +182,7 @@ class Decoys(Collusion):
         check_filter(self.slack, self.trim)
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return the updates, shape (b, d): copies of honest ones, then biased ones. The next state is the bias scale."""
+        """Return the colluders' updates, (b, d), half copied from honest nodes and half biased, and the bias scale as state."""
         decoys = seen.byzantine // 2
         groups = max(1, min(self.groups, decoys, len(seen.honest)))
         repeated = torch.from_numpy(seen.rng.permutation(len(seen.honest))[:groups])
@@ -201,7 +207,7 @@ class Cliques(Unseen):
     filters : str
         The server's filters, as names joined by ``+``.
     trim : int, optional
-        Their trim budget; by default the strategy's, or the number of colluders if that is unknown.
+        Their budget of updates to drop or clip; by default the strategy's, else the colluder count.
 
     Notes
     -----
@@ -238,9 +244,9 @@ class Cliques(Unseen):
 
 
 def shared_bias(m: int, byzantine: int, size: int) -> float:
-    """Return the norm of a bias, shared by ``byzantine`` of m updates, that adds as much variance as a reference shift.
+    """Return the norm of a bias on ``byzantine`` of m updates that adds as much variance as a unit bias on ``size`` of them.
 
-    The reference is a unit vector added to ``size`` of the updates. A spectral filter finds the two equally suspicious.
+    A spectral filter then finds the two biases equally suspicious.
     """
     return math.sqrt(size * (m - size) / (byzantine * (m - byzantine)))
 
@@ -256,7 +262,7 @@ class ClusterMimic(Unseen):
     filters : str
         The server's filters, as names joined by ``+``.
     trim : int, optional
-        Their trim budget; by default the strategy's, or the number of colluders if that is unknown.
+        Their budget of updates to drop or clip; by default the strategy's, else the colluder count.
 
     Notes
     -----
@@ -300,9 +306,10 @@ def largest_cluster(honest: Tensor) -> Tensor:
 
 
 def thin_coordinates(honest: Tensor, members: Tensor, share: float) -> Tensor:
-    """Return a mask, shape (d,), of the fraction ``share`` of coordinates that the rows ``members`` of ``honest`` use least.
+    """Return a mask, shape (d,), of the coordinates where the rows ``members`` of ``honest`` are relatively smallest.
 
-    Use is their mean square over that of all rows. Coordinates that are zero in all honest updates are never selected.
+    Coordinates are ranked by the members' mean square divided by the mean square of all rows, and the lowest fraction ``share``
+    is selected. Coordinates that are zero in all rows are never selected.
     """
     energy = honest.square()  # (h, d)
     whole = energy.mean(dim=0)

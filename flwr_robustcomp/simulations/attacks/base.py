@@ -31,7 +31,7 @@ class Seen:
     byzantine : int
         The number b >= 1 of Byzantine replies.
     norm : callable
-        Maps a vector, shape (d,), to the norm that the server would sort it by: the largest over the b possible senders.
+        Maps a vector, shape (d,), to the norm that the server would rank it by; the largest of b draws if that is random.
     trim : int or None
         How many replies the server trims; None if it does not trim by norm.
     rng : numpy.random.Generator
@@ -41,7 +41,7 @@ class Seen:
     sent : callable
         Maps crafted vectors v_j, shape (b, d), to Q(v_j), as the server would decode them.
     sizes, trusted : tuple of float, tuple of bool
-        Data size and trust flag of the h honest, then the b Byzantine nodes, if declared to the server (`Roster`); else empty.
+        Each node's data size and trust flag as declared to the server, honest nodes first; empty if none are declared.
     total_size : float
         The total declared data size of all nodes, sampled or not; 0 if none is declared.
     array_sizes : tuple of int

@@ -31,7 +31,7 @@ __all__ = ["Adversary", "ColludingGrid", "KnownRound"]
 
 @dataclass
 class KnownRound:
-    """The replies that the adversary has read in one round. It is kept while more may come, as after a model is resent.
+    """The replies that the adversary has read so far in one round. They are kept in case more arrive, as after a resent model.
 
     Attributes
     ----------
@@ -54,7 +54,10 @@ class KnownRound:
     liars: dict[int, int] = field(default_factory=dict)
 
     def of(self, *, lying: bool) -> list[tuple[Sent, Form]]:
-        """Return (decoded reply, decoding context) of each Byzantine node if ``lying``, else of each honest one, by node id."""
+        """Return the Byzantine replies if ``lying``, else the honest ones, as (reply, model and settings that decode it).
+
+        They are sorted by node id.
+        """
         return [self.read[node] for node in sorted(self.read) if (node in self.liars) == lying]
 
 
@@ -81,7 +84,7 @@ class ColludingGrid(PassingGrid):
     attack : Collusion
         Crafts the updates of the Byzantine nodes, whose replies `Accomplice` has marked.
     adversary : {"restricted", "arbitrary"}
-        A Byzantine reply reports its true norm before compression (restricted), or the smallest that the server accepts.
+        The norm that a Byzantine reply reports: the true one before compression (restricted), or the least accepted one.
     trim : int, optional
         The number of replies that the server trims by norm, for adaptive attacks.
     norm_order : float
@@ -222,14 +225,17 @@ class ColludingGrid(PassingGrid):
             self._write(known, fresh)
 
     def _known(self, round_: int, nodes: frozenset[int]) -> KnownRound:
-        """Return the replies read so far in this round; start afresh in a new round, or if one of ``nodes`` already replied."""
+        """Return the record of the replies that the adversary has read so far in this round.
+
+        Start an empty one if the round is new, or if one of ``nodes``, the recipients of the latest messages, already replied.
+        """
         last = self._round
         if last is not None and last.number == round_ and nodes.isdisjoint(last.read):
             return last
         return KnownRound(round_, nodes, self._state)
 
     def _forms(self, messages: Sequence[Message]) -> dict[int, Form]:
-        """Return the model and settings that decode each node's reply, by node id. Nodes of unknown model are left out."""
+        """Return, by node id, the model and settings needed to decode its reply; omit a node if its model is unknown."""
         made: dict[int, Form] = {}
         forms: dict[int, Form] = {}
         models = [(message.metadata.dst_node_id, self._model_of(message)) for message in messages]
@@ -253,7 +259,7 @@ class ColludingGrid(PassingGrid):
         return models[0] if len(models) == 1 else None
 
     def _write(self, known: KnownRound, fresh: set[int]) -> None:
-        """Run the attack on the round's replies so far, and overwrite the Byzantine ones among the node ids ``fresh``."""
+        """Run the attack on the replies in ``known``, and overwrite the Byzantine ones that just arrived (ids in ``fresh``)."""
         honest = [sent for sent, _ in known.of(lying=False)]
         byzantine = [sent for sent, _ in known.of(lying=True)]
         form = known.of(lying=True)[0][1]  # any form will do: norms do not depend on the model

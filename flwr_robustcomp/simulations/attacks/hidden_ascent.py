@@ -17,7 +17,7 @@ __all__ = ["HiddenAscent"]
 
 @dataclass(frozen=True)
 class HiddenAscent(Collusion):
-    """Match the honest norm and inner products in every array, and use the remaining norm for gradient ascent.
+    """Send gradient-ascent updates whose norm and inner products with the honest updates look honest in every model array.
 
     Parameters
     ----------
@@ -48,13 +48,16 @@ class HiddenAscent(Collusion):
         require(-1 <= self.agreement <= 1, "agreement", self.agreement, "in [-1, 1]")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return gradient-ascent updates, shape (b, d), with honest norms and inner products, and ``state`` unchanged."""
+        """Return gradient-ascent updates, (b, d), that mimic the honest norms and inner products, and ``state`` unchanged."""
         sizes = list(seen.array_sizes) or [seen.honest.shape[1]]
         arrays = map(self._hidden, torch.split(seen.honest, sizes, 1), torch.split(seen.own, sizes, 1))
         return torch.cat(list(arrays), dim=1), state
 
     def _hidden(self, honest: Tensor, uphill: Tensor) -> Tensor:
-        """Give one model array's ascent directions ``uphill``, (b, n), the norm and inner products of ``honest``, (h, n)."""
+        """Return the b attackers' gradient-ascent updates for one model array of n entries, disguised as honest; shape (b, n).
+
+        ``uphill``, (b, n), holds their ascent directions. The results mimic the norms and inner products of ``honest``, (h, n).
+        """
         gram = (honest @ honest.T).double()
         if not gram.isfinite().all():
             raise ValueError("the honest updates overflow")

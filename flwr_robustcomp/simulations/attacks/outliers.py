@@ -56,7 +56,7 @@ class Rod(Collusion):
 
 @dataclass(frozen=True)
 class RodWithResiduals(Collusion):
-    """Add a bias against the honest mean to honest updates, and mask it with a few enormous ones (rods) of falling norm.
+    """Bias the colluders' updates against the honest mean, and mask this with a few enormous updates (rods) of various norms.
 
     Parameters
     ----------
@@ -130,7 +130,7 @@ class CancellingPairs(Collusion):
         require(0 < self.push < math.inf, "push", self.push, "positive and finite")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return adjacent rows of bias + noise and bias - noise, shape (b, d), and ``state`` unchanged."""
+        """Return the colluders' updates, shape (b, d), in pairs (bias + noise, bias - noise), and ``state`` unchanged."""
         n, b, dtype = honest_length(seen), seen.byzantine, seen.honest.dtype
         axes = orthonormal(seen, b // 2).repeat_interleave(2, dim=0) * carried(self.length * n, dtype)  # (2 (b // 2), d)
         axes[1::2] *= -1
@@ -141,7 +141,7 @@ class CancellingPairs(Collusion):
 
 @dataclass(frozen=True)
 class Swamp(Collusion):
-    """Exhaust a filter's budget with long, mutually orthogonal updates, while the other colluders oppose the honest mean.
+    """Make a filter waste its drops on long, mutually orthogonal updates, while the other colluders oppose the honest mean.
 
     Parameters
     ----------
@@ -173,7 +173,7 @@ class Swamp(Collusion):
         require(0 < self.share < 1, "share", self.share, "in (0, 1)")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return long orthogonal noise updates, then ones against the honest mean, shape (b, d), and ``state`` unchanged."""
+        """Return the colluders' updates, (b, d): some are long noise, the rest oppose the honest mean. ``state`` is kept."""
         noisy = math.floor(self.share * seen.byzantine)
         length = carried(self.length * honest_length(seen), seen.honest.dtype)
         others = seen.byzantine - noisy

@@ -61,7 +61,8 @@ class Drift(Collusion):
 def biased(seen: Seen, u: Tensor, z: float) -> Tensor:
     """Shift the colluders' honest updates along the unit vector u, shape (d,); return them with shape (b, d).
 
-    The shift is the least that puts their decoded mean z >= 0 honest standard deviations beyond the honest mean along u.
+    The shift is just large enough that, after compression, their mean along u exceeds the honest mean by z >= 0 honest standard
+    deviations.
     """
     projections = seen.honest @ u
     wanted = float(projections.mean() + z * projections.std(correction=0))
@@ -147,7 +148,10 @@ class Bounce(Collusion):
         require(self.period >= 1, "period", self.period, "at least 1")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return updates along a fixed axis, reversed every ``period`` rounds, shape (b, d), and the state: (rounds, axis)."""
+        """Return the colluders' updates, shape (b, d), along a fixed axis; their sign flips every ``period`` rounds.
+
+        Also return the next state: (attack rounds so far, the axis as a unit vector).
+        """
         rounds, u = (0, None) if state is None else state
         if u is None or u.shape != seen.mean.shape:
             u = against(seen)
@@ -173,7 +177,7 @@ class WarmUp(Unseen):
     filters : str
         The server's filters, as names joined by ``+``.
     trim : int, optional
-        Their trim budget; by default the strategy's, or the number of colluders if that is unknown.
+        Their budget of updates to drop or clip; by default the strategy's, else the colluder count.
 
     Notes
     -----
@@ -200,7 +204,10 @@ class WarmUp(Unseen):
         require(0 < self.turn < math.inf, "turn", self.turn, "positive and finite")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return the colluders' updates plus a bias, shape (b, d), and the state: (rounds, largest undetected bias scale)."""
+        """Return the colluders' updates, shape (b, d), with a bias that is weak during the warm-up and strong afterwards.
+
+        Also return the next state: (attack rounds so far, largest bias scale that passed the server's filters).
+        """
         past, start = (0, None) if state is None else state
         if not seen.mean.any():
             return seen.own, (past, start)
@@ -224,7 +231,7 @@ class ResidualPumping(Unseen):
     filters : str
         The server's filters, as names joined by ``+``.
     trim : int, optional
-        Their trim budget; by default the strategy's, or the number of colluders if that is unknown.
+        Their budget of updates to drop or clip; by default the strategy's, else the colluder count.
 
     Notes
     -----
@@ -249,7 +256,10 @@ class ResidualPumping(Unseen):
         require(0 < self.push < math.inf, "push", self.push, "positive and finite")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return honest updates, plus the saved-up bias every ``wait`` rounds, and the state: (rounds, unsent bias)."""
+        """Return the colluders' updates, shape (b, d), and the next state: (attack rounds so far, bias not yet sent).
+
+        The updates are honest while a bias accumulates. Every ``wait`` rounds they add as much of it as passes the filters.
+        """
         past, residual = (0, None) if state is None else state
         if residual is None or residual.shape != seen.mean.shape:
             residual = torch.zeros_like(seen.mean)
@@ -266,7 +276,7 @@ class ResidualPumping(Unseen):
 
 
 def _release(seen: Seen, part: Tensor, chain: list[Filter]) -> Tensor:
-    """Return the bias ``part``, shape (d,), scaled down until the filters ``chain`` drop no colluder that adds it."""
+    """Scale down the bias vector ``part`` until colluders can add it to their updates and pass the filters in ``chain``."""
     _, scale = largest_unseen(seen, lambda s: seen.own + s * part, chain, 1.0, most=1.0)
     return scale * part
 

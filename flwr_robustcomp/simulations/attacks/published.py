@@ -124,7 +124,7 @@ class _Perturbed(Collusion):
 
 @dataclass(frozen=True)
 class MinMax(_Perturbed):
-    """Perturb the honest mean, staying within the largest honest pairwise distance of every honest update.
+    """Perturb the honest mean as far as possible, staying no farther from any honest update than two of them are apart.
 
     Notes
     -----
@@ -143,7 +143,7 @@ class MinMax(_Perturbed):
 
 @dataclass(frozen=True)
 class MinSum(_Perturbed):
-    """Perturb the honest mean until its sum of squared distances to the honest updates is the largest that one of them has.
+    """Perturb the honest mean until its sum of squared distances to the honest updates equals the worst honest update's sum.
 
     Notes
     -----
@@ -226,7 +226,7 @@ class Mimic(Collusion):
 
 
 def _learn(seen: Seen, memory: Memory) -> Memory:
-    """Refine the mimic attack's direction of largest variance with one round, and add each node's projection to its score."""
+    """Update the mimic attack's state from one round: the direction of largest variance, and each node's score along it."""
     centred = seen.honest - seen.mean  # (h, d)
     total = torch.linalg.vector_norm(centred)
     if total > 0:

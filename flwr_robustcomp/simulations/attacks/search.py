@@ -80,7 +80,7 @@ def orthonormal(seen: Seen, count: int) -> Tensor:
 
 
 CHAIN = "length+loose-clipping+directions+spectral"
-"""The server's filters that adaptive attacks assume by default, in order. All need only inner products of the updates."""
+"""The server's filters that adaptive attacks assume by default, in order. Each can be simulated from the Gram matrix alone."""
 
 LENGTH_SCREEN = 5.0
 """Attacks assume that the server's ``length`` filter drops updates longer than this multiple of the median norm."""
@@ -102,7 +102,7 @@ class Unseen(Collusion):
     filters : str
         The server's filters, as names joined by ``+``.
     trim : int, optional
-        Their trim budget; by default the strategy's, or the number of colluders if that is unknown.
+        Their budget of updates to drop or clip; by default the strategy's, else the colluder count.
     """
 
     filters: str = CHAIN
@@ -119,7 +119,7 @@ class Unseen(Collusion):
 
 
 def believed_trim(seen: Seen, trim: int | None) -> int:
-    """Return how many updates the server is assumed to drop: ``trim`` if given, else its true count, else one per colluder."""
+    """Return how many updates attackers expect to be dropped: ``trim``, else the server's setting, else one per colluder."""
     known = seen.trim if trim is None else trim
     return seen.byzantine if known is None else known
 
@@ -141,15 +141,15 @@ def largest_unseen(
     looked_at: slice = slice(None),
     most: float = math.inf,
 ) -> tuple[Tensor, float]:
-    """Find the largest attack scale at which the filters penalise no colluder; return the crafted updates and that scale.
+    """Find the largest attack scale at which the server's filters drop no colluder; return the crafted updates and that scale.
 
-    ``make`` maps a scale to updates before compression, shape (b, d), which are honest at scale 0. The filters run in order on
-    the Gram matrix of the decoded updates. Only the crafted rows in ``looked_at`` are tested. The search begins at ``start``,
-    or 1, and never exceeds ``most``. The scale is 0 if nothing passes, or if the filters have too few updates to run.
+    ``make`` maps a scale to the colluders' updates before compression, shape (b, d); scale 0 gives honest ones. ``filters`` run
+    in order on the decoded honest updates plus the crafted rows ``looked_at``. The search begins at ``start``, or 1, and never
+    exceeds ``most``. The scale is 0 if nothing passes, or if the filters have too few updates to run.
 
-    Being clipped passes, and being dropped fails: a colluder's aggregation weight must be at least what the filters that
-    never drop would give it alone, or 1 / m without such filters. Passing need not be monotonic in the scale; the
-    result passes, and the next doubling failed or exceeded ``most``.
+    Clipping is tolerated: a colluder passes if its aggregation weight is no lower than with only the non-dropping filters, or
+    than 1 / m for m updates if there are none. Passing need not be monotonic: the result passes, and the next doubling of the
+    scale failed or exceeded ``most``.
     """
     honest = seen.honest
     honest_gram = (honest @ honest.T).double().numpy()  # (h, h)

@@ -49,7 +49,7 @@ class Form:
     liar: bool
 
     def sorted_by(self, x: Tensor, sent: Sent, payloads: Sequence[Payload]) -> float:
-        """Return the norm that the server would trim by if the reply ``sent`` carried x, compressed to ``payloads``."""
+        """Return the norm that the server would rank the reply ``sent`` by, if it held x compressed to ``payloads``."""
         if not payloads:
             return vector_norm(x, self.norm_order)
         if sent.base is not None:
@@ -59,10 +59,10 @@ class Form:
         return sort_norm(sent.fresh(payloads), sent.reported, self.told(x, sent, payloads))
 
     def told(self, x: Tensor, sent: Sent, payloads: Sequence[Payload]) -> float:
-        """Return the norm that the adversary reports if the reply ``sent`` carries the update x, compressed to ``payloads``.
+        """Return the norm for the adversary to report in the reply ``sent``, given its update x, compressed to ``payloads``.
 
-        That is the true norm of x or, if the adversary may lie, the smallest that the server accepts. It can differ from
-        `sorted_by`: an unbiased compressor can make Q(x) longer than any possible input, so that ||Q(x)|| would be rejected.
+        That is the true norm of x or, if the adversary may lie, the smallest that the server accepts for these payloads. It is
+        not simply ||Q(x)||: an unbiased compressor can lengthen x, and the server would reject that norm as impossible.
         """
         order = float(sent.reported or self.norm_order)
         if not self.liar:
@@ -104,10 +104,10 @@ class Sent:
     named: Estimate | None = None
 
     def on_estimate(self, base: Tensor | None, named: Estimate | None, order: float) -> Self:
-        """Return a copy that accounts for EF21, where a node sends the difference from the server's estimate of its update.
+        """Return a copy with the full update under EF21, where a node sends only the difference from the server's estimate.
 
         ``base``, shape (d,), is that estimate and ``named`` its identifier; if either is None, nothing changes. ``base`` is
-        added to the update if the reply cites it. The update's norm is recomputed with the order ``order``.
+        added to the update if the reply carries that identifier. The update's lp norm is recomputed with p = ``order``.
         """
         if base is None or named is None:
             return self
@@ -126,7 +126,7 @@ class Sent:
         ]
 
     def fresh(self, payloads: Sequence[Payload]) -> list[tuple[Compressor, Payload]]:
-        """Return (compressor, payload) for each compressed array of this reply, with ``payloads`` in place of its own."""
+        """Pair each of the new ``payloads`` with the compressor that this reply uses for the same array."""
         return [(compressor, payload) for (compressor, _), payload in zip(self.packed, payloads, strict=True)]
 
     def decoded(self, x: Tensor, rng: np.random.Generator) -> Tensor:

@@ -15,7 +15,7 @@ __all__ = ["SizeClaim"]
 
 @dataclass(frozen=True)
 class SizeClaim:
-    """A client mod that falsely reports ``examples`` as ``num-examples`` whenever ``attack`` is active on the node."""
+    """A client mod that lies about data size: whenever its node attacks, it reports ``examples`` as ``num-examples``."""
 
     attack: Attack
     examples: int

@@ -31,7 +31,7 @@ class WeightAware(Unseen):
     filters : str
         The server's filters, as names joined by ``+``.
     trim : int, optional
-        Their trim budget; by default the strategy's, or the number of colluders if that is unknown.
+        Their budget of updates to drop or clip; by default the strategy's, else the colluder count.
 
     Notes
     -----
@@ -44,7 +44,7 @@ class WeightAware(Unseen):
     name: ClassVar[str] = "weight-aware"
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return the most harmful updates found, shape (b, d), and the unchanged state."""
+        """Return the colluders' updates, (b, d), that most harm the server's weighted mean, and ``state`` unchanged."""
         honest, h = seen.honest, len(seen.honest)
         sizes = np.maximum(np.array(seen.sizes or [1] * seen.m, dtype=np.float64), 1.0)
         shares = sizes / sizes.sum()

@@ -52,8 +52,8 @@ Batch = Callable[[Sequence[Message], Sequence[Context]], list[Message] | None]
 class BatchClientApp(ClientApp):
     """A ClientApp that can also compute the replies of many nodes in one call, for the simulation Grids.
 
-    ``batch`` maps messages that share one content, and their contexts, to replies in the same order. It returns None to have
-    the messages handled one by one.
+    ``batch`` takes messages with the same content and the nodes' contexts, and returns the replies in the same order. If it
+    returns None, the messages are handled one by one.
     """
 
     def __init__(self, batch: Batch) -> None:
@@ -108,10 +108,10 @@ _States = dict[str, ArrayRecord | ConfigRecord]
 
 
 def _received(content: RecordDict, contexts: Sequence[Context]) -> list[Received | None] | None:
-    """Decode the compressed global model in ``content`` once per node; every entry is None if it is not compressed.
+    """Decode the compressed global model in ``content`` for each node; every entry is None if the model is not compressed.
 
-    Return None instead of a list if a node cannot decode it, or the nodes get different models. Nodes that share their stored
-    copy of the previous model share one decoding.
+    Return None instead of a list if a node cannot decode it, or the nodes end up with different models. Decoding starts from a
+    node's copy of the previous model, so nodes that hold the same copy are decoded only once.
     """
     if not has_downlink(content):
         return [None] * len(contexts)
@@ -235,7 +235,7 @@ def _metrics(num_examples: int) -> MetricRecord:
 
 
 def _mods(setup: Setup) -> _Mods | None:
-    """Return the scenario's client mods if batched training supports them, else None, as when a mod runs after compression."""
+    """Return the scenario's client mods for batched training; None if it cannot apply them, as with one after compression."""
     momentum = next((mod for mod in setup.mods if isinstance(mod, ClientMomentum)), None)
     privacy = next((mod for mod in setup.mods if isinstance(mod, LocalPrivacy)), None)
     match [mod for mod in setup.mods if mod is not momentum and mod is not privacy]:

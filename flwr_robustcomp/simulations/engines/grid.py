@@ -70,8 +70,8 @@ class LocalGrid(Grid):
     ) -> Iterable[Message]:
         """Return the replies that have arrived for the given message ids, each once.
 
-        By default all replies are returned, which not every Flower version supports. ``message_ids`` is the parameter's name up
-        to Flower 1.42; passing both raises `TypeError`.
+        Without ids, all replies are returned; not every Flower version allows that. ``message_ids`` is the first parameter's
+        name up to Flower 1.42; passing both raises `TypeError`.
         """
         return self._pull(wanted_ids(reply_to_message_ids, message_ids))
 

@@ -14,10 +14,10 @@ from flwr.app import Array
 __all__ = ["Parcel", "seal", "unseal"]
 
 _APART_BYTES = 65536
-"""The size from which an Array is sent outside the pickle. Messages without such Arrays bypass Ray's object store."""
+"""Arrays of at least this many bytes are sent outside the pickle. Only messages with such Arrays use Ray's object store."""
 
 Parcel = tuple[bytes, list[int], list[npt.NDArray[np.uint8]]]
-"""A serialised value: the pickle, the buffer index of each large Array in it, and the deduplicated buffers."""
+"""A serialised value: (pickle, index into the buffers for each large Array left out of the pickle, distinct buffers)."""
 
 
 def seal(value: Any) -> Parcel:

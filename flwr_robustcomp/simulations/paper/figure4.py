@@ -28,7 +28,7 @@ HIDDEN, EVALUATED = 1000, 5000
 """The hidden layer's width, as in the paper's section 7, and the number of training images for measuring the loss."""
 
 STEPS = (0.5, 1.0, 2.0, 4.0, 8.0)
-"""The candidate step sizes for figure 4; runs without attack choose among them."""
+"""The candidate step sizes for figure 4. The largest one that steadily lowers the loss without attack is used."""
 
 RULE = (
     "one constant gamma for every curve with error feedback and one for every curve without; the paper gives none. Each is the "
@@ -170,7 +170,7 @@ def reproduce_figure4(
 def _curves(panel: NetworkPanel, pairs: Sequence[tuple[int, int]], recommended: bool) -> list[NetworkCurve]:
     """Return the settings of a panel's curves: one without attack, then several per (Byzantine, trimmed) count in ``pairs``.
 
-    These are the plugin's clipping and spectral filters if ``recommended``, the paper's norm threshold, and no defence.
+    Each pair gets a curve for the plugin's filters (only if ``recommended``), for the paper's norm trimming and for no defence.
     """
     feedback = panel.error_feedback
     # The run without Byzantine nodes has no attack, so panels share it.
@@ -216,7 +216,7 @@ def _verdict(
     records: dict[NetworkCurve, list[list[RoundRecord]]],
     cells: dict[tuple[NetworkCurve, int], Scenario],
 ) -> str:
-    """Describe a panel's result for its last Byzantine count: final loss and accuracy, and when all attackers were trimmed."""
+    """Summarise a panel at its last Byzantine count: final loss, accuracy, and from which round all attackers are trimmed."""
     clean, robust, vanilla = curves[0], curves[-2], curves[-1]
     shown = [curve for curve in curves if curve.byzantine in (0, robust.byzantine)]
     loss, accuracy = (

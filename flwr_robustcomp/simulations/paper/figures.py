@@ -68,7 +68,7 @@ def _gradient(error_feedback: bool) -> tuple[Curve, ...]:
 
 
 def recommended_strategy(trim: int, step_size: float) -> dict[str, Any]:
-    """Return a scenario's ``strategy`` settings for the recommended clipping and spectral filters, for ``trim`` attackers."""
+    """Return ``strategy`` settings for the recommended defence (clipping and spectral filters) against ``trim`` attackers."""
     return {"name": RECOMMENDED, "filters": RECIPE, "trim": trim, "step_size": step_size}
 
 
@@ -248,7 +248,10 @@ def _step(curve: Curve, steps: dict[str, float]) -> float:
 
 
 def _panels(errors: dict[Curve, list[list[float | None]]]) -> list[Panel]:
-    """Arrange each curve's errors, by run and round, in one plot panel per Byzantine count; all show the attack-free curve."""
+    """Group the curves into one plot panel per Byzantine count, and add the attack-free curve to every panel.
+
+    ``errors`` holds each curve's errors by run, then by round.
+    """
     panels: list[Panel] = []
     for byzantine, trim in PAIRS:
         lines = [

@@ -30,7 +30,7 @@ __all__ = [
 Relabel = Callable[[Tensor, int], Tensor]
 """A function from (labels, number of classes) to the labels to train on: the true ones, or those poisoned by an attack.
 
-That of an attack, a `Poison`, may also add a backdoor trigger to the images; see `stamped`.
+An attack's function is a `Poison` object, which may also add a backdoor trigger to the images; see `stamped`.
 """
 
 
@@ -40,7 +40,7 @@ def true_labels(labels: Tensor, num_classes: int) -> Tensor:
 
 
 def stamped(images: Tensor, relabel: Relabel) -> Tensor:
-    """Return the images to train on: with the trigger added if ``relabel`` belongs to a backdoor attack, else unchanged."""
+    """Return the images with a backdoor trigger added if the label function ``relabel`` is a backdoor attack's, else as is."""
     return relabel.stamp(images) if isinstance(relabel, Poison) else images
 
 
@@ -72,7 +72,7 @@ class Problem(Protocol):
         """Return the full-batch gradient of a node's local loss at ``model``, by array name. ``relabel`` may poison labels."""
 
     def train(self, partition: int, model: dict[str, Tensor], relabel: Relabel, round_: int) -> dict[str, Tensor]:
-        """Train on a node's data, with labels mapped by ``relabel``; return a gradient or new weights, as `reply` says."""
+        """Train on a node's data, whose labels ``relabel`` may poison; return a gradient or new weights, as `reply` says."""
 
     def num_examples(self, partition: int) -> int:
         """Return the number n of a node's data points."""
@@ -123,10 +123,10 @@ def draws_minibatches(problem: Problem) -> bool:
 
 @runtime_checkable
 class StampedProblem(Protocol):
-    """An image problem that supports backdoor attacks: attackers train on images with a trigger, and success is measured."""
+    """An image problem that supports backdoor attacks: it adds a trigger to attackers' images, and measures their success."""
 
     def backdoor(self, model: dict[str, Tensor], size: int, target: int) -> float:
-        """Return backdoor success: the share of other classes' test images that a ``size``-wide trigger turns to ``target``."""
+        """Return the share of non-``target`` test images classified as ``target`` after adding a trigger of width ``size``."""
 
 
 @runtime_checkable

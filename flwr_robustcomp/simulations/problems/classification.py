@@ -173,9 +173,9 @@ class Classification:
         return len(self._shares[partition])
 
     def gradient(self, partition: int, model: dict[str, Tensor], relabel: Relabel) -> dict[str, Tensor]:
-        """Return the gradient of the node's mean cross-entropy by array name, with its labels mapped by ``relabel``.
+        """Return the gradient of the node's mean cross-entropy by array name. ``relabel`` may poison the labels.
 
-        Buffers have no gradient. Their entry is old minus new value if they get compressed, and otherwise the new value.
+        Buffers have no gradient. A buffer that will be compressed gets its old minus its new value; any other, its new value.
         """
         with seeded_torch(self._seed, "gradient", partition=partition):
             return self._gradient(model, *self._own(partition, relabel))
@@ -233,7 +233,10 @@ class Classification:
         return {name: tensor.cpu() for name, tensor in weights.items()}
 
     def train_root(self, samples: int, model: dict[str, Tensor], round_: int, epochs: int = 1) -> dict[str, Tensor]:
-        """Return a gradient or weights from the server's ``samples`` clean images; ``epochs`` multiplies the local epochs."""
+        """Train like a node on the server's ``samples`` clean images, and return the gradient or the new weights.
+
+        ``epochs`` multiplies a node's number of local epochs.
+        """
         root = self._root(samples)
         images, labels = self._pixels(root.pixels), root.labels.to(self._device)
         with seeded_torch(self._seed, "root training", round_=round_):
@@ -262,7 +265,7 @@ class Classification:
 
     @torch.no_grad()
     def backdoor(self, model: dict[str, Tensor], size: int, target: int) -> float:
-        """Return backdoor success: the share of other classes' test images that a ``size``-wide trigger turns to ``target``."""
+        """Return the share of non-``target`` test images classified as ``target`` after adding a trigger of width ``size``."""
         _, test = self._evaluated
         others = test.take((test.labels != target).nonzero().flatten())
         placed = self._placed(model)

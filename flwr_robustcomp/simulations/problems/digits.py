@@ -101,7 +101,7 @@ class Digits(FullBatch):
 
     @torch.no_grad()
     def backdoor(self, model: dict[str, Tensor], size: int, target: int) -> float:
-        """Return backdoor success: the share of other classes' test images that a ``size``-wide trigger turns to ``target``."""
+        """Return the share of non-``target`` test images classified as ``target`` after adding a trigger of width ``size``."""
         images, labels = self._test
         marked = with_trigger(images[labels != target], size)
         return float((_forward(model, marked).argmax(dim=1) == target).double().mean())

@@ -88,7 +88,7 @@ class LogisticRegression(SecondOrder):
         return {"w": self._gradient(self._features[share], relabel(self._labels[share], 2), model["w"])}
 
     def train(self, partition: int, model: dict[str, Tensor], relabel: Relabel, round_: int) -> dict[str, Tensor]:
-        """Return a node's gradient (of a minibatch if ``batch_size`` is set) or second-order result, as ``training`` says."""
+        """Return a node's reply as ``training`` says: its (minibatch) gradient, second-order step, or gradient and Hessian."""
         if not self.minibatches:
             return super().train(partition, model, relabel, round_)
         share, rng = self._shares[partition], generator(self._seed, "minibatches", round_=round_, partition=partition)

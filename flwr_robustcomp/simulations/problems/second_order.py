@@ -30,8 +30,8 @@ class SecondOrder(ABC):
     Parameters
     ----------
     training : {"gradient", "newton", "cubic", "hessian"}
-        A node's reply, given its gradient g_i and Hessian H_i: g_i; w_t - (H_i + lambda I)^-1 g_i; w_t minus the
-        `cubic_direction`; or g_i and H_i, for the strategy `FedNL`.
+        A node replies with its gradient g, the Newton iterate w - (H + lambda I)^-1 g, w minus `cubic_direction`, or g and its
+        Hessian H (for the strategy `FedNL`).
     damping : float
         The damping lambda of "newton".
     smoothness : float

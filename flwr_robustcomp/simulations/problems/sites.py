@@ -26,7 +26,7 @@ __all__ = ["Sites", "load_sites"]
 _SUFFIXES = (".csv", ".tsv", ".data")
 _TEST_SHARE = 0.2
 _MAX_CATEGORIES = 100
-"""The limit on distinct values in a text column. More suggest ids or free text, whose one-hot code grows quadratically."""
+"""The most distinct values allowed in a text column. More suggest ids or free text, which are too large to one-hot encode."""
 
 _FEWEST = 5
 """A non-numeric value in a column of numbers needs at least this many rows to count as a category instead of a typo."""
@@ -35,7 +35,7 @@ _MANY = 20
 """The number of distinct values above which a column no longer looks categorical."""
 
 _NO_VALUE = ("", "?", "#N/A")
-"""CSV values that always mean "missing", even in the site and label columns, where "NA" and "none" are valid names."""
+"""CSV values that mean "missing" in every column. "NA" and "none" are not listed, since they can name a site or a class."""
 
 _TIMESTAMP = re.compile(
     r"\d{4}([-/.])\d\d?\1\d\d?(?!\d)|\d\d?([-/. ])(\d\d?|[a-z]{3,9})\2\d{4}|\d\d?/\d\d?/\d\d|\d\d?:\d\d:\d\d"
@@ -142,7 +142,7 @@ def _read(file: Path, modified: int, label: str) -> Table:
 
 
 def _header_is_data(table: Table, label: str) -> bool:
-    """Guess whether the first row is data, not a header: its label, or at least half its values, recur in the rows below."""
+    """Guess whether a CSV file's first row is data: true if its label, or at least half its values, recur in later rows."""
     again = {name: table.rows[0][index] in table.texts(index)[1:] for index, name in enumerate(table.columns)}
     return again.get(label, False) or 2 * sum(again.values()) >= len(again)
 
@@ -192,9 +192,9 @@ def _filled(table: Table, column: str) -> list[str]:
 
 
 def _is_numeric(cells: Sequence[str]) -> bool:
-    """Return whether a column is numeric: at least half of its cells are numbers, and any text looks like typos.
+    """Return whether a column is numeric: at least half of its cells are numbers, and the others look like typos.
 
-    If every text is frequent, like "5more", the column is categorical instead.
+    If every non-numeric value occurs often, as "5more" does among door counts, the column is categorical instead.
     """
     counts = Counter({cell: count for cell, count in Counter(cells).items() if not is_missing(cell)})
     text = [count for cell, count in counts.items() if not is_number(cell)]
@@ -228,9 +228,10 @@ def _within_edits(one: str, other: str, edits: int) -> bool:
 
 
 def _is_misspelling(name: str, other: str, *, rare: bool) -> bool:
-    """Return whether the class ``name`` looks like a misspelling of the class ``other``.
+    """Return whether the class label ``name`` looks like a misspelling of the label ``other``.
 
-    They may differ in punctuation or, if ``name`` is much rarer (``rare``), by a typo that changes no number.
+    A difference in punctuation alone always counts. A small typo counts only if ``rare`` says that ``name`` is much rarer, and
+    both labels contain the same numbers.
     """
     first, second = (re.sub(r"(?<=[^\W\d])-(?=[^\W\d])|(?<!\d)\.|\.(?!\d)|[\s_'\"*]", "", text) for text in (name, other))
     if first == second:
@@ -285,7 +286,7 @@ def _categories(cells: Sequence[str]) -> list[str]:
 
 
 def _refuse_free_text(tables: Sequence[Table], features: Sequence[str]) -> None:
-    """Raise `ConfigurationError` that lists every text column with too many distinct values, and how to exclude them."""
+    """Raise `ConfigurationError` if text columns have too many distinct values; it names them and says how to omit them."""
     refused = {}
     for column in features:
         cells = _cells(tables, column)
@@ -308,7 +309,10 @@ def _refuse_free_text(tables: Sequence[Table], features: Sequence[str]) -> None:
 
 
 def _encoded(tables: Sequence[Table], column: str, training: npt.NDArray[np.bool_]) -> _Floats:
-    """Return a column as features: numbers standardised on the rows that ``training`` selects, (n, 1), or one-hot text."""
+    """Return a column of all ``tables`` as features: standardised numbers, shape (n, 1), or one-hot encoded text.
+
+    ``training`` masks the training rows, which give the mean and standard deviation.
+    """
     cells = _cells(tables, column)
     return _standardised(tables, column, training) if _is_quantity(cells) else _one_hot(column, cells)
 

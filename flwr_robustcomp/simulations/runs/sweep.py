@@ -122,7 +122,7 @@ def run_cells(
 
 
 def _in_one_line(failures: dict[str, str]) -> str:
-    """Format error messages, given by scenario hash, as one line: each message once, its first scenario and how many more."""
+    """Join the errors of failed runs, keyed by run hash, into one line. A repeated error is listed once, with a count."""
     by_cause: dict[str, list[str]] = {}
     for key, cause in failures.items():
         by_cause.setdefault(" ".join(cause.split()), []).append(key)

@@ -15,10 +15,10 @@ UNCHANGED = "app"
 """The strategy name that runs an app unchanged: with its own strategy, and without the plugin."""
 
 PEER = {"rule": "fed-trimmed-avg"}
-"""The strategy parameters for a baseline that runs a user's app without the plugin, but aggregates with FedTrimmedAvg."""
+"""Parameters that make the strategy "app" (a user's app without the plugin) aggregate with FedTrimmedAvg, as a baseline."""
 
 DESCRIBING = ("robustcomp.reply", "robustcomp.uncompressed", "robustcomp.key", "robustcomp.partial")
-"""The run config keys that describe the format of an app's replies, and so apply to every strategy it is compared under."""
+"""The run config keys that describe the format of a Flower app's replies. They apply to every strategy in a comparison."""
 
 
 class FlowerApp(BaseModel):
@@ -36,8 +36,8 @@ class FlowerApp(BaseModel):
     metric : str
         The evaluation metric to compare; chosen by its name if empty.
     digest, label, better, dimension
-        Filled in by `apps.survey.resolve`: a hash of the app's files, so that an edited app runs again; the metric's
-        name in records, and its direction; the size of the model.
+        Set by `apps.survey.resolve`. In order: a hash of the app's files (to rerun an edited app), the metric's name in
+        records, whether lower or higher is better, and the model's size.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True)

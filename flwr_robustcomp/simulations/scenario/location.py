@@ -17,10 +17,10 @@ __all__ = ["line_of", "located"]
 _Path = tuple[str | int, ...]
 
 _ONE_OF = {"attacks": "attack", "compressors": "compressor", "seeds": "seed", "strategies": "strategy"}
-"""Maps each list in a comparison (suite) file to the single-run field that its elements set, such as seeds to seed."""
+"""Maps each list in a comparison file to the setting that it varies between runs, such as ``seeds`` to ``seed``."""
 
 _MAX_PARSED = 10**7
-"""Errors get no line number if the file's lines times characters exceed this, because the search for it is quadratic."""
+"""If a TOML file's line count times its length exceeds this, errors in it get no line number: finding it would be too slow."""
 
 
 @contextmanager
@@ -101,6 +101,6 @@ def _values(value: Any, path: _Path = ()) -> Iterator[tuple[_Path, Any]]:
 
 
 def _as_scenario(path: Sequence[str | int]) -> tuple[str, ...]:
-    """Convert a key path in a comparison (suite) file to a single run's: ``base.attacks.0.name`` to ``attack.name``."""
+    """Convert a key path in a comparison file to the path in one run's settings: ``base.attacks.0.name`` to ``attack.name``."""
     names = [name for name in path if isinstance(name, str)]
     return tuple(_ONE_OF.get(name, name) for name in (names[1:] if names[:1] == ["base"] else names))

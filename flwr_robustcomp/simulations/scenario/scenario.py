@@ -42,7 +42,7 @@ _YOUNGER = (
     *("client_momentum", "double_momentum", "root_samples", "root_epochs", "downlink", "sampled", "step", "privacy"),
     *("page_probability", *_TIMING),
 )
-"""Scenario fields added in later releases. The scenario's hash omits them at their defaults, so old results still match."""
+"""Scenario fields added in later releases. A scenario's hash omits those left at their defaults, so old hashes stay valid."""
 
 _Amount = Annotated[float, Field(ge=0, le=1e6)]
 _ByNode = _Amount | Annotated[list[_Amount], Field(min_length=1)]
@@ -195,7 +195,10 @@ class Scenario(BaseModel):
 
     @property
     def byzantine_partitions(self) -> frozenset[int]:
-        """The Byzantine nodes' partition ids: the first ``byzantine`` of ``attack.partitions``, or a seeded random set."""
+        """The partition ids of the ``byzantine`` attacking nodes.
+
+        They are the first entries of ``attack.partitions`` if that is set, and otherwise drawn at random from the seed.
+        """
         if "partitions" in self.attack.params:
             return frozenset(self.attack.params["partitions"][: self.byzantine])
         order = generator(self.seed, "byzantine").permutation(self.nodes)

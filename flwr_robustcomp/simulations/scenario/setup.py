@@ -75,7 +75,7 @@ __all__ = [
 def privacy_mods(scenario: Scenario, reply: Reply) -> list[Mod]:
     """Return a list with the scenario's local differential privacy mod; empty if privacy is off.
 
-    The budget covers all rounds, unless ``privacy.replies`` is set.
+    The privacy budget covers all rounds, unless ``privacy.replies`` sets the number of replies to cover.
     """
     if scenario.privacy == Scenario.model_fields["privacy"].default:
         return []
@@ -153,7 +153,7 @@ def metric_of(scenario: Scenario) -> str:
 def app_settings(scenario: Scenario) -> RunConfig:
     """Return the run config entries that make a user's Flower app use the scenario's compressor and strategy.
 
-    ``roster = true``, which declares the nodes' data sizes to the server, needs node ids and is left out.
+    The setting ``roster = true`` (tell the server each node's data size) is left out, because it needs the node ids.
     """
     if scenario.strategy.name == UNCHANGED:
         return {}
@@ -235,9 +235,9 @@ def make_strategy(scenario: Scenario) -> CompressedStrategy | Decompressed:
 
 
 def _with_roster(scenario: Scenario, strategy: Component) -> tuple[Component, dict[str, Any]]:
-    """Expand ``roster = true`` into a table of every node's true data size, name and trust flag for the server.
+    """Return the strategy's settings without ``roster`` and ``trusted``, and the keyword arguments that replace them.
 
-    Returns the strategy's settings without ``roster`` and ``trusted``, and the table as a keyword argument; {} if not asked.
+    With ``roster = true``, these hold a table for the server of each node's true data size, name and trust flag; else {}.
     """
     params = strategy.params
     if params.get("roster") is False:
@@ -266,15 +266,15 @@ def _step(scenario: Scenario) -> dict[str, Any]:
 
 
 def _root(scenario: Scenario) -> TrustedRoot:
-    """Return the trainer of reference updates on the server's clean data; raise `ConfigurationError` if it cannot be used."""
+    """Return the object that computes trusted updates on the server's clean data; raise `ConfigurationError` if unusable."""
     _check_filtering(scenario, "root_samples", "0", "which has no use for a root", scenario.root_samples)
     return scenario_root(make_problem(scenario), scenario.problem.name, scenario.root_samples, scenario.root_epochs)
 
 
 def _check_filtering(scenario: Scenario, field: str, allowed: str, why: str, value: object) -> None:
-    """Reject the setting ``field`` = ``value`` with `ConfigurationError` unless the strategy is a `RobustCompressed`.
+    """Raise `ConfigurationError` unless the strategy is a `RobustCompressed`, which the setting ``field`` requires.
 
-    The message reads "<field> must be <allowed> with the strategy ..., <why>".
+    The message reads "<field> must be <allowed> with the strategy ..., <why>", and quotes the rejected ``value``.
     """
     factory = find_strategy("strategy", scenario.strategy.name)
     fits = isinstance(factory, type) and issubclass(factory, RobustCompressed)
@@ -309,7 +309,10 @@ def _with_trim(scenario: Scenario) -> Component:
 
 
 def byzantine_partitions(scenario: Scenario) -> frozenset[int]:
-    """Return the Byzantine nodes' partition ids: the first ``byzantine`` of ``attack.partitions``, or a seeded random set."""
+    """Return the partition ids of the ``scenario.byzantine`` attacking nodes.
+
+    They are the first entries of ``attack.partitions`` if that is set, and otherwise drawn at random from the seed.
+    """
     return scenario.byzantine_partitions
 
 
@@ -370,7 +373,7 @@ def make_collusion(scenario: Scenario) -> Collusion | None:
 
 
 def _scheduled(attack: Component) -> tuple[Schedule, Component]:
-    """Split an attack's settings into the rounds in which it is active, and its name with its own parameters."""
+    """Split an attack's settings in two: the schedule of rounds in which it is active, and the attack's name and parameters."""
     when = {key: value for key, value in attack.params.items() if key in _SCHEDULE}
     rest = {key: value for key, value in attack.params.items() if key not in _OF_EVERY_ATTACK}
     schedule = build("attack", {attack.name: Schedule}, Component(name=attack.name, **when))
@@ -425,7 +428,7 @@ def _check_app(scenario: Scenario, app: FlowerApp) -> None:
 
 
 def _check_transform(attack: UpdateAttack, size: int) -> None:
-    """Try the attack on a zero update, and raise unless it returns shape (size,). In a run, that would only lose replies."""
+    """Raise `ConfigurationError` unless the attack maps a zero update to shape (size,). A run would just lose its replies."""
     transformed = attack.transform(torch.zeros(size), generator(0, "trial"))
     if not isinstance(transformed, Tensor) or transformed.shape != (size,):
         shape = tuple(transformed.shape) if isinstance(transformed, Tensor) else type(transformed).__name__
@@ -481,7 +484,10 @@ _SETUP: OneSlot[Setup] = OneSlot()
 
 
 def setup_of(config: RunConfig) -> Setup:
-    """Return the scenario in a run config with its problem, mods and attack built; cached, and fastest for the same dict."""
+    """Build the scenario that a run config describes, with its problem, mods and attack. The result is cached.
+
+    The lookup is fastest when the same dict object is passed again.
+    """
     return _SETUP.get([config], None, lambda: _setup(json.dumps(config, sort_keys=True)))
 
 

@@ -30,7 +30,7 @@ NO_ATTACK = "none"
 _MAX_CELLS = 100_000
 
 _AXES = {"strategy": "strategies", "compressor": "compressors", "attack": "attacks", "byzantine": "byzantine", "seed": "seeds"}
-"""Maps each setting that a comparison (suite) varies between runs to the name of its list of values."""
+"""Maps each setting that a comparison varies between runs to the key that lists its values, such as ``seed`` to ``seeds``."""
 
 _OWN_FIELDS = (
     *("error_feedback", "granularity", "client_momentum", "double_momentum", "page_probability"),
@@ -231,7 +231,7 @@ class Suite(BaseModel):
         return Scenario.parse({"problem": self.base["problem"]} if "problem" in self.base else {}).problem.model_dump()
 
     def _compressors_of(self, strategy: SuiteStrategy) -> Sequence[Component]:
-        """Return the compressors to run a strategy with: its own if set, else the type it requires, else all being compared."""
+        """Return the compressors to run a strategy with: the one set for it, else the kind it requires, else all listed."""
         if strategy.compressor:
             return [strategy.compressor]
         required = {**OWN_COMPRESSOR, UNCHANGED: "identity"}.get(strategy.name)
@@ -273,9 +273,9 @@ class Suite(BaseModel):
 
 
 def _with_axes(data: Any) -> Any:
-    """Return raw suite settings with ``base.attack`` moved to the list ``attacks``, and likewise for other varied settings.
+    """Return a comparison's raw settings with single values turned into lists: ``base.attack`` becomes ``attacks``, and so on.
 
-    A value that an existing list lacks stays in ``base``, to be rejected later.
+    If that list already exists and lacks the value, the value stays in ``base`` and is rejected later.
     """
     if not isinstance(data, Mapping) or not isinstance(data.get("base"), Mapping):
         return data

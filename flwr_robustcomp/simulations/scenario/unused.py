@@ -24,7 +24,7 @@ _CONDITIONS = {
     },
     **dict.fromkeys(("ill-conditioned", "logistic-regression", "phase-retrieval"), _SECOND_ORDER),
 }
-"""By problem and parameter: (another setting, the values that it must have for the parameter to take effect)."""
+"""When a problem's parameters have an effect: {problem: {parameter: (another setting, the values that this must have)}}."""
 
 
 def unused_settings(scenarios: Iterable[Scenario]) -> list[str]:
