@@ -109,7 +109,7 @@ class Filter(ABC):
 
     @property
     def most_relief(self) -> float:
-        """The largest factor by which `relief` may scale a clipped vector back up after the last filter; 1 by default."""
+        """The largest factor by which this filter's clipping of a vector is undone once all filters have run; 1 by default."""
         return 1.0
 
     def relief(self, vectors: Vectors, trim: int) -> Matrix | None:
@@ -129,7 +129,7 @@ def check_trim(trim: int | float) -> None:
 
 
 def trim_of(trim: int | float, m: int) -> int:
-    """Return how many of m vectors may be Byzantine: ``trim`` if an integer, else ceil(trim m), tolerating float error."""
+    """Return how many of m vectors may be Byzantine: ``trim`` if an integer, else ceil(trim * m) ignoring float error."""
     return trim if isinstance(trim, int) else math.ceil(trim * m - 1e-9)
 
 
@@ -141,9 +141,10 @@ def kept_rows(kept: npt.NDArray[np.intp], m: int) -> Matrix:
 
 
 def all_but(vectors: Vectors, suspicion: Matrix | None, trim: int) -> Matrix:
-    """Return the selection matrix that keeps all but the at most ``trim`` vectors of highest positive ``suspicion``.
+    """Drop up to ``trim`` vectors, highest ``suspicion`` score first, and return the selection matrix of the others.
 
-    With no ``suspicion`` all are kept. A vector stays if it is trusted, or if more weight would go than may be Byzantine.
+    Only vectors with a positive score are dropped; None keeps all. A vector also stays if it is trusted, or if dropping it
+    would remove more weight in total than the Byzantine nodes can hold.
     """
     dropped: list[int] = []
     for index in [] if suspicion is None else np.argsort(-suspicion, kind="stable")[: (suspicion > 0).sum()].tolist():

@@ -14,7 +14,7 @@ from flwr_robustcomp.filters.vectors import Matrix, Vectors, centred, is_roundin
 __all__ = ["CAF"]
 
 _ROUNDING = 1e-9
-"""CAF sets a vector's weight to zero if one step would multiply it by less than this, which may be rounding error."""
+"""CAF multiplies each vector's weight by a factor in every step. Factors below this may be rounding error, so become 0."""
 
 
 @dataclass(frozen=True)
@@ -77,7 +77,7 @@ class CAF(Filter):
         return 1 + math.sqrt(2 * honest / (honest - trim)) * (math.sqrt(trim / honest) + math.sqrt(m / (m - 2 * trim)))
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Down-weight outliers in steps; return the weights, shape (1, m), that gave the least top covariance eigenvalue."""
+        """Down-weight outliers in steps; return the weights (1, m) of the step with the smallest top covariance eigenvalue."""
         m = len(vectors)
         weights = np.ones(m)
         best, smallest = weights / m, math.inf
@@ -99,7 +99,7 @@ class CAF(Filter):
 
 
 def _leading(gram: Matrix, shares: Matrix) -> tuple[float, Matrix]:
-    """Return the top eigenvalue of the covariance weighted by ``shares``, and the projections on its axis, up to scale."""
+    """Return the ``shares``-weighted covariance's top eigenvalue, and each vector's projection on that axis, up to scale."""
     roots, about = np.sqrt(shares), centred(gram, shares)
     values, axes = np.linalg.eigh(roots[:, None] * about * roots)
     return float(values[-1]), about @ (roots * axes[:, -1])

@@ -62,7 +62,7 @@ class CentredClipping(Filter):
         return 1
 
     def norm_bound(self, m: int, trim: int) -> float:
-        """Bound the output's norm, as a multiple of the largest honest norm; inf for a fixed radius, which ignores that norm.
+        """Bound the output's norm, as a multiple of the largest honest norm; inf if the clipping radius is fixed.
 
         The bound is 2 (1 + trim/m)^(iterations - 1) - 1.
         """

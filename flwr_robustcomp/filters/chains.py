@@ -33,7 +33,7 @@ def chain_rows(filters: Sequence[Filter], vectors: Vectors) -> Matrix:
 
 
 def chain_as_left(filters: Sequence[Filter], vectors: Vectors, yielding: Sequence[bool]) -> tuple[Matrix, list[Filter]]:
-    """Apply filters in sequence; one that receives too few vectors may lower its ``trim``, the Byzantine count it expects.
+    """Apply filters in sequence. A filter given too few vectors may lower its ``trim``, the number assumed Byzantine.
 
     Parameters
     ----------
@@ -86,7 +86,7 @@ class Walk:
 def walk(filters: Sequence[Filter], vectors: Vectors, yielding: Sequence[bool]) -> Walk:
     """Apply filters in sequence; return the output coefficients, and which filter dropped or down-weighted each vector.
 
-    ``yielding`` says for each filter whether, given too few vectors, it expects fewer Byzantine ones instead of raising.
+    A filter given too few vectors raises, unless its flag in ``yielding`` is set: then it assumes fewer Byzantine ones.
     """
     m = len(vectors)
     total: Matrix | None = None
@@ -129,7 +129,7 @@ def walk(filters: Sequence[Filter], vectors: Vectors, yielding: Sequence[bool]) 
 
 
 def fitted(filters: Sequence[Filter], m: int, shares: Sequence[bool] | None = None) -> list[Filter]:
-    """Adapt a filter chain to m vectors: make each ``trim`` (Byzantine share) a count, lowered until the inputs suffice.
+    """Return the filters with each ``trim`` (expected Byzantine vectors) as a count, lowered if m inputs are too few for it.
 
     Parameters
     ----------
@@ -158,7 +158,7 @@ def fitted(filters: Sequence[Filter], m: int, shares: Sequence[bool] | None = No
 
 
 def own_budgets(filters: Sequence[Filter]) -> list[Filter]:
-    """Return the filters whose ``trim`` (Byzantine vectors to expect) is not reduced by what an earlier filter drops."""
+    """Return the filters that always expect their full ``trim`` of Byzantine vectors, however many earlier filters drop."""
     spending = itertools.accumulate((stage.spends for stage in filters), operator.or_, initial=False)
     return [stage for stage, shared in zip(filters, spending, strict=False) if not (stage.shares and shared)]
 
@@ -222,7 +222,7 @@ class Bounds:
 def bounds_of(filters: Sequence[Filter], m: int, *, yielding: bool = False) -> Bounds:
     """Return the norm bounds and output counts that a filter chain guarantees for m vectors; see `reach_of`.
 
-    With ``yielding``, a filter that may receive too few vectors to tolerate ``trim`` Byzantine ones contributes no bound.
+    A filter may receive too few vectors for its ``trim`` of Byzantine ones. If ``yielding`` is set, it then adds no bound.
     """
     bound, gain, outcome, count, spent, relief = math.inf, 1.0, math.inf, m, 0, 1.0
     for stage in filters:

@@ -69,13 +69,13 @@ class NormClipping(Filter):
         return np.diag(shortening(vectors.norms, float(radius)))
 
     def _rank(self, m: int, trim: int) -> int:
-        """Return which of the m norms is the clipping radius, counting from 1 for the smallest; tolerates float error."""
+        """Return the rank of the norm used as the clipping radius, from 1 (smallest) to m, tolerating float error."""
         return m - trim if self.quantile is None else math.ceil(self.quantile * m - 1e-9)
 
 
 @dataclass(frozen=True)
 class LooseClipping(Filter):
-    """Clip all norms to a radius for the later filters, but let kept vectors enter the mean with up to ``margin`` times it.
+    """Clip all norms to a radius r for the later filters; in the final mean, kept vectors may have norm up to ``margin`` r.
 
     Parameters
     ----------

@@ -66,7 +66,7 @@ class DnC(Filter):
         require(isinstance(self.iterations, int) and self.iterations >= 1, "iterations", self.iterations, "at least 1")
 
     def least(self, trim: int) -> int:
-        """Return the minimum number of input vectors: at least 2 trim + 1, and more than all iterations together drop."""
+        """Return the minimum number of input vectors: 2 trim + 1, or one more than all passes drop if that is larger."""
         return max(2 * trim, self.iterations * self._dropped(trim)) + 1
 
     def left(self, m: int, trim: int) -> int:
@@ -74,7 +74,7 @@ class DnC(Filter):
         return m - self.iterations * self._dropped(trim)
 
     def norm_bound(self, m: int, trim: int) -> float:
-        """Bound the mean output's norm, as a multiple of the largest honest norm; inf with fewer iterations than ``trim``."""
+        """Bound the norm of the kept vectors' mean, as a multiple of the largest honest norm; inf if iterations < ``trim``."""
         left = self.left(m, trim)
         honest = left + self._dropped(trim) - trim
         if self.iterations < trim or honest <= trim or left <= trim:

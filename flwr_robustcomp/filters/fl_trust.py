@@ -14,7 +14,7 @@ from flwr_robustcomp.filters.vectors import Matrix, Vectors
 __all__ = ["FLTrust"]
 
 _SHORTEST = 2.0**-64
-"""Updates shorter than this times the server's own update are ignored: scaling them to its norm could overflow float32."""
+"""An update is ignored if its norm is below this times that of the server's own: rescaling it could overflow float32."""
 
 
 @dataclass(frozen=True)
@@ -76,7 +76,7 @@ class FLTrust(Filter):
         return 1.0
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Return the coefficients (1, m) that rescale each vector to the server's own update and weight it by their cosine."""
+        """Return coefficients (1, m): each vector is scaled to the server update's norm, and weighted by its cosine with it."""
         root = vectors.root
         require(0 < root.norm < np.inf, "norm of the root's update", root.norm, "positive and finite")
         norms = np.where(vectors.norms > _SHORTEST * root.norm, vectors.norms, np.inf)

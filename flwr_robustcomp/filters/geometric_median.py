@@ -15,7 +15,7 @@ from flwr_robustcomp.filters.vectors import ROUNDINGS, Matrix, Vectors
 __all__ = ["GeometricMedian", "distances_to"]
 
 _RESOLUTION = math.sqrt(4 * ROUNDINGS * np.finfo(np.float64).eps)
-"""The largest distance between equal unit vectors that rounding errors in the Gram matrix can produce."""
+"""Rounding in the Gram matrix can make two equal unit vectors appear to be up to this far apart."""
 
 
 @dataclass(frozen=True)

@@ -16,7 +16,7 @@ from flwr_robustcomp.filters.vectors import Matrix, Vectors
 __all__ = ["FACTOR", "Length", "length_limit", "overlong"]
 
 FACTOR = 100.0
-"""The default norm limit, as a multiple of the median norm; far above the spread of honest non-IID nodes."""
+"""By default, updates above this multiple of the median norm are dropped; honest non-IID norms vary far less."""
 
 
 @dataclass(frozen=True)
@@ -60,7 +60,7 @@ class Length(Filter):
         return 1
 
     def left(self, m: int, trim: int) -> int:
-        """Return the minimum number of vectors kept, ceil(m/2): those up to the median norm always are."""
+        """Return the minimum number of vectors kept, ceil(m/2), since a vector of at most the median norm is never dropped."""
         return (m + 1) // 2
 
     def longest(self, m: int, trim: int) -> float:
@@ -78,7 +78,7 @@ def overlong(norms: Matrix, trim: int, factor: float = FACTOR) -> npt.NDArray[np
 
 
 def length_limit(norms: Matrix, trim: int, factor: float) -> float:
-    """Return the largest allowed norm: ``factor`` times the lower median or, if that is 0, the (trim + 1)-th largest norm."""
+    """Return the largest allowed norm, ``factor`` times the lower median; the (trim + 1)-th largest replaces a median of 0."""
     ordered = np.sort(norms)
     # Long Byzantine vectors cannot raise the lower median above the honest norms, even if they are exactly half.
     return factor * float(ordered[(norms.size - 1) // 2] or ordered[max(0, norms.size - 1 - trim)])

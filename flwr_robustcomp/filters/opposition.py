@@ -16,9 +16,9 @@ __all__ = ["Opposition"]
 
 
 _MIRROR = 0.2
-"""A node is dropped only if its mean cosine with the majority is below -0.2 times the magnitude of a typical node's.
+"""A node is dropped only if its mean cosine with the majority of updates is below -0.2 |c|.
 
-Honest non-IID nodes stay nearer to 0.
+Here c is the same mean cosine for a typical (median) node. Honest non-IID nodes stay nearer to 0.
 """
 
 
@@ -64,7 +64,7 @@ class Opposition(Filter):
         return m - trim
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Drop up to ``trim`` vectors whose nodes' recent mean cosine with the majority is unusually negative, lowest first."""
+        """Drop up to ``trim`` vectors from nodes with an unusually negative recent cosine with the majority, lowest first."""
         trusted = False if vectors.weights is None else vectors.weights.trusted
         judged, suspicion = np.flatnonzero(np.where(trusted, 0, vectors.norms)), np.zeros(len(vectors))
         if trim := max(0, min(trim, (judged.size - 1) // 2)):
@@ -74,7 +74,8 @@ class Opposition(Filter):
     def excess(self, agreement: Matrix, trim: int, dimension: float) -> Matrix:
         """Return how far each node's ``agreement``, its mean cosine with the majority, lies below the threshold for dropping.
 
-        Positive means suspect. The threshold comes from all but the ``trim`` lowest; their spread is at least dimension^-0.5.
+        Positive means suspect. The threshold is set from the median and standard deviation of all but the ``trim`` lowest
+        values. That deviation counts as at least 1 / sqrt(``dimension``), where ``dimension`` is the length of an update.
         """
         majority = np.sort(agreement)[trim:]
         typical, spread = float(np.median(majority)), max(float(majority.std()), dimension**-0.5)

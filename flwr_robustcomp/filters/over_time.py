@@ -77,7 +77,7 @@ class OverTime(Filter):
 
     @property
     def most_relief(self) -> float:
-        """The largest factor by which the wrapped filter scales a clipped vector back up after the last filter."""
+        """The largest factor by which the wrapped filter's clipping of a vector is undone once all filters have run."""
         return self.filter.most_relief
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
@@ -85,7 +85,7 @@ class OverTime(Filter):
         return self.filter.combine(_histories(vectors), trim)
 
     def relief(self, vectors: Vectors, trim: int) -> Matrix | None:
-        """Return the wrapped filter's factors that partly undo its clipping, from the updates' moving averages, or None."""
+        """Return factors that partly undo the wrapped filter's clipping, if any, based on the updates' moving averages."""
         return self.filter.relief(_histories(vectors), trim)
 
 

@@ -14,14 +14,14 @@ from flwr_robustcomp.filters.vectors import Matrix, Vectors
 __all__ = ["Profile", "excess"]
 
 _MARGIN = 2.0
-"""An array's norm is excessive above this multiple of that array's (trim + 1)-th largest norm among the updates."""
+"""An update's norm in a layer is excessive above this multiple of the (trim + 1)-th largest of all updates in that layer."""
 
 
 def excess(array_norms: Matrix, trim: int) -> Matrix:
-    """Return, per update and array, the squared norm above that array's limit, as a fraction of the update's; (m, arrays).
+    """Measure how unusually large each update is in each array (layer), given ``array_norms`` of shape (m, arrays).
 
-    The limit is twice the array's (trim + 1)-th largest norm. Vectors are first clipped to the median norm, so scale alone is
-    not flagged.
+    An array's limit is twice its (trim + 1)-th largest norm among the updates. Each result is max(0, norm^2 - limit^2), divided
+    by the whole update's squared norm. Updates are first clipped to the median norm, so scale alone is not flagged.
     """
     lengths = np.hypot.reduce(array_norms, axis=1)
     factors = shortening(lengths, float(np.sort(lengths)[(len(lengths) - 1) // 2]))
@@ -71,5 +71,5 @@ class Profile(Filter):
         return m - trim
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Drop up to ``trim`` vectors, worst first, with over ``share`` of their squared norm above the per-layer limits."""
+        """Drop up to ``trim`` vectors, worst first, if over ``share`` of their squared norm exceeds the usual layer norms."""
         return all_but(vectors, excess(vectors.array_norms, trim).sum(axis=1) - self.share if trim else None, trim)

@@ -59,12 +59,15 @@ def _distances(a: Matrix, b: Matrix) -> Matrix:
 
 
 _RESOLUTION = 1e-12
-"""Two updates' fractions of negative, zero or positive entries count as equal within this; far less than one entry adds."""
+"""The rounding tolerance when updates are clustered by their fractions of negative, zero and positive entries.
+
+It is far below 1/d, the amount by which one entry changes a fraction.
+"""
 
 
 @dataclass(frozen=True)
 class SignGuard(Filter):
-    """Keep the vectors with a plausible norm in the largest cluster of sign statistics, and clip them to the median norm.
+    """Keep the vectors of plausible norm that lie in the largest cluster by sign statistics; clip them to the median norm.
 
     Parameters
     ----------

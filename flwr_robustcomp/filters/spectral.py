@@ -26,7 +26,7 @@ _LINE = 0.7
 """Normalised updates count as collinear if one axis holds more than this fraction of their total squared norm."""
 
 _STEPS = 8
-"""`Spectral` drops its outliers in about this many batches; one by one is slower, and no better on the paper's regression."""
+"""`Spectral` drops outliers in about this many batches; one by one is slower, and was no better on a regression task."""
 
 
 @grown_method("is_quiet", "d")
@@ -134,7 +134,7 @@ class Spectral(Filter):
 
     @property
     def calm(self) -> float:
-        """The deprecated name of ``resume_slack``, the eigenvalue ratio at which the filter stops once it has begun to drop."""
+        """The deprecated name of ``resume_slack``: once the filter drops vectors, it goes on down to this eigenvalue ratio."""
         _warn_of_calm()
         return self.resume_slack
 
@@ -150,7 +150,7 @@ class Spectral(Filter):
         return m - trim
 
     def norm_bound(self, m: int, trim: int) -> float:
-        """Bound the mean output's norm, as a multiple of the largest honest norm; it can be inf for ``trim`` just below m/2."""
+        """Bound the norm of the kept vectors' mean, as a multiple of the largest honest norm; may be inf for trim near m/2."""
         honest, crowd = m - trim, trim + (math.sqrt(2) - 1) * (math.ceil(trim / _STEPS) - 1)
         if honest <= crowd:
             return math.inf
@@ -199,9 +199,10 @@ def _warn_of_calm() -> None:
 
 
 def _is_met(gram: Matrix, values: npt.NDArray[np.floating[Any]], trim: int, slack: float, d: float) -> bool:
-    """Whether the largest of the scatter's ascending eigenvalues ``values`` is at most ``slack`` times the (trim + 2)-th.
+    """Whether the spectral filter may stop: the top eigenvalue is at most ``slack`` times the (trim + 2)-th largest.
 
-    Fewer than five vectors with trim 1 use a leave-one-out test on ``gram`` and the dimension d instead; see `Spectral`.
+    ``values`` holds the ascending eigenvalues of the centred Gram matrix. Fewer than five vectors with trim 1 use a
+    leave-one-out test on ``gram`` and the dimension d instead; see `Spectral`.
     """
     if trim == 1 and len(gram) < 5:
         others = (np.delete(np.delete(gram, i, axis=0), i, axis=1) for i in range(len(gram)))
@@ -315,7 +316,11 @@ class Groups(Directions):
         require(self.slack <= self.wide_slack < math.inf, "wide_slack", self.wide_slack, f"finite and at least {self.slack}")
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Drop outliers by direction if the eigenvalue ratio exceeds ``wide_slack``, or ``slack`` given near-duplicates."""
+        """Run the spectral filter on the unit vectors, and return the selection matrix of those it keeps.
+
+        Its threshold on the eigenvalue ratio is ``wide_slack``. If two vectors are near-duplicates, the stricter ``slack``
+        applies instead, and the unnormalised vectors are filtered too.
+        """
         if trim and _at_both_ends(vectors, trim):
             return np.eye(len(vectors))
         gaps = 1 - vectors.cosines[np.triu_indices(len(vectors), 1)]
@@ -326,7 +331,7 @@ class Groups(Directions):
 
 
 def _at_both_ends(vectors: Vectors, trim: int) -> bool:
-    """Whether the vectors lie nearly on one line, with too many (over ``trim``) pointing each way to be all Byzantine."""
+    """Whether the vectors lie nearly on one line, and more than ``trim`` point each way, so both ends have an honest one."""
     line, weights = _LINE * len(vectors), vectors.weights
     if np.linalg.norm(vectors.cosines) <= line:  # bounds the leading eigenvalue, and spares most rounds the decomposition
         return False
@@ -399,7 +404,7 @@ def spread_of(vectors: Vectors, trim: int) -> VectorSpread:
 
 
 def eigenvalue_ratio(gram: Matrix, trim: int) -> float | None:
-    """Return the scatter matrix's largest eigenvalue over its (trim + 2)-th largest, from ``gram``; None if that is zero."""
+    """Return lambda_1 / lambda_{trim+2}, descending eigenvalues of the centred Gram matrix; None if the divisor is zero."""
     m = len(gram)
     if m < trim + 3:  # the scatter has m - 1 eigenvalues
         return None
@@ -409,9 +414,10 @@ def eigenvalue_ratio(gram: Matrix, trim: int) -> float | None:
 
 
 def spread_seen(filters: Sequence[Filter], vectors: Vectors, trim: int) -> VectorSpread | None:
-    """Return the eigenvalue ratios and cosine quantiles of the vectors that reach the first filter that drops or merges any.
+    """Return heterogeneity statistics (eigenvalue ratios, cosine quantiles) of the vectors partway through a filter chain.
 
-    Earlier clipping and mixing filters are applied first. Returns None if the Gram matrix has not been computed yet.
+    The chain's clipping and mixing filters are applied, up to the first filter that can drop or merge vectors. Returns None if
+    the Gram matrix has not been computed yet.
     """
     if not vectors.has_gram:
         return None

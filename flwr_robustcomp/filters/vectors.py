@@ -188,7 +188,7 @@ class Vectors:
     def signs(self) -> Matrix:
         """The fractions of negative, zero and positive coordinates in each vector, shape (m, 3).
 
-        Like all side information, it raises `ConfigurationError` if unavailable, as after mixing or with only a Gram matrix.
+        Raises `ConfigurationError` if they are unknown: after a filter has mixed vectors, or if only a Gram matrix was given.
         """
         return _known(self._beside.signs, "signs")()
 
@@ -226,7 +226,7 @@ class Vectors:
     def honest_norm(self, trim: int) -> float:
         """Return the (trim + 1)-th largest norm, which is at most the largest honest one if at most ``trim`` are Byzantine.
 
-        If Byzantine nodes are limited by their total weight, as many of the longest vectors are skipped as fit in that weight.
+        If the Byzantine nodes are bounded by total weight instead, skip the longest vectors until that weight is used up.
         """
         suspects = self.weights.longest_suspects(self.norms) if self.weights and not self.weights.by_count else trim
         return float(np.sort(self.norms)[len(self) - suspects - 1])
@@ -252,7 +252,7 @@ class Vectors:
         return Vectors.of_gram((gram + gram.T) / 2, beside)
 
     def _picked(self, picked: npt.NDArray[np.intp], scales: Matrix) -> Beside:
-        """Return the side information of the vectors ``picked``, times ``scales``; signs and moving averages are not scaled."""
+        """Return the side information after selecting and scaling vectors; signs and moving averages are only selected."""
         side, chosen = self._beside, np.eye(len(self))[picked] * scales[:, None]  # (k, m)
         return Beside(
             signs=side.signs and (lambda: self.signs[picked]),
@@ -280,7 +280,7 @@ class Vectors:
 
 
 def scaled_vectors(coefficients: Matrix) -> tuple[npt.NDArray[np.intp], Matrix] | None:
-    """Return (indices, factors) if every coefficient row just scales one vector by a non-negative factor; otherwise None."""
+    """Return each row's (column index, value) as two arrays, if no row has several non-zeros or a negative one; else None."""
     if bool((np.count_nonzero(coefficients, axis=1) > 1).any()) or bool((coefficients < 0).any()):
         return None
     picked = np.asarray(coefficients.argmax(axis=1))
@@ -288,7 +288,7 @@ def scaled_vectors(coefficients: Matrix) -> tuple[npt.NDArray[np.intp], Matrix] 
 
 
 def agreement_of(cosines: Matrix, trim: int) -> Matrix:
-    """Return each vector's mean cosine with the majority, the m - trim vectors of highest total cosine; shape (m,)."""
+    """Return each vector's mean cosine with the majority, shape (m,): the m - trim vectors with the largest cosine sums."""
     others = cosines - np.diag(np.diag(cosines))
     majority = np.isin(np.arange(len(others)), np.argsort(others.sum(axis=1), kind="stable")[trim:])
     return np.asarray(others[:, majority].sum(axis=1) / np.maximum(1, majority.sum() - majority))
@@ -304,7 +304,7 @@ def _distance_losses(rows: Matrix, root: Matrix, mixing: Matrix) -> Matrix:
 
 
 def _composed(losses: Callable[[Matrix], Matrix] | None, coefficients: Matrix) -> Callable[[Matrix], Matrix] | None:
-    """Return the loss function ``c -> losses(c @ coefficients)``, for k mixtures of m vectors; None if ``losses`` is None."""
+    """Return ``c -> losses(c @ coefficients)``: ``losses`` adapted to weights c on k mixtures of m vectors. None stays None."""
     return losses and (lambda mixing: losses(mixing @ coefficients))
 
 
@@ -332,12 +332,15 @@ def centred(gram: Matrix, shares: Matrix | None = None) -> Matrix:
 
 
 def is_rounding(value: float, gram: Matrix) -> bool:
-    """Whether an eigenvalue of the scatter is small enough to be only a rounding error of the Gram matrix."""
+    """Whether ``value``, an eigenvalue of the centred ``gram``, is so small that it may be only rounding error."""
     return value <= ROUNDINGS * float(np.finfo(np.float64).eps) * len(gram) * float(np.abs(gram).max())
 
 
 _COSINE = 1e-6
-"""A bound on the cosines of the synthetic vectors of `specimen`: far above rounding, too small to trip a spectral filter."""
+"""Filter chains are dry-run on synthetic unit vectors (`specimen`), whose pairwise cosines are at most this.
+
+It is far above rounding error, but too small for a spectral filter to drop any of them.
+"""
 
 
 def specimen(m: int) -> Vectors:

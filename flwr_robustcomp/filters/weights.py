@@ -14,15 +14,18 @@ _Floats = npt.NDArray[np.float64]
 _Indices = npt.NDArray[np.intp]
 
 MOST_SHARE = 0.45
-"""Weights are capped, though never below their median, so that the Byzantine nodes can hold at most this share of the total."""
+"""Node weights are capped so that Byzantine nodes hold at most this share of the total. The cap is at least the median."""
 
 _ROUNDING = 1e-9
 _EXPONENTS = np.linspace(0, 1, 101)
 _HONEST_SPREAD = 0.4
-"""The scale of the Welsch loss that fits log update norms to data set sizes: about 1.5 times off counts as an outlier."""
+"""How far an honest update's log norm may deviate from the value predicted by its node's data set size.
+
+It is the scale of the robust (Welsch) loss in that fit: a norm about 1.5 times too large or small counts as an outlier.
+"""
 
 _NEARLY_EVEN = 1.25
-"""Data set sizes count as nearly equal if the largest is at most this multiple of the mean."""
+"""The nodes' data set sizes count as nearly equal if the largest is at most this multiple of the mean."""
 
 _WIDEST = 2.0**20
 """Data set sizes are clamped to within this factor of the median, which keeps products of rescaled updates finite."""
@@ -53,7 +56,7 @@ class Weights:
         return self.budget == np.inf
 
     def subset(self, kept: _Indices) -> Weights:
-        """Return the weights of the ``kept`` vectors; the others' weight is deducted from what filters may still drop."""
+        """Return the weights of the ``kept`` vectors, with the dropped weight deducted from the total that filters may drop."""
         return Weights(self.shares[kept], self.trusted[kept], self.budget - float(np.delete(self.shares, kept).sum()))
 
     def may_drop(self, indices: list[int]) -> bool:
@@ -83,7 +86,7 @@ class Weights:
 
 
 def capped(values: _Floats, trim: int, exempt: npt.NDArray[np.bool_]) -> _Floats:
-    """Cap m weights as high as possible such that no ``trim`` of them together hold more than 45 % (`MOST_SHARE`) of the sum.
+    """Cap m weights at the highest value for which no ``trim`` of them together hold over 45 % (`MOST_SHARE`) of the sum.
 
     The cap is at least the median, so a few tiny values cannot pull the others down. ``exempt`` values count in the sum
     uncapped.

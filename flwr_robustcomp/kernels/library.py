@@ -85,7 +85,7 @@ _ARGUMENTS = {
 """Each kernel's C signature, shared by its float32 and float64 variants: p is a pointer, n a size_t, u a uint64."""
 
 _LEAST = 1 << 22
-"""The least work worth a thread, in inner-loop steps of a kernel (about a millisecond); less costs more than it saves."""
+"""Each thread gets at least this many inner-loop steps of a kernel (about a millisecond); fewer do not repay its start."""
 
 _NO_BYTES = ctypes.c_char * 0
 
@@ -174,7 +174,7 @@ def _pointer(body: bytes) -> ctypes.c_char_p:
 
 
 def _threads() -> int:
-    """Return torch's thread count, or 1 if torch is not loaded, as on a client, which runs few kernels."""
+    """Return how many threads the kernels may use: torch's count, or 1 if torch is not imported, as on a client."""
     return torch.get_num_threads() if torch_is_loaded() else 1
 
 
@@ -203,7 +203,7 @@ def in_parts(work: Callable[[int, int], None], size: int, steps: int, unit: int 
 
 
 def mapped(work: Callable[[int], T], items: range, steps: int) -> list[T]:
-    """Return ``[work(i) for i in items]``, in up to torch's thread count if ``steps``, the estimated total cost, is large."""
+    """Return ``[work(i) for i in items]``, using up to torch's number of threads if the total cost ``steps`` is large."""
     if (count := min(_threads(), steps // _LEAST, len(items))) < 2:
         return [*map(work, items)]
     with ThreadPoolExecutor(count) as pool:

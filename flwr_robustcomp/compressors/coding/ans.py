@@ -1,6 +1,6 @@
 """An ANS coder in plain Python, for platforms without a wheel of ``constriction``, such as ARM Linux.
 
-Both write the same words. ANS is needed only for QSGD with more than 127 levels and for older wire versions.
+Both coders write the same bytes. ANS is needed only for QSGD with more than 127 levels and for older wire versions.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class AnsCoder:
         return np.array(symbols, np.int32)
 
     def get_compressed(self) -> npt.NDArray[np.uint32]:
-        """Return the encoded words: the stack, then the state with its low word first and no leading zero words."""
+        """Return the output as 32-bit words: those emitted so far, then the state (low word first, no leading zero words)."""
         state = [self._state >> shift & 0xFFFFFFFF for shift in range(0, self._state.bit_length(), _WORD)]
         return np.array(self._stack + array("I", state), np.uint32)
 

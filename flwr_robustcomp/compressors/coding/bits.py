@@ -45,7 +45,7 @@ def view_bytes(body: bytes, start: int = 0) -> npt.NDArray[np.uint8]:
 
 
 def padding_is_zero(body: bytes, bits: int) -> bool:
-    """Whether the last byte's unused high bits are zero, as a valid encoding requires; ``body`` holds ``bits`` bits."""
+    """Whether the unused high bits of the last byte are zero, given that ``body`` holds ``bits`` bits of data."""
     used = bits % 8
     return used == 0 or body[-1] >> used == 0
 
@@ -123,7 +123,7 @@ def pack_codes(codes: npt.NDArray[np.uint8], width: int) -> bytes:
 
 
 def look_up(body: bytes, values: npt.NDArray[Value], count: int) -> npt.NDArray[Value]:
-    """Decode ``count`` packed indices through the lookup table ``values``, which has 2**width entries, width <= 8."""
+    """Unpack ``count`` indices of w <= 8 bits each, and return ``values[indices]``; ``values`` has 2**w entries."""
     width = values.size.bit_length() - 1
     if 8 % width:
         return values[unpack_uints(body, count, width)]
@@ -143,7 +143,7 @@ def choose_by_bits(out: npt.NDArray[Value], bitmap: bytes, pair: npt.NDArray[Val
 
 
 def _groups(count: int) -> int:
-    """Return ceil(count / 8). Eight integers of w bits fill exactly w bytes, so all groups of eight share one layout."""
+    """Return ceil(count / 8): integers are packed in groups of eight, because eight of w bits fill exactly w bytes."""
     return (count + 7) // 8
 
 

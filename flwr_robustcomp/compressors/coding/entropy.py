@@ -135,7 +135,7 @@ def decode_symbols(body: bytes, n: int, alphabet: int) -> Symbols:
 
 
 def _backend(counts: npt.NDArray[np.int64]) -> tuple[Any, Any]:
-    """Return the available ANS coder class and its probability model for k >= 2 symbols with these positive counts."""
+    """Return (ANS coder class, probability model) for k >= 2 symbols with these counts, from constriction if installed."""
     try:
         from constriction import stream  # noqa: PLC0415 (not on every platform)
     except ImportError:

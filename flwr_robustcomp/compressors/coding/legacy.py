@@ -113,7 +113,7 @@ def _is_canonical(index: Positions, data: bytes, d: int) -> bool:
 
 
 def _rice_parameter(k: int, d: int) -> int:
-    """Return the Rice parameter, about log2(ln 2 * d/k), that best codes the gaps between k random indices below d."""
+    """Return how many low bits of a gap between k random indices below d a Rice code sends raw: about log2(ln 2 * d/k)."""
     return max(0, round(math.log2(max(1.0, math.log(2) * d / k))))
 
 
@@ -145,7 +145,7 @@ _HEAD = struct.Struct("<II")  # the number of positive signs, and the byte lengt
 
 
 def write_older_signs(positive: npt.NDArray[np.bool_]) -> bytes:
-    """Encode k signs in the legacy format: a header, then the shorter of a bitmap and ANS words (none if all are equal)."""
+    """Encode k signs in the legacy format: a header, then a bitmap or, if shorter, an ANS code (empty if all are equal)."""
     count = int(positive.sum())
     all_equal = count in (0, positive.size)
     coded = b"" if all_equal else encode_ranks(positive.astype(np.int32), np.array([positive.size - count, count]))

@@ -71,7 +71,7 @@ class FixedLevels(Protocol):
         """Decode d levels; raises `WireError` unless the encoding is canonical."""
 
     def part(self, body: bytes, d: int, start: int, stop: int) -> bytes:
-        """Cut the encoding of levels [start, stop) out of ``body``, which encodes d. Each bound is a multiple of 8, or d."""
+        """Return the bytes of levels [start, stop), given the encoding ``body`` of all d. Bounds are multiples of 8, or d."""
 
 
 @dataclass(frozen=True)
@@ -103,7 +103,7 @@ class Integers:
         return (symbols.astype(np.int32) - self.s).astype(np.int16)
 
     def part(self, body: bytes, d: int, start: int, stop: int) -> bytes:
-        """Cut the bytes of levels [start, stop) out of ``body``, which encodes d. Each bound is a multiple of 8, or d."""
+        """Return the bytes of levels [start, stop), given the encoding ``body`` of all d. Bounds are multiples of 8, or d."""
         return body[self.size(start) : self.size(stop)]
 
 
@@ -139,7 +139,7 @@ class Bitmaps:
 
 
 LARGEST = 1023
-"""The largest magnitude of a quantisation level that the rANS coder supports. It keeps sums of 1024 squares below 2^31."""
+"""The largest magnitude of a quantisation level that the rANS coder supports, so that 1024 squared levels sum below 2^31."""
 
 _HEAD = struct.Struct("<hB")
 
@@ -224,13 +224,13 @@ class CodedLevels:
         return levels
 
     def part(self, start: int, stop: int) -> Levels:
-        """Decode only levels [start, stop). Each bound is d or a multiple of `SEGMENT`, the unit of independent coding."""
+        """Decode only levels [start, stop). Each bound must be a multiple of 16,384 (`SEGMENT`), or the vector's length."""
         first, last = start // SEGMENT, -(-stop // SEGMENT)
         offset, ends = int(self.ends[first - 1]) if first else 0, self.ends[first:last]
         return replace(self, d=stop - start, segments=self.segments[offset : ends[-1]], ends=ends - offset).levels()
 
     def measured(self, s: int, bucket: int | None) -> Magnitudes:
-        """Return per-bucket counts, sums and maxima of |level|, for levels in [-s, s]; raises `WireError` unless canonical."""
+        """Return per-bucket statistics of the absolute levels, which lie in [-s, s]; raises `WireError` unless canonical."""
         measure = kernels.kernel("measure_words")
         if measure is None:
             levels = self.levels()
@@ -243,7 +243,7 @@ class CodedLevels:
         return magnitudes
 
     def _measured_by(self, measure: kernels.Kernel, s: int, bucket: int | None) -> tuple[npt.NDArray[np.int64], Magnitudes]:
-        """Return each level's count, and per-bucket counts, sums and maxima of |level|, by the C kernel ``measure``."""
+        """Decode with the C kernel ``measure``; return (histogram of the levels, per-bucket statistics of their magnitudes)."""
         cell = min(bucket or SEGMENT, SEGMENT)
         cells = np.zeros((-(-self.d // cell), 5), np.int64)
         tables, data, ends = (kernels.address(array) for array in (self.words.memory, self.segments, self.ends))
@@ -263,7 +263,7 @@ class CodedLevels:
         return counts, Magnitudes.of_cells(cells, bucket // cell if bucket else len(cells))
 
     def _levels_seen(self, seen: npt.NDArray[np.uint32]) -> npt.NDArray[np.int64]:
-        """Return how often each level occurs, given how often each rANS symbol (a short run of levels) was ``seen``."""
+        """Convert ``seen``, a histogram of rANS symbols (short runs of quantisation levels), to a histogram of the levels."""
         tables = self.words.tables
         inside = np.arange(tables["levels"].shape[1]) < tables["lengths"][:, None]
         times = np.repeat(seen, tables["lengths"])
@@ -319,7 +319,7 @@ def _counts(levels: Levels, low: int, high: int) -> npt.NDArray[np.int64]:
 
 @dataclass(frozen=True, eq=False)
 class LevelEntries:
-    """A sparse vector of d levels: the ascending positions ``index`` and the non-zero ``values``, both of shape (k,)."""
+    """A sparse vector of d quantisation levels: k ascending positions (``index``) and their non-zero levels (``values``)."""
 
     d: int
     index: npt.NDArray[np.int64]
@@ -349,7 +349,7 @@ class LevelEntries:
 _FIXED, _WORDS, _ENTRIES, _WIDE = range(4)
 
 _SPARSE = 32
-"""Quantisation levels are sent as a sparse vector if at most 1 in this many is non-zero; an rANS symbol holds only 8 zeros."""
+"""If at most 1 quantisation level in this many is non-zero, a sparse code is used: an rANS symbol covers at most 8 zeros."""
 
 _SIZES = struct.Struct("<II")
 
@@ -404,7 +404,10 @@ class LevelForm:
         return bytes([_FIXED]) + self.fixed.pack(levels)
 
     def read(self, body: bytes, start: int, d: int) -> PackedLevels:
-        """Parse d levels at ``body[start:]``, leaving rANS data encoded. May raise `WireError`; `measured` checks fully."""
+        """Parse d quantisation levels at ``body[start:]``, leaving rANS data encoded.
+
+        Raises `WireError` for some invalid encodings; only `measured` validates every byte.
+        """
         if self.coding == "fixed":
             return self.fixed.unpack(body[start:], d)
         form, start = body[start] if start < len(body) else -1, start + 1
@@ -458,9 +461,10 @@ class LevelForm:
                 add_levels(out, vector, row, bucket)
 
     def reader(self, body: bytes, start: int, d: int, steps: npt.NDArray[np.floating], bucket: int | None) -> Reader | None:
-        """Return a function (start, stop) -> that slice of the d levels at ``body[start:]``, times their buckets' ``steps``.
+        """Return a function that decodes any slice of the d quantisation levels at ``body[start:]``, which must be valid.
 
-        The levels must be validated already. Returns None if they are in the plain ANS code, which has no random access.
+        The function multiplies each level by its bucket's step size in ``steps``. Returns None instead if the levels are in the
+        plain ANS code, which has no random access.
         """
 
         def scaled(levels: Callable[[int, int], Levels], unit: int) -> Reader:
@@ -499,7 +503,7 @@ def unpacked(packed: PackedLevels) -> Levels:
 
 
 def _suiting(levels: Levels) -> int:
-    """Choose the code for these levels: sparse (`_ENTRIES`), rANS (`_WORDS`), or ANS if too large for rANS (`_WIDE`)."""
+    """Return the ID of the code for these quantisation levels: sparse if few are non-zero, else rANS if they fit, else ANS."""
     if 0 < int(np.count_nonzero(levels)) * _SPARSE <= levels.size:
         return _ENTRIES
     low, high = int(levels.min()), int(levels.max())

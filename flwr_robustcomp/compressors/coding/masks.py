@@ -1,4 +1,4 @@
-"""Masks that mark which segments of a flat update (its arrays' rows, or pieces of them) are non-zero, and their encoding."""
+"""Masks of the non-zero segments of a flat update, and their encoding. A segment is an array's row, or a piece of one."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class Runs:
 
 @dataclass(frozen=True)
 class Segments:
-    """A partition of a flat update into n segments: it is cut at every array row and every chunk of `MAX_BLOCK` coordinates.
+    """A flat update, cut into n segments at the boundaries of its arrays' rows and of chunks of `MAX_BLOCK` coordinates.
 
     Attributes
     ----------
@@ -92,7 +92,7 @@ class Segments:
         return touched
 
     def occupancy(self, mask: Mask) -> Integers:
-        """Return how many coordinates of each chunk (`MAX_BLOCK` coordinates) lie in the segments that ``mask`` selects."""
+        """Count, for each chunk of `MAX_BLOCK` coordinates, how many lie in a segment (index range) selected by ``mask``."""
         return np.asarray(np.add.reduceat(self.lengths * mask, self.firsts))
 
     def runs(self, mask: Mask, part: slice | None = None) -> Runs:
@@ -118,7 +118,7 @@ class Segments:
 
 
 def write_mask(touched: Mask) -> bytes:
-    """Serialise a boolean mask as a bitmap or, if its value rarely changes (as with frozen layers), as where it changes."""
+    """Serialise a boolean mask as a bitmap or, if it flips rarely (as with frozen layers), as the positions of the flips."""
     changes = np.flatnonzero(np.diff(touched, prepend=True))
     if _is_bitmap(changes.size, touched.size):
         return pack_bits(touched)
@@ -126,7 +126,7 @@ def write_mask(touched: Mask) -> bytes:
 
 
 def _is_bitmap(changes: int, n: int) -> bool:
-    """Whether n flags whose value flips ``changes`` times are sent as a bitmap; if not, the list of flips is shorter."""
+    """Whether a mask of n booleans that flips ``changes`` times is sent as a bitmap, rather than as the flips' positions."""
     return _COUNT.size + 1 + packed_size(changes, n.bit_length()) >= packed_size(n)
 
 

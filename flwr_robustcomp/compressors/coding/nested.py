@@ -53,7 +53,7 @@ def upgraded_with(payload: Payload, compressor: Compressor) -> Payload:
 
 
 def no_scalars(compressor: Compressor) -> Scalars:
-    """Return all-zero header scalars, for a payload in which the inner compressor had no values to encode."""
+    """Return the compressor's header fields, all set to zero; an outer codec sends these if there are no values to encode."""
     return struct.unpack_from(compressor.header, bytes(struct.calcsize(compressor.header)))
 
 
@@ -69,7 +69,10 @@ _AT_MOST = {True: "", False: " at most"}
 
 
 def nested_compressor(body: bytes, inner: Sequence[type[Compressor]]) -> Compressor:
-    """Rebuild the inner compressor from the header at the start of ``body``; ``inner`` lists its classes, outermost first."""
+    """Rebuild a composed codec's inner compressor from the header at the start of ``body``.
+
+    ``inner`` holds the class of that compressor, followed by the classes of any compressors nested inside it.
+    """
     header = inner[0].header_of(inner[1:])
     size = struct.calcsize(header)
     if len(body) < size:
@@ -78,7 +81,7 @@ def nested_compressor(body: bytes, inner: Sequence[type[Compressor]]) -> Compres
 
 
 class Unspoken(Compressor):
-    """A placeholder for a composed codec's inner compressor that had no values to encode, so its parameters were not sent."""
+    """A placeholder for an inner compressor whose parameters were not sent, because it had no values to encode."""
 
     name: ClassVar[str] = "unspoken"
 

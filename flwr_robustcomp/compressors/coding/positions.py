@@ -58,11 +58,11 @@ __all__ = [
 # a / 16. For a = 8 a byte encodes exactly eight bits.
 
 SIXTEENTHS = 16
-"""For the Tunstall code, the probability of a 1 bit is rounded to sixteenths; a finer grid would save only 0.1 %."""
+"""The Tunstall code for sparse indices rounds the probability of a 1 bit to sixteenths; a finer grid saves only 0.1 %."""
 
 _CODES = 256
 _ONES = 8
-"""The maximum number of 1 bits in a bit string that the Tunstall code maps to one byte."""
+"""The Tunstall code maps variable-length bit strings to single bytes; each such string has at most this many 1 bits."""
 
 Mask = npt.NDArray[np.bool_]
 
@@ -115,7 +115,7 @@ def words_of(a: int) -> Words:
 
 
 def write_bits(string: Mask, words: Words) -> bytes:
-    """Encode a bit string, shape (n,), that ends with a 1, by the Tunstall tables ``words``; zeros pad the last symbol."""
+    """Tunstall-encode a bit string that ends with a 1, using the code tables ``words``; zeros pad it to a whole codeword."""
     windows = np.zeros(string.size, np.uint16)
     padded = np.pad(string, (0, words.longest)).astype(np.uint16)
     for place in range(words.longest):
@@ -129,7 +129,10 @@ def write_bits(string: Mask, words: Words) -> bytes:
 
 
 def read_ones(data: bytes, words: Words) -> tuple[npt.NDArray[np.int64], int]:
-    """Tunstall-decode bytes to a bit string; return the indices of its 1 bits, and where the last byte's bits start in it."""
+    """Expand each byte of ``data`` to its bit string in the Tunstall code ``words``, and concatenate the strings.
+
+    Returns the indices of the 1 bits in the result, and the index at which the last byte's string starts.
+    """
     entries = words.entries[np.frombuffer(data, np.uint8)]
     ends = np.cumsum(entries[:, _ONES + 1], dtype=np.int64)
     starts = ends - entries[:, _ONES + 1]
@@ -151,7 +154,7 @@ def check_coding(coding: str) -> None:
 
 
 def fixed_size(k: int, d: int) -> int:
-    """Return the byte size of k positions below d in the fixed-size form, a bitmap or fixed-width integers."""
+    """Return the bytes that k indices below d take as a bitmap or as fixed-width integers, whichever is shorter."""
     return packed_size(d) if _is_bitmap(k, d) else packed_size(k, _width(d))
 
 

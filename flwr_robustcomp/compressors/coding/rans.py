@@ -42,7 +42,7 @@ BITS = 12
 """The precision of the rANS coder's probabilities, in bits: the frequencies in each of its tables sum to 2^12."""
 
 RANGE = 256
-"""The most consecutive quantisation levels that an rANS model covers, and also the largest size of its alphabet."""
+"""An rANS model covers at most this many distinct consecutive quantisation levels, and has at most this many symbols."""
 
 _LONGEST = 8
 """The maximum number of consecutive quantisation levels that the rANS coder combines into one symbol."""
@@ -165,19 +165,19 @@ _LANES = 4
 """The maximum number of rANS states that take turns on one byte stream, so that the processor can overlap their steps."""
 
 _PER_LANE = 1 << 12
-"""An independently coded segment gets one interleaved rANS state for every this many quantisation levels in it."""
+"""The rANS coder interleaves several states for speed. A segment of n quantisation levels uses max(1, n // this) of them."""
 
 SEGMENT = _LANES * _PER_LANE
 """Quantisation levels are rANS-coded in independent segments of this many, which can be decoded separately."""
 
 READING = 10
-"""The estimated cost of decoding one quantisation level, in the units by which `kernels.in_parts` picks a thread count."""
+"""The estimated cost of decoding one quantisation level, in inner-loop steps; it determines how many threads are used."""
 
 _LOWEST = 1 << 16
 """The lower bound of an rANS state, and its initial value."""
 
 _NO_WORD = RANGE
-"""A dummy rANS symbol. The NumPy decoder advances all streams in lockstep, and emits this for those that have ended."""
+"""A dummy rANS symbol for streams that have already ended, since the NumPy decoder advances all streams in lockstep."""
 
 Levels = npt.NDArray[np.int16]
 Ends = npt.NDArray[np.int64]
@@ -221,7 +221,7 @@ def read_segments(data: npt.NDArray[np.uint8], ends: Ends, d: int, words: Words)
 
 
 def _lanes(n: int) -> int:
-    """Return the number of interleaved rANS states in a segment of n levels."""
+    """Return how many interleaved rANS states are used to code a segment of n quantisation levels."""
     return max(1, n // _PER_LANE)
 
 
@@ -258,7 +258,7 @@ def _write_group(levels: npt.NDArray[np.int16], words: Words) -> list[bytes]:
 
 
 def _cut(levels: Levels, words: Words) -> npt.NDArray[np.int64]:
-    """Split levels into the short runs that are rANS symbols, and return the symbols; the smallest level pads the last run."""
+    """Split quantisation levels into short runs, and return each run's rANS symbol; the smallest level pads the last run."""
     n = levels.size
     symbols = np.zeros(n + 8, np.int64)
     symbols[:n] = levels.astype(np.int64) - words.low

@@ -115,7 +115,7 @@ class _Memory:
 
 
 def _footprint(key: tuple[bytes, tuple[Shape, ...]], mask: Mask) -> int:
-    """Estimate a cache entry's size in bytes; the shapes are not counted, because entries share them."""
+    """Estimate the bytes that a cached mask and its key take. The key's array shapes are shared, and so are not counted."""
     return len(key[0]) + mask.nbytes + 400
 
 
@@ -139,7 +139,10 @@ def _read(data: bytes, shapes: tuple[Shape, ...], positions: Read) -> Mask:
 
 
 def _fill(some: Sequence[Mask], rest: _Reader) -> None:
-    """Fill in the non-zero masks ``some``, one matrix per partly zero array, from the encoded zeros that ``rest`` reads."""
+    """Decode which entries are non-zero in the arrays that have both zero and non-zero entries.
+
+    ``some`` holds one boolean matrix per such array, and is filled in place. ``rest`` reads the remaining encoded bytes.
+    """
     sides = _split(rest.left(sum(sum(part.shape) for part in some if len(part) > 1)), some)
     if not all(rows.any() and columns.any() for rows, columns in sides):
         raise WireError("an array of form 2 must have entries that are not zero")
@@ -164,7 +167,7 @@ def _fill(some: Sequence[Mask], rest: _Reader) -> None:
 
 
 class _Reader:
-    """A sequential parser of the bytes that `write_support` produces, which say where an update's non-zero entries are."""
+    """A sequential parser of an encoded support (the positions of an update's non-zero entries), from `write_support`."""
 
     def __init__(self, data: bytes, positions: Read) -> None:
         self._data, self._positions = data, positions
@@ -186,7 +189,7 @@ class _Reader:
         return left
 
     def _whole(self, most: int) -> int:
-        """Read the next unsigned integer, stored in just enough bytes to hold ``most``; it is not checked against ``most``."""
+        """Read the next unsigned integer, which takes as many bytes as the value ``most`` needs; its range is not checked."""
         size = _number(most)
         return int(unpack_uints(self._take(size), 1, 8 * size)[0]) if size else 0
 
@@ -231,13 +234,13 @@ def _lengths(sides: Sequence[tuple[Mask, Mask]]) -> npt.NDArray[np.intp]:
 
 
 def _holed(left: Mask, lengths: npt.NDArray[np.intp]) -> Mask:
-    """Flag the rows in which more than 1 entry in 16 is False; ``left`` concatenates boolean rows of these ``lengths``."""
+    """Flag the rows in which more than 1 entry in 16 is False. ``left`` holds all rows end to end, of these ``lengths``."""
     starts = np.cumsum(lengths) - lengths
     return np.asarray(_HOLED * np.add.reduceat(~left, starts, dtype=np.intp) > lengths)
 
 
 def _flags(some: Sequence[Mask], sides: Sequence[tuple[Mask, Mask]]) -> Mask:
-    """Concatenate the (row mask, column mask) pairs ``sides`` of the matrices ``some``, skipping one-row matrices."""
+    """Concatenate the row and column masks of all matrices in ``some`` with several rows; ``sides`` has a pair per matrix."""
     masks = [flags for part, side in zip(some, sides, strict=True) if len(part) > 1 for flags in side]
     return np.concatenate(masks) if masks else np.zeros(0, np.bool_)
 
@@ -259,7 +262,7 @@ def _parts(mask: Mask, shapes: Sequence[Shape]) -> Iterator[Mask]:
 
 
 def _sides(part: Mask) -> tuple[Mask, Mask]:
-    """Return masks of the rows and of the columns that contain a non-zero entry; all True for a one-row matrix."""
+    """Return (row mask, column mask) of a boolean matrix: True where any entry is True, or everywhere if it has one row."""
     n, c = part.shape
     if n == 1:
         return np.ones(1, np.bool_), np.ones(c, np.bool_)
@@ -272,7 +275,10 @@ def _block(rows: Mask, columns: Mask) -> tuple[npt.NDArray[np.intp | np.bool_], 
 
 
 def _split(bits: Mask, some: Sequence[Mask]) -> list[tuple[Mask, Mask]]:
-    """Split ``bits`` into a (row mask, column mask) pair per matrix in ``some``; all True, using no bits, if it has one row."""
+    """Split the concatenated masks ``bits`` into a (row mask, column mask) pair for each matrix in ``some``.
+
+    A matrix with one row takes nothing from ``bits``, and gets masks that are all True.
+    """
     sides, start = [], 0
     for part in some:
         n, c = part.shape

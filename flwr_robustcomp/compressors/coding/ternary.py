@@ -37,7 +37,7 @@ def non_zeros_of(planes: Planes, d: int, bucket: int | None = None) -> npt.NDArr
 def accumulate_ternary(
     out: npt.NDArray[np.floating], planes: Sequence[Planes], weights: npt.NDArray[np.float64], bucket: int | None = None
 ) -> None:
-    """Add the weighted sum of m ternary vectors, each a (+1, -1) pair of bitmaps, to ``out`` (d,), float32 or float64.
+    """Add the weighted sum of m ternary vectors to ``out`` (d,), float32 or float64; each is given by its +1 and -1 bitmaps.
 
     ``weights`` has shape (m, n): one per vector and bucket of ``bucket`` coordinates (by default, a single bucket). The bitmaps
     are summed as sign vectors, using w b_plus - w b_minus = (w/2) (2 b_plus - 1) - (w/2) (2 b_minus - 1).

@@ -101,7 +101,7 @@ def check_finite(values: Tensor) -> None:
 
 
 def check_scale(scale: float, dtype: torch.dtype) -> None:
-    """Raise `WireError` unless a scale is finite, not negative, not negative zero, and exact in the model's dtype.
+    """Raise `WireError` unless a payload's scale factor is finite, not negative (nor -0.0), and exact in the model's dtype.
 
     Then the server (in float32 or wider) and the client (in the model's dtype) decode the same vector, so the client's residual
     matches the update that the server receives.

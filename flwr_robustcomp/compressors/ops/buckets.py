@@ -45,7 +45,7 @@ __all__ = [
 _LEAST, _MOST = 8, 1 << 20
 
 _SQUARABLE = (2.0**-480, 2.0**480)
-"""The range of norms for which squaring the significant entries neither underflows nor overflows in float64."""
+"""An l2 norm in this range can be computed directly in float64; outside it, squared entries may underflow or overflow."""
 
 Numbers = npt.NDArray[np.floating]
 Counts = npt.NDArray[np.int64]
@@ -140,7 +140,7 @@ def spread(values: Numbers, bucket: int | None, start: int, stop: int) -> Number
 
 
 def values_size(d: int, bucket: int | None, dtype: torch.dtype) -> int:
-    """Return the bytes that the per-bucket scales of d coordinates take in a payload's body; the first is in the header."""
+    """Return the body bytes taken by the per-bucket scales of d coordinates. The header holds the first scale instead."""
     return (-(-d // (bucket or d)) - 1) * dtype.itemsize
 
 
@@ -160,7 +160,7 @@ def bucket_values(payload: Payload, bucket: int | None, dtype: torch.dtype) -> n
 
 
 _PART = 1 << 16
-"""Quantisation levels processed at a time: few enough for a core's cache, and a multiple of every smaller bucket size."""
+"""How many quantisation levels are processed at a time. They fit a core's cache, and no smaller bucket is split."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -177,7 +177,7 @@ class Magnitudes:
 
     @classmethod
     def of_cells(cls, numbers: Counts, cells: int) -> Magnitudes:
-        """Combine every ``cells`` consecutive rows of ``numbers``, statistics of shape (k, 5), into those of one bucket."""
+        """Merge statistics of sub-buckets, one per row of ``numbers``, into those of buckets of ``cells`` sub-buckets each."""
         if cells == 1:
             return cls(numbers)
         starts = np.arange(0, len(numbers), cells)
@@ -333,9 +333,10 @@ def _signed(levels: npt.NDArray[np.generic], x: Floats) -> Levels:
 
 
 def _round(x: Floats, factors: Floats, s: int, bucket: int | None, rng: np.random.Generator) -> Levels | None:
-    """Round ``x * factors`` (one per bucket) stochastically to [-s, s] in C, as NumPy would; None if C cannot be used.
+    """Scale x by its per-bucket ``factors``, and round it stochastically to integers in [-s, s] with the C kernel.
 
-    s = 0 selects ternary rounding, for which the factors must map a bucket's largest magnitude to 2^16.
+    The result equals that of the NumPy fallback; None if the kernel cannot be used. s = 0 selects rounding to {-1, 0, 1}, for
+    which the factors must map a bucket's largest magnitude to 2^16.
     """
     round_levels = kernels.kernel("round_levels")
     if round_levels is None or not x.flags.c_contiguous:

@@ -1,4 +1,4 @@
-"""The weighted sum of m vectors whose entries are clipped, coordinate by coordinate, to the range of the majority."""
+"""The weighted sum of m vectors, after clipping each coordinate to the range in which most vectors' values lie."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from flwr_robustcomp.compressors.coding.masks import Floats, Mask
 __all__ = ["ClippedSum"]
 
 _TILE, _GROUP = 16, 16
-"""Coordinates per tile and vectors per group in the clipping kernel; they must match kernels/clipping.c."""
+"""How many coordinates, and how many vectors, the C clipping kernel handles at once; they must match kernels/clipping.c."""
 
 
 class ClippedSum:
@@ -69,7 +69,7 @@ class ClippedSum:
         return np.asarray(np.divide(squares, before, out=np.zeros_like(before), where=(before > 0) & (squares < np.inf)))
 
     def write(self, out: Floats, values: Floats, exempt: Mask) -> None:
-        """Clip m contiguous rows ``values``, except in the ``exempt`` columns, and write their weighted sum to ``out``."""
+        """Clip the outliers in each non-``exempt`` column of contiguous ``values``; write the rows' weighted sum to ``out``."""
         m, n = values.shape
         if self._kernel is not None:
             bounds = np.empty((2, n), values.dtype)
@@ -86,7 +86,7 @@ class ClippedSum:
             self._sums += lane
 
     def clipped(self, values: Floats, exempt: Mask) -> Floats:
-        """Return ``values`` (m, n) with each column, unless ``exempt``, clipped to the range of most rows, as `write` does."""
+        """Return ``values`` (m vectors, n coordinates) with the outliers clipped in each column that is not ``exempt``."""
         m, (widening, floor) = len(values), self._limits
         low, high = np.sort(values, axis=0)[[self._trim, m - 1 - self._trim]]
         size = np.maximum(high, -low)

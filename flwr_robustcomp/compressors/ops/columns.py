@@ -109,14 +109,14 @@ class Columns:
         return vector if self.to_model is None else self.to_model(vector)
 
     def blocks(self) -> Iterator[tuple[int, Tensor]]:
-        """Decode the m vectors in bounded memory; yield (start coordinate, next c columns as an (m, c) float32/64 tensor)."""
+        """Decode the m vectors c coordinates at a time; yield (first coordinate, float32/64 tensor of shape (m, c))."""
         return column_blocks(self.rows, self.payloads, self.size)
 
 
 def column_blocks(
     decode: Callable[[Sequence[Payload]], Tensor], payloads: Sequence[Payload], size: int
 ) -> Iterator[tuple[int, Tensor]]:
-    """Decode m vectors of ``size`` entries; yield (start coordinate, next c columns as an (m, c) float32 or float64 tensor).
+    """Decode m vectors of ``size`` entries, c coordinates at a time; yield (first coordinate, (m, c) float32/64 tensor).
 
     Memory use is one vector plus one 32 MiB block, for any m. Vectors that do not fit in one block are decoded once and spooled
     to a temporary file. Without disk space for that, they are decoded again for every block.
@@ -139,7 +139,7 @@ def column_blocks(
 
 
 def aligned(read: Reader, unit: int, d: int) -> Reader:
-    """Wrap ``read(start, stop)``, whose bounds must be multiples of ``unit`` or the length d, so that it takes any bounds."""
+    """Return a reader of any slice of a length-d vector, given ``read``, which needs bounds at multiples of ``unit`` or d."""
 
     def widened(start: int, stop: int) -> npt.NDArray[np.floating]:
         first = start - start % unit
@@ -178,7 +178,7 @@ def decoded_rows(decode: Callable[[Payload], Tensor], payloads: Sequence[Payload
 
 @contextlib.contextmanager
 def _spooled(rows: Iterable[Tensor], size: int) -> Iterator[BufferedRandom | None]:
-    """Write rows, ``size`` bytes in all, to a temporary file and yield it; None if that fails or needs half the free disk."""
+    """Yield a temporary file holding ``rows``, or None if writing fails or ``size`` bytes would take half the free disk."""
     file, written = None, False
     try:
         with contextlib.suppress(OSError):

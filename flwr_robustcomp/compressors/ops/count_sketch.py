@@ -86,5 +86,5 @@ class CountSketch:
 
 @functools.lru_cache(maxsize=2)
 def _places(seed: int, d: int, size: int) -> npt.NDArray[np.unsignedinteger]:
-    """Return the bucket of each coordinate, shape (d,), plus ``size`` where its sign is negative."""
+    """Return each coordinate's count sketch bucket, shape (d,): b in [0, size) if its random sign is +1, else b + size."""
     return hashed_places(seed, 2 * size, d)

@@ -44,7 +44,7 @@ MAX_BLOCK = 4096
 """The maximum size of a Hadamard block. It fits in the L1 cache and costs twelve additions per coordinate."""
 
 TOGETHER = 8
-"""The number of full blocks that NumPy processes at once; more would not fit in the L2 cache."""
+"""How many Hadamard blocks of `MAX_BLOCK` coordinates NumPy rotates at once; more would not fit in the L2 cache."""
 
 Floats = npt.NDArray[np.floating]
 
@@ -213,7 +213,7 @@ def pack_rotated(x: Floats, seed: int, round_: int, *, first: int = 0) -> tuple[
 
 
 def unpack_rotated(out: Floats, bitmap: Bytes, factors: Floats, seed: int, round_: int, *, first: int = 0) -> None:
-    """Decode a sign bitmap and undo the Hadamard rotation R: write R^T (c s) to ``out`` (d,), contiguous, float32 or float64.
+    """Decode scaled signs and undo their Hadamard rotation R, writing R^T (c s) to contiguous float32/64 ``out`` (d,).
 
     s is the sign ``bitmap`` from `pack_rotated`, and c is ``factors``, one per block in the dtype of ``out``. The other
     arguments are as for `rotate`. R^T s is exact in any order of addition, except for a factor sqrt(2) if log2 of the block
@@ -243,7 +243,7 @@ def pack_blocks(rows: Floats, blocks: npt.NDArray[np.int64], seed: int, round_: 
 
 
 def block_sums(of: Callable[[Floats], Sums], y: Floats, sizes: Sequence[int]) -> Sums:
-    """Split y into consecutive blocks of these ``sizes``, and return each one's l1 or squared l2 norm, as ``of`` computes."""
+    """Split y into consecutive blocks of these ``sizes``, and reduce each with ``of``, a row-wise l1 or squared l2 norm."""
     return np.concatenate([of(y[part].reshape(count, -1)) for _, part, count in runs_of_blocks(sizes, most=len(sizes))])
 
 

@@ -32,19 +32,19 @@ __all__ = [
 ]
 
 _BLOCK = 1 << 16
-"""Columns summed per chunk, sized for a core's cache. It determines the summation order, so it must stay constant."""
+"""Long rows are summed this many columns at a time, to fit a core's cache. It fixes the rounding, so must not change."""
 
 _ENTRIES = 1 << 18
-"""Entries per batch of short rows. Batching amortises a NumPy call, which costs as much as a few hundred additions."""
+"""Short rows are summed in batches of about this many entries, as each NumPy call costs a few hundred additions."""
 
 _SHORT = 64
-"""Entries summed in float32 before widening to float64; their rounding errors, 2^-24 each, are unbiased."""
+"""Groups of this many entries are summed in float32, then the groups in float64. Each rounding (2^-24) is unbiased."""
 
 _FEW = 512
 """Rows up to this length are summed directly in float64, because float32 would be no faster."""
 
 _TINY = 1e-30
-"""If a row's mean square is above this, the squares that underflow in float32 (below 1e-38 each) are negligible."""
+"""A float32 sum of squares is trusted if the mean square exceeds this: squares that underflow (< 1e-38) are negligible."""
 
 Rows = npt.NDArray[np.floating]
 Sums = npt.NDArray[np.float64]
@@ -151,13 +151,13 @@ NORM_ORDERS = (1, 2, math.inf)
 """The norms by which norm thresholding can rank updates: l1, l2 and max."""
 
 _SQUARABLE = (2.0**-480, 2.0**480)
-"""The range of norms for which squaring the significant entries neither underflows nor overflows in float64."""
+"""An l2 norm in this range can be computed directly in float64; outside it, squared entries may underflow or overflow."""
 
 _SHORT_VECTOR = 256
 """Up to this length, the exactly rounded `math.fsum` is the fastest reproducible sum."""
 
 _LONG = 4096
-"""Longer vectors are widened to float64 in cache-sized chunks; shorter ones are twice as fast in one piece."""
+"""To compute a norm, vectors longer than this are converted to float64 in chunks; shorter ones are twice as fast whole."""
 
 
 def vector_norm(x: Tensor, order: float) -> float:
@@ -174,7 +174,7 @@ def vector_norm(x: Tensor, order: float) -> float:
 
 
 def array_norm(x: npt.NDArray[np.floating], order: float = 2) -> float:
-    """Return the l1, l2 or max norm of a NumPy vector like `vector_norm`; the max norm is finite if all entries are."""
+    """Return the l1, l2 or max norm (``order`` 1, 2 or inf) of a NumPy vector; the max norm is finite if all entries are."""
     if order == math.inf:
         return _largest(x)
     if order == 1:

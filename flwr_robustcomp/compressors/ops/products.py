@@ -55,23 +55,26 @@ def entry_dots(entries: Iterable[tuple[npt.NDArray[np.int64], npt.NDArray[np.flo
 
 
 RUN = 64
-"""A Gram matrix can be estimated from sampled runs of this many consecutive coordinates: the sign bits of one uint64."""
+"""To estimate a Gram matrix, coordinates are sampled in runs of this many consecutive ones; their signs fill one uint64."""
 
 _COLUMNS = 1 << 15
 
 
 def runs_of(d: int) -> int:
-    """Return ceil(d / 64): how many runs of `RUN` consecutive coordinates there are to sample from for a Gram estimate."""
+    """Return ceil(d / 64), the number of 64-coordinate runs in a vector; a Gram matrix is estimated from a sample of them."""
     return -(-d // RUN)
 
 
 def scale_of(d: int, chosen: npt.NDArray[np.intp] | None) -> float:
-    """Return the factor that extrapolates inner products from the ``chosen`` runs of 64 coordinates to all d; 1 for None."""
+    """Return the factor that scales an inner product over sampled coordinates up to an estimate over all d.
+
+    ``chosen`` holds the indices of the sampled runs of 64 coordinates. None means no sampling, and gives 1.
+    """
     return 1.0 if chosen is None else runs_of(d) / chosen.size
 
 
 def energies_of_runs(x: Tensor, chosen: npt.NDArray[np.intp]) -> npt.NDArray[np.float64]:
-    """Cut x into runs of 64 coordinates, and return the plain squared l2 norm of each run whose index is in ``chosen``."""
+    """Cut x into runs of 64 coordinates, and return the squared l2 norm of each run whose index is in ``chosen``."""
     padded = torch.nn.functional.pad(x, (0, -x.numel() % RUN)).reshape(-1, RUN)[torch.from_numpy(chosen)]  # (s, 64)
     return total(np.square(padded.T.double().numpy()))  # in a fixed order, since this decides which updates are kept
 

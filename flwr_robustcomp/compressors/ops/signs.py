@@ -91,7 +91,7 @@ class Pieces:
         return self.blocks.size
 
     def by_block(self, counts: npt.NDArray[np.integer]) -> Integers:
-        """Sum ``counts``, one row per piece, over the pieces that each block was cut into: shape (p, ...) -> (blocks, ...)."""
+        """Given one row of ``counts`` per piece (a slice of a coordinate block), return the sum of the rows of each block."""
         first = np.flatnonzero(np.diff(self.blocks, prepend=-1))
         return np.asarray(np.add.reduceat(counts, first, axis=0, dtype=np.int64))
 
@@ -117,7 +117,10 @@ def alike(sizes: Sequence[int], most: int) -> Iterator[tuple[int, int, int, int]
 
 
 def words_of(bitmaps: Bytes, start: int, size: int, count: int) -> Words:
-    """Read ``count`` blocks of ``size`` bits, from bit ``start`` of k bitmaps, as zero-padded uint64, shape (k, count, -1)."""
+    """Read ``count`` consecutive blocks of ``size`` bits from each of k bitmaps, beginning at bit ``start``.
+
+    Each block is zero-padded to whole uint64 words, so the result has shape (k, count, ceil(size / 64)).
+    """
     rows = bitmaps[:, start // 8 : packed_size(start + size * count)]
     if start % 8:  # only after a block of fewer than eight coordinates
         bits = np.unpackbits(rows, axis=1, bitorder="little")[:, start % 8 :][:, : size * count]
@@ -163,10 +166,10 @@ def among_zeros(counts: SignCounts, d: int) -> SignCounts:
 # weights fit in one SIMD register, which lets a kernel look up eight coordinates at once.
 
 GROUP = 8
-"""The number of sign vectors summed per table lookup; their bits at one coordinate form a byte."""
+"""Sign vectors are added this many at a time: their bits at one coordinate form a byte, which indexes a table of sums."""
 
 _THIRD = 3
-"""The weights of eight sign vectors are added in partial sums of this many (3 + 3 + 2), to round as the C kernel does."""
+"""NumPy adds eight signed weights in groups of at most this many (3 + 3 + 2), so that it rounds as the C kernel does."""
 
 _COORDINATES = 1 << 17
 """Coordinates processed at a time when NumPy sums sign vectors; it balances call overhead against cache size."""
@@ -210,7 +213,7 @@ def accumulate_block_signs(out: Floats, bitmaps: Sequence[bytes], weights: Float
 
 
 def _add(out: Floats, bitmaps: Sequence[bytes], weights: Floats, ends: npt.NDArray[np.int64]) -> None:
-    """Add m sign bitmaps to ``out`` with NumPy, by ``weights`` (n, m), one row per block; the n blocks end at ``ends``."""
+    """Add m weighted sign bitmaps to ``out`` in NumPy. Coordinate block j ends at ``ends[j]`` and uses ``weights[j]`` (m,)."""
     for first in range(0, len(bitmaps), GROUP):
         group = bitmap_rows(bitmaps[first : first + GROUP])
         sums = signed_sums(weights[:, first : first + GROUP])  # (n, 256)
@@ -225,17 +228,20 @@ def _add(out: Floats, bitmaps: Sequence[bytes], weights: Floats, ends: npt.NDArr
 
 
 def signed_sums(weights: Floats) -> Floats:
-    """Tabulate all signed sums of k <= 8 weights per row, (n, k) -> (n, 2**k); index bit i set means +w_i, else -w_i."""
+    """For each row of k <= 8 weights, return all 2**k sums of +-w_i; sum j has +w_i if bit i of j is set, else -w_i."""
     return _sums(weights, -weights)
 
 
 def subset_sums(weights: Floats) -> Floats:
-    """Tabulate all subset sums of k <= 8 weights per row, (n, k) -> (n, 2**k); index bit i set includes w_i."""
+    """For each row of k <= 8 weights, return the sums of all 2**k subsets; sum j includes w_i if bit i of j is set."""
     return _sums(weights, np.zeros_like(weights))
 
 
 def _sums(if_set: Floats, if_clear: Floats) -> Floats:
-    """Tabulate 2**k sums per row, (n, k) -> (n, 2**k): term i of sum j is from ``if_set`` if j has bit i, else ``if_clear``."""
+    """For each row, return all 2**k sums that take term i from column i of either ``if_set`` or ``if_clear``, both (n, k).
+
+    Sum j uses ``if_set`` where bit i of j is set. Terms are added in groups of three, to round as the C kernel does.
+    """
     partial_sums, *others = [
         _in_order(if_set[:, k : k + _THIRD], if_clear[:, k : k + _THIRD]) for k in range(0, if_set.shape[1], _THIRD)
     ]
@@ -245,7 +251,10 @@ def _sums(if_set: Floats, if_clear: Floats) -> Floats:
 
 
 def _in_order(if_set: Floats, if_clear: Floats) -> Floats:
-    """Tabulate 2**k sums per row, added left to right: term i of sum j is from ``if_set`` if j has bit i, else ``if_clear``."""
+    """For each row, return all 2**k sums that take term i from column i of either ``if_set`` or ``if_clear``, both (n, k).
+
+    Sum j uses ``if_set`` where bit i of j is set. Terms are added from left to right.
+    """
     sums = np.stack([if_clear[:, 0], if_set[:, 0]], axis=1)
     for with_bit, without in zip(if_set.T[1:], if_clear.T[1:], strict=True):
         sums = np.concatenate([sums + without[:, None], sums + with_bit[:, None]], axis=1)
@@ -270,7 +279,7 @@ def codes_of(group: npt.NDArray[np.uint8]) -> npt.NDArray[np.uint8]:
 # of a 64-bit word are added pairwise, upper half to lower half. A piece's words are added in order, and pieces by `total`.
 
 _QUARTETS = 16
-"""The number of four-coordinate groups in a 64-bit word."""
+"""Inner products with sign bitmaps look up four bits at a time in a table, so a 64-bit word takes this many lookups."""
 
 _SHIFTS = np.arange(0, 64, 4, dtype=np.uint64)
 
@@ -333,7 +342,7 @@ _ROOM = 4 * PIECE // 64
 """The scratch space per vector, in 64-bit words, of the C kernel that computes the Gram matrix of sign vectors."""
 
 _WORDS = 512
-"""How many uint64 of each sign bitmap NumPy compares at once for the Gram matrix: 0.8 MB for 200 vectors."""
+"""To compute a Gram matrix, NumPy compares this many 64-bit words of each sign bitmap at once: 0.8 MB for 200 vectors."""
 
 
 def sign_products(signs: Signs, chosen: npt.NDArray[np.intp] | None = None, *, rows: int | None = None) -> Doubles:
@@ -378,7 +387,10 @@ def _at_runs(signs: Signs, chosen: npt.NDArray[np.intp]) -> Signs:
 
 
 def _add_pairs(products: Doubles, signs: Signs, scales: Doubles, pieces: Pieces, wanted: int) -> None:
-    """Add the first ``wanted`` rows of the sign vectors' Gram matrix to ``products``; only the upper triangle is valid."""
+    """Add the first ``wanted`` rows of the sign vectors' Gram matrix to ``products``; only the upper triangle is valid.
+
+    ``scales`` (n, m) weights the m vectors in each of n coordinate blocks. ``pieces`` cuts the blocks into ranges to sum.
+    """
     add = kernels.kernel("multiply_signs")
     if add is None:
         _add_with_numpy(products, signs, scales, pieces, wanted)

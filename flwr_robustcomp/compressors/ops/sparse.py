@@ -26,7 +26,7 @@ _GROUP_ENTRIES = 8 << 20  # per group of vectors; two groups are in memory, 64 M
 _BLOCK_BYTES = 8 << 20  # per densified block of columns; two are in memory
 
 DENSE = 1 / 16
-"""The density above which a block of columns is multiplied as a dense matrix, whose cost does not grow with density."""
+"""In a Gram matrix of sparse vectors, coordinate ranges with more than this share of non-zeros use a dense product."""
 
 
 @dataclass(frozen=True)
@@ -41,7 +41,7 @@ class _Group:
         return self.starts.size - 1
 
     def cuts(self, edges: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
-        """Return where each vector's entries reach each column in ``edges``, as offsets into the CSR arrays, shape (m, n)."""
+        """Return the CSR offset of each vector's first entry at or after each coordinate in ``edges``, shape (m, n)."""
         bounds = zip(self.starts, self.starts[1:], strict=False)
         return np.stack([a + np.searchsorted(self.positions[a:b], edges) for a, b in bounds])
 
@@ -100,7 +100,7 @@ def sparse_products(
 
 
 def _groups(counts: Sequence[int]) -> Iterator[slice]:
-    """Batch consecutive sparse vectors, with ``counts`` entries each, into slices of at most 2^23 entries (or one vector)."""
+    """Yield slices that batch sparse vectors with ``counts`` entries; a batch has at most 2^23 entries, or just one vector."""
     start = total = 0
     for i, count in enumerate(counts):
         if i > start and total + count > _GROUP_ENTRIES:
