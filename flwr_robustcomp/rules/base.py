@@ -168,7 +168,10 @@ class Mean(Rule):
         return 0
 
     def norm_bound(self, bounds: Bounds, trim: int) -> float:
-        """Bound the mean's norm over the largest honest norm: the filters' bound per vector or for their mean, if lower."""
+        """Return C such that the mean's norm is at most C times the largest honest norm.
+
+        C is the smaller of two guarantees in ``bounds``: for each filtered vector, and for the mean of those vectors.
+        """
         return min(bounds.longest, bounds.mean)
 
     def combine(

@@ -30,7 +30,7 @@ from flwr_robustcomp.rules.base import Mass
 __all__ = ["add_uncut_signs"]
 
 _WORDS = 1 << 11
-"""How many 64-bit words of sign bits NumPy handles at once, so that those of a few hundred vectors fit in a core's cache."""
+"""The chunk size of the NumPy code, in 64-bit words of sign bits per vector. A few hundred chunks fit in a core's cache."""
 
 Words = npt.NDArray[np.uint64]
 Floats = npt.NDArray[np.floating]
@@ -79,8 +79,9 @@ def _add(
 ) -> tuple[Integers, Integers]:
     """Add the coordinate-wise trimmed sum of k sign vectors, given as bitmaps ``plus`` and ``minus``, to ``out``.
 
-    For each block of ``sizes``, ``order`` ranks the vectors by scale and ``weights`` holds the sorted scales. ``cut`` values
-    are trimmed from each end. Returns the counts of non-zero and of untrimmed entries, each shape (blocks, k).
+    A vector consists of blocks, of lengths ``sizes``, each with its own scale. For each block, ``order`` ranks the vectors by
+    scale and ``weights`` holds the sorted scales. ``cut`` values are trimmed from each end of every coordinate. Returns the
+    counts of non-zero and of untrimmed entries, each shape (blocks, k).
     """
     add = kernels.kernel(f"add_uncut_f{8 * out.itemsize}")
     if add is None:
@@ -131,7 +132,7 @@ def _ranked(words: Words, order: npt.NDArray[np.intp]) -> Words:
 
 
 class _Counters:
-    """One counter per coordinate, bit-sliced 64 to a uint64, saturating at b + 1. The bitmap ``full`` marks saturated ones."""
+    """One counter per coordinate, bit-sliced 64 to a uint64. They saturate (bitmap ``full``) at the trim count plus one."""
 
     def __init__(self, b: int, shape: tuple[int, ...]) -> None:
         self._first = (1 << (b + 1).bit_length()) - (b + 1)  # from here b + 1 steps overflow

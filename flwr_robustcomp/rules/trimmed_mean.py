@@ -23,7 +23,7 @@ Floats = npt.NDArray[np.floating]
 
 
 def used_columns(compressor: Compressor, payloads: Sequence[Payload], coefficients: Matrix) -> tuple[Columns, Matrix]:
-    """Return a coordinate-wise view of the kept updates and their coefficients; dropped ones must not affect decoding."""
+    """Return a per-coordinate reader of the updates with non-zero coefficients, and those coefficients' columns."""
     used = np.flatnonzero(coefficients.any(axis=0)).tolist() or [0]
     return compressor.columns([payloads[i] for i in used]), coefficients[:, used]
 
@@ -73,7 +73,7 @@ def _picked(coefficients: Matrix) -> tuple[npt.NDArray[np.intp], Matrix] | None:
 
 
 def _combined(coefficients: Matrix, chosen: tuple[npt.NDArray[np.intp], Matrix] | None, block: Floats) -> Floats:
-    """Return ``coefficients @ block``, shape (k, c); by indexing if ``chosen`` gives each row's only index and coefficient."""
+    """Return ``coefficients @ block``. If each row has one non-zero, ``chosen`` holds its index and value, for speed."""
     if chosen is None:
         return np.asarray(coefficients.astype(block.dtype) @ block)
     return np.asarray(block[chosen[0]] * chosen[1][:, None].astype(block.dtype))

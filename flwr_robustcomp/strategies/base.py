@@ -93,7 +93,7 @@ def _check_options(strategy: type, options: Iterable[str]) -> None:
 
 
 def _tracking(configure: Callable[..., Iterable[Message]], *, training: bool) -> Callable[..., Iterable[Message]]:
-    """Wrap a subclass's ``configure_train`` or ``configure_evaluate``, to record which replies its messages ask for.
+    """Wrap a subclass's ``configure_train`` or ``configure_evaluate`` so that the server knows which replies to expect.
 
     The subclass may edit or replace the messages of ``super()``, so the model in them is compressed only afterwards.
     """
@@ -240,7 +240,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         """
 
     def summary(self) -> None:
-        """Log the sampling options and record keys, unless this object wraps the app's own strategy, which logs them."""
+        """Log the sampling options and record keys. If this object wraps the app's strategy, leave the logging to that."""
         if self._server.host is None:
             super().summary()
 
@@ -329,7 +329,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         return messages
 
     def _need(self) -> Need:
-        """Return the check that a round has enough nodes to tolerate ``trim`` attackers, even if it skips slow ones."""
+        """Return a check that the nodes are enough to tolerate the expected attackers, even if slow nodes are cut off."""
 
         def check(strategy: CompressedStrategy, nodes: int) -> None:
             strategy.check_nodes(nodes)
@@ -374,7 +374,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
     # -- checkpoints -------------------------------------------------------------------------------------------------------
 
     def handed(self) -> dict[str, Tensor]:
-        """Return a copy of the vectors kept between rounds, so that edits by `aggregate` in a skipped round do not last."""
+        """Copy the state vectors (such as momentum) for `aggregate`, so that a skipped round cannot alter the originals."""
         return {name: vector.clone() for name, vector in self.carried.items()}
 
     def state(self) -> RecordDict:
@@ -405,7 +405,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         check_vectors("the strategy's", state, d)
 
     def _seed_in(self, state: RecordDict) -> int | None:
-        """Return the checkpoint's seed, or the current one if the strategy uses none or an old checkpoint lacks it."""
+        """Return the random seed in a checkpoint. Fall back on the current seed if none was saved or none is used."""
         if self.seed is None or not isinstance(record := state.get(self.seed_record), ConfigRecord):
             return self.seed
         if type(seed := record.get("seed")) is not int or not 0 <= seed < 2**64:

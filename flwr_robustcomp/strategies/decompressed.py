@@ -146,7 +146,7 @@ class Decompressed(StandsFor, PackedStrategy):
         check_state(self.strategy, state, model)
 
     def summary(self) -> None:
-        """Log the configuration, the inner strategy's included."""
+        """Log the configuration of this wrapper and of the strategy inside it."""
         LOG.info("\t├──> Decompressed %s:", type(self.strategy).__name__)
         LOG.info("\t│\t└── Compressor: %s; step size: %g", self.packing, self.step_size)
         self.strategy.summary()

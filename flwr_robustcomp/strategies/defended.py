@@ -33,7 +33,7 @@ _NO_SUM = (
 
 
 def sizes_of(updates: Sequence[Update], counted: Mapping[int, float]) -> dict[int, int]:
-    """Return each node's example count: the one that the defence used (``counted``), or else the median reported count."""
+    """Return the example count to weight each node by: its entry in ``counted``, or else the median reported count."""
     median = statistics.median_low(update.weight for update in updates)
     return {update.node_id: max(1, round(counted.get(update.node_id, median))) for update in updates}
 
@@ -69,7 +69,7 @@ class Decoded:
         raise NotImplementedError("without a defence the app's strategy combines the updates")
 
     def model_of(self, node: int, update: Update | None) -> dict[str, Tensor]:
-        """Return a node's local model, rebuilt from its update, in NumPy's dtypes; for None, the model that it was sent."""
+        """Rebuild a node's local model from its update, in NumPy-compatible dtypes. No update means an unchanged model."""
         if node not in self.models:
             request = self.expected.of(node)
             model = self._decode(update) if update else self._unchanged(request)
@@ -113,7 +113,7 @@ class Defended(Decoded):
 
     @property
     def is_whole(self) -> bool:
-        """Whether no update that the defence kept has been rejected since, as happens if it breaks the app's strategy."""
+        """Whether all updates that passed the filters are still valid. One that crashes the app's strategy is rejected."""
         return self._kept <= {update.node_id for update in self.screened.accepted}
 
     def mean(self) -> NextModel:
@@ -125,7 +125,7 @@ class Defended(Decoded):
         return model
 
     def unfinished_mean(self) -> ArrayRecord:
-        """Return the raw mean of the kept models for a server optimiser, in at least float32: float16 loses small steps."""
+        """Return the mean of the kept models as input for a server optimiser; in at least float32, to keep small steps."""
         round_, start = self.finish.round_, self.finish.start
         arrays = stepped(start, round_.layout, round_.spans, self.outcome.step, self.step_size)
         moved = {name: array.clone() for name, array in arrays if name not in self.buffers}

@@ -25,7 +25,9 @@ __all__ = ["Handed"]
 
 
 class Handed:
-    """The dense replies, decoded on demand, for one call of the app's ``aggregate_train``, and Flower's result for them.
+    """Presents a round's compressed updates as dense Flower replies, for one call of the app's ``aggregate_train``.
+
+    Arrays are decompressed when read. The object also remembers what Flower's own aggregation returned for the replies.
 
     Under differential privacy every sampled node gets a reply, because the noise is calibrated to a fixed number of them. A
     trimmed, rejected or missing update becomes the unchanged model, and missing metrics are filled with medians.
@@ -91,7 +93,7 @@ class Handed:
         return key, metrics
 
     def errors(self) -> list[Message]:
-        """Return a Flower error reply for each rejected node, unless it already has one of the dense `replies`."""
+        """Return a Flower error reply for each rejected node, except those that get a substitute reply with a model."""
         requests = self.decoded.expected.requests
         rejections = {rejection.node_id: rejection for rejection in self.decoded.screened.rejected}
         return [
@@ -101,7 +103,7 @@ class Handed:
         ]
 
     def correct(self, outliers: Iterable[Outlier]) -> None:
-        """Clip or remove outlying metric and config values in the replies. Outliers index the accepted updates."""
+        """Clip or remove outlying metric and config values in the replies. ``Outlier.index`` counts accepted updates."""
         accepted = self.decoded.screened.accepted
         for outlier in outliers:
             node = accepted[outlier.index].node_id
@@ -115,7 +117,7 @@ class Handed:
             self._metrics[node] = dict(_metrics(self.replies[node].content))
 
     def are_unchanged(self, replies: Sequence[Message]) -> bool:
-        """Whether ``replies`` are exactly this object's replies, with unmodified arrays and example counts."""
+        """Whether ``replies`` are all those given to the app's strategy, with arrays and example counts unmodified."""
         nodes, weight_key = [reply.metadata.src_node_id for reply in replies], self.decoded.expected.weight_key
         if sorted(nodes) != sorted(self.replies):
             return False
@@ -128,11 +130,11 @@ class Handed:
         return True
 
     def as_sent(self, contents: Sequence[RecordDict] | None = None, *, bare: bool = False) -> list[RecordDict]:
-        """Return the reply contents as the nodes sent them, for the app's metrics aggregation function.
+        """Return the replies' contents as the nodes sent them, as input for the app's metrics aggregation function.
 
-        ``contents`` are the decoded ones that the strategy selected; by default all. Nodes with zero examples are added, and so
-        are nodes that the defence dropped, unless the strategy selected a subset. Metrics that the strategy edited keep its
-        edits. ``bare`` omits the models, for a function that does not read them.
+        ``contents`` are the decompressed replies that the app's strategy passed on. If they are a subset, only those nodes are
+        used; otherwise so are those that the defence dropped. Nodes with zero examples are always added. If the strategy edited
+        any metrics, its ``contents`` are used instead. ``bare`` omits the models.
         """
         screened, expected = self.decoded.screened, self.decoded.expected
         updates: Sequence[Update] = screened.accepted
@@ -145,7 +147,7 @@ class Handed:
         return contents_as_sent([*updates, *screened.abstentions], expected, bare=bare)
 
     def note_result(self, arrays: ArrayRecord, finished: NextModel | None) -> None:
-        """Remember the arrays that Flower's own aggregation returned and, if any, their post-processed version."""
+        """Remember the model that Flower's own aggregation returned. ``finished`` is that model after post-processing."""
         self._result, self.finished = stored_bytes(arrays), finished
 
     def is_inherited(self, arrays: ArrayRecord) -> bool:

@@ -45,15 +45,15 @@ Aggregate = tuple[ArrayRecord | None, Any]
 """The return value of a strategy's ``aggregate_train``: arrays and metrics."""
 
 _RETRIES = 2
-"""How often a failed aggregation is retried: without the replies that lack usual entries, then without those with extras."""
+"""The number of retries of a failed aggregation: one without replies that miss fields, one without those with extra fields."""
 
 
 @dataclass(frozen=True)
 class Combined:
     """The result of aggregation: the next model, or the reason why the round is skipped.
 
-    If ``quorum`` is false, the round counts towards aborting the run (`Policy.patience`). If ``counted`` is false, the report
-    lists no update as kept.
+    ``quorum`` is false if the skipped round counts towards the limit of consecutive failures that aborts the run. ``counted``
+    is false if the round's report should list no update as kept.
     """
 
     model: NextModel | None = None
@@ -65,9 +65,9 @@ class Combined:
 
 @dataclass(frozen=True)
 class _Attempt:
-    """The result of one call of the app's ``aggregate_train``, with what a retry would change.
+    """The result of one call of the app's ``aggregate_train``, and the suspect data to remove before a retry.
 
-    A retry rejects the ``odd`` replies, which differ from the majority, and clips the outlying metrics in ``unbounded``.
+    ``odd`` lists the replies structured unlike the majority's, and ``unbounded`` the outlying metrics not yet clipped.
     """
 
     combined: Combined
@@ -130,7 +130,7 @@ class Host:
 
     @property
     def may_sum(self) -> bool:
-        """Whether the app's own aggregation code might add up the replies' arrays over rounds, as SCAFFOLD does."""
+        """Whether the app's custom aggregation might treat the replies' arrays as increments to sum, as SCAFFOLD does."""
         return self.has_own_code and not (self.differences or self.replaced or self.private)
 
     def sampling(self) -> dict[str, Any]:
@@ -148,7 +148,7 @@ class Host:
         return messages
 
     def _configure_train(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> list[Message]:
-        """Call ``configure_train`` with a NumPy-readable model, then put the original model back into the messages."""
+        """Call ``configure_train`` with the model in NumPy-compatible dtypes; the messages get the original dtypes back."""
         check_model(self.strategy, wire.shared_tensors(arrays))
         given = readable(arrays)
         if is_optimiser(self.core) and isinstance(self.core.current_arrays, ArrayRecord):
@@ -163,7 +163,7 @@ class Host:
         return list(self._run(self.strategy, "configure_evaluate", server_round, arrays, config, grid))
 
     def screen(self, screened: Screened, expected: RoundRequest, trim: int, *, warn: bool) -> None:
-        """Reject, in place, the replies that would break the app's strategy, and clip any arrays sent besides the model."""
+        """Reject the replies that would break the app's strategy, and clip outlying non-model arrays; both in place."""
         leave_out(screened, self.strategy, None if self.wrapper is None else expected.weight_key)
         if warn and not self.differences and (self.wrapper or self.has_own_code):
             warn_of_updates(screened.accepted, expected, self.wrapper)
@@ -211,9 +211,9 @@ class Host:
     def _attempt(self, decoded: Decoded, trim: int, *, labels: bool) -> _Attempt:
         """Call the app's ``aggregate_train`` once; restore the strategy's attributes if it fails or must be retried.
 
-        Outlying metrics are clipped before the call, because the app's code may weight by them. There are two exceptions. A
-        strategy that last returned Flower's own aggregate is taken only to log metrics, and gets them as sent. Small integers,
-        which may be ids or flags, are also left alone. ``labels``, the last resort, lifts both exceptions.
+        Outlying metrics are clipped first, because the app's code may weight by them. Small integers, which may be ids or
+        flags, are exempt. So are all metrics if the strategy's last result was Flower's own aggregate, as it then presumably
+        only logs them. With ``labels`` true, a last resort, nothing is exempt.
         """
         before = [(layer, _attributes(layer)) for layer in layers_of(self.strategy)]
         handed, all_outliers = Handed(decoded), self._outliers(decoded, trim)
@@ -259,7 +259,7 @@ class Host:
         return {nodes[index]: how for index, how in odd.items()} if len(odd) < len(nodes) else {}
 
     def _hands_differences(self) -> bool:
-        """Whether the strategy receives updates instead of weights. Flower's optimisers, QFedAvg and clipping need weights."""
+        """Whether to give the app's strategy model differences. Flower's optimisers, QFedAvg and clipping need weights."""
         if not self.differences or self.wrapper is not None:
             return self.differences
         compares = is_optimiser(self.core) or flower_class(type(self.core)).__name__ == "QFedAvg" or is_clipped(self.strategy)
@@ -312,7 +312,7 @@ class Host:
         return result
 
     def _twin(self, attributes: Mapping[str, Any], inherited: Inherited) -> Any:
-        """Return a proxy of the strategy with these attributes and Flower methods replaced; a non-FedAvg one as it is."""
+        """Return a proxy of the app's FedAvg that overrides these attributes and methods. Other strategies pass through."""
         *wrappers, core = layers_of(self.strategy)
         if not isinstance(core, self.base):
             return self.strategy
@@ -322,7 +322,7 @@ class Host:
         return strategy
 
     def _check_leniently(self, replies: Iterable[Message], is_train: bool, validate: bool = True) -> Any:
-        """Replace FedAvg's reply check, which would end the run unless all replies have the same metric names."""
+        """Split the replies into valid ones and errors, as FedAvg does, but without failing if metric names differ."""
         valid, errors = self.core._check_and_log_replies(replies, is_train, validate=False)
         key = self.core.arrayrecord_key
         return [without_further_arrays(reply, key) for reply in valid] if is_train and validate else valid, errors
@@ -332,8 +332,8 @@ class Host:
     ) -> Aggregate:
         """Run in place of Flower's ``aggregate_train`` when the app's strategy calls it; avoid decompression if possible.
 
-        ``run`` calls Flower's original method: on the replies if given None, and otherwise on a mean computed from the
-        compressed updates. ``sum_up`` aggregates the metrics alone.
+        ``run(None)`` calls Flower's original method on the replies. ``run(mean)`` calls it with their mean already computed
+        from the compressed updates. ``sum_up()`` aggregates only the metrics.
         """
         decoded, ancestors = cast("Defended", handed.decoded), type(self.core).__mro__
         flowers, defended = flower_class(ancestors[0]), decoded.defended and not self.private
@@ -355,7 +355,7 @@ class Host:
         return arrays, metrics
 
     def _finished(self, handed: Handed, arrays: ArrayRecord | None, metrics: Mapping[str, Any]) -> Combined:
-        """Post-process the strategy's model; skip the round if it is missing, or if it or the state is not finite."""
+        """Post-process the model from the app's strategy. No model, or a non-finite model or state, skips the round."""
         expected, counted = handed.decoded.expected, self.wrapper is not None
         if not arrays:  # a strategy with a model for each group of nodes need not return a global one
             return Combined(None, metrics, "the inner strategy gave no result", bool(expected.personal), counted)
@@ -367,7 +367,10 @@ class Host:
         return Combined(model, metrics)
 
     def _finish(self, handed: Handed, arrays: ArrayRecord, buffers: Mapping[str, Any] | None = None) -> NextModel | None:
-        """Post-process the strategy's model (`Finish`), unless it changed array names or shapes; None if not finite."""
+        """Post-process the app's model (projection, dtypes, frozen and tied arrays); return None if it is not finite.
+
+        If the app's strategy changed the names or shapes of the arrays, they are left as they are.
+        """
         decoded, tensors = handed.decoded, {name: wire.view_dense(array) for name, array in arrays.items()}
         start, layout = decoded.finish.start, decoded.expected.layout
         if tensors.keys() != start.keys() or any(tensors[name].shape != start[name].shape for name in start):

@@ -33,7 +33,7 @@ __all__ = ["NormSource", "NormThreshold", "Weighting"]
 
 
 NormSource = Literal["compressed", "reported"]
-"""Which norm ranks an update: that of the compressed update (Algorithm 2), or the client's report if larger (Algorithm 1)."""
+"""Rank updates by their compressed norm (Ghosh et al., Algorithm 2), or by the client-reported norm if larger (Algorithm 1)."""
 
 
 class NormThreshold(CompressedStrategy):
@@ -156,7 +156,7 @@ class NormThreshold(CompressedStrategy):
 
     @in_content_order
     def aggregate(self, round_: Round, state: Mapping[str, Tensor]) -> Outcome:
-        """Drop the ``trim`` updates of largest norm, and average the rest in compressed form (the algorithm's line 6)."""
+        """Drop the ``trim`` updates of largest norm, and average the rest in compressed form, as in Ghosh et al. 2020."""
         trim, m = round_.to_trim(self.trim), len(round_)
         if 2 * trim >= m:
             raise SkippedRound(f"trimming {trim} needs more than {2 * trim} accepted replies, got {m}")

@@ -49,7 +49,8 @@ def _begun_arguments(
 ) -> tuple[tuple[Any, ...], dict[str, Any]]:
     """Return the positional and keyword arguments for a user's ``start``, with the Grid and ``evaluate_fn`` wrapped.
 
-    The Grid then enforces deadlines and download limits (`begin`, which takes ``whole``), and metrics reach the `Observer`.
+    The wrapped Grid enforces deadlines and download limits; ``whole`` makes it return replies as a list rather than a stream.
+    The wrapped ``evaluate_fn`` also sends its metrics to the `Observer`.
     """
     named = start_arguments(start, args, options)
     for name, value in named.items():
@@ -62,7 +63,7 @@ def _begun_arguments(
 
 
 def _begun(start: Callable[..., Result]) -> Callable[..., Result]:
-    """Wrap a user's ``start``, whatever its signature, so that it keeps deadlines, download limits and observers."""
+    """Wrap a user's ``start`` method, of any signature, so that deadlines, download limits and observers still apply."""
 
     @functools.wraps(start)
     def begin_and_start(self: PackedStrategy, /, *args: Any, **options: Any) -> Result:
@@ -73,7 +74,10 @@ def _begun(start: Callable[..., Result]) -> Callable[..., Result]:
 
 
 def start_inside(outer: Strategy, server: PackedStrategy, inner: Strategy, *args: Any, **options: Any) -> Result:
-    """Run ``inner``'s ``start`` with the round methods of ``outer``, and the deadlines and observer of ``server``."""
+    """Run the training loop (``start``) of the wrapped strategy ``inner``, on behalf of its wrapper ``outer``.
+
+    The loop calls the configure and aggregate methods of ``outer``. ``server`` supplies the reply deadlines and the observer.
+    """
     start = twin(inner, {name: getattr(outer, name) for name in _OF_A_ROUND}).start
     whole = is_overridden(inner, "start") or is_overridden(outer, "aggregate_train", "aggregate_evaluate")
     args, options = _begun_arguments(server, start, args, options, whole)
@@ -187,7 +191,7 @@ class PackedStrategy(Strategy):
         return self._server.aggregate_evaluate(server_round, replies, self._summed_up)
 
     def _summed_up(self, server_round: int, accepted: Sequence[Evaluation]) -> MetricRecord:
-        """Aggregate the evaluation metrics. Not called if this object wraps the app's own strategy, which then does so."""
+        """Aggregate the evaluation metrics. This hook is bypassed if the app has its own strategy to aggregate them."""
         return MetricRecord()
 
     # -- optional hooks, with their defaults ---------------------------------------------------------------------------------
@@ -205,7 +209,7 @@ class PackedStrategy(Strategy):
     def trimmed_by_norm(self, nodes: int) -> tuple[int, float] | None:
         """Return how many of ``nodes`` replies the strategy drops by norm, and the norm's order; None if it never does.
 
-        Simulated attacks need both values to stay below the threshold.
+        Simulated attackers use these values to craft updates that are just short enough not to be dropped.
         """
         return None
 

@@ -81,8 +81,8 @@ class Policy:
     def to_trim(self, trim: int | float, rejected: Sequence[Rejection], accepted: int, left_out: int = 0) -> int:
         """Return how many of the ``accepted`` replies to drop as Byzantine, for a configured count or fraction ``trim``.
 
-        If that would be half or more, an integer ``trim`` is lowered by the malformed replies and by ``left_out`` further
-        faulty nodes, so that they cannot stall the run.
+        Dropping half or more would stall the run. In that case an integer ``trim`` is lowered by the number of nodes known to
+        be faulty: the senders of malformed replies, and ``left_out`` others.
         """
         count = trim_of(self.left_to_trim(trim, rejected, left_out=left_out), accepted)
         short = 2 * count >= accepted
@@ -93,7 +93,8 @@ class Policy:
     ) -> int | float:
         """Return the Byzantine count ``trim``, minus the senders of malformed replies and ``left_out`` other faulty nodes.
 
-        This happens only with ``rejected_spend_trim``, or if a filter is ``short`` of replies. A fraction is never reduced.
+        They are deducted only if ``rejected_spend_trim`` is set, or if ``short`` says that a filter has too few replies. A
+        fractional ``trim`` is returned unchanged.
         """
         if not (self.rejected_spend_trim or short) or isinstance(trim, float):
             return trim

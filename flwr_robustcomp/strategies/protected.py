@@ -23,14 +23,14 @@ T = TypeVar("T")
 
 
 class Facade(StandsFor):
-    """Proxy for the app's strategy. Attributes that it lacks are looked up on the robust strategy that defends it."""
+    """A proxy for the app's strategy. If that lacks an attribute, the proxy looks on the robust strategy that defends it."""
 
     defence: CompressedStrategy
 
     def _stand_for(self, host: Host, defence: CompressedStrategy) -> None:
-        """Become the proxy of the app's strategy, which ``host`` runs, and put ``defence`` in front of that strategy.
+        """Make this object a proxy for the app's strategy (``host.strategy``), with ``defence`` filtering its replies.
 
-        Evaluation replies then need example counts only if Flower's code weights by them.
+        Evaluation replies must then report example counts, unless the app overrides ``aggregate_evaluate`` or takes medians.
         """
         function = getattr(host.core, "evaluate_metrics_aggr_fn", None)
         custom_evaluation = any(is_overridden(layer, "aggregate_evaluate") for layer in layers_of(host.strategy))
@@ -64,7 +64,7 @@ class Protected(Facade, Strategy):
 
     @property  # type: ignore[misc]
     def __class__(self) -> type:
-        """The class of the robust strategy inside, whose attributes this object proxies, so that ``isinstance`` matches."""
+        """The class of the wrapped defence, such as `RobustCompressed`, so that ``isinstance`` checks for it succeed."""
         return type(vars(self).get("defence", self))
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -80,7 +80,7 @@ class Protected(Facade, Strategy):
         self.defence.summary()
 
     def _through(self, method: Callable[..., T], arguments: tuple[Any, ...], args: Any, options: Any) -> T:
-        """Call the defence's ``method`` with ``arguments``; ``args`` and ``options`` go on to the app strategy's method."""
+        """Return ``method(*arguments)``, a call of the defence. The app's strategy gets extra ``args`` and ``options``."""
         self._host.call = {"args": args, "options": options}
         try:
             return method(*arguments)

@@ -132,7 +132,7 @@ def build_strategy(
 
 @functools.cache
 def _reserved(factory: Callable[..., FedAvg]) -> set[str]:
-    """Return the strategy's constructor parameters that its table in a run config or a scenario may not set.
+    """Return the names of a strategy's constructor parameters that users may not set in a run config or a scenario.
 
     They include ``norm_order`` unless the subclass declares it: setting it would reject every reply that reports no norm.
     """
@@ -141,7 +141,7 @@ def _reserved(factory: Callable[..., FedAvg]) -> set[str]:
 
 
 def _check_root(name: str, factory: Callable[..., FedAvg], options: Mapping[str, Any]) -> None:
-    """Raise `ConfigurationError` if ``options`` hold a ``root`` (FLTrust's server training) that the strategy cannot take."""
+    """Raise `ConfigurationError` if the option ``root`` (FLTrust's server training) is given to a strategy that lacks it."""
     if "root" in options:
         allowed = f"left out with the strategy {name!r} (robust-compressed has filters that look at one)"
         require("root" in inspect.signature(factory).parameters, "root", options["root"], allowed)

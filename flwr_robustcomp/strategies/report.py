@@ -336,7 +336,8 @@ class RoundReport:
     def log(self, before: RoundReport | None = None) -> None:
         """Write the report to Flower's log: a summary line, then details such as rejections, alarms and a skipped round.
 
-        Assuming fewer attackers than configured is a warning, or info if the previous report, ``before``, said the same.
+        If the round tolerated fewer attackers than configured, a warning says so. It drops to info level if the previous
+        round's report, ``before``, had the same message.
         """
         label = functools.partial(node_label, names=self.names)
         threshold = "" if self.threshold is None else f" (norm threshold {self.threshold:.4g})"

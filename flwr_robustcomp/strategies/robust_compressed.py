@@ -79,13 +79,13 @@ from flwr_robustcomp.strategies.trusted_root import RootFunction, TrustedRoot, c
 __all__ = ["DEFENCE", "FORMER", "RECIPE", "RobustCompressed", "default_filters"]
 
 RECIPE = "loose-clipping+directions+spectral"
-"""The default filters where the aggregation rule is not the mean, and for strategies that filter dense vectors."""
+"""The default filters when the aggregation rule is not the mean, or when a strategy filters dense vectors."""
 
 DEFENCE = "+".join(stage.name for stage in default_defence())
 """The default chain of filters and stages, as names joined by "+"."""
 
 FORMER = "loose-clipping+profile+opposition+groups+array-clipping+coordinate-clipping"
-"""The default chain of release 0.3.0. Runs resumed from its checkpoints and records keep using it."""
+"""The default filters of release 0.3.0. A run resumed from that release's checkpoints or run records keeps using them."""
 
 _MOST_NODES = 30_000
 """The maximum number of nodes in a round. Their Gram matrix takes 7 GB."""
@@ -99,11 +99,11 @@ _UNDEFENDED = (
 )
 
 _MANY = 1000
-"""An arbitrary large number of nodes, at which to test whether a filter drops updates or only clips them."""
+"""A large dummy number of updates, used to test whether a filter drops updates or only clips them."""
 
 
 def default_filters(compressors: Iterable[Compressor]) -> str:
-    """Return the default filter names, joined by "+"; without coordinate clipping if all compressors are too sparse for it."""
+    """Return the default filter names, joined by "+". Coordinate clipping is omitted if every compressor is too sparse."""
     return DEFENCE if any(map(has_ranges, compressors)) else DEFENCE.replace(f"+{CoordinateClipping.name}", "")
 
 
@@ -300,7 +300,7 @@ class RobustCompressed(CompressedStrategy):
         return [trim for trim in (self.trim, *(filter_.trim for filter_ in self.filters)) if trim]
 
     def shows(self) -> tuple[str, ...]:
-        """Return the names of the side information that filters can use here, such as "signs" or "history" (`Beside`)."""
+        """Return which extra inputs the filters can request: "signs" and, if configured, "history", "root" and "losses"."""
         return ("signs", *(() if self.memory is None else ("history",)), *(() if self.root is None else self.root.shows))
 
     def check_nodes(self, nodes: int) -> None:
@@ -348,7 +348,10 @@ class RobustCompressed(CompressedStrategy):
         )
 
     def outside_theory(self, layout: Layout, nodes: int, adversary: Adversary = "arbitrary") -> tuple[int, str] | None:
-        """Return a log level and a message on what is proved for this run; None for Algorithm 2 of Ghosh et al. 2020."""
+        """Return a log level and a message that says which guarantee holds for this run, as no published theorem applies.
+
+        Returns None if the settings amount to Algorithm 2 of Ghosh et al. 2020, which has a theorem.
+        """
         if self.roster.smallest or self.weighting == "examples":
             return INFO, "no theorem covers unequal weights: the default filters bound lengths only (docs/threat-model.md)"
         if len(self.filters) == 1 and type(self.filters[0]) is FILTERS["norm"] and isinstance(self.rule, Mean):
@@ -378,7 +381,10 @@ class RobustCompressed(CompressedStrategy):
         super().summary()
 
     def configure_train(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> Iterable[Message]:
-        """Sample as `FedAvg` does; warn once of nodes that the operator has not listed, or too large to outvote."""
+        """Sample nodes as `FedAvg` does, and check them against the operator's list of nodes and data sizes.
+
+        Warns once if a node is not listed, and once if a node holds more weight than the defence can outvote.
+        """
         messages = list(super().configure_train(server_round, arrays, config, grid))
         self.roster = self.history.roster = resolved_on(self.roster, grid)
         self.history.believed = believed = self.weighting == "examples"
@@ -492,7 +498,7 @@ class RobustCompressed(CompressedStrategy):
     # -- checkpoints -------------------------------------------------------------------------------------------------------
 
     def state(self) -> RecordDict:
-        """Return the checkpoint state, including the defence stages' and each node's moving average of updates, if kept."""
+        """Return the checkpoint state. It includes each defence stage's state and any per-node averages of updates."""
         state = super().state()
         if self.memory is not None:
             state[self.memory_record] = wire.to_arrays(self.memory.state())
@@ -501,7 +507,7 @@ class RobustCompressed(CompressedStrategy):
         return state
 
     def restore(self, state: RecordDict) -> None:
-        """Resume from a checkpoint. With default filters, the run keeps those of the release that it began with.
+        """Resume from a checkpoint. If no filters were configured, use the defaults of the release that began the run.
 
         The nodes' moving averages of updates start empty if the checkpoint has none.
         """

@@ -136,7 +136,7 @@ class Server:
         )
 
     def _decoded(self, round_: Round, screened: Screened, defence: Defence, outcome: Outcome | None) -> Decoded:
-        """Wrap the updates so that they decompress on demand, filtered and clipped as in ``outcome`` unless it is None."""
+        """Wrap the updates for lazy decompression. ``outcome``, if given, says which to drop and how to clip the rest."""
         expected, start = self.transport.receiver.expected, round_.model
         ranged = not (expected.personal or round_.private or self.transport.outgoing.private)
         trim = round_.to_trim(defence.trim) if ranged else None

@@ -42,12 +42,15 @@ if TYPE_CHECKING:
 __all__ = ["Transport"]
 
 _OFFERS = "robustcomp.offers"
-"""Name of the checkpoint record which marks that the server told clients that it can decode the `Arraywise` compressor."""
+"""Name of a checkpoint record. Its presence means that the run lets clients use the `Arraywise` compressor."""
 
 _PRIVATE = "under a wrapper for differential privacy, whose noise is meant for an update that counts once"
 
 Reader = Callable[[str], str | None]
-"""Maps "train" or "evaluate" to the name of the user's class whose code reads those replies unvalidated, or to None."""
+"""Given "train" or "evaluate", returns the name of the user's class that overrides the aggregation of those replies.
+
+Such a class reads the replies before they are validated. The result is None if there is no such class.
+"""
 
 
 class Transport:
@@ -132,7 +135,7 @@ class Transport:
         return replies
 
     def _expect_late(self, stream: GridStream, kind: str, stand_ins: StandIns) -> None:
-        """Configure the stream for late replies: how long to wait for each node, and the callback that takes them later."""
+        """Tell the reply stream how long to wait for each node, and which callback handles replies after the deadline."""
         round_ = self.receiver.round_
 
         def on_late(request: Metadata, reply: Message) -> bool:
@@ -190,7 +193,7 @@ class Transport:
         return self.outgoing.pack(arrays, asked, grid)
 
     def ask_to_evaluate(self, arrays: ArrayRecord, grid: Grid, sample: Callable[[], Iterable[Message]]) -> list[Message]:
-        """Return the evaluation messages with the model compressed. Raise if all nodes have failed alike from the start.
+        """Return the evaluation messages, with the model compressed. Raise if all training so far failed for one reason.
 
         An asynchronous run skips the nodes that were late in this round, because evaluation would delay their training.
         """
@@ -217,9 +220,10 @@ class Transport:
         return screened
 
     def rebase(self, screened: Screened) -> None:
-        """Recompute, in place, the updates of arrays that most nodes overwrite rather than train, such as SCAFFOLD's.
+        """Correct the updates, in place, for arrays that most nodes overwrite instead of training (as in SCAFFOLD).
 
-        This needs the model that each node received. So if there are such arrays, stop reusing stale updates for late nodes.
+        The correction needs the model that each node received. So once such arrays appear, the server stops substituting
+        earlier updates for late nodes.
         """
         if self.receiver.rebase(screened, self.outgoing.model_of) and self._stand_ins is not None:
             self._stand_ins.suspend("the nodes replace some of the model's arrays")
@@ -231,7 +235,7 @@ class Transport:
         return accepted
 
     def _collect(self, replies: Iterable[Message]) -> Iterable[Message]:
-        """Return the replies, and resend the model to nodes that request it, unless `_deliver` has already done so."""
+        """Return the replies, resending the model to nodes that ask for it. Replies that were prefetched pass through."""
         return replies if self._listed else self.outgoing.collect(replies)
 
     def close_stream(self) -> dict[int, float]:
@@ -257,7 +261,11 @@ class Transport:
         return state
 
     def restore(self, state: RecordDict) -> None:
-        """Resume from `state`. A run begun without the `Arraywise` compressor keeps `Drive`, and negotiates no downlink."""
+        """Resume from a checkpoint made by `state`.
+
+        If the run began before the default compressor became `Arraywise`, it continues with `Drive`, and does not negotiate
+        downlink compression with the clients.
+        """
         packing, outgoing = configured = self._configured or (self.packing, self.outgoing)
         if packing.fallback is not packing and _OFFERS not in state:
             LOG.warning("The checkpoint's run began without the compressor arraywise, so it goes on with drive")

@@ -28,7 +28,7 @@ RootFunction = Callable[[int, ArrayRecord], ArrayRecord | Mapping[str, Any]]
 
 
 _HALVINGS = 4
-"""The most halvings of a step that raises the loss on the server's clean data. It is then taken, as that loss is noisy."""
+"""A step that raises the loss on the server's clean data is halved at most this often, then applied: that loss is noisy."""
 
 
 @dataclass(frozen=True)
@@ -99,7 +99,7 @@ class TrustedRoot:
 
     @property
     def shows(self) -> tuple[str, ...]:
-        """What this offers the filters: "root" (the server's own update) and, with a loss function, "losses"."""
+        """The names of the inputs that filters can request: "root" (the server's own update) and, with a loss, "losses"."""
         return ("root",) if self.loss is None else ("root", "losses")
 
     def asked(self, round_: Round, filters: Sequence[Filter], longest: float) -> AskedRoot:
@@ -123,7 +123,7 @@ class TrustedRoot:
         return AskedRoot(self, round_, x, buffers if trusted else None)
 
     def _statistics(self, round_: Round) -> set[str]:
-        """Return the names of running means and variances that the layout would compress, but clients send losslessly."""
+        """Return the names of running means and variances that clients send losslessly, though listed as compressed."""
         return statistics_of(round_.model) if self.reply == "weights" and round_.packing.uncompressed else set()
 
     def _update(self, round_: Round) -> tuple[Tensor, dict[str, Tensor]]:
@@ -180,7 +180,7 @@ class AskedRoot:
     aside: Mapping[str, Tensor] | None  # its values of the uncompressed buffers, where a filter trusts it
 
     def beside(self, other: Beside) -> Beside:
-        """Return the filters' side information ``other``, plus the server's reference update and its loss function."""
+        """Return a copy of the filters' extra inputs ``other``, with the server's own update and loss function added."""
         x = self.x
         root_view = None if x is None else (lambda: Root(vector_norm(x, 2), self.round_.dot(x)))
         return replace(other, root=root_view, losses=None if self.root.loss is None else self._losses)
@@ -201,7 +201,7 @@ class AskedRoot:
         return joined
 
     def _losses(self, mixing: Matrix) -> Matrix:
-        """Return the loss on the server's data for each row of ``mixing``, which weights the updates in a trial step."""
+        """Try one step per row of ``mixing``, which holds weights for the updates; return the losses on the server's data."""
         return np.array([self._loss_less(row) for row in mixing])
 
     def _loss_less(self, weights: Matrix) -> float:

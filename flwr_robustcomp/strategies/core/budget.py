@@ -52,10 +52,10 @@ class Budget:
         return down / self.nodes if down and 3 * trim_of(trim, self.nodes) >= self.nodes else trim
 
     def counted(self, trim: int | float) -> int | float:
-        """Adjust the Byzantine count or fraction ``trim`` for silent nodes, assuming that all attackers did reply.
+        """Adjust the Byzantine count or fraction ``trim`` for nodes that sent no update, assuming all attackers replied.
 
-        A fraction applies to the silent nodes too, and so becomes a count. Those that were not merely late (``absent``) raise
-        it only while it stays below half of the updates.
+        A fraction is then applied to all nodes, and returned as a count. Late nodes are always included. Other
+        missing nodes raise the count only while it stays below half of the updates.
         """
         trim = self._rounded(trim)
         if not self.missing and not self.absent:
@@ -71,12 +71,15 @@ class Budget:
         return trim_of(self.counted(trim), self.accepted)
 
     def left(self, trim: int | float, *, scarce: bool = False) -> int:
-        """Return how many remaining updates may be Byzantine. With ``scarce``, malformed replies always lower that."""
+        """Return how many of the updates not yet dropped may be Byzantine, for a configured count or fraction ``trim``.
+
+        ``scarce`` says that updates are too few; malformed replies are then deducted from a count, whatever the policy.
+        """
         charged = trim_of(self.policy.left_to_trim(self.counted(trim), self.rejected, short=scarce), self.accepted)
         return max(0, charged - self.spent)
 
     def shortfall(self, trim: int | float) -> str | None:
-        """Return a message if so many nodes sent no update that fewer attackers than ``trim`` are tolerated; else None."""
+        """Return a warning if too few updates arrived to tolerate ``trim`` attackers; otherwise None."""
         expected, wanted = self.expected(trim), self.wanted(trim)
         return f"trim {expected} of {wanted}, because {self.absent} nodes sent no update" if expected < wanted else None
 

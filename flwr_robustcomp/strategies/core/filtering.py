@@ -44,7 +44,7 @@ __all__ = [
 
 
 def checked_length_screen(factor: float | None) -> float | None:
-    """Validate and return the multiple of the median norm above which updates are dropped; None (off) for None or 0."""
+    """Validate and return ``factor``: updates above this multiple of the median norm are dropped. 0 becomes None (off)."""
     number = isinstance(factor, int | float) and not isinstance(factor, bool)
     ok = factor is None or (number and (factor == 0 or 1 < factor < math.inf))
     require(ok, "length_screen", factor, "above 1 and finite, or 0 for none")
@@ -83,7 +83,7 @@ LONGEST = 2.0**480
 
 
 def federation_sizes(connected: Iterable[int], roster: Roster) -> dict[int, float]:
-    """Return each connected node's example count as the operator's ``roster`` declares it, or else the smallest declared."""
+    """Return each connected node's example count from the operator's node list. The default is the smallest listed count."""
     return {node: roster.weight(node) for node in sorted(set(connected))}
 
 
@@ -124,14 +124,14 @@ class WeightedUpdates:
             return np.minimum(self.norms / self.scales, np.finfo(float).max)
 
     def without(self, nodes: Container[int]) -> WeightedUpdates:
-        """Return a copy without the updates of ``nodes``. Their weight is deducted from what attackers may hold."""
+        """Return a copy without the updates of ``nodes``. Their weight is deducted from the assumed Byzantine weight."""
         kept = np.flatnonzero([node not in nodes for node in self.nodes])
         weights = self.weights and self.weights.subset(kept)
         nodes = [self.nodes[i] for i in kept]
         return WeightedUpdates(nodes, self.norms[kept], self.scales[kept], self.sizes[kept], self.believed[kept], weights)
 
     def evened(self, belief: float) -> WeightedUpdates:
-        """Return a copy with self-reported example counts shrunk to their mean: fully at ``belief`` 0, not at all at 1."""
+        """Return a copy in which each self-reported example count n becomes belief * n + (1 - belief) * their mean."""
         if self.weights is None or self.believed.all() or belief == 1:
             return self
         sizes = np.where(self.believed, self.sizes, belief * self.sizes + (1 - belief) * self.sizes[~self.believed].mean())
@@ -168,12 +168,12 @@ def run_filters(filters: Sequence[Filter], vectors: Vectors, budget: Budget, ask
 
 
 def _are_enough(m: int, filters: Sequence[Filter]) -> bool:
-    """Whether m updates without outliers are enough for each filter to tolerate as many attackers as it is set to."""
+    """Whether m well-behaved updates are enough for every filter to tolerate its configured number of attackers."""
     return not walk(filters, specimen(m), [True] * len(filters)).needs
 
 
 def distances(vectors: Vectors, survived: Matrix) -> Matrix | None:
-    """Return each update's distance from the kept ones' mean, in median distances; None without a Gram matrix."""
+    """Return each update's distance from the kept updates' mean, divided by the median distance; None without a Gram matrix."""
     if not vectors.has_gram or not survived.any():
         return None
     apart = np.sqrt(np.maximum(np.diag(centred(vectors.gram, survived / np.count_nonzero(survived))), 0.0))
@@ -197,14 +197,14 @@ def verdicts(
 
 
 _MANY = 1000
-"""A number of nodes so large that any practical Byzantine fraction amounts to at least one update."""
+"""A large dummy number of nodes, used to test whether a rule trims anything at the configured Byzantine fraction."""
 
 
 def check_served(rule: Rule, packing: Packing, trim: int | float, *, dense: bool = False) -> None:
     """Raise `ConfigurationError` for a coordinate-wise rule with a sparse compressor; warn if such a rule trims nothing.
 
-    With ``dense``, the rule sees dense vectors, so any compressor is allowed. A ``trim`` of 0 expected attackers only
-    warns, because experiments set it to their true number and include a baseline without any.
+    With ``dense``, the rule sees dense vectors, so any compressor is allowed. ``trim`` is the expected number of attackers.
+    Zero is not an error, because experiments include a baseline without attackers.
     """
     sparse = [compressor.name for compressor in packing.compressors if compressor.sparse and not dense]
     allowed = f"mean with {', '.join(sparse)}, whose updates are mostly zeros (drive and l1-sign serve every rule)"

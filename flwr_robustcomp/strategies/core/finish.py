@@ -28,7 +28,7 @@ _ROUNDINGS = 16
 
 @dataclass(frozen=True)
 class NextModel:
-    """The next global model, and its l2 distance from the last one. The distance excludes buffers, which always change."""
+    """The next global model, and its l2 distance from the previous one, not counting buffers such as BatchNorm statistics."""
 
     arrays: ArrayRecord
     step: float | None
@@ -36,7 +36,7 @@ class NextModel:
 
 @dataclass(frozen=True)
 class Finish:
-    """Makes aggregated arrays the next model: projects it; restores dtypes, frozen arrays, non-negativity and tied weights.
+    """Post-processes an aggregated model: l2 projection, and repair of dtypes, frozen, non-negative and tied arrays.
 
     Attributes
     ----------
@@ -121,9 +121,10 @@ class Finish:
         return torch.from_numpy(repaired).reshape(after.shape).to(after.dtype)
 
     def _exact_values(self, index: int, name: str, number: int | None, before: np.ndarray) -> np.ndarray | None:
-        """Return array ``name`` of update ``index``'s local model, flattened; None unless it was sent losslessly.
+        """Return one array of a client's local model, flattened, if it was sent losslessly; otherwise None.
 
-        ``number`` is its position among the compressed arrays (None for others); ``before`` is the global model's array.
+        ``index`` selects the client's update, and ``name`` the array. ``number`` is the array's position among the compressed
+        arrays, or None if it is not one of them. ``before`` is its value in the global model.
         """
         round_, update = self.round_, self.round_.updates[index]
         if number is None or name in update.exact:

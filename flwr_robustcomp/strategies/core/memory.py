@@ -22,7 +22,7 @@ from flwr_robustcomp.strategies.flower.stateful import tensors_in
 __all__ = ["MOST_NODES", "Memory", "checked_memory", "memory_in"]
 
 MOST_NODES = 1024
-"""The most nodes to keep a moving average of updates for. At 4,096 float64 values each, that is 32 MB, in checkpoints too."""
+"""The server keeps a moving average of updates for at most this many nodes: 32 MB of memory and of checkpoint."""
 
 _NEGLIGIBLE = 0.01
 """A node's moving average of updates is discarded when its total weight decays below this. A new update has weight 1."""
@@ -67,7 +67,7 @@ class Memory:
         return len(self.sums)
 
     def after(self, sketches: Mapping[int, Matrix]) -> Self:
-        """Return a copy with each node's new sketch added to its moving average. Averages of another length are dropped."""
+        """Return a copy with each node's new sketch added to its moving average. A new sketch length resets all averages."""
         size = next(iter(sketches.values())).size if sketches else None
         sums, weights = {}, {}
         for node, weight in self.weights.items():
@@ -98,7 +98,7 @@ class Memory:
         return np.asarray((gram + gram.T) / 2)
 
     def state(self) -> dict[str, Tensor]:
-        """Return the checkpoint state by node: its total weight, then the decayed sum of its sketches; shape (1 + k,)."""
+        """Return one checkpoint vector per node, shape (1 + k,): the total weight, then the decayed sum of its sketches."""
         return {str(node): torch.from_numpy(np.append(weight, self.sums[node])) for node, weight in self.weights.items()}
 
     def restored(self, state: Mapping[str, Tensor], size: int | None = None) -> Self:

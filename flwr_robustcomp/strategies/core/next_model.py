@@ -64,7 +64,7 @@ class PackedSum:
 def new_buffers(
     updates: Sequence[Update], layout: Layout, model: Mapping[str, Tensor], weights: Sequence[float] | None = None
 ) -> dict[str, Tensor]:
-    """Aggregate the arrays that are never compressed, such as BatchNorm statistics, and those most nodes sent losslessly.
+    """Aggregate the uncompressed arrays, such as BatchNorm statistics, and any array that most nodes sent losslessly.
 
     The result is the element-wise lower median, which keeps the dtype and lies in the honest range; with ``weights`` it is the
     weighted mean. Pass all accepted updates: if a filter drops honest ones, Byzantine clients can be a majority of the rest.
@@ -99,7 +99,7 @@ def weighted_mean(values: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
 
 
 def median_delta(updates: Sequence[Update]) -> float | None:
-    """Return the lower median of the contraction factors that clients measured for their compression; None without any.
+    """Return the lower median of the compression contraction factors that clients reported; None if none did.
 
     The values are unverified and purely diagnostic. A minority can move the median only within the others' range.
     """
@@ -139,7 +139,7 @@ def project(w: Tensor, radius: float | None) -> Tensor:
 def stepped(
     model: Mapping[str, Tensor], layout: Layout, spans: Sequence[Span], step: Tensor | PackedSum, step_size: float
 ) -> Iterator[tuple[str, Tensor]]:
-    """Yield each compressed array's name and new value, ``model - step_size * step``; valid until the next is read."""
+    """Yield each compressed array's name and new value, ``model - step_size * step``. The values share one reused buffer."""
     parts = parts_of(spans, layout.compressed, whole=False)
     if not isinstance(step, PackedSum):  # no need for a second whole vector
         parts = [Part(0, slot.start, slot.stop, (), (slot,)) for slot in layout.compressed]

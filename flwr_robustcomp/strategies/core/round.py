@@ -110,7 +110,7 @@ class Round:
 
     @property
     def budget(self) -> Budget:
-        """The `Budget`, which converts a configured count or fraction of Byzantine nodes into a number for this round."""
+        """A helper that converts the configured count or fraction of Byzantine nodes into a number for this round."""
         return Budget(len(self), self.missing, self.absent, self.rejected, self.policy)
 
     def counted(self, trim: int | float) -> int | float:
@@ -122,9 +122,9 @@ class Round:
         return self.policy.to_trim(self.counted(trim), self.rejected, len(self), self.left_out)
 
     def left_to_trim(self, trim: int | float, *, short: bool = False) -> int | float:
-        """Return the Byzantine count or fraction ``trim`` that remains after the senders of malformed replies.
+        """Return the Byzantine count or fraction ``trim``, minus the nodes that sent malformed replies.
 
-        They are deducted only from a count, and only if the policy says so or a filter is ``short`` of replies.
+        Only a count is reduced, and only if the `Policy` asks for it or ``short`` says that a filter has too few replies.
         """
         return self.policy.left_to_trim(self.counted(trim), self.rejected, left_out=self.left_out, short=short)
 
@@ -144,7 +144,7 @@ class Round:
 
     @property
     def arrays_by_span(self) -> list[slice]:
-        """For each payload of an update, the slice of the model's list of compressed arrays that it covers: all, or one."""
+        """Which of the model's compressed arrays each payload holds, as slices: one payload has all, or each has one."""
         whole = self.spans[0].name is None
         return [slice(None)] if whole else [slice(i, i + 1) for i in range(len(self.spans))]
 
@@ -169,7 +169,8 @@ class Round:
     def gram(self, runs: Sequence[Runs | None] | None = None) -> Matrix:
         """Return the Gram matrix of the updates, shape (m, m), float64, computed in compressed form.
 
-        ``runs`` estimates it from sampled blocks of coordinates: for each payload of an update, their indices or None for all.
+        With ``runs`` it is estimated from a sample of coordinates. For each payload of an update, ``runs`` gives the indices of
+        the sampled blocks, or None to use all.
         """
         chosen = [None] * len(self.spans) if runs is None else runs
         parts = [
@@ -199,7 +200,7 @@ class Round:
         return self.packed_sum(weights).dense()
 
     def packed_sum(self, weights: Sequence[float], scale: float = 1.0) -> PackedSum:
-        """Return ``scale`` times the updates' weighted sum as a lazy `Outcome.step`, which saves a model-sized vector.
+        """Return ``scale`` times the updates' weighted sum, to be computed lazily. That saves a model-sized vector.
 
         Raises `SkippedRound` if a weight overflows float32, as can happen after dividing by a client's tiny norm.
         """
@@ -208,10 +209,10 @@ class Round:
         return PackedSum(self.updates, weights, self.layout, self.spans, scale)
 
     def combine(self, rule: Rule, coefficients: Matrix, trim: int) -> tuple[Tensor, Matrix]:
-        """Aggregate k linear combinations of the updates with ``rule``, such as the median; ``trim`` may be Byzantine.
+        """Apply ``rule``, such as the median, to k weighted sums of the updates, of which ``trim`` may be Byzantine.
 
-        ``coefficients`` is the filters' output (`chain_rows`), shape (k, m), float64. Returns the aggregate, shape (d,), and
-        the fraction of each combination's l1 norm that the rule kept, shape (k,).
+        ``coefficients``, shape (k, m), float64, holds the weights, as the filters chose them. Returns the aggregate, shape
+        (d,), and the fraction of each sum's l1 norm that the rule kept, shape (k,).
         """
         total = torch.zeros(self.layout.dim, dtype=self.layout.working_dtype)
         parts = [

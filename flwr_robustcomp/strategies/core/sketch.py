@@ -20,11 +20,11 @@ Runs = npt.NDArray[np.intp]
 """The indices of the blocks of consecutive coordinates that are sampled from one compressed vector."""
 
 _DEVIATIONS = 5.0
-"""The error tolerated in a norm estimated by sampling, in standard errors. A normal error exceeds it once in 1.5 million."""
+"""A norm estimated from sampled coordinates may be off by this many standard errors. Chance exceeds it once in 1.5 million."""
 _HIDDEN = 8.0
-"""An update is flagged if its true squared norm and the sampled estimate differ by more than this factor, beyond noise."""
+"""An update is suspect if its squared norm, estimated from sampled coordinates, is off by more than this factor plus noise."""
 _TYPICAL = 2.0
-"""Coordinate sampling is not used if the median update's estimated and true squared norms differ by more than this factor."""
+"""If sampled coordinates misestimate the median update's squared norm by more than this factor, all coordinates are used."""
 
 
 @dataclass(frozen=True)
@@ -49,7 +49,7 @@ def choose_runs(sizes: Sequence[int], size: int | None, seed: int, server_round:
 
 
 def shown(compressors: Sequence[Compressor], vectors: Sequence[Sequence[Payload]], runs: Sequence[Runs]) -> Shown:
-    """Estimate each update's squared norm from sampled blocks of coordinates: one array of ``runs`` for each payload."""
+    """Estimate each update's squared norm from sampled coordinates. ``runs`` lists each payload's sampled blocks."""
     squares, variances = np.zeros(len(vectors)), np.zeros(len(vectors))
     for i, payloads in enumerate(vectors):
         for compressor, payload, chosen in zip(compressors, payloads, runs, strict=True):
@@ -62,12 +62,14 @@ def shown(compressors: Sequence[Compressor], vectors: Sequence[Sequence[Payload]
 
 
 def misleading(norms: Matrix, seen: Shown) -> npt.NDArray[np.bool_] | None:
-    """Flag the updates whose exact l2 norm contradicts the sampled estimate ``seen``, shape (m,); None if it is unusable.
+    """Flag the updates whose exact l2 ``norms`` contradict the estimates ``seen``, made from sampled coordinates.
 
     Filters cannot see energy in unsampled coordinates. An update is flagged if its true and estimated squared norms differ by
     more than a factor of 8, after allowing 5 standard errors. The errors come from the sampled coordinates only, so hidden
     energy cannot widen them. The factor leaves room for honest updates with uneven arrays. Up to sampling error, an unflagged
-    update is less than three times as long as it appears. The sample is unusable if the median ratio is outside [1/2, 2].
+    update is less than three times as long as it appears.
+
+    Returns a mask of shape (m,), or None if the sample is unusable: the median of estimate over truth is outside [1/2, 2].
     """
     squares = np.square(norms)
     nonzero = squares > 0

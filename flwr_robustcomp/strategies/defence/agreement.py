@@ -23,15 +23,18 @@ _KEEP = 0.9
 """The decay per round of the moving average of a node's cosine similarity with the majority."""
 
 _DISCOUNT = 1 / 3
-"""Shrinks a node's negative mean cosine with the majority if it was once positive: honest non-IID nodes clash near optima."""
+"""The factor applied to a node's negative average cosine with the majority, if that average was positive earlier.
+
+This is lenient to honest non-IID nodes, whose updates begin to oppose each other near the optimum.
+"""
 
 SUDDEN = 5.0
-"""A node's average cosine with the majority is reset if one update opposes them by more than this many standard deviations."""
+"""If a node's cosine with the majority's updates is this many standard deviations too low, its moving average is reset."""
 
 _UNKNOWN = (0.0, 0.0, False)
 
 _NEGLIGIBLE = 0.1
-"""A node's average is forgotten when its total weight decays to this, so that memory does not grow with the federation."""
+"""An absent node's average cosine with the majority is discarded once its weight decays to this. That bounds memory use."""
 
 
 class Agreement(BaseModel, frozen=True):
@@ -44,10 +47,10 @@ class Agreement(BaseModel, frozen=True):
     nodes: dict[int, tuple[Annotated[float, Field(ge=-2, le=2)], Annotated[float, Field(gt=0, le=11)], bool]] = {}
 
     def after(self, round_: int, nodes: Sequence[int], vectors: Vectors, trim: int, dimension: int) -> Self:
-        """Return a copy with each update's cosine with the majority (all but ``trim``) added to its node's average.
+        """Return a copy in which each node's moving average includes this round's cosine with the majority's updates.
 
-        A node that used to agree and suddenly opposes the majority has its average reset, because that would mask the attack.
-        All averages restart unless ``round_`` is later than the last round.
+        The majority is all but ``trim`` of the updates. If a node used to agree and suddenly opposes, its average is reset, so
+        that its past cannot mask the attack. All averages restart unless ``round_`` is later than the last one seen.
         """
         past = self.nodes if round_ > self.last_round else {}
         faded = {node: (mean, _KEEP * weight, agreed) for node, (mean, weight, agreed) in past.items() if weight > _NEGLIGIBLE}
@@ -63,10 +66,11 @@ class Agreement(BaseModel, frozen=True):
         return self.model_construct(last_round=round_, nodes=faded)
 
     def of(self, nodes: Sequence[int]) -> Matrix:
-        """Return each known node's score, shape (m,): its average cosine with the majority, with two corrections.
+        """Return each node's average cosine with the majority's updates, shape (m,), corrected in favour of honest nodes.
 
-        When updates cancel, all honest nodes score below zero, and long updates most; so a negative median is subtracted twice.
-        Scores that are still negative are then shrunk if the node once agreed.
+        When updates cancel, all honest nodes score below zero, and long updates most. So if the median is negative, all scores
+        are raised by twice its magnitude. A score that is still negative is then shrunk if the node's average was ever
+        positive.
         """
         means, _, agreed = np.array([self.nodes[node] for node in nodes]).T
         means -= 2 * min(0.0, float(np.median(means)))

@@ -24,11 +24,13 @@ from flwr_robustcomp.strategies.replies.common import are_finite
 __all__ = ["FACTOR", "Outlier", "clip_further_arrays", "outliers", "rare_texts"]
 
 FACTOR = 5.0
-"""The factor by which a metric or extra array may exceed the majority's range before it is clipped; as for update norms."""
+"""A reply's metric or non-model array is clipped if it exceeds the majority's range by more than this factor, as norms are."""
 
 
 def clip_further_arrays(contents: Sequence[RecordDict], trim: int) -> tuple[set[str], dict[int, str]]:
-    """Clip the replies' non-model arrays in place, remove those in at most ``trim`` replies, and order them as most do.
+    """Clip, in place, the arrays that replies carry besides the model, assuming up to ``trim`` Byzantine senders.
+
+    An array found in at most ``trim`` replies is removed. The others are put in the order that most replies use.
 
     An array's root mean square is clipped to 5 times the (``trim`` + 1)-th largest. Unlike a norm, that also bounds a smaller
     array after broadcasting. An array that is unreadable in more than ``trim`` replies is taken as non-numeric, and kept. If at
@@ -136,7 +138,7 @@ def outliers(contents: Sequence[RecordDict], trim: int, nodes: int, weights: Map
 
 
 def rare_texts(contents: Sequence[RecordDict], trim: int) -> dict[int, str]:
-    """Return a message, by reply index, for replies with a non-numeric config value that at most ``trim`` replies share.
+    """Find replies with a rare non-numeric config value, one sent by at most ``trim`` nodes; return a message by index.
 
     An entry is ignored if more than ``trim`` replies have such rare values in it, because some of them must be honest.
     """

@@ -23,16 +23,17 @@ from flwr_robustcomp.strategies.defence.survivors import Cause, Clipped, Survivo
 __all__ = ["REPORTED", "ArrayClipping", "CoordinateClipping", "Excess", "clipped_sum", "clipped_terms", "silenced_arrays"]
 
 REPORTED = 0.5
-"""Clipping is reported only if it keeps less than this fraction of an array. Most honest updates are clipped slightly."""
+"""Clipping is reported only if less than this fraction of an array remains, since most honest updates are clipped a little."""
 
 
 @dataclass(frozen=True)
 class ArrayClipping(Stage):
-    """Clip each array of each update to a multiple of that array's (t + 1)-th largest norm, which is at most an honest norm.
+    """Clip each array (layer) of each update separately, to a radius set by the other updates' norms for that array.
 
-    Here t is the expected number of attackers. They cannot concentrate an update's norm in one sensitive array, nor move an
-    array by themselves. The multiple adapts to the honest spread: it is the squared ratio of that norm to the median, limited
-    to ``margins``. If at most t updates are non-zero, the previous round's radii are reused.
+    With t expected attackers, the radius is a multiple of the (t + 1)-th largest norm, which is at most an honest norm. So
+    attackers cannot concentrate an update in one sensitive array, nor move an array by themselves. The multiple adapts to the
+    honest spread: it is (that norm / the median norm)^2, limited to the range ``margins``. If at most t updates are non-zero,
+    the previous round's radii are reused.
 
     A small model uses ``small_model_margin``. It is often linear, with coefficients of raw features that an intercept must
     cancel, and clipping either one breaks that balance.
@@ -83,7 +84,7 @@ class CoordinateClipping(Stage):
     name: ClassVar[str] = "coordinate-clipping"
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
-        """Choose how many extreme values the clipping range excludes, and its widening; `clipped_sum` clips later."""
+        """Set up per-coordinate clipping: how many extremes to exclude and how far to widen the range. Clip nothing yet."""
         kept = np.flatnonzero(survivors.weights)
         if not (trim := survivors.attackers(self.trim, kept.size)) or _is_small(survivors):
             return survivors, state
@@ -108,7 +109,7 @@ class Excess(Stage):
     name: ClassVar[str] = "excess"
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
-        """Measure how much clipping cuts off each update, and drop the outliers. Without any, the clipped sum is reused."""
+        """Drop the updates that lose unusually much to clipping. If none does, the clipped sum stays cached for reuse."""
         kept, trim = np.flatnonzero(survivors.weights), survivors.attackers(self.trim)
         if (left := trim - (len(survivors.round_) - kept.size)) <= 0 or not survivors.is_clipped:
             return survivors, state
@@ -140,9 +141,9 @@ def _widening(cosines: Matrix, trim: int) -> float:
 
 
 def _unmasked(survivors: Survivors) -> Matrix:
-    """Return the per-array norms, shape (m, arrays), that `MaskedDrive` updates have before unchanged rows are zeroed.
+    """Return each update's per-array norms, shape (m, arrays), before the `MaskedDrive` compressor zeroes unchanged rows.
 
-    They are scaled as the filters and norm clipping scaled the updates, and are zero for other compressors.
+    The norms include the scaling by the filters and by norm clipping. They are zero for other compressors.
     """
     round_ = survivors.round_
     by_span = [
@@ -168,7 +169,7 @@ def clipped_sum(survivors: Survivors) -> Clipped:
 
 
 def _summed(survivors: Survivors, terms: Tensor | None) -> Clipped:
-    """Compute the weighted mean of the clipped updates. A zeroed matrix ``terms``, if given, gets each one's term as a row."""
+    """Compute the weighted mean of the clipped updates. If given, the zeroed matrix ``terms`` gets one summand per row."""
     round_, kept = survivors.round_, np.flatnonzero(survivors.weights)
     norms, weights, judged = round_.array_norms(), survivors.weights[kept], survivors.length_factors[kept]
     by_array, by_coordinate, cut = survivors.factors, np.ones_like(norms), np.zeros_like(norms)
@@ -206,11 +207,13 @@ def _summed(survivors: Survivors, terms: Tensor | None) -> Clipped:
 
 
 def _shortening(survivors: Survivors, length: float, trim: int) -> float:
-    """Return the factor, at most 1, that scales the coordinate-clipped sum, of norm ``length``, to the unclipped mean's.
+    """Return the factor, at most 1, that shrinks the coordinate-clipped mean (norm ``length``) to the plain mean's norm.
 
-    Adam moves most weights by about its full learning rate, so clipping a minority's sign to zero lengthens the mean by a
-    tenth. BatchNorm's statistics then lag behind the weights. In computing the mean's norm, the ``trim`` lowest inner products
-    of an update with the rest are raised to the next lowest, so that attackers who cancel the mean shorten the step less.
+    Clipping can lengthen the mean: Adam moves most weights by about its full learning rate, so zeroing the minority's opposite
+    moves adds about a tenth. BatchNorm's statistics then lag behind the weights.
+
+    Attackers could shrink the step by cancelling the plain mean. To limit that, its norm is computed from each update's inner
+    product with the rest, and the ``trim`` lowest of these are raised to the next lowest.
     """
     kept = np.flatnonzero(survivors.weights)
     weights, gram = (survivors.weights * survivors.updates.scales)[kept], cast("Vectors", survivors.vectors).gram
@@ -222,7 +225,7 @@ def _shortening(survivors: Survivors, length: float, trim: int) -> float:
 
 
 def silenced_arrays(survivors: Survivors) -> dict[str, list[int]]:
-    """Map each array that clipping zeroed, because too few nodes changed it, to the ids of the nodes that did."""
+    """Find the arrays that clipping zeroed because too few nodes changed them; return those nodes' ids by array name."""
     round_, factors = survivors.round_, survivors.array_factors.get(ArrayClipping.name)
     silenced = np.zeros((0, 0), np.bool_) if factors is None else factors == 0
     return {

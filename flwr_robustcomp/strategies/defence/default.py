@@ -22,7 +22,7 @@ Chain = str | Filter | Stage | Sequence[Filter | Stage | str]
 
 
 def default_defence() -> tuple[Filter | Stage, ...]:
-    """Return the default filters and stages of `RobustCompressed`, which first drops updates above 5 times the median norm.
+    """Return the default filters and stages of `RobustCompressed`. They run after its cut-off at 5 times the median norm.
 
     Examples
     --------
@@ -43,7 +43,7 @@ _STAGES = {stage.name: stage for stage in (LengthClipping, ArrayClipping, Coordi
 
 
 def parse_chain(chain: Chain, trim: int | float) -> tuple[tuple[Filter, ...], tuple[Stage, ...]]:
-    """Build the defence that ``chain`` names; return its filters and stages, which by default expect ``trim`` attackers."""
+    """Build the filters and clipping stages that ``chain`` names. ``trim`` is their default number of attackers."""
     if isinstance(chain, str):
         members: Sequence[Filter | Stage | str] = [name.strip() for name in chain.split("+")] if chain else []
     else:

@@ -89,7 +89,8 @@ class LengthClipping(Stage):
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
         """Compute the factor that clips each update's norm.
 
-        The state holds the last clipping radius, the decaying largest radius, and the lowest recent ||sum x||^2 / sum ||x||^2.
+        The state holds the last clipping radius, a decaying maximum of past radii, and the lowest recent value of ||sum x||^2 /
+        sum ||x||^2, which measures how well the updates x agree.
         """
         if not self.trim:
             return survivors, state
@@ -122,10 +123,12 @@ def _claims(survivors: Survivors) -> Matrix:
 
 
 def _shortfall(survivors: Survivors, counted: Matrix, trim: int) -> float:
-    """Return the factor, at least 1, by which capping example counts and clipping reduced the updates' weighted mean norm.
+    """Return the factor, at least 1, by which the defence has shrunk the updates' example-weighted mean norm.
 
-    ``counted`` are the clipping factors. The result is at most the (``trim`` + 1)-th largest count over the median, and at most
-    the same ratio of the norms. So it is 1 where the honest nodes have equal counts, or their updates equal norms.
+    It shrinks through the cap on example counts, and through norm clipping by the per-update factors ``counted``.
+
+    The result is limited by two ratios, each the (``trim`` + 1)-th largest value over the median: one of the example counts,
+    and one of the update norms. So it is 1 if the honest nodes have equal counts or equal norms.
     """
     updates, kept = survivors.updates, np.flatnonzero(survivors.weights * survivors.updates.norms)
     if updates.believed.all() or kept.size <= 2 * trim:

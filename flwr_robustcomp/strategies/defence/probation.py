@@ -15,10 +15,10 @@ from flwr_robustcomp.strategies.defence.agreement import SUDDEN, Agreement
 __all__ = ["Probation"]
 
 _RECENT = 3
-"""The number of rounds over which error feedback can smear a node's change of direction."""
+"""With error feedback, a node's switch from honest to hostile updates can take this many rounds to show in full."""
 
 _FADING = 0.98
-"""The decay per round of a suspect's lowest recorded cosine with the majority, so that no honest node is excluded for ever."""
+"""A suspect node's worst cosine with the majority decays by this factor per round, so an honest node is eventually cleared."""
 
 
 class Probation(Agreement, frozen=True):
@@ -43,7 +43,7 @@ class Probation(Agreement, frozen=True):
     opposed: dict[int, tuple[Annotated[float, Field(ge=-2, le=0)], bool]] = Field(default_factory=dict)
 
     def after(self, round_: int, nodes: Sequence[int], vectors: Vectors, trim: int, dimension: int) -> Self:
-        """Return a copy with this round's cosines and suspects added; start afresh unless ``round_`` is a later one."""
+        """Return a copy updated with this round's cosines and suspect nodes. A ``round_`` that is not new resets it."""
         past = self if round_ > self.last_round else type(self)()
         ids, cosines = np.array(nodes, object), np.clip(agreement_of(vectors.cosines, trim), -1, 1)
         agreed_in = {node: last for node, last in past.agreed_in.items() if round_ - last <= _RECENT}
@@ -63,6 +63,6 @@ class Probation(Agreement, frozen=True):
         return history.model_copy(update={"agreed_in": agreed_in, "opposed": opposed})
 
     def of(self, nodes: Sequence[int]) -> Matrix:
-        """Return each node's mean cosine with the majority, shape (m,); a repeat suspect gets at most its lowest so far."""
+        """Return each node's average cosine with the majority, shape (m,). One flagged repeatedly keeps its worst value."""
         lowest = {node: agreement for node, (agreement, repeatedly) in self.opposed.items() if repeatedly}
         return np.minimum(super().of(nodes), [lowest.get(node, np.inf) for node in nodes])

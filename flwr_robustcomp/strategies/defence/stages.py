@@ -53,8 +53,9 @@ class Sketch(Stage):
 class FilterChain(Stage):
     """The stage that runs the configured filters on the updates' norms and inner products.
 
-    Its state, of the class ``history``, averages each node's cosine with the majority, if a filter uses that. ``remember`` adds
-    a round to the nodes' moving averages of updates, and returns a function for their Gram matrix, or None if none are kept.
+    If a filter needs each node's average cosine with the majority, the state tracks it; ``history`` is that state's class.
+    ``remember`` is a callback that adds a round's updates to each node's moving average of updates. It returns a function that
+    computes the Gram matrix of those averages, or None if the strategy keeps none.
     """
 
     filters: Sequence[Filter] = ()

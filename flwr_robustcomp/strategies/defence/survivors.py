@@ -24,7 +24,7 @@ from flwr_robustcomp.strategies.trusted_root import AskedRoot
 __all__ = ["Cause", "Clipped", "ClippedLengths", "Survivors"]
 
 _MOST_STRETCH = 10.0
-"""The most that updates are scaled up to make up for capping the largest ones. A tiny update is mostly rounding error."""
+"""After the largest updates are capped, all are scaled up to compensate, by at most this: a tiny update is mostly rounding."""
 
 
 @dataclass(frozen=True)
@@ -37,7 +37,9 @@ class Cause:
 
 @dataclass(frozen=True)
 class ClippedLengths:
-    """The factors by which `LengthClipping` scales m updates: ``counted`` in the sum, ``judged`` as later stages see them.
+    """The result of clipping the norms of m updates (`LengthClipping`).
+
+    ``counted`` are the updates' scale factors in the final sum; ``judged`` are those applied before later stages inspect them.
 
     An update's influence is its weight times its norm. The joint influence of any ``trim`` updates is capped. The total is then
     multiplied by ``stretch``, but not beyond ``radius``.
@@ -102,7 +104,7 @@ class Survivors:
 
     @property
     def array_norms(self) -> Matrix:
-        """The l2 norm of each array of each update, shape (m, arrays), after clipping so far and adjusted for data size."""
+        """The l2 norm of each array of each update, shape (m, arrays), as clipped so far and normalised for data size."""
         return self.round_.array_norms() * self.length_factors[:, None] * self.factors
 
     def expected(self, trim: int | float) -> int:
@@ -110,16 +112,17 @@ class Survivors:
         return max(0, min(self.budget.expected(trim), (len(self.round_) - 1) // 2))
 
     def attackers(self, trim: int | float, among: int | None = None) -> int:
-        """Return how many remaining updates may be Byzantine; always below half of m, or of ``among`` if given.
+        """Return how many remaining updates may be Byzantine: under half of them, or of ``among`` updates if given.
 
-        Updates removed by `without` are deducted. Updates dropped by filters are not, because they may have been honest.
+        ``trim`` is the configured count or fraction. Updates that a stage has removed (`without`) are deducted from it. Updates
+        that a filter gave zero weight are not, because they may have been honest.
         """
         return max(0, min(self.budget.left(trim), ((len(self.round_) if among is None else among) - 1) // 2))
 
     def scaled(self, factors: Matrix, stage: str) -> Survivors:
         """Scale each update's arrays by ``factors`` in [0, 1], shape (m, arrays). Reports attribute this to ``stage``.
 
-        Nodes that are trusted, or that weigh more than all attackers together are assumed to, are not scaled.
+        A node is exempt if it is trusted, or if its weight exceeds the total weight assumed to be Byzantine.
         """
         shape = (len(self.round_), len(self.round_.layout.compressed))
         require(np.shape(factors) == shape, f"shape of the factors of {stage!r}", np.shape(factors), str(shape))
@@ -159,19 +162,22 @@ class Survivors:
 
     @property
     def length_factors(self) -> Matrix:
-        """The factor by which filters, norm clipping and data size scale each update before finer clipping; shape (m,)."""
+        """Each update's overall scale factor, shape (m,), from the filters, norm clipping and data-size normalisation."""
         filtered = np.where(self.shares > 0, np.minimum(self.shares, 1), 1) / self.updates.scales
         return filtered if self.lengths is None else filtered * self.lengths.judged
 
     @property
     def spared(self) -> npt.NDArray[np.bool_]:
-        """A mask of the updates exempt from clipping, shape (m,): trusted, or weighing more than all attackers may hold."""
+        """Which updates are never clipped, shape (m,): those trusted, or heavier than the total assumed Byzantine weight."""
         weights = self.updates.weights
         return np.array([weights is not None and not weights.may_drop([i]) for i in range(len(self.round_))])
 
     @functools.cached_property
     def combinations(self) -> Matrix:
-        """The (k, m) coefficients of the k sums of updates that the rule aggregates; k = 1 if weighted or norm-clipped."""
+        """The input of the aggregation rule: k weighted sums of the m updates, as coefficients of shape (k, m).
+
+        With unequal node weights or norm clipping there is a single row, the weighted mean.
+        """
         if self.lengths is None:
             return self._filtered
         weights = self._filtered.mean(axis=0) * self.lengths.counted
