@@ -55,7 +55,7 @@ class Members:
         return self._archive.read(name)
 
     def finish(self) -> None:
-        """Raise ValueError if any member was never read."""
+        """Raise ValueError if any file in the zip archive was never read."""
         if self._left:
             raise ValueError(f"nothing refers to member {min(self._left)!r}")
 

@@ -407,7 +407,10 @@ class MaskedDrive(AsValues):
         return mixed_products(self, payloads, current)
 
     def dot(self, payloads: Sequence[Payload], x: Tensor) -> npt.NDArray[np.float64]:
-        """Return each payload's inner product with x, computed from the sign bits, ignoring the row mask."""
+        """Return each payload's inner product with x, from its sign bits.
+
+        Rows that the update left at zero are not masked out, so the result can differ from ``decompress(payload) @ x``.
+        """
         current, earlier = _by_form(payloads)
         products = np.zeros(len(payloads))
         products[current] = self.values.dot([self._shared(payloads[i]) for i in current], x)

@@ -252,7 +252,10 @@ class Vectors:
         return Vectors.of_gram((gram + gram.T) / 2, beside)
 
     def _picked(self, picked: npt.NDArray[np.intp], scales: Matrix) -> Beside:
-        """Return the side information after selecting and scaling vectors; signs and moving averages are only selected."""
+        """Return the filters' extra inputs (`Beside`) for the vectors ``picked``, each multiplied by its scale.
+
+        Only ``root``, ``losses`` and ``array_norms`` reflect the scaling.
+        """
         side, chosen = self._beside, np.eye(len(self))[picked] * scales[:, None]  # (k, m)
         return Beside(
             signs=side.signs and (lambda: self.signs[picked]),

@@ -18,7 +18,10 @@ WINDOW = 50
 """Statistics on a node's excluded updates cover this many recent rounds, so that a repaired node stops being suspicious."""
 
 FAR = 3.0
-"""A node is suspicious if its trimmed updates typically reach this multiple of the norm threshold; honest ones seldom do."""
+"""A node is suspicious if the median norm of its dropped updates is at least this multiple of the norm threshold.
+
+Honest nodes seldom reach it.
+"""
 
 Verdict = Literal["suspicious", "unclear", "probably honest", "failing", "late"]
 """The assessments of a node, from most to least serious."""

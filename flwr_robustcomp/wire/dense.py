@@ -140,7 +140,7 @@ def dense_values(array: Array, shape: tuple[int, ...], dtype: torch.dtype) -> Va
 
 
 def to_arrays(tensors: Mapping[str, Tensor]) -> ArrayRecord:
-    """Write tensors (a ``state_dict``) as an ArrayRecord; without bfloat16 it reads like ``ArrayRecord(state_dict)``."""
+    """Convert a ``state_dict`` to an ArrayRecord, like ``ArrayRecord(state_dict)``, but also accept bfloat16."""
     return record_of((name, to_array(tensor)) for name, tensor in tensors.items())
 
 

@@ -253,7 +253,10 @@ class Outgoing:
         return not small and (isinstance(self._grid, Grid) or not self.downlink.exact)
 
     def _pack_model(self, arrays: ArrayRecord) -> list[Form]:
-        """Compress the model in each message that carries it, unless its node lacks the mod; return the encodings used."""
+        """Encode the model for each recipient as differences, quantised or dense, and return the `Form` that each got.
+
+        Nodes without the client mod that decodes models are skipped.
+        """
         asked = [id_ for id_, sent in self._sent.items() if self._carries(sent, arrays) and not self._handler(sent).blind]
         step = None if self.private and self.negotiates else self.history.longest_step
         forms = self.contents.take(arrays, self._nodes, asked, step)
