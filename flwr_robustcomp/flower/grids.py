@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from datetime import datetime
 from typing import Any
 
 from flwr.app import Message
@@ -10,7 +11,7 @@ from flwr.serverapp import Grid
 
 from flwr_robustcomp.flower import Run
 
-__all__ = ["PassingGrid", "grids_in", "is_simulated"]
+__all__ = ["PassingGrid", "grids_in", "is_simulated", "online_since"]
 
 
 class PassingGrid(Grid):
@@ -71,3 +72,11 @@ def grids_in(grid: Grid) -> list[Grid]:
 def is_simulated(grid: Grid) -> bool:
     """Whether a Grid is one of this package's simulation engines, where every node replies and nothing is downloaded."""
     return getattr(grid, "wait_for_any", None) is not None
+
+
+def online_since(grid: Grid) -> dict[int, float]:
+    """Return, by node id, the Unix time at which the node last connected to the SuperLink; empty if the Grid does not say."""
+    nodes = getattr(grids_in(grid)[-1], "get_nodes", tuple)()
+    return {
+        node.node_id: datetime.fromisoformat(node.last_activated_at).timestamp() for node in nodes if node.last_activated_at
+    }

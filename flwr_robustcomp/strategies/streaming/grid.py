@@ -16,7 +16,7 @@ from flwr.serverapp import Grid
 from flwr_robustcomp.errors import require
 from flwr_robustcomp.flower import LOG, Metadata
 from flwr_robustcomp.flower.announced import Announced, Most, announced
-from flwr_robustcomp.flower.grids import PassingGrid, grids_in, is_simulated
+from flwr_robustcomp.flower.grids import PassingGrid, grids_in, is_simulated, online_since
 from flwr_robustcomp.protocol.bundling import unbundled
 from flwr_robustcomp.strategies.report import UNAVAILABLE, listed
 from flwr_robustcomp.strategies.streaming.arrivals import Arrivals
@@ -95,11 +95,20 @@ class Overdue:
     def busy(self, node_id: int, retry_after: float) -> bool:
         """Whether a node is still working on an earlier round.
 
-        A node that restarts loses its message. The SuperLink reports that only if it is polled while the node is offline. So a
-        request is given up after ``retry_after`` seconds, the next one after twice as many, and so on.
+        A message can get lost unnoticed. So a request is given up after ``retry_after`` seconds, the next one after twice as
+        many, and so on.
         """
         queued = self._queued.get(node_id, [])
         return bool(queued) and self._clock() < queued[-1].left_at + retry_after * 2.0 ** (len(queued) - 1)
+
+    def free_restarted(self, grid: Grid) -> None:
+        """Stop counting a node as busy if it has reconnected since its last request.
+
+        A node that restarts loses its message. The SuperLink reports that only if it is polled while the node is offline.
+        """
+        for node, since in online_since(grid).items() if self._queued else ():
+            if node in self._queued and self._queued[node][-1].metadata.created_at < since:
+                del self._queued[node]
 
     def requests(self) -> dict[str, Metadata]:
         """Return the requests that may still be answered, by message id: a message lives no longer than its TTL."""
@@ -341,6 +350,7 @@ class GridStream(Stream):
         self.kinds.update(kind_of(message.metadata) for message in messages)
         self.asked += len(messages)
         self.held += messages
+        self._overdue.free_restarted(self._grid)
         self._send_to_free_nodes()
 
     def _send_to_free_nodes(self) -> None:

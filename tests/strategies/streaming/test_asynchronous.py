@@ -5,6 +5,8 @@ from __future__ import annotations
 import itertools
 import pickle
 from collections import Counter
+from datetime import UTC, datetime
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -123,6 +125,19 @@ def test_a_node_that_hangs_stands_in_up_to_the_limit_and_costs_two_waits():
     run = Run(mean(), [[1, 1e9], 1, 1], 40, mods=DENSE)
     assert [1000 in report.kept for report in run.reports] == [True] * 33 + [False] * 7
     assert sum(np.diff(run.ends) > 2) == 2
+
+
+@pytest.mark.parametrize("arrivals", [ASYNCHRONOUS, None], ids=["asynchronous", "synchronous"])
+@pytest.mark.parametrize("restarts", [True, False])
+def test_a_node_that_lost_its_message_in_a_restart_is_asked_again_at_once(monkeypatch, arrivals, restarts):
+    def get_nodes(grid):
+        return [
+            SimpleNamespace(node_id=1000, last_activated_at=datetime(2999 if restarts else 2000, 1, 1, tzinfo=UTC).isoformat())
+        ]
+
+    monkeypatch.setattr(InProcessGrid, "get_nodes", get_nodes, raising=False)
+    last = Run(mean(arrivals=arrivals), [[1, 1e9, 1, 1], 1, 1], 4, mods=DENSE).reports[-1]
+    assert last.late == (() if restarts else (1000,))
 
 
 @pytest.mark.parametrize(("seconds", "level"), [(90, "INFO"), (400, "WARNING")])
