@@ -1,4 +1,4 @@
-# Everything runs in a local .venv that `make setup` makes; PYTHON chooses the interpreter (3.11 or newer).
+# Everything runs in a local .venv that `make setup` makes; PYTHON chooses the interpreter (3.11 to 3.14).
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
@@ -30,7 +30,7 @@ help: ## Show this help
 setup: $(READY) ## Make .venv and install everything into it
 
 $(BIN)/pip:
-	@$(PYTHON) -c 'import sys; sys.exit(0 if sys.version_info >= (3, 11) else "Python 3.11 or newer is needed, this is " + sys.version.split()[0])'
+	@$(PYTHON) -c 'import sys; sys.exit(0 if (3, 11) <= sys.version_info < (3, 15) else "Python 3.11 to 3.14 is needed, this is " + sys.version.split()[0])'
 	$(PYTHON) -m venv $(VENV)
 
 $(DEMO_READY): $(INPUTS) | $(BIN)/pip

@@ -147,7 +147,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
     downlink : Downlink, optional
         How the model is sent to the nodes; by default dense, as in Flower.
     arrivals : Arrivals, optional
-        How long a round waits; by default for all replies, as Flower does.
+        How long a round waits; by default for all replies but those of extreme stragglers.
     **fedavg_options
         Passed to `FedAvg`. The metrics aggregation functions default to `median_metrics`.
 

@@ -54,7 +54,7 @@ class Decompressed(StandsFor, PackedStrategy):
     on_round, policy : callable, Policy, optional
         As for `CompressedStrategy`. ``kept`` of a `RoundReport` are the replies handed to the inner strategy.
     downlink, arrivals : Downlink, Arrivals, optional
-        How the model is sent to the nodes, and how long a round waits; by default as in Flower.
+        How the model is sent to the nodes, and how long a round waits. By default the model is sent uncompressed.
     reply : {"weights", "update"}
         What the inner strategy receives. With "update" it is gamma Q(x) itself, for strategies that read deltas or gradients
         (SCAFFOLD, FedNova); the clients' mod then needs ``reply="update"``, too.

@@ -138,7 +138,7 @@ class Verdict:
     Attributes
     ----------
     filter : str
-        The stage: a filter's name, ``"length-screen"``, ``"sketch"``, ``"array-clipping"`` or ``"coordinate-clipping"``.
+        The name of the filter or stage, such as ``"length-screen"`` or ``"excess"``.
     share : float
         The fraction of the update that was kept: 0 if it was dropped.
     length : float or None

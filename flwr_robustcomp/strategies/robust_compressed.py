@@ -164,7 +164,7 @@ class RobustCompressed(CompressedStrategy):
     Notes
     -----
     Beyond the sum, a round costs m (m - 1) / 2 inner products of packed vectors, and eigenvectors of an m x m matrix. Each
-    filter's guarantee is in its docstring and in docs/aggregation.md.
+    filter's guarantee is in its docstring.
 
     *Too few replies.* With an integer ``trim``, a round with fewer replies than a filter needs is skipped. A fractional
     ``trim`` is reduced instead, as long as some filter keeps a non-zero trim (`RoundReport.weakened`). An integer ``trim`` is

@@ -60,8 +60,8 @@ def test_it_is_what_definition_4_bounds(compressor: Compressor, dtype: torch.dty
 def test_a_compressor_that_projects_is_not_unpacked(monkeypatch: pytest.MonkeyPatch) -> None:
     rows = gaussian(1000).reshape(1, 1000)
     payloads, spans = _packed(rows, L1Sign())
-    monkeypatch.delattr(L1Sign, "decode")
-    monkeypatch.delattr(L1Sign, "decompress_rows")
+    monkeypatch.setattr(L1Sign, "decode", None)
+    monkeypatch.setattr(L1Sign, "decompress_rows", None)
     assert measured_deltas(rows, payloads, spans) == pytest.approx([2 / math.pi], abs=0.02)
 
 

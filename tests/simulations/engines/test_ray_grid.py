@@ -69,7 +69,9 @@ RUNS: dict[str, Scenario] = {
         error_feedback=True,
     ),
     "sampled replicas": small(downlink="replica", sampled=5, **_BOTH_WAYS),
-    "slow nodes": small(downlink="replica", asynchronous=True, node_seconds=[2.0, 1.0], node_mbit=1.0, **_BOTH_WAYS),
+    "slow nodes": small(
+        downlink="replica", asynchronous=True, node_seconds=[2.0, 1.0], node_mbit=1.0, **_BOTH_WAYS | {"compressor": "qsgd"}
+    ),
     "quantised downlink": small(downlink="quantised", **_BOTH_WAYS),
     "trusted root": small(
         problem=_LOCAL,
