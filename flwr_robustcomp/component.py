@@ -255,7 +255,7 @@ def one_line(error: ValidationError, prefix: str = "") -> str:
         if item["type"] == "missing":
             parts.append(f"{field} is required")
         elif item["type"] == "value_error":
-            parts.append(f"{field}: {message}" if field else message)
+            parts.append(message if message.startswith(f"{field} ") or not field else f"{field}: {message}")
         elif message.startswith(_WANTED):
             parts.append(f"{field} must be {_allowed(item)}, got {item['input']!r}")
         else:

@@ -73,7 +73,7 @@ def _rejections(report: RoundReport) -> Iterator[Sample]:
 
 def _traffic(report: RoundReport) -> Iterator[Sample]:
     yield ("up",), report.bytes_received
-    yield ("down",), report.bytes_sent
+    yield ("down",), report.bytes_sent + report.bytes_sent_ahead
 
 
 def _dense_traffic(report: RoundReport) -> Iterator[Sample]:

@@ -52,7 +52,7 @@ def _record(report: RoundReport, names: Mapping[int, int]) -> RoundRecord:
         "rejected": {str(names.get(r.node_id, r.node_id)): str(r.reason) for r in report.rejected},
         "threshold": report.threshold,
         "bytes": report.bytes_received,
-        "bytes_sent": report.bytes_sent,
+        "bytes_sent": report.bytes_sent + report.bytes_sent_ahead,
         "bytes_dense": report.bytes_dense,
         "forms": dict(report.forms),
         "resent": sorted(names.get(node, node) for node in report.resent),

@@ -211,6 +211,8 @@ class RoundReport:
         A warning, once per run, that the filters drop nodes but none more often than by chance.
     bytes_sent : int
         Bytes of Array data in all messages of the round, including resent ones.
+    bytes_sent_ahead : int
+        Bytes of the compressed model that the nodes got for the evaluation before this round, and so need not get again.
     bytes_dense : int
         The bytes that these messages would have taken with the dense model.
     forms : dict of str to int
@@ -291,6 +293,7 @@ class RoundReport:
     roster_warning: str | None = None
     weights: Mapping[int, float] = field(default_factory=dict)
     staleness: dict[int, int] = field(default_factory=dict)
+    bytes_sent_ahead: int = 0
 
     @property
     def missed(self) -> list[int]:

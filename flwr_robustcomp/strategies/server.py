@@ -84,7 +84,8 @@ class Server:
             self.host.screen(screened, self.transport.receiver.expected, trim, warn=warn)
             if self.host.may_sum and defence.step_size == 1 and not self.transport.outgoing.private:
                 self.transport.rebase(screened)
-        report = self.transport.outgoing.traffic.account(RoundReport(server_round))
+        ahead, self.transport.sent_ahead = self.transport.sent_ahead, 0
+        report = self.transport.outgoing.traffic.account(RoundReport(server_round), bytes_sent_ahead=ahead)
         if (why := self.transport.policy.shortfall(len(screened.accepted), screened.voters)) is not None:
             return RoundResult(replace(report, skipped=why, quorum=False), screened)
         round_, outcome = self._round(server_round, screened), None

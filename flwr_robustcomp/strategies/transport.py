@@ -59,6 +59,7 @@ class Transport:
     _configured: tuple[Packing, Outgoing] | None = None  # the original pair, while a checkpoint overrides it
     _overdue: Overdue | None = None
     _stand_ins: StandIns | None = None
+    sent_ahead = 0  # bytes of the compressed model in the evaluation since the last training round
     _asking: str | None = None  # the kind of the messages that are about to be sent
     _stream: GridStream | None = None  # of their replies, until they are aggregated
     _listed = False  # whether those were handed out as a list
@@ -154,7 +155,7 @@ class Transport:
         Also raise for asynchronous rounds under differential privacy (``private``). ``strategy`` is a name for the message.
         """
         self._refuse_asynchronous(private, _PRIVATE)
-        self._refuse_asynchronous(self._overdue is None, "unless the rounds run on strategy.begin(grid), in the new API")
+        self._refuse_asynchronous(self._overdue is None, "unless the rounds run on strategy.begin(grid)")
         if self._overdue is not None or self.history.reports or not isinstance(grid, Grid):
             return
         wrapper = next((type(owner).__name__ for _, owner in callers("flwr", {"start"}) if isinstance(owner, Strategy)), None)
@@ -232,6 +233,8 @@ class Transport:
         """Return the evaluation replies that pass validation."""
         accepted = self.evaluation.screen(self._collect(replies), self.arrivals)
         self.close_stream()
+        traffic = self.outgoing.traffic
+        self.sent_ahead = traffic.sent if traffic.sent < traffic.dense else 0
         return accepted
 
     def _collect(self, replies: Iterable[Message]) -> Iterable[Message]:

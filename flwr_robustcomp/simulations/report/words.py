@@ -39,7 +39,19 @@ def summary(section: Section, verdicts: Verdicts) -> list[str]:
         for subject in _subjects(section):
             lines += beaten_in_words(section, verdicts, subject)
     lines += [text for setting in section.settings if (text := _extremes(section, verdicts, setting))]
-    return [line[0].upper() + line[1:] for line in [*lines, *cost_in_words(section), *_roster_warning(section)]]
+    return [
+        line[0].upper() + line[1:] for line in [*lines, *cost_in_words(section), *_time(section), *_roster_warning(section)]
+    ]
+
+
+def _time(section: Section) -> list[str]:
+    """Return a line on each defence's longest run on the virtual clock; none if the runs have no such clock."""
+    longest: dict[str, float] = {}
+    for run in section.runs:
+        if (seconds := run.records[-1].get("virtual_seconds")) is not None:
+            longest[run.cell.group.strategy] = max(seconds, longest.get(run.cell.group.strategy, 0.0))
+    times = ", ".join(f"{strategy} {seconds:,.0f} s" for strategy, seconds in longest.items())
+    return [f"These verdicts are of the last round, whatever its virtual time: {times}."] * bool(longest)
 
 
 def _roster_warning(section: Section) -> list[str]:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import hashlib
 import json
+import math
 from collections.abc import Collection, Mapping
 from pathlib import Path
 from types import MappingProxyType
-from typing import Annotated, Any, Literal, Self
+from typing import Any, Literal, Self
 
 from pydantic import (
     BaseModel,
@@ -15,12 +16,14 @@ from pydantic import (
     Field,
     SerializerFunctionWrapHandler,
     ValidationError,
+    ValidationInfo,
     field_validator,
     model_serializer,
     model_validator,
 )
 
 from flwr_robustcomp._compat.arguments import coerced
+from flwr_robustcomp._internal.numbers import is_number
 from flwr_robustcomp._internal.user_files import decode_text, parse_toml, user_path
 from flwr_robustcomp.component import Component, flatten, one_line, unflatten
 from flwr_robustcomp.errors import ConfigurationError, UnknownKeyError, did_you_mean, require
@@ -43,9 +46,6 @@ _YOUNGER = (
     *("page_probability", *_TIMING),
 )
 """Scenario fields added in later releases. A scenario's hash omits those left at their defaults, so old hashes stay valid."""
-
-_Amount = Annotated[float, Field(ge=0, le=1e6)]
-_ByNode = _Amount | Annotated[list[_Amount], Field(min_length=1)]
 
 
 class Scenario(BaseModel):
@@ -151,8 +151,8 @@ class Scenario(BaseModel):
     rounds: int = Field(default=200, ge=1)
     seed: int = Field(default=0, ge=0)
     asynchronous: bool = False
-    node_seconds: _ByNode = 0.0
-    node_mbit: _ByNode = 0.0
+    node_seconds: float | list[float] = 0.0
+    node_mbit: float | list[float] = 0.0
 
     @model_validator(mode="before")
     @classmethod
@@ -165,6 +165,14 @@ class Scenario(BaseModel):
         require(isinstance(value, bool) or value == "auto", "error_feedback", value, 'true or false, or "auto"')
         return value
 
+    @field_validator("node_seconds", "node_mbit", mode="before")
+    @classmethod
+    def _amount_by_node(cls, value: Any, info: ValidationInfo) -> Any:
+        amounts, nodes = value if isinstance(value, list) else [value], info.data.get("nodes", math.inf)
+        valid = 0 < len(amounts) <= nodes and all(is_number(amount) and 0 <= amount <= 1e6 for amount in amounts)
+        require(valid, str(info.field_name), value, f"a number in [0, 1e6], or a list of at most {nodes} such numbers")
+        return value
+
     @model_serializer(mode="wrap")
     def _app_or_problem(self, dump: SerializerFunctionWrapHandler) -> Any:
         fields = dump(self)
@@ -175,7 +183,7 @@ class Scenario(BaseModel):
     def _consistent(self) -> Self:
         for field in ("problem", "sampled", "root_samples", "page_probability", *_TIMING) if self.app else ():
             if getattr(self, field) != type(self).model_fields[field].default:
-                raise ConfigurationError(f"{field} must be left out with an app, which has its own data, training and sampling")
+                raise ConfigurationError(f"{field} must be left out with an app, which has its own data and rounds")
         if self.byzantine > self.nodes:
             raise ConfigurationError(f"byzantine must be in [0, nodes = {self.nodes}], got {self.byzantine}")
         if self.sampled > self.nodes:

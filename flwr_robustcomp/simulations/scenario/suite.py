@@ -34,7 +34,7 @@ _AXES = {"strategy": "strategies", "compressor": "compressors", "attack": "attac
 
 _OWN_FIELDS = (
     *("error_feedback", "granularity", "client_momentum", "double_momentum", "page_probability"),
-    *("privacy", "root_samples", "downlink", "step", "asynchronous"),
+    *("privacy", "root_samples", "downlink", "step", "asynchronous", "rounds"),
 )
 """The run settings that each strategy in a comparison (suite) may override for its own runs."""
 
@@ -74,7 +74,7 @@ class SuiteStrategy(Component):
         The only compressor to run it with; by default each of the suite's.
     error_feedback, granularity, client_momentum, double_momentum, page_probability
         Overrides of the `Scenario` fields of these names.
-    privacy, root_samples, downlink, step, asynchronous
+    privacy, root_samples, downlink, step, asynchronous, rounds
         Further such overrides.
     problem : dict
         Overrides of the problem's parameters, such as ``training`` for Newton directions.
@@ -93,6 +93,7 @@ class SuiteStrategy(Component):
     step: Component | None = None
     problem: dict[str, Any] = Field(default_factory=dict)
     asynchronous: bool | None = None
+    rounds: int | None = None
 
 
 class Suite(BaseModel):

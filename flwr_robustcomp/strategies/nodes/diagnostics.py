@@ -91,8 +91,8 @@ class NodeWatch(BaseModel):
         if (large or misplaced >= _MISPLACED) and misplaced > lost:
             shares, weight = _shares(self.sizes), sum(weights.get(node, 0) for node in capped)
             return (
-                f"these nodes report {sum(shares[node] for node in capped):.0%} of the data, but get {weight:.0%} of the "
-                f"round's weight, because a node can report any size: {_with_shares(capped, shares, roster)}. If no node lies "
+                f"these nodes report {sum(data[node] for node in capped):.0%} of the round's data, but get {weight:.0%} of "
+                f"its weight, because a node can report any size: {_with_shares(capped, shares, roster)}. If no node lies "
                 'about its size, put this in the run config: robustcomp.strategy.weighting = "examples"'
             )
         if suspects and lost >= min(_NEGLIGIBLE, 0.5 / len(data)):

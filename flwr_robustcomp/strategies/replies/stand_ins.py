@@ -53,6 +53,7 @@ class StandIns:
         self._arrivals, self._seed = arrivals, seed
         self._overflow = Overflow(np.inf if arrivals.memory_limit is None else 0)
         self._round = 0
+        self._late_bytes = 0  # of the late replies that no round has counted yet
         self._past: dict[int, _Past] = {}
         self._latest: dict[int, tuple[int, Update]] = {}  # by node, with the round that asked for it
 
@@ -91,6 +92,7 @@ class StandIns:
         if round_ not in self._past:
             return False
         screened = screen([reply], replace(self._now, spans=self._past[round_].spans, requests={node: request}))
+        self._late_bytes += screened.bytes_received
         for rejection in screened.rejected:
             LOG.warning("\t> the late reply of node %d is not used (%s): %s", node, rejection.reason, rejection.detail)
         self._keep(round_, screened)
@@ -102,6 +104,7 @@ class StandIns:
 
     def fill(self, screened: Screened) -> None:
         """Add each late node's cached update to ``screened``, in place. An asynchronous run also caches the new updates."""
+        screened.bytes_received, self._late_bytes = screened.bytes_received + self._late_bytes, 0
         if self._arrivals.asynchronous and self._past:
             self._keep(self._round, screened)
         for node in filter(self._latest.__contains__, screened.late):

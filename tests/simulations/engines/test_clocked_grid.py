@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.simulations import Scenario, run_scenario
 from flwr_robustcomp.simulations.attacks import InnerProduct
+from flwr_robustcomp.simulations.comparison.compare import compare
+from flwr_robustcomp.simulations.report import report
+from flwr_robustcomp.simulations.scenario.suite import Suite
 from tests.checkpoints.kit import Stopped
 
 SCENARIO = Scenario(
@@ -51,3 +55,21 @@ def test_a_resumed_run_goes_on_at_its_time_and_waits_for_all_once(tmp_path):
     with pytest.raises(Stopped):
         run_scenario(scenario, observe=stop, checkpoint=tmp_path)
     assert times(run_scenario(scenario, checkpoint=tmp_path)) == [0, 3, 4.5, 5.5, 8.5, 10, 11]
+
+
+@pytest.mark.parametrize("value", [-1, [], "slow", float("nan"), True, [[1]], [1.0] * 6])
+@pytest.mark.parametrize("field", ["node_seconds", "node_mbit"])
+def test_a_wrong_time_or_link_is_one_line(field, value):
+    with pytest.raises(
+        ConfigurationError, match=rf"^{field} must be a number .*, or a list of at most 5 such numbers, got [^;]*$"
+    ):
+        SCENARIO.varied(**{field: value})
+
+
+def test_a_suite_gives_asynchronous_rounds_more_rounds_and_its_report_names_the_times(tmp_path):
+    base = {key: SCENARIO.model_dump()[key] for key in ("problem", "nodes", "node_seconds", "rounds")}
+    strategy = SCENARIO.strategy.model_dump()
+    strategies = [strategy | {"label": "waits"}, strategy | {"label": "goes on", "asynchronous": True, "rounds": 8}]
+    compare({"slow": Suite.parse({"title": "Slow", "base": base, "strategies": strategies})}, tmp_path, jobs=1)
+    (line,) = (line for line in report(tmp_path)[1] if "virtual" in line)
+    assert "waits 18 s" in line and "goes on 10 s" in line

@@ -319,3 +319,17 @@ def test_what_waits_for_all_nodes_is_refused():
             DifferentialPrivacyClientSideFixedClipping(inner := mean(), 1.0, 1.0, 3).start(inner.begin(grid), to_arrays(MODEL))
     with pytest.raises(ConfigurationError, match="must be false with the old API"):
         configured_strategy(OldFedAvg(), CONFIG)
+
+
+# -- traffic ----------------------------------------------------------------------------------------------------------------
+
+
+def test_a_late_reply_counts_as_traffic_in_the_round_that_it_comes_in():
+    reports = Run(mean(), [3, 1, 1], 4, mods=DENSE).reports
+    assert [3 * report.bytes_received / reports[0].bytes_received for report in reports] == [3, 2, 2, 3]
+
+
+def test_records_count_a_change_that_reached_the_nodes_for_evaluation():
+    strategies = (configured_strategy(FedAvg(fraction_evaluate=share), {}) for share in (0.0, 1.0))
+    without, evaluated = ([deployed_record(r)["bytes_sent"] for r in Run(s, [1, 1, 1], 3).reports] for s in strategies)
+    assert evaluated == without and min(without) > 0
