@@ -55,11 +55,13 @@ pictures: $(READY) demo ## Photograph the demo's report and the live page for th
 looks: demo docs ## Photograph the report, the live page and the site into out/looks, and look for what some people could not use (needs Chromium)
 	@$(BIN)/python -m tests.looks --out $(OUT)
 
-test: $(READY) ## Run all tests but those of a deployment
-	@$(BIN)/python -m pytest $(SPREAD) -m "not deployment"
+test: $(READY) ## Run the quick tests: a sample of the cases, and none that starts processes (about five minutes)
+	@$(BIN)/python -m pytest $(SPREAD) --part quick -m "not deployment"
 
-test-fast: $(READY) ## Run the tests that start no other processes
-	@$(BIN)/python -m pytest $(SPREAD) -m "not processes and not deployment"
+test-fast: test
+
+test-rest: $(READY) ## Run the other cases, the slow tests, and those that start processes
+	@$(BIN)/python -m pytest $(SPREAD) --part rest -m "not deployment"
 
 test-ulps: $(READY) ## Run a few numerical tests with the last bits of another processor; `make test-machines` runs all
 	@ULPS_SEED=5 $(BIN)/python -m pytest tests/machines/test_ulps.py tests/compressors/test_golden.py tests/rules/test_rule_reach.py \
@@ -97,7 +99,7 @@ docs-release: $(DOCS_READY) ## Add the documentation of this version to the bran
 	@PATH="$(CURDIR)/$(BIN):$$PATH" mike deploy --update-aliases "$$(sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)" latest
 	@PATH="$(CURDIR)/$(BIN):$$PATH" mike set-default latest
 
-check: test-site lint types test test-ulps test-deployment ## Everything that CI runs
+check: test-site lint types test test-rest test-ulps test-deployment ## Everything that CI runs
 
 bench: $(READY) ## Measure the default recipe on trained updates beside Flower's strategies (downloads two models; MNIST=FOLDER trains on MNIST)
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --upgrade --target $(OUT)/bench/packages 'transformers>=4.57,<5' "$$(grep '^numpy==' constraints.txt)"

@@ -38,7 +38,7 @@ if ulps.SEED is not None:
 
 from flwr_robustcomp.flower import assume_identity  # noqa: E402
 from tests.support.command_line import Main, caller  # noqa: E402
-from tests.support.effort import EXHAUSTIVE, MARKERS, effort, left_out  # noqa: E402
+from tests.support.effort import EXHAUSTIVE, MARKERS, effort, left_out, quick  # noqa: E402
 
 torch.set_num_threads(1)
 settings.register_profile(
@@ -80,6 +80,10 @@ def main(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Capture
     return caller(tmp_path, monkeypatch, capsys)
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--part", choices=("quick", "rest"), help="run one of two parts, which together are the whole")
+
+
 def pytest_configure(config: pytest.Config) -> None:
     for marker in MARKERS:
         config.addinivalue_line("markers", marker)
@@ -95,6 +99,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     """
     if not EXHAUSTIVE:
         dropped = left_out(items)
+        if part := config.getoption("part"):
+            dropped |= quick(items) if part == "rest" else set(items) - quick(items)
         config.hook.pytest_deselected(items=list(dropped))
         items[:] = [item for item in items if item not in dropped]
     for item in items:

@@ -296,6 +296,7 @@ def test_run_prints_the_curve_and_records_it(main: Main, tmp_path: Path, monkeyp
     assert "Traceback" not in done.stderr
 
 
+@pytest.mark.slow
 def test_compare_prints_tables_and_draws(main: Main, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(console, "out", Console(width=200))
     path = _write(tmp_path / "tiny.toml", SUITE)

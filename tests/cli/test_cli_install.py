@@ -30,6 +30,7 @@ def test_version_and_help_import_no_torch():
     subprocess.run([sys.executable, "-c", _HELP], cwd=ROOT, check=True)
 
 
+@pytest.mark.slow
 def test_the_demo_runs_in_an_empty_folder_without_ray(main, tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "ray", None)
     done = main("demo", "--set", "rounds=1", "--set", "byzantine=[0]")

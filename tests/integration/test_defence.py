@@ -108,6 +108,7 @@ def test_a_damaged_history_is_refused(text):
         strategy.restore(state)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", ["transformer", "batch-norm-cnn"])
 def test_gradient_ascent_ruins_a_mean_of_five_and_not_the_default(model):
     problem = {"model": model, "width": 12, "training": "local", "optimizer": "adam", "learning_rate": 0.003, "batch_size": 64}

@@ -55,6 +55,7 @@ def test_a_restarted_server_goes_on_and_another_run_stands_beside(tmp_path: Path
     assert {name: len(records) for name, records in read_curves(tmp_path).items()} == {"ward": 5, "ward 2": 2, "ward 3": 2}
 
 
+@pytest.mark.slow
 def test_a_report_reads_it(tmp_path: Path, tape: Tape) -> None:
     tape.play(Recorder(tmp_path, name="ward 7", metric="loss", better="lower"))
     (section,) = read_study(tmp_path).sections

@@ -1,4 +1,7 @@
-"""How much of a search runs: a covering sample in `make test`, all of it in `make test-exhaustive`."""
+"""How much runs: a covering sample of each search, or all of it in `make test-exhaustive`.
+
+`make test` takes the quick part of the sample, and `make test-rest` the remainder.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +27,7 @@ MARKERS = (
     "pairwise: of stacked parametrize marks, run enough cases to use every pair of values",
     "one_in(n, always=None): run one case in n, and every case whose id matches the pattern `always`",
     "exhaustive: run only in `make test-exhaustive`",
+    "slow: run in `make test-rest`, as the tests that start processes do, and not in `make test`",
 )
 
 
@@ -51,8 +55,14 @@ def thinned(names, n, always=None):
     return matching.union(others[: -(-len(others) // n)])
 
 
-def left_out(items):
-    """Return the collected tests that only an exhaustive run takes."""
+def quick(items):
+    """Return the quick part of a sample: a third of the cases of each unmarked list, and nothing slow."""
+    slow = {item for item in items if item.get_closest_marker("slow") or item.get_closest_marker("processes")}
+    return set(items) - slow - left_out(items, sparse=True)
+
+
+def left_out(items, sparse=SPARSE):
+    """Return the collected tests that only an exhaustive run takes; with ``sparse``, unmarked lists are thinned too."""
     dropped, products = set(), defaultdict(list)
     for item in items:
         marks = {mark.name for mark in item.iter_markers()}
@@ -67,18 +77,18 @@ def left_out(items):
         dropped.update(case for i, case in enumerate(cases) if i not in chosen)
     lists = defaultdict(list)
     for item in items:
-        if item not in dropped and _thinning(item):
+        if item not in dropped and _thinning(item, sparse):
             lists[item.parent, item.originalname].append(item)
     for cases in lists.values():
-        mark = _thinning(cases[0])
+        mark = _thinning(cases[0], sparse)
         chosen = thinned([case.name for case in cases], *mark.args, **mark.kwargs)
         dropped.update(case for case in cases if case.name not in chosen)
     return dropped
 
 
-def _thinning(item):
+def _thinning(item, sparse):
     """Return the mark `one_in` that applies to a test, or None."""
-    sparse = SPARSE and item.path.parent.name not in ABOUT_FLOWER
+    sparse = sparse and item.path.parent.name not in ABOUT_FLOWER
     return item.get_closest_marker("one_in", pytest.mark.one_in(3).mark if sparse else None)
 
 

@@ -110,6 +110,7 @@ def test_arrays_without_noise_are_refused() -> None:
     ],
     ids=repr,
 )
+@pytest.mark.slow
 def test_what_one_bit_a_coordinate_leaves_of_the_update(compressor: Compressor, share: float) -> None:
     """Under much noise the mean of many replies is the clipped update, or 2 / pi of it with a scale of least error."""
     mod, rng = private(clipping_norm=1.0), generator(0, "test")

@@ -275,6 +275,7 @@ def test_reported_norms_are_believed_and_survive(compressor: Any, adversary: str
         assert record["rejected"] == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", effort([0], [0, 1]))
 def test_noise_is_withstood_and_what_stays_under_the_threshold_is_not(seed: int) -> None:
     final = {name: _errors(name, seed=seed)[1][-1]["error"] for name in ("gaussian-noise", "inner-product", "under-threshold")}

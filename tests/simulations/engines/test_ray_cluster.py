@@ -73,6 +73,7 @@ def test_the_shares_of_gpus_fit(gpus: int, workers: int, share: float) -> None:
         assert gpus * int(1 / share + 1e-9) >= workers
 
 
+@pytest.mark.exhaustive
 def test_an_existing_cluster_shares_its_gpu_and_is_left_running() -> None:
     app = ClientApp()
 

@@ -91,6 +91,7 @@ def test_an_unknown_engine_is_refused() -> None:
 
 @pytest.mark.parametrize("feedback", [pytest.param(False, marks=pytest.mark.exhaustive), True], ids=["plain", "feedback"])
 @pytest.mark.parametrize("adversary", ["restricted", pytest.param("arbitrary", marks=pytest.mark.exhaustive)])
+@pytest.mark.slow
 def test_the_threshold_converges_where_the_mean_stalls(feedback: bool, adversary: str) -> None:
     fields: dict[str, Any] = {"seed": int(feedback), "error_feedback": feedback, "adversary": adversary}
     scenario, ours = _run(**fields, strategy=_threshold(8))

@@ -17,6 +17,7 @@ DEFAULT = {"strategy": "robust-compressed", "compressor": "drive"}
 both_apis = pytest.mark.parametrize("old", [False, True])
 
 
+@pytest.mark.one_in(3)
 @both_apis
 @pytest.mark.parametrize(
     "call",
@@ -123,6 +124,7 @@ def test_a_bundle_counts_as_one_array(tmp_path):
     assert (plain, bundled) == (3 * 9 * 2, 3 * 2)
 
 
+@pytest.mark.slow
 def test_data_may_lie_beside_the_app(tmp_path):
     folder = write_app(tmp_path, {'"data/': '"../data/'})
     (folder / "data").rename(tmp_path / "data")

@@ -1,5 +1,7 @@
 """`robustcomp trial`, and apps in `robustcomp compare`."""
 
+import pytest
+
 from flwr_robustcomp.records.curves import read_curves
 from flwr_robustcomp.simulations.trial.plan import plan
 from tests.simulations.trial.tiny_app import write_app
@@ -10,6 +12,7 @@ def contents(folder):
     return {path: path.is_file() and path.read_bytes() for path in folder.rglob("*")}
 
 
+@pytest.mark.slow
 def test_a_trial_from_inside_the_app_leaves_it_untouched(tmp_path, monkeypatch, capsys):
     folder, out = write_app(tmp_path), tmp_path / "tiny-trial"
     monkeypatch.setattr("flwr_robustcomp.simulations.report.page.STILLS", 0)  # drawing them is the report's to test
@@ -26,6 +29,7 @@ def test_a_trial_from_inside_the_app_leaves_it_untouched(tmp_path, monkeypatch, 
     assert "configured_strategy" in (out / "report.html").read_text("utf-8")
 
 
+@pytest.mark.slow
 def test_a_recipe_that_fails_costs_no_other_its_verdict(tmp_path, monkeypatch, capsys):
     folder = write_app(
         tmp_path, {"    node, mu =": '    assert context.run_config.get("robustcomp.compressor") != "l1-sign"\n    node, mu ='}

@@ -69,6 +69,7 @@ def unequal_loads():
     return net, 8, train, lambda: loss(windows[:, 400:]).item() ** 0.5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("problem", [new_site, unequal_loads])
 def test_the_printed_line_gives_fedavgs_error(problem, caplog):
     def load(model):

@@ -203,6 +203,7 @@ def test_with_an_unbiased_compressor_it_is_dasha() -> None:
         g, h = now, x
 
 
+@pytest.mark.slow
 def test_what_settles_is_known_in_the_end_under_an_unbiased_compressor_too() -> None:
     party = Party(RandomK(ratio=0.3, unbiased=True), drawn=False)
     for _ in range(150):

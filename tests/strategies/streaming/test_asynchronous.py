@@ -240,6 +240,7 @@ def test_late_replies_of_the_default_compressor_count_in_the_next_round():
 # -- timing buys no influence -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @given(
     honest=st.lists(st.lists(st.sampled_from([1.0, 1.0, 1.4, 2.0, 6.0]), min_size=1, max_size=3), min_size=5, max_size=5),
     byzantine=st.lists(st.lists(st.sampled_from([0.0, 0.9, 1.6, 7.0, 40.0]), min_size=1, max_size=4), min_size=2, max_size=2),
