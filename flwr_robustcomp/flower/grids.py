@@ -76,6 +76,6 @@ def is_simulated(grid: Grid) -> bool:
 
 def online_since(grid: Grid) -> dict[int, float]:
     """Return, by node id, the Unix time at which the node last connected to the SuperLink; empty if the Grid does not say."""
-    nodes = getattr(grids_in(grid)[-1], "get_nodes", tuple)()
+    nodes: Iterable[Any] = getattr(grids_in(grid)[-1], "get_nodes", tuple)()
     times = {node.node_id: node.last_activated_at for node in nodes}
     return {node: datetime.fromisoformat(text).timestamp() for node, text in times.items() if text}
