@@ -113,8 +113,8 @@ def _delegate(cls: type, names: Sequence[str], choose: Callable[[Any, Any], Any]
 def reads_unbucketed(*helpers: str) -> Callable[[Class], Class]:
     """Return a class decorator that lets `QSGD` or `TernGrad` decode payloads from 0.1.0 clients with the same configuration.
 
-    That version has one scale for the whole vector, and defaults to 16 levels and ``contraction=True``. Payloads with other
-    parameters are still rejected. ``helpers`` names further methods that take a payload.
+    Version 0.1.0 has one scale for the whole vector, and defaults to 16 levels and ``contraction=True``. Payloads with other
+    parameters are still rejected. ``helpers`` names extra methods of the class that must accept such old payloads too.
     """
 
     def decorate(cls: Class) -> Class:

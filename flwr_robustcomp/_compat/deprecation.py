@@ -131,7 +131,7 @@ def _package(frame: FrameType) -> str:
 
 
 class Alias:
-    """Descriptor that warns of a deprecated attribute and forwards to its successor. Users' subclasses may still assign it."""
+    """Descriptor that forwards a deprecated attribute with a warning. A user's subclass can assign its own value instead."""
 
     name: str
 
@@ -168,7 +168,7 @@ def with_members(**members: object) -> Callable[[Class], Class]:
 
 
 def removed_names(module: str) -> dict[str, Callable[[str], Any]]:
-    """Return ``{"__getattr__": f}`` for a module's globals, where f serves removed names with a warning; {} if it has none."""
+    """Return ``{"__getattr__": f}``, where f resolves the module's removed names with a warning; {} if no name was removed."""
 
     def find(name: str) -> Any:
         if name not in REMOVED_NAMES[module]:

@@ -235,7 +235,7 @@ MOVED = {
 """Module paths of earlier releases, mapped to their current paths."""
 
 _SUCCESSORS = {"strategies.account": "strategies.nodes.history", "strategies.norm_filter": "filters.Norm"}
-"""For old modules that now live in `_compat`: the current module or class that their deprecation warning recommends."""
+"""The replacement that a deprecation warning recommends, for each old module path that redirects into `_compat`."""
 
 
 class _Compatible(SourceFileLoader):

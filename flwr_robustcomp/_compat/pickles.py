@@ -104,7 +104,7 @@ def _history(history: Any) -> None:
 
 
 def _transport(state: dict[str, Any]) -> Any:
-    """Return a new `Transport` (sampling, sending, receiving) from attributes popped off an old pickled strategy's state."""
+    """Build a strategy's `Transport`, its messaging component, by moving attributes out of an old pickle's ``state``."""
     if isinstance(state.get("account"), Account):
         account, former = vars(state.pop("account")), vars(state.pop("receiver"))
         sampling = state["strategy"] if "strategy" in state else SimpleNamespace(**state)

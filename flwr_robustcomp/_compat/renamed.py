@@ -42,7 +42,10 @@ def renamed_method(old: str, new: str) -> Callable[[Class], Class]:
 
 
 def renamed_field(old: str, new: str) -> Callable[[Class], Class]:
-    """Return a class decorator that keeps a frozen dataclass field's old name as attribute and keyword, also in ``replace``."""
+    """Return a class decorator that keeps the old name of a frozen dataclass's renamed field working.
+
+    The old name can be read as an attribute, and passed as a keyword to the constructor and to ``dataclasses.replace``.
+    """
 
     def decorate(owner: Any) -> Any:
         init = owner.__init__

@@ -1,4 +1,4 @@
-"""Resumption of checkpoints from earlier releases with the aggregation that their run started with.
+"""Support for resuming an earlier release's checkpoint, so that the run keeps aggregating as that release did.
 
 Up to 0.3.0, `configured_strategy` replaced Flower's optimisers with this package's server step, whose moments are in the
 checkpoint. 0.2.0 also replaced Flower's robust rules with a mean of the filtered updates. A resumed run keeps both.
@@ -19,7 +19,7 @@ __all__ = ["as_released", "combining_record"]
 
 _RECORD = "robustcomp.combining"
 _CHOSEN = ("trim", "filters", "clipping", "length_screen", "_auto_screen", "step")
-"""The defence's attributes that depend on which Flower strategy it wraps. Resuming an old checkpoint may override them."""
+"""The attributes of a robust strategy that may be overridden to make a resumed run aggregate as its original release did."""
 
 
 def _ours(path: str) -> Any:
@@ -47,7 +47,7 @@ def _put_back(protected: Any, snapshot: tuple[dict[str, Any], bool, bool]) -> No
 def _had_the_mean(protected: Any, state: RecordDict) -> bool:
     """Whether the checkpoint's run began under 0.2.0, which replaced Flower's robust rule by a mean of filtered updates.
 
-    Without an explicit flag, such a checkpoint is recognised by a missing record that 0.3.0 would have written.
+    If the checkpoint ``state`` does not say, this is inferred from the absence of a record that 0.3.0 would have written.
     """
     if isinstance(record := state.get(_RECORD), ConfigRecord):
         return record.get("former_mean") is True

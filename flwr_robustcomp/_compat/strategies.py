@@ -56,7 +56,7 @@ def weighted_sum(
 
 
 def median_aside(updates: Sequence[Any], layout: Layout) -> dict[str, Tensor]:
-    """Return the elementwise lower median of the arrays that travelled uncompressed."""
+    """Return each uncompressed array, such as a buffer, by name, as its elementwise lower median over the nodes' updates."""
     return cast(
         "dict[str, Tensor]", _strategies("core.next_model").new_buffers([replace(u, exact={}) for u in updates], layout, {})
     )
@@ -99,7 +99,7 @@ def _skip(self: Any, report: Any, screened: Any, why: str, *, quorum: bool = Fal
 
 
 def own_ending(strategy: object, name: str) -> Callable[..., tuple[Any, Any]] | None:
-    """Return a strategy's override of ``conclude`` or ``skip``, which end a round in 0.1.0; None if absent or incompatible."""
+    """Return a strategy's override of the 0.1.0 hook ``name`` (conclude or skip); None if absent or its signature differs."""
     method = getattr(type(strategy), name)
     if method in (_conclude, _skip) or not inspect.isfunction(method):
         return None
@@ -113,7 +113,7 @@ def own_ending(strategy: object, name: str) -> Callable[..., tuple[Any, Any]] | 
 def _one_compressor(request: Any) -> Any:
     """Return one compressor that decodes every array of a round's updates, as the 0.1.0 API expects.
 
-    Only `LowRank` used two, for matrices and for vectors; the result is then a copy of it that delegates the vectors.
+    If matrices use `LowRank` and vectors another compressor, return a copy of the `LowRank` that forwards vectors to the other.
     """
     by_kind = {span.compressor.wants_matrices: span.compressor for span in request.spans}
     if len(by_kind) == 1:
@@ -124,7 +124,7 @@ def _one_compressor(request: Any) -> Any:
 
 
 def takes_compressor(build_strategy: Function) -> Function:
-    """Decorate `build_strategy` to accept the deprecated ``compressor`` and ``granularity`` in place of ``packing``."""
+    """Decorate `build_strategy` to convert its deprecated ``compressor`` and ``granularity`` keywords to a `Packing`."""
 
     @functools.wraps(build_strategy)
     def build(*args: Any, **options: Any) -> Any:

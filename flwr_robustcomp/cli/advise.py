@@ -167,7 +167,7 @@ def _changes(advice: Advice) -> list[str]:
 
 
 def _more_nodes(advice: Advice) -> list[str]:
-    """Return lines that advise error feedback or an unbiased compressor, if more nodes would not otherwise lower the error."""
+    """Return lines that recommend error feedback or an unbiased compressor against compression bias; empty if not needed."""
     if advice.remedy is None:
         return []
     remedy = "--error-feedback" if advice.remedy == "error feedback" else "an unbiased compressor, for example QSGD()"

@@ -53,7 +53,7 @@ SET = typer.Option("--set", help="KEY=VALUE in the place of the file's, such as 
 DRY_RUN = typer.Option("--dry-run", help="Check everything, say what would run, and run nothing.")
 QUIET = typer.Option("-q", "--quiet", help="Print errors only.")
 VERBOSE = typer.Option("-v", "--verbose", help="Also print a line for every finished run.")
-"""The ``--verbose`` option. Commands that run simulations or write files share it, and the other options of this module."""
+"""The ``--verbose`` option. Like the other options here, it is shared by commands that run simulations or write files."""
 
 CONFIGURATION, FAILED, INTERRUPTED = 2, 1, 130
 """Exit statuses for an invalid setting, a failed run, and Ctrl-C."""
@@ -163,7 +163,7 @@ def interruptible(folder: Path, *, resumes: bool = False) -> Iterator[None]:
 
 
 class Bar:
-    """A progress bar that appears only with the first round, so that a configuration error prints nothing but its message."""
+    """A progress bar that stays hidden until first advanced, so that an early configuration error is printed without a bar."""
 
     def __init__(self, text: str, total: int) -> None:
         columns = (

@@ -32,7 +32,7 @@ KINDS: dict[str, Mapping[str, object]] = {
 """The components that `robustcomp list` shows, by kind and name. Filters are stages of the ``robust-compressed`` defence."""
 
 _ALSO = {"strategies": "defences"}
-"""Aliases for the argument of `robustcomp list`, as {word used in scenario files: kind of component}."""
+"""Alternative names that `robustcomp list` accepts for a kind of component, as {alias: kind}."""
 
 
 def list_command(

@@ -26,7 +26,7 @@ _HEADER = """\
 def roster_command(
     folder: Annotated[Path, typer.Argument(help="Folder that run or a deployment's Recorder wrote to.")],
 ) -> None:
-    """Print a TOML roster (node list) with the example counts reported in the last recorded run, to check."""
+    """Print a draft TOML node list (roster) with the example counts of the last recorded run."""
     runs = [records for records in read_curves(folder).values() if records[-1]["round"] > 0]
     if not runs:
         raise ConfigurationError(f"{folder} must hold a run's record, got none: give the strategy on_round=Recorder(folder)")

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 __all__ = ["trial_command"]
 
 _WORTH_RAY = 60.0
-"""By default, runs go in parallel only if their estimated total time exceeds this many seconds: Ray is slow to start."""
+"""The estimated total seconds above which simulations run in parallel by default. Below it, starting Ray does not pay."""
 
 
 def trial_command(
@@ -107,7 +107,7 @@ def trial_command(
 def _repeat(trial: Trial, out: Path, run_seconds: float, jobs: int | None, ray_address: str | None) -> None:
     """Rerun the most promising plugin configurations with more seeds, to compare them reliably on the user's app.
 
-    The default configuration goes first. Any other that then appears to be the best is rerun too, until no new one does.
+    It reruns the default and the best configuration, and repeats this until the current best has been rerun.
     """
     from flwr_robustcomp.simulations.records.provenance import note_start
     from flwr_robustcomp.simulations.report.study import read_study

@@ -71,7 +71,7 @@ class Recorder(Observer):
         LOG.info("Rounds are recorded in %s", self.folder.absolute())
 
     def __call__(self, report: RoundReport) -> None:
-        """Append a training round's statistics to the folder's record; a repeated round 1 starts a new run."""
+        """Append a training round's statistics to the log on disk. If round 1 comes again, it is recorded as a new run."""
         if not self._runs or (report.round_ == 1 and self._last["round"] > 0):
             self._begin()
             self._write({"round": 0})  # readers count rounds from the initial model

@@ -36,7 +36,7 @@ class TensorBoard(Board):
         self._writer = summary_writer()(str(user_path(folder)))
 
     def write(self, server_round: int, numbers: Mapping[str, float]) -> None:
-        """Write a scalar for each number."""
+        """Log each named number as a TensorBoard scalar, with the round as its step."""
         for name, value in numbers.items():
             self._writer.add_scalar(name, value, server_round)
         self._writer.flush()  # so that a live view shows the latest round

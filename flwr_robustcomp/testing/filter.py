@@ -23,13 +23,13 @@ _exponents = st.integers(-30, 60)
 
 
 def _rows(filter_: Filter, more: int, d: int, seed: int) -> Matrix:
-    """Return Gaussian test vectors of length d as rows: the fewest that the filter accepts (at least nine), plus ``more``."""
+    """Return a Gaussian test matrix with d columns and max(9, the filter's minimum number of vectors) + ``more`` rows."""
     trim = filter_.trim if isinstance(filter_.trim, int) else 1
     return rng(seed).standard_normal((max(9, filter_.least(trim)) + more, d))
 
 
 def _shares(filter_: Filter, rows: Matrix) -> Matrix:
-    """Return the weight that the filter gives each row. A filter that needs a trusted update gets the rows' mean as that."""
+    """Return the weight that the filter gives each row. The rows' mean serves as the trusted update, if the filter uses one."""
     return chain([filter_], Vectors.of_rows(rows, root=rows.mean(axis=0)))
 
 

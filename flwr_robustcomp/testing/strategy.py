@@ -30,14 +30,14 @@ __all__ = ["STRATEGY_PROMISES", "check_strategy"]
 
 _D = 60
 _FAR = 100.0
-"""Under attack, a model step may be at most this many times as long as the longest honest update (as in `filters.Length`)."""
+"""The attack check fails if a strategy's model step is more than this many times as long as the longest honest update."""
 
 Played = tuple[Round, dict[str, Tensor]]
 """The arguments of one call to a strategy's `aggregate`: the round, and the state from the previous round."""
 
 
 def _client(strategy: CompressedStrategy, seed: int, attackers: int, factor: float) -> ClientApp:
-    """Return an app whose clients send a common vector plus noise; the first ``attackers`` multiply theirs by ``-factor``."""
+    """Return a test app whose updates are a shared vector plus noise. The first ``attackers`` nodes scale by ``-factor``."""
     app = ClientApp(
         mods=[CompressionMod(strategy.packing, error_feedback=False, reply="update", report_norm=strategy.receiver.norm_order)]
     )

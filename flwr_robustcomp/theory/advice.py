@@ -19,7 +19,7 @@ from flwr_robustcomp.theory.lag import lag_factor
 __all__ = ["Advice", "Down", "Remedy", "advise", "gaussian_delta"]
 
 Remedy = Literal["error feedback", "unbiased compressor"]
-"""A recommended configuration change, after which adding nodes lowers the aggregate's compression error."""
+"""Advice for a biased compressor: what to switch to, so that adding nodes lowers the aggregate's compression error."""
 
 _LARGEST_DIMENSION = 10**8
 _MAX_NODES = 10**9
@@ -173,11 +173,11 @@ def advise(
 
 
 def _remedy(compressor: Compressor, deltas: tuple[float | None, float], nodes: int, byzantine: int, trim: int) -> Remedy | None:
-    """Return what to change so that more nodes lower the compression error; None if the compressor is unbiased or lossless.
+    """Return the recommended cure for a compressor's bias; None if the compressor is unbiased or lossless.
 
-    A biased compressor leaves the error (1 - delta)/n of the paper's equation (5). ``deltas`` are its guaranteed and its
-    typical contraction factor. Advise error feedback if it provably converges with either; else an unbiased compressor,
-    which needs no state.
+    Bias leaves an error that more nodes do not lower: (1 - delta)/n in the paper's equation (5). The cure is error feedback if
+    that provably converges at either of ``deltas``, the guaranteed and the typical contraction factor. Otherwise it is an
+    unbiased compressor, which needs no state.
     """
     if compressor.unbiased or deltas[0] == 1:
         return None

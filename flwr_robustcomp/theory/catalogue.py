@@ -121,7 +121,7 @@ def subset_and_values(compressor: Compressor, payload: Payload) -> float:
 
 
 def whole_body(compressor: Compressor, payload: Payload) -> float:
-    """Return the size of the payload's body in bits: the entropy estimate for encodings without redundancy."""
+    """Return a payload's size in bits without its header. This is the entropy estimate for encodings with no redundancy."""
     return 8.0 * len(payload.body)
 
 

@@ -37,7 +37,7 @@ class Cost:
 
     @property
     def worth_sending(self) -> int:
-        """The most missed rounds for which sending the compressed model differences is cheaper than sending the dense model."""
+        """The most rounds a node can miss and still catch up more cheaply by compressed differences than by the dense model."""
         return (self.dense - 1) // self.packed
 
 

@@ -53,7 +53,7 @@ class Coverage:
         return list(self.needed.values())[-1]
 
     def would_be(self, delta: float) -> bool:
-        """Whether the theorem would apply to a run in which every update has the measured contraction factor ``delta``."""
+        """Whether the checked convergence theorem would apply if every update had the measured contraction factor ``delta``."""
         return not self.obstacles and delta > self.measured
 
 
@@ -131,7 +131,7 @@ def cover(
 def delta_to_measure(
     alpha: float, beta: float, *, theorem: Theorem = 2, projects: bool = False, error_feedback: bool = False
 ) -> float:
-    """Return the contraction factor that every update of a run must exceed, as measured, for a convergence theorem to apply.
+    """Return the threshold that every update's measured contraction factor must exceed for a convergence theorem to apply.
 
     ``alpha`` and ``beta`` are the shares of Byzantine and of trimmed nodes, 0 <= alpha <= beta < 1/2. ``projects`` says whether
     the compressor is an orthogonal projection, and ``error_feedback`` whether clients keep residuals.

@@ -71,8 +71,8 @@ class ErrorFeedback:
     def remark_9(self) -> float:
         """The step size of the paper's remark 9, 1 / (L_F sqrt(T + 1)), which gives "compression for free".
 
-        The bound's compression term then falls like 1/T, and its descent term like 1/sqrt(T). But this step slows the descent
-        term: without compression, gamma = 1 / (2 L_F) achieves 1/T.
+        Over T rounds, the convergence bound's compression term then falls like 1/T, faster than its descent term, 1/sqrt(T).
+        The price is slower descent: without compression, the step size 1 / (2 L_F) achieves 1/T. L_F is the smoothness.
         """
         return 1 / (self.smoothness * math.sqrt(self.rounds + 1))
 
@@ -88,7 +88,7 @@ class ErrorFeedback:
 
     @property
     def remark_10_asymptotic(self) -> float:
-        """A closed-form approximation of the optimal step size for many rounds or strong compression; infinite if delta = 1."""
+        """The approximately optimal step size for many rounds or strong compression, in closed form; infinite if lossless."""
         if self._compression == 0:
             return math.inf
         return math.cbrt(self._descent / (2 * self._compression)) / self.smoothness

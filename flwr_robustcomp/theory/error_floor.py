@@ -177,9 +177,9 @@ def convergence_bound(
 def _deviation(dimension: int, points: float, lipschitz: float, diameter: float | None, directional: bool) -> float:
     """Return a high-probability bound on the sampling error (l2 norm) of a gradient averaged over ``points`` samples.
 
-    The unit is v, the gradients' sub-exponential scale. The bound holds on a finite cover of the parameter space. It assumes
-    an error of at most t = v max(a, sqrt(a)) per coordinate, or per direction of a net if ``directional``. This t makes the
-    tail bound's min(t / v, t^2 / v^2) equal to a. `epsilon_1` defines a and the other parameters.
+    The result is in units of v, the gradients' sub-exponential scale, and holds on a finite cover of the parameter space. It
+    allows the error t = v max(a, sqrt(a)) per coordinate (per direction if ``directional``), which solves min(t / v, t^2 / v^2)
+    = a in the tail bound. See `epsilon_1` for the exponent a and the other parameters.
     """
     if directional:
         require(diameter is not None, "diameter", diameter, "a number where directional: the paper prints no such form")

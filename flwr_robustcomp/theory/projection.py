@@ -125,7 +125,7 @@ class ProjectedDescent:
 
     @property
     def largest_step(self) -> float:
-        """The step size below which the convergence bound holds: 2 eta / smoothness, with eta from `progress`."""
+        """The step size below which the convergence bound holds: 2 / smoothness times the descent coefficient (`progress`)."""
         return 2 * self._eta / self.smoothness
 
     def bound(self, step_size: float) -> float:
@@ -144,7 +144,7 @@ class ProjectedDescent:
 
 
 def largest_gradient(a: float, b: float, e: float) -> float:
-    """Solve a D^2 - b D - e <= 0 for the largest gradient norm D, and return D^2; infinite if rounding has made a <= 0."""
+    """Return the square of the largest gradient norm D with a D^2 - b D - e <= 0; infinite if a is not positive."""
     return ((b + math.sqrt(b**2 + 4 * a * e)) / (2 * a)) ** 2 if a > 0 else math.inf
 
 

@@ -36,7 +36,7 @@ def feedback_contraction(delta: float, alpha: float, beta: float, *, projects: b
 
 
 def delta_for_feedback(alpha: float, beta: float, *, projects: bool = False, drawn: bool = False) -> float:
-    """Return the contraction factor above which error feedback with norm trimming provably converges; infinite if none does.
+    """Return the contraction factor above which error feedback with norm trimming provably converges; infinite if impossible.
 
     ``alpha`` and ``beta`` are the Byzantine and trimmed shares, and ``drawn`` means that the factor holds only in expectation.
     The result is 1 - (1 - z)^2 if the compressor ``projects`` orthogonally, else 4 z / (1 + z)^2. Here z < 1 bounds the
@@ -170,7 +170,7 @@ class TrimmedErrorFeedback:
 
 
 def _diverted(alpha: float, beta: float, drawn: bool) -> float:
-    """Return how far the mean after norm trimming can be from the honest mean, in units of an honest vector's norm (z).
+    """Return a bound on the distance from the norm-trimmed mean to the honest mean, relative to the honest vectors' norm.
 
     ``alpha`` and ``beta`` are the Byzantine and trimmed shares; ``drawn`` asks for the bound in expectation over random draws.
     """

@@ -19,7 +19,9 @@ __all__ = ["ByzEF21BC", "FeedbackBothWays"]
 
 @dataclass(frozen=True, kw_only=True)
 class FeedbackBothWays:
-    """Convergence bound for honest nodes and one step per round: error feedback uplink, compressed differences downlink.
+    """Convergence bound for error feedback on the uplink and compressed model differences on the downlink.
+
+    All nodes are honest, and take one gradient step per round.
 
     Parameters
     ----------

@@ -1,4 +1,4 @@
-"""Convergence bound for DeMoA, in which the server aggregates the stored momenta of absent nodes too."""
+"""Convergence bound for DeMoA: the server stores a momentum per node, and aggregates all of them, even if nodes are absent."""
 
 from __future__ import annotations
 
@@ -185,7 +185,7 @@ class DeMoA:
 
     @property
     def _lag(self) -> float:
-        """The factor (Theta in the theorem) by which stale momenta lag behind the gradients; it limits the step size."""
+        """The effective staleness of the nodes' stored momenta, in model steps (the theorem's Theta)."""
         return (1 + self.robustness) * lag_factor(self._delta) * self.mean_smoothness / self.smoothness
 
     @property
@@ -194,6 +194,6 @@ class DeMoA:
 
     @property
     def _error(self) -> float:
-        """The part of the gradient error that heterogeneity and noise cause, and that more rounds do not reduce."""
+        """The aggregate's absolute gradient error from data heterogeneity and gradient noise. More rounds do not reduce it."""
         noisy = (self.robustness + 1 / math.sqrt(self.honest)) * self.noise * math.sqrt((1 + self.omega) * self._left)
         return (self.robustness + self._kappa) * self.dissimilarity + noisy

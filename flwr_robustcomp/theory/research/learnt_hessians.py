@@ -79,7 +79,7 @@ class LearntHessians:
 
     @property
     def halves(self) -> bool:
-        """Whether the initial model is close enough to the minimum for the distance to halve, at least, in every round."""
+        """Whether the initial model is so near the minimum that every round provably at least halves the distance to it."""
         s = math.sqrt(1 - self.delta)
         most = max(self.unknown, 1.5 * self.roughness * self.distance * (1 + s) / self.delta)
         return self._factor(most, self.distance) <= 0.5

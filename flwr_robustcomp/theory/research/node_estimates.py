@@ -147,13 +147,16 @@ class ByzDM21:
 
     @property
     def _lag(self) -> float:
-        """The factor (Theta in the theorem) by which momentum and compression delay the gradients; it limits the step size."""
+        """The gradients' effective staleness from momentum and compression, in model steps (the theorem's Theta)."""
         behind = (2 if self.double else 1) * self.beta / (1 - self.beta)
         return behind + (1 + self.robustness) * lag_factor(self.delta) * self.mean_smoothness / self.smoothness
 
     @property
     def _shares(self) -> tuple[float, float, float]:
-        """Three multipliers of the gradient noise's variance: for a momentum, its change per round, and the first gradient."""
+        """Three factors by which momentum scales the variance of the gradient noise (the theorem's V, W and V_0).
+
+        They are for the momentum itself, for its change per round, and for the first gradient's noise summed over all rounds.
+        """
         q, h, grown = self.beta, 1 - self.beta, 1 + self.beta
         if not self.double:
             return h / grown, 2 * h**2 / grown, 1 / (h * grown)

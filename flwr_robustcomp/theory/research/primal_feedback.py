@@ -177,13 +177,13 @@ def sampling_noise(nodes: int, sampled: int, dissimilarity: float) -> float:
 
 
 def check_mean_smoothness(smoothness: float, mean_smoothness: float) -> None:
-    """Raise `ConfigurationError` if the nodes' root-mean-square smoothness constant is below that of their mean loss."""
+    """Raise `ConfigurationError` if ``mean_smoothness`` (RMS over local losses) is below the global loss's ``smoothness``."""
     least = f"at least L_F = {smoothness:g}: the mean of nodes is no rougher than they are"
     require(mean_smoothness >= smoothness, "mean_smoothness", mean_smoothness, least)
 
 
 def largest_fraction(lag: float, kappa: float) -> float:
-    """Return the largest step size x, in units of 1 / smoothness: the root in (0, 1] of kappa^2 + (lag x)^2 / (1 - x) = 1.
+    """Return the step size limit x of a convergence bound, times the smoothness. It solves kappa^2 + (lag x)^2 / (1 - x) = 1.
 
     ``lag`` is the gradients' staleness in model steps, and ``kappa`` the aggregate's error relative to the true gradient.
     """
@@ -204,7 +204,7 @@ def bound_of_descent(lag: float, x: float, kappa: float, c: float, budget: float
 
 
 def largest_root(q: float, c: float, budget: float) -> float:
-    """Solve D^2 - (q D + c)^2 <= budget for the largest D, with q in [0, 1); infinite if rounding makes q = 1."""
+    """Return the largest D with D^2 - (q D + c)^2 <= budget, for q in [0, 1); infinite if q has been rounded up to 1."""
     if 1 - q**2 <= 0:
         return math.inf
     return (q * c + math.sqrt(c**2 + (1 - q**2) * budget)) / (1 - q**2)

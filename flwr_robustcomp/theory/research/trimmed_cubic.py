@@ -113,11 +113,11 @@ class TrimmedCubic:
 
     @property
     def floor(self) -> float:
-        """A round provably lowers the loss if its exact cubic Newton step is longer than this; infinite if none suffices."""
+        """The norm that the exact cubic Newton step must exceed for a round to provably lower the loss; possibly infinite."""
         return 6 * self.smoothness * self.kappa**2 / self._cubic if self._cubic > 0 else math.inf
 
     def fall(self, length: float) -> float:
-        """Return the guaranteed loss decrease in a round whose exact cubic step has this length; negative for short steps."""
+        """Return a lower bound, possibly negative, on a round's loss decrease if its exact cubic Newton step has this norm."""
         require(length >= 0, "length", length, "at least 0")
         return (self._cubic * length / 12 - self.smoothness * self.kappa**2 / 2) * length**2
 

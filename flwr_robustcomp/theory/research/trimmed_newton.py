@@ -133,7 +133,7 @@ class TrimmedNewton:
 
     @property
     def best_step(self) -> float:
-        """The step size with the fastest guaranteed local convergence without damping; 1 if no step size makes progress."""
+        """The step size with the best local convergence rate if the Hessians are undamped; 1 if none guarantees progress."""
         share = self.alpha / (1 - self.beta)
         ratio = share / (1 - share)
         if not self.projects or ratio >= self.delta:
@@ -153,7 +153,7 @@ class TrimmedNewton:
 
     @property
     def _terms(self) -> tuple[float, float, float]:
-        """The coefficients (a, b, c) of the bound a + b r + c r^2 on the next distance to the minimum, given the current r."""
+        """The coefficients (a, b, c) such that a round from distance r to the minimum ends within distance a + b r + c r^2."""
         s, kept, stiff = math.sqrt(1 - self.delta), 1 - self.beta, self.curvature + self.damping
         share = self.alpha / kept
         y = self.step_size * (1 - share)

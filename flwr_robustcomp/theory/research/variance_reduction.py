@@ -141,7 +141,7 @@ class ByzDashaPage:
 
     @property
     def _lag(self) -> float:
-        """The factor (Theta in the theorem) by which the gradient estimates lag behind the model; it limits the step size."""
+        """The effective staleness of the server's gradient estimates, in model steps (the theorem's Theta)."""
         p, rough = self.probability, self.batch_smoothness
         changing = self.mean_smoothness + rough * math.sqrt(2 * (1 - p))
         behind = rough * math.sqrt((1 - p) / p) + math.sqrt(self.omega) * self._memory * changing
