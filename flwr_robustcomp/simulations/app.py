@@ -45,7 +45,7 @@ CLIENT_APP = "flwr_robustcomp.simulations.app:client_app"
 
 
 def _scenario_mods(message: Message, context: Context, call_next: ClientAppCallable) -> Message:
-    """Run ``call_next`` inside the client mods of the simulation that the run config describes, the first mod outermost."""
+    """Call ``call_next`` through the client mods of the scenario in the run config. The first mod is the outermost."""
     for mod in reversed(setup_of(context.run_config).mods):
         call_next = functools.partial(_call_mod, mod, call_next)
     return call_next(message, context)

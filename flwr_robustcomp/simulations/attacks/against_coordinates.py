@@ -109,7 +109,7 @@ class MostAgreedSignFlip(Collusion):
         require(0 < self.share <= 1, "share", self.share, "in (0, 1]")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return the colluders' updates, shape (b, d), opposing the most agreed honest signs, and ``state`` unchanged."""
+        """Oppose the honest signs where they agree most; return the b colluders' updates, (b, d), and ``state`` unchanged."""
         votes = torch.sign(seen.honest).sum(dim=0)  # (d,)
         by_size = torch.argsort(seen.mean.abs(), descending=True, stable=True)
         order = by_size[torch.argsort(votes[by_size].abs(), descending=True, stable=True)]

@@ -108,7 +108,7 @@ def longest(direction: Tensor, norm: Callable[[Tensor], float], limit: float) ->
 
 
 _TURNED = 2.0**20
-"""Cap on the weight of the bias that the attack `ClipAware` adds to a unit-norm update; more would round the update away."""
+"""The largest bias that the attack `ClipAware` adds to a unit-norm update. With more, the update is lost to rounding."""
 
 
 @dataclass(frozen=True)
@@ -140,7 +140,7 @@ class ClipAware(Unseen):
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
         """Return the colluders' updates, shape (b, d), tilted against the honest mean and just short enough to escape clipping.
 
-        Also return the next state: the largest tilt that passed the server's filters. The next round's search starts there.
+        Also return the next state: the largest bias scale that passed the server's filters, where the next search starts.
         """
         u = against(seen)
         if not u.any():
@@ -203,9 +203,9 @@ class Spike(Collusion):
         require(self.coordinates >= 1, "coordinates", self.coordinates, "at least 1")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return each colluder's sparse update against the honest mean, shape (b, d), and ``state`` unchanged.
+        """Return the colluders' sparse updates, shape (b, d), and ``state`` unchanged.
 
-        The rows are equal, except in scale under a randomised compressor.
+        They oppose the honest mean in its largest coordinates. The rows are equal, up to scale if the compressor is randomised.
         """
         mean = seen.mean
         chosen = torch.argsort(mean.abs(), descending=True, stable=True)[: self.coordinates]

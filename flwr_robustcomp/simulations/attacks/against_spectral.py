@@ -136,7 +136,7 @@ class Spread(Collusion):
         check_filter(self.slack, self.trim)
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return the colluders' updates, shape (b, d), and the next state: the largest bias scale that the filter misses.
+        """Return the colluders' updates, (b, d), and as next state the largest bias scale that passes a spectral filter.
 
         The colluders form groups, and each group opposes the honest mean on a separate set of coordinates.
         """
@@ -182,7 +182,10 @@ class Decoys(Collusion):
         check_filter(self.slack, self.trim)
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return the colluders' updates, (b, d), half copied from honest nodes and half biased, and the bias scale as state."""
+        """Return the colluders' updates, shape (b, d), and the scale of their bias as the next state.
+
+        Half are copies of honest updates, to distract a spectral filter. The others carry a bias against the honest mean.
+        """
         decoys = seen.byzantine // 2
         groups = max(1, min(self.groups, decoys, len(seen.honest)))
         repeated = torch.from_numpy(seen.rng.permutation(len(seen.honest))[:groups])
@@ -284,7 +287,7 @@ class ClusterMimic(Unseen):
         require(0 < self.share <= 1, "share", self.share, "in (0, 1]")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return biased copies of the largest honest cluster's updates, shape (b, d), and the bias scale as the next state."""
+        """Copy the largest cluster of honest updates and add a bias; return the copies, (b, d), and the bias scale as state."""
         members = largest_cluster(seen.honest)
         copies = seen.honest[members[torch.arange(seen.byzantine) % len(members)]]  # (b, d)
         direction = -seen.mean * thin_coordinates(seen.honest, members, self.share)
@@ -295,7 +298,7 @@ class ClusterMimic(Unseen):
 
 
 def largest_cluster(honest: Tensor) -> Tensor:
-    """Return the ascending row indices of the largest cluster by cosine similarity in ``honest``, shape (h, d)."""
+    """Return the sorted indices of the biggest group of rows in ``honest``, (h, d), that point in a similar direction."""
     lengths = torch.linalg.vector_norm(honest, dim=1, keepdim=True)
     units = honest / torch.where(lengths > 0, lengths, 1.0)  # (h, d)
     cosines = units @ units.T  # (h, h)

@@ -54,10 +54,7 @@ class KnownRound:
     liars: dict[int, int] = field(default_factory=dict)
 
     def of(self, *, lying: bool) -> list[tuple[Sent, Form]]:
-        """Return the Byzantine replies if ``lying``, else the honest ones, as (reply, model and settings that decode it).
-
-        They are sorted by node id.
-        """
+        """Return (reply, decoding settings) for each Byzantine node if ``lying``, else each honest one, sorted by node id."""
         return [self.read[node] for node in sorted(self.read) if (node in self.liars) == lying]
 
 
@@ -259,7 +256,10 @@ class ColludingGrid(PassingGrid):
         return models[0] if len(models) == 1 else None
 
     def _write(self, known: KnownRound, fresh: set[int]) -> None:
-        """Run the attack on the replies in ``known``, and overwrite the Byzantine ones that just arrived (ids in ``fresh``)."""
+        """Craft an attack from the round's replies so far (``known``), and write it into the new Byzantine replies.
+
+        ``fresh`` holds the ids of the nodes whose replies have just arrived.
+        """
         honest = [sent for sent, _ in known.of(lying=False)]
         byzantine = [sent for sent, _ in known.of(lying=True)]
         form = known.of(lying=True)[0][1]  # any form will do: norms do not depend on the model

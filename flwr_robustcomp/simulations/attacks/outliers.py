@@ -91,7 +91,7 @@ class RodWithResiduals(Collusion):
         require(self.rungs >= 1, "rungs", self.rungs, "at least 1")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return the colluders' updates plus a bias, shape (b, d), enormous in the first few rows, and ``state`` unchanged."""
+        """Return the colluders' biased updates, (b, d), and ``state`` unchanged. The first few rows get an enormous bias."""
         n, dtype = honest_length(seen), seen.honest.dtype
         k = max(1, min(self.rungs, seen.byzantine // 2))
         scales = [self.length ** (1 - j / k) * self.push ** (j / k) for j in range(k)] + [self.push] * (seen.byzantine - k)
@@ -173,7 +173,7 @@ class Swamp(Collusion):
         require(0 < self.share < 1, "share", self.share, "in (0, 1)")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return the colluders' updates, (b, d): some are long noise, the rest oppose the honest mean. ``state`` is kept."""
+        """Return the colluders' updates, (b, d), and ``state`` unchanged. Some are large noise, the rest oppose the mean."""
         noisy = math.floor(self.share * seen.byzantine)
         length = carried(self.length * honest_length(seen), seen.honest.dtype)
         others = seen.byzantine - noisy

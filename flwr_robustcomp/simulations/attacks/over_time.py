@@ -111,7 +111,7 @@ class SlowDrift(Collusion):
         require(self.rounds >= 1, "rounds", self.rounds, "at least 1")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return the colluders' updates plus a growing bias, shape (b, d), and the state: (rounds of growth, direction)."""
+        """Return the colluders' updates plus a growing bias, (b, d), and the state: (ramp-up rounds done, bias direction)."""
         past, u = (0, None) if state is None else state
         if u is None or u.shape != seen.mean.shape:
             u = against(seen)
@@ -276,7 +276,7 @@ class ResidualPumping(Unseen):
 
 
 def _release(seen: Seen, part: Tensor, chain: list[Filter]) -> Tensor:
-    """Scale down the bias vector ``part`` until colluders can add it to their updates and pass the filters in ``chain``."""
+    """Return the bias vector ``part``, shrunk until colluders can add it to their updates and pass the filters in ``chain``."""
     _, scale = largest_unseen(seen, lambda s: seen.own + s * part, chain, 1.0, most=1.0)
     return scale * part
 

@@ -159,7 +159,7 @@ class MinSum(_Perturbed):
 
 
 def _perturbation(seen: Seen, direction: Direction) -> Tensor:
-    """Return the perturbation vector of min-max and min-sum, shape (d,)."""
+    """Return the vector, shape (d,), along which the min-max and min-sum attacks shift the honest mean."""
     if direction == "std":
         return -seen.spread
     mean = seen.mean

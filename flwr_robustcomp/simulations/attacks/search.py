@@ -80,7 +80,7 @@ def orthonormal(seen: Seen, count: int) -> Tensor:
 
 
 CHAIN = "length+loose-clipping+directions+spectral"
-"""The server's filters that adaptive attacks assume by default, in order. Each can be simulated from the Gram matrix alone."""
+"""The filters that adaptive attacks assume the server runs by default, in order. Each needs only the updates' Gram matrix."""
 
 LENGTH_SCREEN = 5.0
 """Attacks assume that the server's ``length`` filter drops updates longer than this multiple of the median norm."""
@@ -119,7 +119,7 @@ class Unseen(Collusion):
 
 
 def believed_trim(seen: Seen, trim: int | None) -> int:
-    """Return how many updates attackers expect to be dropped: ``trim``, else the server's setting, else one per colluder."""
+    """Return how many updates attackers assume are dropped: ``trim``, else the server's setting, else the attacker count."""
     known = seen.trim if trim is None else trim
     return seen.byzantine if known is None else known
 
@@ -147,9 +147,8 @@ def largest_unseen(
     in order on the decoded honest updates plus the crafted rows ``looked_at``. The search begins at ``start``, or 1, and never
     exceeds ``most``. The scale is 0 if nothing passes, or if the filters have too few updates to run.
 
-    Clipping is tolerated: a colluder passes if its aggregation weight is no lower than with only the non-dropping filters, or
-    than 1 / m for m updates if there are none. Passing need not be monotonic: the result passes, and the next doubling of the
-    scale failed or exceeded ``most``.
+    Being clipped counts as passing: a colluder fails only if its aggregation weight is below what clipping alone leaves it (1 /
+    m for m updates without clipping). The maximum may be local: twice the scale failed or exceeded ``most``.
     """
     honest = seen.honest
     honest_gram = (honest @ honest.T).double().numpy()  # (h, h)

@@ -49,7 +49,7 @@ class Form:
     liar: bool
 
     def sorted_by(self, x: Tensor, sent: Sent, payloads: Sequence[Payload]) -> float:
-        """Return the norm that the server would rank the reply ``sent`` by, if it held x compressed to ``payloads``."""
+        """Return the norm that the server would use for trimming if the reply ``sent`` held x, compressed to ``payloads``."""
         if not payloads:
             return vector_norm(x, self.norm_order)
         if sent.base is not None:
@@ -104,10 +104,10 @@ class Sent:
     named: Estimate | None = None
 
     def on_estimate(self, base: Tensor | None, named: Estimate | None, order: float) -> Self:
-        """Return a copy with the full update under EF21, where a node sends only the difference from the server's estimate.
+        """Return a copy of this reply that holds the node's full update, rather than its EF21 difference.
 
-        ``base``, shape (d,), is that estimate and ``named`` its identifier; if either is None, nothing changes. ``base`` is
-        added to the update if the reply carries that identifier. The update's lp norm is recomputed with p = ``order``.
+        Under EF21 a node sends its update minus the server's estimate ``base``, shape (d,). That is added back if the reply
+        cites the estimate's id, ``named``. The ``order``-norm is recomputed. If ``base`` or ``named`` is None, return self.
         """
         if base is None or named is None:
             return self
@@ -134,7 +134,7 @@ class Sent:
         return self.unpacked(self.compress(x, rng)).to(x.dtype) if self.packed else x
 
     def unpacked(self, payloads: Sequence[Payload]) -> Tensor:
-        """Decompress ``payloads`` with this reply's compressors into one vector, shape (d,), plus any EF21 estimate."""
+        """Decompress ``payloads`` into a flat update, (d,). Under EF21, add the server's estimate of the node's update."""
         parts = [compressor.decompress(payload).reshape(-1) for compressor, payload in self.fresh(payloads)]
         x = torch.cat([part.to(self.x.dtype) for part in parts])
         return x if self.base is None else x + self.base

@@ -70,7 +70,7 @@ class WeightAware(Unseen):
         return best, state
 
     def _coefficients(self, seen: Seen, gram: Matrix, weights: Weights) -> Matrix:
-        """Simulate the server's filters and weighted mean on the updates' Gram matrix; return each update's weight, (m,)."""
+        """Return each update's weight in the aggregate, shape (m,), by simulating the server's filters and weighted mean."""
         unequal = weights.trusted.any() or np.ptp(weights.shares) > 0
         beside = Beside(weights=weights if unequal else None, dimension=seen.honest.shape[1])
         vectors, filters = Vectors.of_gram(gram, beside), self.chain(seen)

@@ -211,7 +211,7 @@ def _gradients(
     server_round: int,
     rows: Tensor,
 ) -> None:
-    """Write the flattened gradients of the k nodes ``partitions`` into ``rows``, shape (k, d), under any label attack."""
+    """Write the flat gradients of the k nodes in ``partitions`` into ``rows``, (k, d). Attackers may use poisoned labels."""
     problem = setup.problem
     relabels = [_relabel(mods.attack, setup.scenario.seed, partition, server_round) for partition in partitions]
     minibatches = draws_minibatches(problem)
@@ -235,7 +235,7 @@ def _metrics(num_examples: int) -> MetricRecord:
 
 
 def _mods(setup: Setup) -> _Mods | None:
-    """Return the scenario's client mods for batched training; None if it cannot apply them, as with one after compression."""
+    """Return the scenario's client mods for training many nodes in one batch; None if any mod does not support batching."""
     momentum = next((mod for mod in setup.mods if isinstance(mod, ClientMomentum)), None)
     privacy = next((mod for mod in setup.mods if isinstance(mod, LocalPrivacy)), None)
     match [mod for mod in setup.mods if mod is not momentum and mod is not privacy]:

@@ -48,7 +48,7 @@ class ClockedGrid(PassingGrid):
         return [self._due.pop(key)[1] for key in message_ids if self._due[key][0] <= self._now]
 
     def wait_for_any(self, message_ids: Iterable[str], timeout: float | None) -> bool:
-        """Advance the virtual clock to the next reply to these messages, by at most ``timeout``; always return True."""
+        """Advance the virtual clock until one of these messages is answered or ``timeout`` has passed; always return True."""
         end = math.inf if timeout is None else self._now + timeout
         self._now = max(self._now, min([end, *(self._due[key][0] for key in message_ids)]))
         return True

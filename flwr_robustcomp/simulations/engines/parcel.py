@@ -17,7 +17,7 @@ _APART_BYTES = 65536
 """Arrays of at least this many bytes are sent outside the pickle. Only messages with such Arrays use Ray's object store."""
 
 Parcel = tuple[bytes, list[int], list[npt.NDArray[np.uint8]]]
-"""A serialised value: (pickle, index into the buffers for each large Array left out of the pickle, distinct buffers)."""
+"""A value serialised for Ray: (pickle without its large Arrays, each such Array's buffer index, the distinct buffers)."""
 
 
 def seal(value: Any) -> Parcel:

@@ -88,7 +88,7 @@ class NodeShard:
         return [replies[id(message)] for message in messages]
 
     def _batch(self, batch: Batch, messages: Sequence[Message]) -> list[Message] | None:
-        """Compute the replies to all ``messages`` in one call of ``batch``; None if it declines or raises."""
+        """Return the replies to all ``messages`` from one call of ``batch``; None if that call returns None or raises."""
         try:
             return batch(messages, [self._contexts[m.metadata.dst_node_id] for m in messages])
         except Exception:  # noqa: BLE001 (the retry node by node gives each fault its error reply)

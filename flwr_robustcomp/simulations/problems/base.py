@@ -40,7 +40,7 @@ def true_labels(labels: Tensor, num_classes: int) -> Tensor:
 
 
 def stamped(images: Tensor, relabel: Relabel) -> Tensor:
-    """Return the images with a backdoor trigger added if the label function ``relabel`` is a backdoor attack's, else as is."""
+    """If the label function ``relabel`` is a backdoor attack, return the images with its trigger; otherwise unchanged."""
     return relabel.stamp(images) if isinstance(relabel, Poison) else images
 
 
@@ -126,7 +126,7 @@ class StampedProblem(Protocol):
     """An image problem that supports backdoor attacks: it adds a trigger to attackers' images, and measures their success."""
 
     def backdoor(self, model: dict[str, Tensor], size: int, target: int) -> float:
-        """Return the share of non-``target`` test images classified as ``target`` after adding a trigger of width ``size``."""
+        """Add a backdoor trigger of width ``size`` to non-``target`` test images; return the share classified as ``target``."""
 
 
 @runtime_checkable

@@ -175,7 +175,7 @@ class Classification:
     def gradient(self, partition: int, model: dict[str, Tensor], relabel: Relabel) -> dict[str, Tensor]:
         """Return the gradient of the node's mean cross-entropy by array name. ``relabel`` may poison the labels.
 
-        Buffers have no gradient. A buffer that will be compressed gets its old minus its new value; any other, its new value.
+        For buffers, which have no gradient, the entry is old minus new value if sent compressed, and otherwise the new value.
         """
         with seeded_torch(self._seed, "gradient", partition=partition):
             return self._gradient(model, *self._own(partition, relabel))
@@ -265,7 +265,7 @@ class Classification:
 
     @torch.no_grad()
     def backdoor(self, model: dict[str, Tensor], size: int, target: int) -> float:
-        """Return the share of non-``target`` test images classified as ``target`` after adding a trigger of width ``size``."""
+        """Add a backdoor trigger of width ``size`` to non-``target`` test images; return the share classified as ``target``."""
         _, test = self._evaluated
         others = test.take((test.labels != target).nonzero().flatten())
         placed = self._placed(model)

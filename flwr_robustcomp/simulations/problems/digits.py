@@ -101,7 +101,7 @@ class Digits(FullBatch):
 
     @torch.no_grad()
     def backdoor(self, model: dict[str, Tensor], size: int, target: int) -> float:
-        """Return the share of non-``target`` test images classified as ``target`` after adding a trigger of width ``size``."""
+        """Add a backdoor trigger of width ``size`` to non-``target`` test images; return the share classified as ``target``."""
         images, labels = self._test
         marked = with_trigger(images[labels != target], size)
         return float((_forward(model, marked).argmax(dim=1) == target).double().mean())

@@ -104,7 +104,7 @@ def partition(labels: npt.NDArray[np.int64], nodes: int, seed: int, spec: Partit
 
 
 def _log_normal(order: _Integers, nodes: int, sigma: float, rng: np.random.Generator) -> list[_Integers]:
-    """Split the shuffled example indices ``order`` among the nodes: one each, and the rest in log-normal proportions."""
+    """Split the shuffled example indices ``order`` among the nodes, in log-normal proportions but at least one per node."""
     draws = rng.standard_normal(nodes)
     cumulative = np.exp(sigma * (draws - draws.max())).cumsum()
     cuts = np.rint(cumulative[:-1] / cumulative[-1] * (len(order) - nodes)).astype(np.int64) + np.arange(1, nodes)

@@ -80,7 +80,7 @@ class SecondOrder(ABC):
         return self._replied(model, self.gradient(partition, model, relabel)["w"], lambda: self.hessian(partition, model))
 
     def train_root(self, samples: int, model: dict[str, Tensor], round_: int, epochs: int = 1) -> dict[str, Tensor]:
-        """Return what `train` would for a node that held the server's ``samples`` clean examples; ``epochs`` is ignored."""
+        """Train like a node on the server's ``samples`` clean examples; return the reply's arrays. ``epochs`` is ignored."""
         _, gradient, hessian = self.at_root(samples, model)
         return self._replied(model, gradient, lambda: hessian)
 

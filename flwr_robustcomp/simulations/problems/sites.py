@@ -29,7 +29,7 @@ _MAX_CATEGORIES = 100
 """The most distinct values allowed in a text column. More suggest ids or free text, which are too large to one-hot encode."""
 
 _FEWEST = 5
-"""A non-numeric value in a column of numbers needs at least this many rows to count as a category instead of a typo."""
+"""In a mostly numeric CSV column, a text value must occur in this many rows to count as a category rather than a typo."""
 
 _MANY = 20
 """The number of distinct values above which a column no longer looks categorical."""
@@ -66,7 +66,7 @@ class Sites:
     shares: list[_Integers]
 
     def check_count(self, nodes: int) -> None:
-        """Raise unless there is one node per site. The error lists the smallest sites, which may be typos or rows of totals."""
+        """Raise unless ``nodes`` equals the number of data sites. The error lists the smallest sites, as they may be typos."""
         smallest = sorted(zip(map(len, self.shares), self.names, strict=True))[:3]
         sizes = ", ".join(f"{name!r} {size}" for size, name in smallest)
         allowed = f"{len(self.names)}, the number of sites (fewest training rows: {sizes})"
@@ -142,7 +142,7 @@ def _read(file: Path, modified: int, label: str) -> Table:
 
 
 def _header_is_data(table: Table, label: str) -> bool:
-    """Guess whether a CSV file's first row is data: true if its label, or at least half its values, recur in later rows."""
+    """Guess if a CSV file has no header: the first row's label, or at least half of its values, recur in the same column."""
     again = {name: table.rows[0][index] in table.texts(index)[1:] for index, name in enumerate(table.columns)}
     return again.get(label, False) or 2 * sum(again.values()) >= len(again)
 
@@ -286,7 +286,7 @@ def _categories(cells: Sequence[str]) -> list[str]:
 
 
 def _refuse_free_text(tables: Sequence[Table], features: Sequence[str]) -> None:
-    """Raise `ConfigurationError` if text columns have too many distinct values; it names them and says how to omit them."""
+    """Raise `ConfigurationError`, naming the columns and how to omit them, if text columns have too many distinct values."""
     refused = {}
     for column in features:
         cells = _cells(tables, column)

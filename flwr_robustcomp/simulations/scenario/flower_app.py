@@ -15,7 +15,7 @@ UNCHANGED = "app"
 """The strategy name that runs an app unchanged: with its own strategy, and without the plugin."""
 
 PEER = {"rule": "fed-trimmed-avg"}
-"""Parameters that make the strategy "app" (a user's app without the plugin) aggregate with FedTrimmedAvg, as a baseline."""
+"""Strategy parameters for a baseline run: the user's Flower app without the plugin, but aggregating with FedTrimmedAvg."""
 
 DESCRIBING = ("robustcomp.reply", "robustcomp.uncompressed", "robustcomp.key", "robustcomp.partial")
 """The run config keys that describe the format of a Flower app's replies. They apply to every strategy in a comparison."""

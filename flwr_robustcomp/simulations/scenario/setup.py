@@ -86,7 +86,7 @@ def privacy_mods(scenario: Scenario, reply: Reply) -> list[Mod]:
 
 
 def inner_mods(scenario: Scenario, reply: Reply) -> list[Mod]:
-    """Return the client mods that run before compression and attacks: momentum, PAGE and privacy, outermost first.
+    """Return the innermost client mods, which see an update first: momentum, PAGE and privacy, listed outermost first.
 
     Raises `ConfigurationError` if their settings are incompatible.
     """
@@ -181,7 +181,7 @@ def app_settings(scenario: Scenario) -> RunConfig:
 
 
 def knowledge_of(strategy: CompressedStrategy | Decompressed, nodes: int) -> dict[str, Any]:
-    """Return what the adversary knows of a strategy in rounds of ``nodes`` nodes, as keyword arguments for `ColludingGrid`."""
+    """Return `ColludingGrid` arguments: what attackers know of the server, such as how many of ``nodes`` replies it trims."""
     trim, norm_order = strategy.trimmed_by_norm(nodes) or (None, 2)
     return {
         "trim": trim,
@@ -235,9 +235,9 @@ def make_strategy(scenario: Scenario) -> CompressedStrategy | Decompressed:
 
 
 def _with_roster(scenario: Scenario, strategy: Component) -> tuple[Component, dict[str, Any]]:
-    """Return the strategy's settings without ``roster`` and ``trusted``, and the keyword arguments that replace them.
+    """Return the strategy's settings without ``roster`` and ``trusted``, and the keyword arguments that replace these two.
 
-    With ``roster = true``, these hold a table for the server of each node's true data size, name and trust flag; else {}.
+    If ``roster`` is true, the one argument is a table of each node's true data size, name and trust flag. Else there is none.
     """
     params = strategy.params
     if params.get("roster") is False:
@@ -258,7 +258,7 @@ def _with_roster(scenario: Scenario, strategy: Component) -> tuple[Component, di
 
 
 def _step(scenario: Scenario) -> dict[str, Any]:
-    """Return the strategy's keyword argument for the server optimiser; empty for "plain", every strategy's default."""
+    """Build the server optimiser, and return it as a keyword argument for the strategy; {} for the default, "plain"."""
     if scenario.step == Scenario.model_fields["step"].default:
         return {}
     _check_filtering(scenario, "step", '"plain"', "whose step is its own", scenario.step.name)
@@ -317,7 +317,7 @@ def byzantine_partitions(scenario: Scenario) -> frozenset[int]:
 
 
 def client_mods(scenario: Scenario) -> list[Mod]:
-    """Return every node's mods, outermost first. The threat model decides whether the attack precedes compression."""
+    """Return the mods that all nodes run, outermost first. The threat model puts the attack before or after compression."""
     if scenario.app:
         return _around([] if scenario.strategy.name == UNCHANGED else [configured_mod], scenario, scenario.app.reply)
     reply = make_problem(scenario).reply
@@ -428,7 +428,10 @@ def _check_app(scenario: Scenario, app: FlowerApp) -> None:
 
 
 def _check_transform(attack: UpdateAttack, size: int) -> None:
-    """Raise `ConfigurationError` unless the attack maps a zero update to shape (size,). A run would just lose its replies."""
+    """Try the attack on a zero update, and raise `ConfigurationError` unless it returns shape (size,).
+
+    Without this check, a run would go on and merely lose the attackers' replies.
+    """
     transformed = attack.transform(torch.zeros(size), generator(0, "trial"))
     if not isinstance(transformed, Tensor) or transformed.shape != (size,):
         shape = tuple(transformed.shape) if isinstance(transformed, Tensor) else type(transformed).__name__
@@ -442,7 +445,7 @@ def check_all(scenarios: Iterable[Scenario]) -> None:
 
 
 def _check_data(scenario: Scenario) -> None:
-    """Raise unless the problem has the labels, and for a backdoor the images, that the attack would change."""
+    """Raise `ConfigurationError` for a label attack on a problem without labels, or a backdoor on one without images."""
     attack = _attack_type(scenario.attack)
     if not scenario.byzantine or not issubclass(attack, LabelAttack):
         return

@@ -232,7 +232,7 @@ class Suite(BaseModel):
         return Scenario.parse({"problem": self.base["problem"]} if "problem" in self.base else {}).problem.model_dump()
 
     def _compressors_of(self, strategy: SuiteStrategy) -> Sequence[Component]:
-        """Return the compressors to run a strategy with: the one set for it, else the kind it requires, else all listed."""
+        """Return a strategy's compressors: the one configured for it, else the only kind it supports, else the suite's."""
         if strategy.compressor:
             return [strategy.compressor]
         required = {**OWN_COMPRESSOR, UNCHANGED: "identity"}.get(strategy.name)

@@ -24,7 +24,7 @@ _CONDITIONS = {
     },
     **dict.fromkeys(("ill-conditioned", "logistic-regression", "phase-retrieval"), _SECOND_ORDER),
 }
-"""When a problem's parameters have an effect: {problem: {parameter: (another setting, the values that this must have)}}."""
+"""Problem parameters that only matter in some setups: {problem: {parameter: (controlling parameter, its required values)}}."""
 
 
 def unused_settings(scenarios: Iterable[Scenario]) -> list[str]:
