@@ -236,7 +236,7 @@ class Checkpointed(Strategy):
         evaluate_fn: Callable[[int, ArrayRecord], MetricRecord | None] | None,
         evaluated: bool,
     ) -> Callable[[int, ArrayRecord], MetricRecord | None]:
-        """Wrap ``evaluate_fn`` to also write checkpoints when due. If ``evaluated`` (on resuming), round 0 is skipped."""
+        """Wrap ``evaluate_fn`` to also write checkpoints when due. ``evaluated`` skips the initial evaluation, for resuming."""
 
         def end_round(counted: int, arrays: ArrayRecord) -> MetricRecord | None:
             server_round = self._done + counted

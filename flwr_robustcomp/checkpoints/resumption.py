@@ -41,7 +41,7 @@ class KeepsNodeStates(Protocol):
 
 
 _ALWAYS = (LEDGER_RECORD, "robustcomp.step", "robustcomp.byzfl", CLIP_RECORD, SPENT_RECORD)
-"""Names of the strategy's state records whose absence from a checkpoint is an error, if the strategy has them at all."""
+"""Names of state records that a checkpoint must contain if the resuming strategy uses them. Other records may be missing."""
 
 
 def name_of(strategy: Strategy) -> str:

@@ -48,7 +48,7 @@ class Members:
             raise ValueError("its members must fit into it")
 
     def take(self, name: str) -> bytes:
-        """Return a member's bytes; ValueError if it is missing or was already read."""
+        """Return the bytes of one file in the zip archive; ValueError if it is missing or was already read."""
         if name not in self._left:
             raise ValueError(f"member {name!r} must be there, and be referred to once")
         self._left.remove(name)

@@ -163,7 +163,7 @@ class Downlink:
         require(_is_count(self.resends, 0), "downlink.resends", self.resends, "an integer from 0")
 
     def sparing(self, patterns: Sequence[str]) -> Downlink:
-        """Return a copy that also sends arrays matching ``patterns`` exactly; no change if ``uncompressed`` is empty."""
+        """Return a copy with ``patterns`` added to ``uncompressed``, the arrays sent exactly. If that is empty, it stays so."""
         added = [pattern for pattern in patterns if pattern not in self.uncompressed]
         return replace(self, uncompressed=(*self.uncompressed, *added)) if added and self.uncompressed else self
 

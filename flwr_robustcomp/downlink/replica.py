@@ -134,7 +134,7 @@ class Replica:
         return sum(values.nbytes for values in self.values.values())
 
     def after(self, change: Change) -> Replica:
-        """Return the next version, with a model diff applied; `WireError` if the diff does not fit a non-empty copy."""
+        """Return the next version of this model copy, with a diff applied; `WireError` if names, shapes or dtypes conflict."""
         for name, part in change.items():
             known = self.values.get(name)
             if known is None and self.version:
@@ -194,7 +194,7 @@ def change_to(
 
 
 def packed_sizes(model: Mapping[str, Tensor], compressor: Compressor, uncompressed: Sequence[str]) -> dict[str, int]:
-    """Return the encoded size of each array worth compressing: finite, not required to be exact, and smaller when encoded."""
+    """Return each array's compressed size in bytes. Omit arrays that are non-finite, must stay exact or would not shrink."""
     exact = _exact_arrays(model, uncompressed)
     floating = {name: x for name, x in model.items() if name not in exact and x.numel() and is_finite(x.detach().reshape(-1))}
     sizes = {name: compressor.encoded_size(x.numel(), x.dtype) for name, x in floating.items()}

@@ -53,7 +53,7 @@ def _quantised(arrays: ArrayRecord, compressor: Compressor, uncompressed: tuple[
 
 
 _MOST_FOR_A_REPLICA = 1.5
-"""A dense model that a node is to keep may be at most this many times the original's size; float16 stored as float32 is 2."""
+"""Size limit of a dense model sent for a node to keep, as a multiple of the original; float16 widened to float32 is 2."""
 
 
 class Contents:
@@ -146,7 +146,7 @@ class Contents:
         return RecordDict({**content, self.key: arrays, HEADER: header.record()})
 
     def _dense(self, content: RecordDict, ring: Ring, node: Node) -> RecordDict:
-        """Put the shared model copy, dense, into ``content`` for the node to keep; skip this if the copy is too large."""
+        """Return ``content`` with the shared model copy, dense, for the node to keep; unchanged if the copy is too large."""
         self._snapshot = self._snapshot or records.snapshot_record(ring.replica)
         if array_bytes(self._snapshot) > _MOST_FOR_A_REPLICA * self._dense_size:
             return content

@@ -31,7 +31,7 @@ from flwr_robustcomp.wire.rounded import Kind, nearest
 __all__ = ["NegotiatedContents", "NegotiatedRing"]
 
 _EXACT_SHARE = 1 / 32
-"""In a model sent rounded, the smallest arrays (ResNet-18's first layers) stay exact, up to this fraction of all weights."""
+"""When the model is rounded for sending, its smallest arrays stay exact, up to this fraction of all weights in total."""
 
 _ROUNDS_AFTER = 8
 """Minimum number of versions between two roundings of the nodes' shared model copy, if only a minority needs the rounding.
@@ -76,7 +76,7 @@ class NegotiatedRing(Ring):
         return self._checksums.rounded_at > 0
 
     def is_plain_since(self, version: int) -> bool:
-        """Whether a node on an older release can decode all model diffs after ``version``: none uses `wire.rounded`."""
+        """Whether no model diff after ``version`` uses the ten-bit encoding, which nodes on older releases cannot decode."""
         return version >= self._checksums.coded_at
 
     def follow(self, model: Mapping[str, Tensor], step: float | None, whole: int, in_use: Collection[int]) -> None:
@@ -133,7 +133,7 @@ class NegotiatedRing(Ring):
         return change_record({n: Replaced(values[n], dtypes[n], Kind.VALUES if n in names else None) for n in values})
 
     def round(self, names: Collection[str], model: Mapping[str, Tensor]) -> None:
-        """Round the named arrays of the nodes' model copy to about ten bits, as a new version; note its gap to ``model``."""
+        """Round the named arrays of the nodes' model copy, as a new version, and store that copy's distance to ``model``."""
         change = {name: Replaced(nearest(self.replica.values[name]), self.replica.dtypes[name], Kind.ROUND) for name in names}
         self._append(change, replica := self.replica.after(change))
         self._note(rounded_at=replica.version, coded_at=replica.version, gap=distance(model, replica.arrays))

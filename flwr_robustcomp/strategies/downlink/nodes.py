@@ -39,7 +39,7 @@ class Handler:
         return packed and self.blind
 
     def answered(self, *, packed: bool, bundles: bool) -> None:
-        """Record a successful reply. If it shows that the node has the mod after all, compression is tried once more.
+        """Record a successful reply. If a node was thought to lack the compression mod but has it, retry compression once.
 
         ``packed``: the request was unreadable without the mod. ``bundles``: the node says that it can read many arrays joined
         into one.
@@ -52,7 +52,7 @@ class Handler:
 
 
 _UNUSED = 3
-"""A node that discards a dense model sent for it to keep waits 1 + this many times as long before it is sent another."""
+"""If a node fails to keep a dense model that it was sent, its wait for the next one is longer by this many normal waits."""
 
 
 @dataclass
@@ -70,14 +70,14 @@ class Node:
     handlers: defaultdict[str, Handler] = field(default_factory=lambda: defaultdict(Handler))  # by the kind of message
 
     def built_on_replica(self, *, could: bool) -> None:
-        """Record whether the node ``could`` apply the model diffs; repeated failures pause diffs for exponentially longer."""
+        """Record whether the node ``could`` apply model diffs. Each further failure suspends its diffs for longer."""
         self.pause, self.losses = (0, 0) if could else (4**self.losses - 1, self.losses + 1)
 
     def buys(self, rent: int, price: int) -> bool:
         """Decide whether to send the node a dense model now, so that it can get cheap diffs later (ski rental).
 
         ``rent`` is the bytes that diffs would have saved in this round, and ``price`` is the dense model's extra bytes. Return
-        True once the accumulated rent reaches the price. A node that then discards the model waits four times as long.
+        True once the accumulated rent reaches the price. If the node discards that model, the next needs four times the rent.
         """
         debt = self.debt + max(rent, 0)
         self.debt = -_UNUSED * price if debt >= price else debt
@@ -120,7 +120,7 @@ class Nodes:
         return vars(self) | {"_last": None}
 
     def moves(self, arrays: ArrayRecord) -> bool:
-        """Whether the model differs from that of the previous call."""
+        """Remember the global model ``arrays``; return whether it differs from the one passed to the previous call."""
         if arrays is self._last:
             return False
         before, self._last, self.model = self.model, arrays, arrays_digest(arrays)

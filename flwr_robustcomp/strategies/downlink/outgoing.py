@@ -60,7 +60,7 @@ class Sent:
 
     @property
     def packed(self) -> bool:
-        """Whether the node needs the mod to read the last message: its arrays are compressed, or joined into one."""
+        """Whether the node's last message needs this package's client mod: its arrays are compressed, or joined into one."""
         return self.compressed or self.bundled
 
 
@@ -176,7 +176,7 @@ class Outgoing:
         return packed
 
     def bundle(self, messages: Sequence[Message]) -> list[Message]:
-        """Join each message's arrays into one Array (a bundle), if its node can read that and it saves network requests.
+        """Join each message's arrays into a single Array, if its node can split that and it saves network requests.
 
         ``messages`` come from `pack`. They also tell the nodes that the server accepts bundled replies.
         """
@@ -211,7 +211,7 @@ class Outgoing:
         return self.contents.model_of(self._sent[node].message) if node in self._sent and self.traffic.forms else None
 
     def learn(self, replies: Sequence[Message]) -> Sequence[Message]:
-        """Read from each late reply which model version its node holds; return the replies with that record removed."""
+        """Note the model version that each late reply reports for its node; return the replies without those reports."""
         for reply in replies:
             try:
                 reply.content.pop(bundling.READS, None)
@@ -222,7 +222,7 @@ class Outgoing:
         return replies
 
     def _answered(self, stream: Stream) -> Iterator[list[Message]]:
-        """Yield each batch of replies from nodes that decoded the model, and resend it to the other nodes."""
+        """Yield batches of replies from the nodes that decoded the model. Resend the model to those that could not."""
         asked = {sent.message.metadata.message_id: node for node, sent in self._sent.items()}
         first: dict[str, Metadata] = {}
         try:
@@ -279,7 +279,7 @@ class Outgoing:
         return self._nodes.by_id[sent.node].handlers[sent.kind]
 
     def _log_missed(self, forms: Mapping[int, Form]) -> None:
-        """Log the nodes whose model is two or more versions old, furthest behind first, once per node and version."""
+        """Log the nodes whose model copy is two or more versions behind. Each node is logged once per version that it holds."""
         version, missed = 0 if self.contents.ring is None else self.contents.ring.replica.version, []
         for id_ in sorted(forms, key=lambda id_: (self._nodes.by_id[id_].version, id_)):
             if 0 < (node := self._nodes.by_id[id_]).version < version - 1 and node.logged != node.version:
@@ -346,7 +346,7 @@ class Outgoing:
     # -- resending --------------------------------------------------------------------------------------------------------
 
     def _now(self, asking: Iterable[tuple[Sent, str]]) -> list[Sent]:
-        """Given (sent message, reason) pairs, log each failure to decode; return those that may be resent this round."""
+        """Log each (message, reason) for which a node could not decode the model; return the messages to resend this round."""
         in_time = self._deadline is None or time.monotonic() < self._deadline
         most = (1 if self.downlink is None else self.downlink.resends) if in_time else 0
         now: list[Sent] = []

@@ -121,7 +121,7 @@ def carried_by(strategy: Strategy) -> tuple[str, ...]:
 
 
 def is_finite_state(strategy: Strategy, model: Mapping[str, Tensor] | None = None) -> bool:
-    """Whether a Flower optimiser's state is finite. It may be non-finite exactly where ``model`` is."""
+    """Whether a Flower optimiser's state is finite, excusing arrays with the same non-finite positions as in ``model``."""
     model = model or {}
     for name in carried_by(strategy):
         value = getattr(strategy, name)
@@ -187,7 +187,7 @@ def check_hostable(strategy: Any, wrapper: str) -> None:
 
 
 def start_arguments(start: Callable[..., Any], args: Sequence[Any], options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the arguments of a call to a strategy's ``start`` by name. Values in its ``*args`` get Flower's own names."""
+    """Map the arguments of a call to a strategy's ``start`` to names. If it takes ``*args``, use Flower's parameter names."""
     parameters = inspect.signature(start).parameters.values()
     names = [parameter.name for parameter in parameters if parameter.kind < parameter.VAR_POSITIONAL]
     names += [name for name in _START[len(names) :] if name not in (*names, *options)]

@@ -86,7 +86,7 @@ def check_model(strategy: Strategy, model: Mapping[str, Tensor]) -> None:
 
 
 def never_zero(w: Tensor, step: Tensor) -> Tensor:
-    """Return ``w - step``, shape (d,), with one entry nudged if it equals ``w``: Flower's clipping divides by the step norm."""
+    """Return ``w - step``, shape (d,), nudged if need be to differ from ``w``: Flower's clipping divides by their distance."""
     moved = w - step
     if len(w) and torch.equal(moved, w):
         i = int(w.abs().argmax())

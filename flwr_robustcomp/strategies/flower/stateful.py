@@ -49,7 +49,7 @@ def stateful(strategy: Strategy) -> Stateful:
 
 
 def check_state(strategy: Strategy, state: RecordDict, model: ArrayRecord) -> None:
-    """Raise `ConfigurationError` if a saved state does not fit the model. Custom strategies need not offer this check."""
+    """Raise `ConfigurationError` if a saved state does not fit the model. Skip custom strategies that lack ``check_state``."""
     asked = strategy if hasattr(strategy, "check_state") else stateful(strategy)
     if (check := getattr(asked, "check_state", None)) is not None:
         check(state, model)

@@ -24,7 +24,7 @@ Drops = tuple[frozenset[int], frozenset[int]]
 _ROUNDS, _WITH_DROPS, _LEVEL = 10, 8, 0.05
 
 _STREAK = 3
-"""Number of consecutive participations in which a node must be dropped or clipped hard before a warning."""
+"""Warn about a node once its update has been dropped or heavily clipped this many times in a row."""
 
 _MISPLACED = 0.2
 """Warn when a group of nodes' share of the data exceeds its share of the aggregation weight by at least this much."""
@@ -33,7 +33,7 @@ _NEGLIGIBLE = 0.02
 """No warning is given about filtered nodes with less than this share of the data: tiny nodes are often honest outliers."""
 
 _MOST_ENTRIES = 20
-"""A warning spells out a corrected list of the known nodes only if that lists at most this many besides the suspect ones."""
+"""Maximum number of nodes, besides the filtered ones, for which a warning prints a ready-made ``roster`` setting."""
 
 
 class NodeWatch(BaseModel):
@@ -116,7 +116,7 @@ class NodeWatch(BaseModel):
         )
 
     def _rotating(self, report: RoundReport) -> str | None:
-        """Return a warning if most rounds drop nodes, but no node more often than chance: they are probably honest."""
+        """Return a warning if most rounds drop nodes but none stands out, which suggests they are honest; else None."""
         self.drops = [*self.drops, (frozenset(report.kept), frozenset(report.trimmed))][-_ROUNDS:]
         count = sum(bool(out) for _, out in self.drops)
         if len(self.drops) < _ROUNDS or count < _WITH_DROPS or _tested(self.drops) != (set(), True):
@@ -231,13 +231,13 @@ class StepWatch:
 
 
 _MANY = 10
-"""If at least this many nodes are sampled and all fail alike, the setup is blamed, even if they are a minority of all nodes."""
+"""If this many or more sampled nodes all fail in the same way, report a setup error, even if most nodes were not sampled."""
 
 _VARYING = re.compile(r"[-+]?[\w.,-]*\d[\w.,-]*")
 """Matches words with a digit (addresses, ids, numbers), which are ignored when the errors of nodes are compared."""
 
 _IF_ZEROS = "non-zeros+"
-"""Part of a codec's name that appears only for updates with zeros; ignored when the errors of nodes are compared."""
+"""Text that a codec's name gains if an update contains zeros. It is removed before comparing the nodes' error messages."""
 
 
 def common_fault(rejected: Sequence[Rejection], asked: Collection[int], connected: int) -> str | None:

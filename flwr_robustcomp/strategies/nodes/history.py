@@ -79,8 +79,8 @@ class RunHistory:
     ) -> list[Message]:
         """Sample the round's nodes by calling ``sample`` on the Grid, with quarantined nodes hidden; return its messages.
 
-        Raises as `_check_patience` does. The first round also raises `ConfigurationError` if the options of ``sampling`` can
-        never give enough nodes for the strategy (``need``) or for the policy's quorum.
+        Raises `QuorumError` after too many rounds without a quorum, and `ConfigurationError` if all nodes failed alike. The
+        first round also raises the latter if ``sampling`` can never give enough nodes for the strategy (``need``) or quorum.
         """
         self._check_patience()
         self._connected, self.resting = len(list(grid.get_node_ids())), 0
@@ -91,9 +91,9 @@ class RunHistory:
         return ask_enough(draw, (need, Need(f"policy.quorum = {self.policy.quorum}", self._check_quorum)), view, sampling)
 
     def _available(self, server_round: int, sampling: FedAvg, need: Need, nodes: Iterable[int]) -> list[int]:
-        """Return the nodes that may be sampled: those outside quarantine, as a rule.
+        """Return the nodes that may be sampled: normally those outside quarantine.
 
-        Return all nodes if the others alone would be too few to sample from, or to trim as many replies as without quarantine.
+        Quarantine is ignored if it leaves too few nodes to sample from, or too few to trim as many replies as without it.
         """
         connected = list(nodes)
         self._connected, self.resting = len(connected), 0  # nodes register while sampling waits
@@ -120,9 +120,10 @@ class RunHistory:
         require(self.policy.needed(nodes) <= first, "policy.quorum", quorum, f"at most {waited}")
 
     def _check_patience(self) -> None:
-        """Raise `QuorumError` after ``policy.patience`` consecutive rounds without a quorum. Calls `check` first.
+        """Raise `QuorumError` after ``policy.patience`` consecutive rounds without a quorum.
 
-        Raising here, not in `aggregate_train`, lets the last round finish its evaluation, record and checkpoint.
+        Before that, `check` raises if all nodes failed in the same way. Raising here, not in `aggregate_train`, lets the last
+        round finish its evaluation, record and checkpoint.
         """
         self.check()
         if self.policy.patience is not None and self._without_quorum >= self.policy.patience:

@@ -56,7 +56,7 @@ class Ledger:
         self.names: dict[int, str] = {}
 
     def enter(self, server_round: int, asked: Collection[int], accepted: Iterable[int], rejected: Sequence[Rejection]) -> None:
-        """Record a round's rejections, and quarantine nodes after repeated malformed replies; acceptance resets the count."""
+        """Count a round's rejections. Consecutive malformed replies quarantine a node; an accepted reply ends its streak."""
         for node in accepted:
             if (standing := self.standings.get(node)) is not None:
                 standing.in_a_row = standing.quarantines = standing.out_until = 0
@@ -99,7 +99,7 @@ class Ledger:
         return record
 
     def total(self) -> str:
-        """Return the totals as one line, the most often rejected nodes first."""
+        """Return the run's rejection counts by node and reason as one line of text, the most often rejected nodes first."""
         ranked = sorted(self.standings.items(), key=lambda item: (-item[1].rejections.total(), item[0]))
         return "; ".join(
             ("strangers: " if node == STRANGERS else f"node {node_label(node, self.names)}: ")

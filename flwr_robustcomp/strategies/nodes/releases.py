@@ -16,7 +16,7 @@ from flwr_robustcomp.strategies.report import listed, node_label
 __all__ = ["Releases"]
 
 _TRIES = 2
-"""A node is asked at most this often which version of this package it runs; rejected replies never give an answer."""
+"""Maximum number of times to ask a node for its version of this package. If its reply is rejected, the answer is lost."""
 
 _OLDER = (
     "These nodes run an older release of flwr_robustcomp than the server's %s, or pack their replies without its mod: %s. "
@@ -51,11 +51,11 @@ class Releases:
         self.sent(messages)
 
     def sent(self, messages: Sequence[Message]) -> None:
-        """Record which nodes the final ``messages`` ask for their package release; a user's strategy may have edited them."""
+        """Note which nodes ``messages`` ask for their version of this package, after any edits by the user's strategy."""
         self._asked = {message.metadata.dst_node_id for message in messages if wire.release.is_asked(message.content)}
 
     def judge(self, server_round: int, screened: Screened, names: Mapping[int, str]) -> None:
-        """Log the nodes found to run an older release of this package. After a warning in round t, wait until round 2 t."""
+        """Warn of nodes that run an older release of this package. After a warning in round t, stay silent until round 2 t."""
         asked, self._asked = self._asked - self._known, set()
         self._tries.update(asked)
         replied = {update.node_id for update in (*screened.accepted, *screened.abstentions) if update.payloads}

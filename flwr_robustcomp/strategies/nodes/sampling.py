@@ -62,7 +62,7 @@ Simulations register their nodes gradually.
 _FEW = "the filters work better with more"
 
 _SEARCHED = 64
-"""When too few nodes are sampled, up to this many larger counts are tried, so that the error can suggest one that works."""
+"""Number of larger sample sizes to try when too few nodes are sampled, so that the error message can suggest a valid size."""
 
 
 def ask_enough(sample: Callable[[], Iterable[Message]], needs: Sequence[Need], grid: Grid, sampling: FedAvg) -> list[Message]:
@@ -94,7 +94,7 @@ def sample_size(sampling: FedAvg, nodes: int) -> int:
 
 
 def gather_nodes(need: Need, grid: Grid, sampling: FedAvg) -> None:
-    """Wait for enough nodes to connect, as `ask_enough` does, but without calling the user's ``configure_train``."""
+    """Wait for enough nodes to connect for the sample to meet ``need``, without sampling; give up if no more nodes join."""
     least = max(sampling.min_available_nodes, sampling.min_train_nodes)
     if len(list(grid.get_node_ids())) < least:
         LOG.info("Waiting for %d nodes to connect", least)

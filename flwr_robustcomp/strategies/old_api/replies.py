@@ -191,7 +191,7 @@ def _arrays(result: FitRes, expected: RoundRequest) -> ArrayRecord:
 
 
 def _failed(requests: Mapping[int, Message], heard: set[int], failures: Sequence[Failure]) -> list[Message]:
-    """Return an error reply for each sampled node not in ``heard``. Flower's exceptions name no node, so texts are pooled."""
+    """Return an error reply for each sampled node not in ``heard``. Exceptions name no node, so their texts are joined."""
     by_node = {node_of(failure[0]): failure[1] for failure in failures if isinstance(failure, tuple)}
     errors = [
         Message(Error(_RAISED, f"{result.status.message}{UNPACKED}"), reply_to=_request(requests, node, "train"))

@@ -230,7 +230,7 @@ class _OldGrid(AvailableClients):
         return config
 
     def send_and_receive(self, messages: Sequence[Message], *, timeout: float | None) -> list[Message]:
-        """Resend to clients that could not decode the model; the outcomes replace their earlier failures."""
+        """Resend the model to clients that could not decode it; return their replies, which replace their recorded failures."""
         method, call = "fit" if self._kind == "train" else self._kind, self._adapter._call
         with ThreadPoolExecutor() as pool:
             asked = [(p, pool.submit(getattr(p, method), ins, timeout, self._round)) for p, ins in self.instructions(messages)]

@@ -92,7 +92,7 @@ def sender(message: Message, asked: Mapping[str, int]) -> int:
 
 
 def rejections(node_id: int, messages: Sequence[Message], error: Exception) -> list[Rejection]:
-    """Convert an exception from reading a node's replies into `Rejection` objects, one per message for error replies.
+    """Convert an exception from reading a node's replies into one `Rejection`, or one per message for error replies.
 
     An unexpected exception, such as a decoder's bug, rejects the reply instead of ending the run. The debug log gets its
     traceback without the exception's text, which may quote the reply.
@@ -286,7 +286,7 @@ def size_of(message: Message, limits: Limits) -> Size:
 
 
 def check_size(size: Size, limits: Limits) -> None:
-    """Raise `Rejected` if a reply has too many records or bytes, or holds joined arrays that the server did not split."""
+    """Raise `Rejected` if a reply has too many records or bytes, or joins its arrays into one without being invited to."""
     if size.records > _MAX_RECORDS:
         raise Rejected(Reason.RECORDS, f"a reply holds at most {_MAX_RECORDS} records, got {size.records}")
     if not size.within(limits):

@@ -52,7 +52,7 @@ class Overflow:
     def put(self, update: Update) -> Update:
         """Return the update, with its payloads moved to a memory-mapped file if the memory limit is reached.
 
-        Other payloads that are cached on them move too. All other cached values are dropped.
+        Alternative encodings cached on a payload move with it. Its other cached values are dropped.
         """
         bodies = [stored.body for payload in update.payloads for stored in (payload, *_derived(payload).values())]
         if (size := sum(map(len, bodies))) <= self._left:
@@ -74,7 +74,7 @@ class Overflow:
 
 
 def _derived(payload: Payload) -> dict[str, Payload]:
-    """Return, by name, the payloads in this payload's cache, which were computed from it. They can be far larger than it."""
+    """Return the other encodings that are cached on a payload, by name. They can be far larger than the payload itself."""
     return {name: note for name, note in payload.notes.items() if isinstance(note, Payload)}
 
 
@@ -126,7 +126,7 @@ class Inbox(Generic[T]):
         self.came: dict[int, float] = {}  # when each node first replied, whatever it sent, by `time.monotonic`
 
     def take_all(self, replies: Iterable[Message], enough: int | None = None) -> None:
-        """Parse replies as they arrive. After ``enough`` valid ones, a reply `Stream` yields only those already received."""
+        """Parse replies as they arrive. If ``replies`` is a `Stream`, stop waiting for more after ``enough`` valid ones."""
         try:
             for message in replies:
                 self.take(message)

@@ -103,7 +103,7 @@ class StandIns:
             self._latest[update.node_id] = round_, self._overflow.put(update)
 
     def fill(self, screened: Screened) -> None:
-        """Add each late node's cached update to ``screened``, in place. An asynchronous run also caches the new updates."""
+        """Add each late node's last update to ``screened``, in place. In asynchronous mode, also cache this round's updates."""
         screened.bytes_received, self._late_bytes = screened.bytes_received + self._late_bytes, 0
         if self._arrivals.asynchronous and self._past:
             self._keep(self._round, screened)

@@ -102,7 +102,7 @@ class ByzEF21(NodeVectors):
     def changed(self, vector: Tensor | None, update: Update, round_: Round) -> Tensor:
         """Return a node's new EF21 estimate: the old one, ``vector``, plus the difference that the node sent.
 
-        A whole update replaces the estimate. A difference from another estimate than the server's is ignored.
+        If the node sent a whole update, that replaces the estimate. A difference is ignored if the two sides' estimates differ.
         """
         reported, dtype = Estimate.told_by(update.message), round_.layout.working_dtype
         if reported is not None and reported.digest != _name(vector).digest:

@@ -88,7 +88,7 @@ class FedNL(ByzEF21):
         super().summary()
 
     def shown(self, round_: Round, vectors: Mapping[int, Tensor]) -> Round:
-        """Return the round with each node's estimated gradient as its update; Hessians are filtered in a second pass."""
+        """Return the round with each node's update replaced by its gradient estimate, leaving out its Hessian estimate."""
         d = _coordinates(round_.layout)
         return super().shown(round_, vectors) if d is None else _part(round_, vectors, 0, d)
 

@@ -58,7 +58,7 @@ class VectorMemory:
         self._on_disk = on_disk
 
     def put(self, vector: Tensor) -> Tensor:
-        """Return a vector, shape (d,), moved to a file if `expect` chose the disk. Treat the result as read-only."""
+        """Return ``vector``, shape (d,), or a memory-mapped copy if the memory limit requires it. Do not modify the result."""
         if not self._on_disk:
             return vector
         try:
@@ -124,7 +124,7 @@ class NodeVectors(RobustCompressed):
         """
 
     def shown(self, round_: Round, vectors: Mapping[int, Tensor]) -> Round:
-        """Return the round to aggregate. By default, each node's stored vector (such as its momentum) acts as its update."""
+        """Return a copy of the round in which each node's update is replaced by its stored vector, such as its momentum."""
         return as_sent(round_, vectors)
 
     @classmethod
@@ -183,7 +183,7 @@ class NodeVectors(RobustCompressed):
             self.carried = others | self._named({node: self.vector_memory.put(vector) for node, vector in vectors.items()})
 
     def handed(self) -> dict[str, Tensor]:
-        """Return the strategy's state for one round to modify. All is copied but the read-only per-node vectors."""
+        """Return a copy of the strategy's state for a round to modify. Per-node vectors are read-only, and so not copied."""
         vectors, others = self._divided(self.carried)
         return {name: vector.clone() for name, vector in others.items()} | self._named(vectors)
 

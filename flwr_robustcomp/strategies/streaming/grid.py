@@ -148,7 +148,7 @@ class Overdue:
         return request
 
     def came(self) -> dict[int, float]:
-        """Return, by node, how many seconds after its round's end each late training reply came; then forget them."""
+        """Return and clear the delays of late training replies: by node id, the seconds from the round's end to the reply."""
         came, self._came = self._came, {}
         return came
 
@@ -211,7 +211,7 @@ class Downloads:
                 yield [came]
 
     def _wait(self, reply: Announced) -> Message | None:
-        """Wait briefly for a download and return its message; else return None, and keep it as the node's pending download."""
+        """Wait briefly for a reply to download, and return it. If it is unfinished, return None and let it continue."""
         node = reply.request.dst_node_id
         if not reply.wait(0.0 if node in self._long else _LONG):
             self._long.add(node)
@@ -228,10 +228,10 @@ def _drop(replies: dict[int, Announced]) -> None:
 
 
 _SHORTEST, _LONGEST, _SHARE = 0.05, 3.0, 0.05
-"""The pause between polls for replies: minimum seconds, maximum seconds (Flower's own), and fraction of the time waited."""
+"""Polls for replies are ``_SHORTEST`` to ``_LONGEST`` seconds apart; within that, ``_SHARE`` of the round's time so far."""
 
 _IDLE = 0.5
-"""A poll that finds no reply is followed by a pause 20 times as long, to spare the SuperLink, but at most this many seconds."""
+"""Cap in seconds on the back-off after a poll that finds no reply. That back-off is 20 times the poll's duration."""
 
 _REST = 0.005
 """Between polls for replies, pause this many seconds per network request made, so that the SuperLink can serve its nodes."""
@@ -389,7 +389,7 @@ class GridStream(Stream):
             self._leave_behind()
 
     def _time_half(self) -> None:
-        """Record the time at which half of the nodes have answered. Errors and replies that led to a resend do not count."""
+        """Record the elapsed time once half of the nodes have answered, not counting errors or requests for a resend."""
         pending = {request.dst_node_id for request in self._pending()}
         if len(self._answered - pending) >= len(pending):
             self._half_took = min(self._half_took, self._clock() - self._begun)
