@@ -145,7 +145,7 @@ def with_defaults(registry: Mapping[str, Callable[..., Any]], component: Compone
 
 
 def _whose(parameter: str, kin: Mapping[str, Callable[..., Any]]) -> str:
-    """Return an error message suffix, "; it belongs to a, b", naming the classes in ``kin`` with this parameter; "" if none."""
+    """Return an error message suffix that names the classes in ``kin`` that accept this parameter; "" if none does."""
     owners = [name for name, factory in sorted(kin.items()) if any(known.name == parameter for known in parameters_of(factory))]
     return f"; it belongs to {', '.join(owners)}" if owners else ""
 
@@ -189,7 +189,7 @@ def resolve(field: str, registry: Mapping[str, Callable[..., T]], name: str, *, 
 
 
 def find_subclass(base: type[T], name: str) -> type[T] | None:
-    """Return the registered or already imported subclass of ``base`` that defines this ``name``; None if there is none.
+    """Return the registered or already imported subclass of ``base`` whose ``name`` attribute matches; None if none does.
 
     The name may come from a peer: it is only looked up, and never taken for an import path.
     """

@@ -120,7 +120,7 @@ def _torch_seed(seed: int, purpose: str, round_: int, partition: int) -> int:
 
 @contextmanager
 def sampling_from(sampler: Sampler) -> Iterator[None]:
-    """Temporarily make Flower sample nodes with ``sampler``. It draws no privacy noise, so its state is safe to store."""
+    """Temporarily make Flower sample nodes with ``sampler``, a generator kept apart from any that draws privacy noise."""
     before = random.getstate()
     random.setstate(sampler.getstate())
     try:
@@ -200,7 +200,7 @@ def set_global_random_state(state: dict[str, Any]) -> None:
 
 
 def _generator_states(state: object) -> tuple[tuple[Any, ...], tuple[Any, ...]]:
-    """Validate a stored `global_random_state`; return (Python's state, NumPy's state). Their own setters check too little."""
+    """Validate the output of `global_random_state`; return the states of Python's and NumPy's generators, ready to set."""
     match state:
         case {"numpy": ["MT19937", [*keys], position, 0 | 1 as spare, float(cached)]} if (
             len(keys) == 624

@@ -77,7 +77,7 @@ class Roster:
         return self.sites.get(self.key(node)) or _UNLISTED
 
     def key(self, node: int) -> int | str:
-        """Return the key of a node's entry: its id, partition, fingerprint or name. For an unlisted node, the key to add."""
+        """Return the id, partition, key fingerprint or name under which the operator lists this node, or would list it."""
         return node if node in self.sites else (self.keys or {}).get(node, node)
 
     @functools.cached_property

@@ -161,10 +161,9 @@ class TrainingMod(ABC):
             raise
 
     def exact_arrays(self, exchange: Exchange) -> dict[str, Tensor]:
-        """Return the replied arrays, such as running statistics, that need to be sent uncompressed but match no name pattern.
+        """Return the reply's arrays, such as running statistics, that must stay uncompressed although no setting names them.
 
-        The result is empty if the mod has no ``uncompressed`` name patterns, or if the app replies with an update instead of
-        weights.
+        The result is empty if the mod's ``uncompressed`` setting is empty, or if the app replies with an update, not weights.
         """
         return {name: wire.read_dense(array) for name, array in self._exact(exchange).items()}
 

@@ -42,7 +42,7 @@ from flwr_robustcomp.wire.shared import shared_record
 __all__ = ["ARRAYS", "Received", "Unreadable", "receive", "with_arrays", "with_model"]
 
 ARRAYS = "robustcomp.replica.arrays"
-"""Name of the ArrayRecord in `Context.state` with the node's copy of the global model; the record `HELD` has its version."""
+"""Name of the ArrayRecord in `Context.state` with the node's copy of the global model, whose version is stored separately."""
 
 
 @dataclass(frozen=True)
@@ -94,9 +94,9 @@ def with_arrays(message: Message, handle: Callable[[Message], Message]) -> Messa
 
 
 def _marking_errors(handle: Callable[[Message], Message], message: Message) -> Message:
-    """Call ``handle``, and append a note to any error's text that the model had been decoded.
+    """Return ``handle(message)``; if it raises or replies with an error, add to the error that the model was decoded.
 
-    Without the note, the server would suspect that the node lacks the mod that decodes compressed models.
+    Without this note, the server would suspect that the node lacks the mod that decodes compressed models.
     """
     try:
         reply = handle(message)
@@ -156,7 +156,7 @@ def receive(content: RecordDict, state: RecordDict) -> Received | None:
 
 
 def _read_kept(content: RecordDict) -> Received | None:
-    """Read an uncompressed model that the server asks the node to keep; None if it does not ask, or the hash does not match."""
+    """Read an uncompressed model that the server asks the node to store; None if not asked, or if it fails its hash check."""
     try:
         header = Header.model_validate_json(str(wire.offer.offered(content, wire.offer.KEEP)))
         arrays = content.array_records[header.key]
@@ -202,7 +202,7 @@ _READERS = {Form.QUANTISED: _read_quantised, Form.REPLICA: _read_replica, Form.D
 
 @dataclass(frozen=True)
 class _Version:
-    """One version of the global model, shared by all nodes of a process: ``arrays`` for their state, ``model`` for the app."""
+    """One version of the global model, shared within a process: ``arrays`` to store in node state, ``model`` for the app."""
 
     arrays: ArrayRecord
     dtypes: tuple[str, ...]
@@ -233,7 +233,7 @@ def _checked(replica: Replica, header: Header) -> _Version:
 
 
 def _held(state: RecordDict) -> Held:
-    """Return the version of the node's copy of the model; `NOTHING` if it has none, or one in an unknown format."""
+    """Return the version and hash of the node's copy of the model; `NOTHING` if the copy is missing or of unknown format."""
     if HELD not in state:
         return NOTHING
     try:
@@ -245,7 +245,7 @@ def _held(state: RecordDict) -> Held:
 
 
 def _replica_in(state: RecordDict, held: Held) -> Replica:
-    """Load the node's copy of the model, of version ``held``; `WireError` if unreadable, so the server resends it whole."""
+    """Load the node's copy of the global model, whose version is ``held``; raise `WireError` if it is missing or unreadable."""
     arrays = state.get(ARRAYS)
     if not isinstance(arrays, ArrayRecord):
         raise WireError("the replica is gone")

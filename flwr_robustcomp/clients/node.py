@@ -74,7 +74,7 @@ def model_keys(received: Collection[str], replied: Collection[str], key: str | N
 
 
 def only_arrays(content: RecordDict, what: str) -> tuple[str, ArrayRecord]:
-    """Return (key, record) for a message's only ArrayRecord; else `ConfigurationError`, which calls the message ``what``."""
+    """Return (key, record) of a message's only ArrayRecord, or raise `ConfigurationError`; ``what`` names the message."""
     if len(records := [*array_records(content).items()]) != 1:
         raise ConfigurationError(f"{what} must hold exactly one ArrayRecord, got {len(records)}")
     return records[0]
@@ -105,12 +105,12 @@ def partition_of(context: Context) -> int:
 
 
 def seed_of(context: Context, default: int | None) -> int:
-    """Return ``default``, the mod's seed, unless it is None; else the run config's ``seed``, else 0."""
+    """Return the seed for a mod: ``default`` if it is not None, else the run config's ``seed``, else 0."""
     return int(context.run_config.get("seed", 0)) if default is None else default
 
 
 def report_delta(content: RecordDict, delta: float) -> None:
-    """Add the measured compression quality, 1 - ||Q(p) - p||^2 / ||p||^2, to a reply's metrics, creating a record if needed.
+    """Add the measured contraction factor ``delta`` of the compression to a reply's metrics, creating a record if needed.
 
     A non-finite delta is left out, because the server rejects replies with non-finite metrics.
     """

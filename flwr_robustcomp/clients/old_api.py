@@ -169,7 +169,7 @@ def _like(arrays: ArrayRecord, model: ArrayRecord) -> ArrayRecord:
 
 
 def _cast(after: npy.Stored, before: npy.Stored, name: str) -> Array:
-    """Cast a replied array to the dtype of the model's array, which averaging on the server may have widened."""
+    """Cast the replied array ``after`` to the dtype of the received ``before``, which the server may have widened."""
     values = after.values
     lossless = not np.iscomplexobj(values) and np.array_equal(rounded(rounded(values, before.dtype), after.dtype), values)
     if not lossless and not np.can_cast(values.dtype, before.values.dtype, "same_kind"):

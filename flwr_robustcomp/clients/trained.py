@@ -73,8 +73,7 @@ class Trained:
     def prepare(self, spans: Sequence[Span], *, feedback: bool) -> Sequence[Span]:
         """Return ``spans``, the separately compressed slices of the update, with their compressors adapted to this reply.
 
-        Only `Arraywise` compressors change: each is told which arrays to send unquantised, and whether error ``feedback`` is
-        on.
+        Only `Arraywise` compressors change: they learn which arrays to send unquantised, and whether error ``feedback`` is on.
         """
         if not any(isinstance(span.compressor, Arraywise) for span in spans):
             return spans
@@ -92,7 +91,7 @@ class Trained:
     def take_update(self, slots: Sequence[Slot], out: Values, *, keep_range: bool) -> None:
         """Write the update of the consecutive arrays ``slots`` into the zeroed vector ``out``, and free the replied arrays.
 
-        With ``keep_range``, an array without negative weights keeps its positive weights above zero when the update is rounded.
+        ``keep_range`` stops rounding of the update from turning a positive weight into zero, in arrays with no negative weight.
         """
         for slot in reversed(slots):  # malloc gives memory back from the end of its heap
             if slot.name in self.arrays:
@@ -108,7 +107,7 @@ class Trained:
         return not same_values(*self._values(slot))
 
     def _values(self, slot: Slot) -> tuple[Values, Values]:
-        """Return one array's values (before, after) training; (before, before) if the app replies with an update."""
+        """Return one array's values before and after training; if the app replies with an update, both are those before."""
         before = self.exchange.values[slot.name]
         return before, before if self.reply == "update" else replied_values(self.arrays[slot.name], slot)
 

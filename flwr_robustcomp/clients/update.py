@@ -214,7 +214,7 @@ def packed_names(arrays: ArrayRecord, layout: Layout) -> list[str]:
 def packed_update(arrays: ArrayRecord, names: Sequence[str], layout: Layout) -> tuple[Tensor, list[tuple[Compressor, Payload]]]:
     """Decompress a reply's named Arrays; return the flat update, shape (d,), and each Array's compressor and payload.
 
-    The compressors are wrapped so that all-zero arrays and rows stay zero (`keeping_zeros`); every server accepts that format.
+    The returned compressors are wrapped so that recompressing leaves all-zero arrays and rows zero; every server accepts that.
     """
     packed = []
     for name in names:

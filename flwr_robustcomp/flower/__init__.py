@@ -120,7 +120,7 @@ def warn_renamed(name: str, consequence: str) -> None:
 
 
 def check_internals() -> None:
-    """Warn if Flower has renamed private message fields; writing them through ``__dict__`` would fail silently."""
+    """Warn if Flower has renamed any private message field that this package sets, since setting it would have no effect."""
     metadata = Metadata(0, "", 0, 0, "", "", 0.0, 1.0, "train")
     written = [(metadata, name) for name in ("_run_id", "_src_node_id", "_message_id", "_reply_to_message_id")]
     for owner, name in (*written, (RecordDict(), "_data")):
@@ -191,8 +191,7 @@ def answering(reply: Message, first: Mapping[str, Metadata]) -> Message:
 def private_copy(content: RecordDict) -> RecordDict:
     """Copy the containers of a message's content, so that one node's changes are invisible to other nodes.
 
-    The bytes inside the Arrays are shared: they are immutable, and copying a model for each node is what makes stock simulation
-    slow.
+    The Arrays' immutable bytes are shared, because copying a model for each node is what makes Flower's simulation slow.
     """
     copied = content.copy()
     # Bypass the type checks of __setitem__: the records were checked when they were set.

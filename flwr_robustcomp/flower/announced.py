@@ -151,8 +151,7 @@ class Announced:
 def _array_bytes(content: bytes, contents: Mapping[str, bytes]) -> int:
     """Return the size in bytes of a serialised Flower Array once its chunks are joined; 0 if ``content`` is no Array.
 
-    ``contents`` holds the downloaded objects by id. An Array can list a chunk many times, so it can be larger than its
-    download.
+    ``contents`` holds the downloaded objects by id. An Array that lists a chunk many times is larger than its download.
     """
     kind, pieces, _ = get_object_head_values_from_object_content(content)
     if kind != Array.__qualname__:
@@ -161,7 +160,7 @@ def _array_bytes(content: bytes, contents: Mapping[str, bytes]) -> int:
 
 
 def _reply(what: RecordDict | Error, request: Metadata) -> Message:
-    """Build a reply to ``request`` whose sender is the node that was asked, regardless of the sender that it claims."""
+    """Build a reply to ``request`` with this content or error. Its sender is always the node that the request was sent to."""
     return Message(what, reply_to=addressed(RecordDict(), request))
 
 
@@ -170,7 +169,7 @@ def _lost(error: Exception, request: Metadata) -> Message:
 
 
 class _Question:
-    """A proxy for a Grid's SuperLink client that keeps the list of ready replies from the Grid, so the Grid downloads none."""
+    """A proxy for a Grid's SuperLink client that records which replies are ready, but tells the Grid that none are."""
 
     def __init__(self, client: Any) -> None:
         self._client = client

@@ -14,7 +14,7 @@ __all__ = ["OldServer", "parse_run_config"]
 
 
 def parse_run_config(arguments: list[str], option: str = "run-config") -> dict[str, Any]:
-    """Read the values of ``--run-config`` as `flwr run` does, but refuse text that it would ignore."""
+    """Parse ``--run-config`` values as `flwr run` does, but raise for malformed text; errors call the flag ``option``."""
     refusal = (
         f"{option} must be like \"rounds=3 model='small'\", with text in quotes, or one TOML file, got {' '.join(arguments)!r}"
     )

@@ -13,7 +13,7 @@ __all__ = ["callers"]
 
 
 def callers(package: str, functions: Collection[str]) -> Iterator[tuple[str, object]]:
-    """Yield the name and ``self`` of each of a package's ``functions`` that is on the call stack, the nearest first.
+    """Yield (function name, its ``self``) for each call on the stack to one of ``package``'s ``functions``, innermost first.
 
     Examples
     --------

@@ -62,11 +62,11 @@ def bundled(content: RecordDict, made: dict[int, ArrayRecord] | None = None) -> 
 
 
 def offering(contents: Sequence[tuple[RecordDict, bool]]) -> list[RecordDict]:
-    """Return the server's outgoing contents, each announcing that the server reads bundles (many Arrays sent as one).
+    """Return each outgoing content with a note that the server can read bundles (many Arrays sent as one).
 
-    The bool beside each content says whether to bundle that content too. Uncompressed models that share most of their bytes,
-    such as per-node models with a common backbone, are never bundled, because Flower uploads equal arrays only once. A content
-    that several messages share remains one object.
+    The bool beside a content says whether to send its own Arrays as a bundle. Uncompressed models that share most of their
+    bytes, such as per-node models with a common backbone, are never bundled, because Flower uploads equal arrays only once. A
+    content that several messages share remains one object.
     """
     dense = {
         id(r): r for content, wanted in contents if wanted and HEADER not in content for r in content.array_records.values()

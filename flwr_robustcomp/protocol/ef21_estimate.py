@@ -59,7 +59,7 @@ class Estimate(TypedRecord):
 
     @property
     def half(self) -> bool:
-        """Whether the EF21 estimate is rounded to bfloat16. Nodes of older releases do not round, so they restart from zero."""
+        """Whether the EF21 estimate is rounded to bfloat16; a node too old to support this resets its estimate to zero."""
         return self.digest.startswith("h")
 
     @classmethod

@@ -92,7 +92,7 @@ def _is_integer(tensor: Tensor) -> bool:
 
 
 def named(arrays: Iterable[Array]) -> ArrayRecord:
-    """Name an old-API model's Arrays by position; `ConfigurationError` unless they are dense (XGBoost's are not)."""
+    """Name an old-API model's Arrays by position; `ConfigurationError` if they are not plain tensors, as with XGBoost."""
     record = ArrayRecord()
     for number, array in enumerate(arrays):
         record[str(number)] = array

@@ -34,7 +34,7 @@ from flwr_robustcomp.strategies.registry import (
 __all__ = ["STEPS", "STRATEGIES", "TABLE", "Settings", "build_strategy", "configured_mod", "reported_norm"]
 
 _OPTIONAL = ("patience", "quarantine_after")
-"""The quorum and quarantine settings (`Policy`) for which 0 in the run config means None, "never"; TOML has no null."""
+"""The quorum and quarantine settings for which a 0 in the run config is read as None ("never"), since TOML has no null."""
 
 
 class Settings(ClientSettings):

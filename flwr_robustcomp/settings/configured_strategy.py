@@ -53,7 +53,7 @@ _METRICS = ("train_metrics_aggr_fn", "evaluate_metrics_aggr_fn")
 _OLD_OPTIONS = ("initial_parameters", "evaluate_fn", "on_fit_config_fn", "on_evaluate_config_fn")
 
 _PRIVATE = {"filters": "norm", "length_screen": 0}
-"""Strategy defaults under differential privacy: only the norm filter runs, as others could amplify one client's effect."""
+"""Defence defaults under differential privacy: filter by norm only, since other filters could amplify one client's effect."""
 
 _PRIVATE_ALWAYS = ("trim", "seed", "radius", "norm", "norm_order", "roster", "step_size")
 _PRIVATE_WITH = {"filters": ("norm", ""), "length_screen": (0,), "rule": ("mean",), "weighting": ("equal",)}
@@ -206,7 +206,7 @@ def _voiding_privacy(strategy: Any, settings: Settings, options: Mapping[str, An
 
 
 def _with_options(stock: Any, options: Mapping[str, Any]) -> Any:
-    """Return a copy of a Flower strategy with ``options`` set as attributes, renamed from the new API to the old if needed."""
+    """Copy a Flower strategy and set ``options`` as its attributes; an old-API strategy gets them under their old names."""
     names = SAMPLING if isinstance(stock, OldApiStrategy) else {}
     other = copy.copy(stock)
     vars(other).update({names.get(name, name): value for name, value in options.items()})
@@ -215,9 +215,9 @@ def _with_options(stock: Any, options: Mapping[str, Any]) -> Any:
 
 
 def _fitted(settings: Settings, strategy: Any, core: Any) -> Settings:
-    """Return the settings with defence defaults that preserve the differential privacy or robust rule of the app's strategy.
+    """Add defaults to the defence settings, so that the app's ``strategy`` keeps its privacy guarantee or its robust rule.
 
-    ``core`` is ``strategy`` without its wrappers.
+    Returns the new settings. ``core`` is ``strategy`` without its wrappers.
     """
     name, params, defaults = settings.strategy.name, settings.strategy.params, dict[str, Any]()
     if is_private(strategy):
@@ -234,7 +234,7 @@ def _fitted(settings: Settings, strategy: Any, core: Any) -> Settings:
 
 
 def _replaced(stock: Any, settings: Settings, options: Mapping[str, Any]) -> CompressedStrategy | Decompressed | OldStrategy:
-    """Build the configured strategy in place of the app's own, ``stock``, keeping its sampling, metrics and optimiser."""
+    """Build the run config's strategy to replace the app's strategy ``stock``, keeping its sampling, metrics and optimiser."""
     kept, old_api = sampling_of(stock), isinstance(stock, OldApiStrategy)
     if is_stock_rule(stock):
         LOG.warning("The rule that the settings name takes the place of %s's", type(stock).__name__)

@@ -114,8 +114,7 @@ class LazyArray(Array):
 def read_dense(array: Array, shape: tuple[int, ...] | None = None, dtype: torch.dtype | None = None) -> Tensor:
     """Read a dense Array into a new, writable tensor.
 
-    Raises `WireError` if the Array is not dense, differs from a given shape or dtype, or has a length that contradicts its
-    header.
+    Raises `WireError` if the Array is not dense, differs from a given shape or dtype, or has the wrong length for its header.
     """
     entries, stored_dtype = npy.read(array, shape, None if dtype is None else dtype_name(dtype))
     return _tensor(npy.Stored(entries.copy(), stored_dtype))

@@ -67,7 +67,7 @@ class Stored(NamedTuple):
 
     @property
     def values(self) -> Values:
-        """The numeric values: the entries themselves, or a float32 copy for bfloat16."""
+        """The array's numbers as a NumPy array; bfloat16, which is stored as int16 bits, is converted to a float32 copy."""
         if self.dtype != "bfloat16":
             return self.entries
         wide = self.entries.astype(np.int32)
@@ -85,8 +85,7 @@ class Stored(NamedTuple):
 def read(array: Array, shape: tuple[int, ...] | None = None, dtype: str | None = None) -> Stored:
     """Validate and read an untrusted dense Array, where possible as a read-only view of its bytes.
 
-    Raises `WireError` if the Array is not dense, differs from a given shape or dtype, or has a length that contradicts its
-    header.
+    Raises `WireError` if the Array is not dense, differs from a given shape or dtype, or has the wrong length for its header.
     """
     if array.stype == _BFLOAT16 and array.dtype == "bfloat16" and dtype in (None, "bfloat16"):
         entries, stored_dtype = _bfloat16_view(array, shape), "bfloat16"
@@ -165,7 +164,7 @@ class VectorBuffer:
 
 
 def same_bytes(first: Array, second: Array) -> bool:
-    """Whether two Arrays hold equal bytes; shared bytes are not read, and others only up to the first difference."""
+    """Whether two Arrays hold equal bytes. It is quick if they share one bytes object or differ early."""
     return first.data == second.data
 
 

@@ -13,7 +13,7 @@ from flwr.app import ConfigRecord, RecordDict
 __all__ = ["BUNDLES", "KEEP", "READS", "RESUMED", "ROUND_RECORD", "TRAINING", "offered", "reads", "with_offer", "withdraw"]
 
 ROUND_RECORD = "robustcomp.round"
-"""Name of the ConfigRecord in which the server tells the mods its supported formats, and the round if the config lacks it."""
+"""Name of the ConfigRecord with the server's metadata for client mods, such as the formats it decodes and the round number."""
 
 READS = "robustcomp.reads"
 """Key in the server's message that lists the Array stypes it can decode, comma-separated; `Drive`'s stype is implied."""
@@ -40,7 +40,7 @@ def with_offer(content: RecordDict, offer: Mapping[str, str | int]) -> RecordDic
 
 
 def withdraw(content: RecordDict, key: str) -> None:
-    """Remove a key from the server's metadata record in ``content``; the record is replaced, as other nodes may share it."""
+    """Remove a key from the server's metadata for client mods in ``content``, without changing other nodes' messages."""
     if key in (offer := content.config_records.get(ROUND_RECORD, ConfigRecord())):
         content[ROUND_RECORD] = ConfigRecord({name: value for name, value in offer.items() if name != key})
         if len(offer) == 1:

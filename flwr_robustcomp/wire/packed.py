@@ -116,13 +116,13 @@ class PackedReader:
 
     @functools.cached_property
     def _others(self) -> dict[str, PackedReader]:
-        """Readers, by stype, for other compressors' formats that this reader also accepts; built on first access."""
+        """Readers, by stype, for the other payload formats that the server accepts besides its compressor's own."""
         readers = [PackedReader(other, self.shape, self.dtype) for other in self.compressor.other_forms]
         return {stype: reader for reader in readers for stype in reader._versions}
 
     @functools.cached_property
     def _versions(self) -> dict[str, int]:
-        """The format version of each Array stype that this compressor reads: the current one and older ones."""
+        """Map each Array stype that the compressor can read to its format version, current or older."""
         versions = (*self.compressor.older_versions, self.compressor.version)
         return {stype_of(self.compressor, version): version for version in versions}
 

@@ -23,9 +23,9 @@ STYPE = "robustcomp/rounded/1"
 
 
 class Kind(IntEnum):
-    """What an Array of the rounding downlink codec carries.
+    """The three message types of the downlink codec that rounds the model's arrays.
 
-    Rounded values; or no data, to make the node round its own copy; or the low bits that make a rounded copy exact again.
+    `VALUES` carries rounded values. `ROUND` tells the node to round its own copy. `REST` carries the bits that undo rounding.
     """
 
     VALUES = 0
@@ -34,7 +34,10 @@ class Kind(IntEnum):
 
 
 def nearest(values: Values) -> Values:
-    """Round values to float32 and then to seven significant bits, ties away from zero, unless all of them fit in bfloat16."""
+    """Round values to seven significant bits, via float32 and with ties away from zero.
+
+    If bfloat16 holds all the float32 values exactly, they keep their eight significant bits.
+    """
     with np.errstate(over="ignore"):
         bits = values.astype(np.float32).view(np.uint32)
     if bits.astype(np.uint16).any():

@@ -61,5 +61,5 @@ def shared_arrays(tensors: Mapping[str, Tensor]) -> ArrayRecord:
 
 
 def shared_record(arrays: ArrayRecord) -> ArrayRecord:
-    """Wrap a record's Arrays so that equal ones share memory once unpickled. Only unpickling, as in simulation, hashes them."""
+    """Wrap a record's Arrays so that equal ones share memory after unpickling, as in a simulation; wrapping hashes nothing."""
     return record_of((name, SharedArray(a.dtype, tuple(a.shape), a.stype, a.data)) for name, a in arrays.items())

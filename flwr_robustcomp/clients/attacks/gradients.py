@@ -83,7 +83,10 @@ class GradientAscent(UpdateAttack):
         return aimed.mul_(self.sign * self.factor)
 
     def train(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
-        """Train once on a copy of the node's state to get the gradient, then honestly, and reply with the Byzantine update."""
+        """Run training twice, for the gradient and for the honest update, and reply with the Byzantine update instead.
+
+        The first run uses a copy of the node's state, and is skipped if the app replies with an update instead of weights.
+        """
         rehearsal = copy.copy(context)
         vars(rehearsal)["state"] = copy.deepcopy(context.state)
         gradients = _collected(lambda: self.ask(message, rehearsal, call_next)) if self.reply == "weights" else []
@@ -141,7 +144,7 @@ class FewWeights(UpdateAttack):
         self.count = count
 
     def transform(self, x: Tensor, rng: np.random.Generator) -> Tensor:
-        """Return an update with the norm of x that only raises ``count`` weights: those at the last non-zero entries of x."""
+        """Return a malicious update that spends the whole norm of x on raising the last ``count`` weights that x changes."""
         direction = torch.zeros_like(x)
         direction[x.nonzero()[-self.count :]] = -1
         return with_length_of(direction, x)

@@ -66,7 +66,7 @@ class PoisonedFL(UpdateAttack):
         return super().generator(seed, 0, 0)
 
     def transform(self, x: Tensor, rng: np.random.Generator) -> Tensor:
-        """Return the magnitudes of the update x with the random signs that all attackers share."""
+        """Return the Byzantine update: the absolute values of x, multiplied by random signs that all attackers share."""
         return x.abs_().mul_(torch.from_numpy(2 * rng.integers(2, size=len(x), dtype=np.int8) - 1))
 
     def rewrite(self, exchange: Exchange, context: Context) -> None:

@@ -104,8 +104,7 @@ class UpdateAttack(Attack, TrainingMod):
     def falsify(self, rows: Tensor, partitions: Sequence[int], round_: int, seed: int) -> None:
         """Apply the attack in place to the Byzantine rows of a batch of updates, without Flower messages.
 
-        ``rows`` has shape (k, d), in working precision, and ``partitions`` has the partition id of each row. ``seed`` is the
-        run's.
+        ``rows`` has shape (k, d), in working precision. ``partitions`` has each row's partition id, and ``seed`` is the run's.
         """
         for row, partition in zip(rows, partitions, strict=True):
             if self.lies(partition, round_, seed):

@@ -141,7 +141,7 @@ class CompressionMod(TrainingMod):
         return super().__call__(message, context, call_next)
 
     def concerns(self, message: Message, context: Context) -> bool:
-        """Whether a message is a training request; on the first of each run, also validate the order of the mods."""
+        """Whether a message is a training request. Once per run, also raise if a Flower privacy mod precedes this mod."""
         if not is_training(message):
             return False
         if self._checked_run != context.run_id:
@@ -152,10 +152,9 @@ class CompressionMod(TrainingMod):
     def for_message(self, message: Message) -> tuple[Packing, bool]:
         """Return the compression settings for the reply to this request, and whether to use error feedback.
 
-        They can differ from the configured ones. The compressor `Arraywise` falls back to `Drive` unless the server announces
-        that it can decode it. If the server says that it samples nodes rarely, `Drive` uses its unbiased scale and no error
-        feedback, unless the user has set ``error_feedback``: the biased scale delivers 2/pi of an update, and the rest would
-        never follow.
+        They can differ from the configured ones. The compressor `Arraywise` is replaced by `Drive` unless the server announces
+        support for it. If the server samples each node rarely and ``error_feedback`` is unset, `Drive` runs unbiased and
+        without error feedback. Biased, it delivers only 2/pi of an update, and a rarely sampled node would never send the rest.
         """
         packing, feedback, content = self.packing, self.error_feedback, message.content
         if isinstance(packing.compressor, Arraywise) and not offer.reads(content, wire.stype_of(packing.compressor)):
@@ -205,7 +204,7 @@ class CompressionMod(TrainingMod):
 
     @property
     def _subclassed(self) -> bool:
-        """Whether this mod is an instance of a subclass. Its overrides may need tensors, so the torch-free path is skipped."""
+        """Whether this mod is an instance of a subclass, which may need torch and so cannot be run with NumPy alone."""
         return type(self) is not CompressionMod
 
     def _tensors(self, model: ArrayRecord) -> Mapping[str, Tensor]:
@@ -338,7 +337,7 @@ def _encode_without_torch(trained: Trained, compressor: Arraywise) -> Array:
 
 @dataclass
 class _Plan:
-    """The inputs for compressing one reply: its arrays in groups, clipping norm, generator, and EF21 estimate or residuals."""
+    """The inputs for compressing one reply: groups of arrays, clipping norm, random generator, and error feedback state."""
 
     parts: Sequence[Part]
     bound: float | None

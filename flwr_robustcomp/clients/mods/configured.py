@@ -114,7 +114,7 @@ class ClientSettings(BaseModel):
 
 
 def _with_own_downlink(fields: Any) -> Any:
-    """Make ``downlink`` default to "dense" in unvalidated settings that choose a compressor other than ``arraywise``."""
+    """Return the raw settings, with the downlink uncompressed by default if the uplink compressor is not ``arraywise``."""
     compressor = fields.get("compressor") if isinstance(fields, Mapping) else None
     name = compressor.get("name") if isinstance(compressor, Mapping) else getattr(compressor, "name", compressor)
     return fields if name in (None, "arraywise") else {"downlink": "dense", **fields}

@@ -161,7 +161,7 @@ class LocalPrivacy(TrainingMod):
         context.state[self.record] = counted
 
     def counted(self, state: RecordDict) -> ConfigRecord:
-        """Return a record with the node's number of replies plus one; `ConfigurationError` if its privacy budget is spent."""
+        """Return the node's reply counter increased by one, as a record to store; raise if the privacy budget is spent."""
         kept = state.config_records.get(self.record)
         given = 0 if kept is None else kept.get("replies")
         if not isinstance(given, int) or not 0 <= given < self.replies:
@@ -172,7 +172,7 @@ class LocalPrivacy(TrainingMod):
 
     @staticmethod
     def generator(seed: int | None, round_: int, partition: int) -> np.random.Generator | None:
-        """Return the noise generator for one node and round; None, without a seed, means the operating system's randomness."""
+        """Return the noise generator for one node and round; None if there is no seed, so that OS randomness is used."""
         return None if seed is None else generator(seed, "privacy", round_=round_, partition=partition)
 
     def release(self, rows: Tensor, rngs: Sequence[np.random.Generator | None]) -> None:

@@ -114,7 +114,10 @@ class PAGE(TrainingMod):
         return super().__call__(message, context, call_next)
 
     def train(self, message: Message, context: Context, call_next: ClientAppCallable) -> Message:
-        """Update the estimate h from a full-batch gradient, or from one minibatch's gradients at this and the last model."""
+        """Train, and reply with PAGE's gradient estimate.
+
+        It is a full-batch gradient, or the last estimate plus the change in one minibatch's gradient since the last model.
+        """
         last = context.state.get(_MODEL)
         if not isinstance(last, ArrayRecord) or not _fits(last, message) or self._is_full(message, context):
             return super().train(_asking_for_all(message), context, call_next)
@@ -146,11 +149,11 @@ class PAGE(TrainingMod):
         return now.answer
 
     def rewrite(self, exchange: Exchange, context: Context) -> None:
-        """Store the full-batch gradient as the new estimate h, and leave the reply unchanged."""
+        """Store the reply's full-batch gradient as the node's new gradient estimate, and leave the reply unchanged."""
         _keep(dense_update(exchange.layout, exchange.model, exchange.arrays, self.reply)[0], exchange, context)
 
     def _is_full(self, message: Message, context: Context) -> bool:
-        """Decide at random, seeded by the round number, whether to use the full batch; True if the request has no round."""
+        """Whether this round uses the full batch: a random draw seeded by the round number, or True if that is unknown."""
         round_ = round_of(message)
         return not round_ or generator(seed_of(context, self.seed), "page", round_=round_).random() < self.probability
 
@@ -188,7 +191,7 @@ def _fits(model: ArrayRecord, message: Message) -> bool:
 
 
 def _keep(x: Tensor, exchange: Exchange, context: Context) -> None:
-    """Store the gradient estimate x and the model it was computed at; a non-finite x clears both, forcing a full batch next."""
+    """Store the gradient estimate x and the received model in the node's state; if x is not finite, delete both instead."""
     for name in (_ESTIMATE.record, _MODEL):
         context.state.pop(name, None)
     if is_finite(x):

@@ -35,7 +35,7 @@ _SENT_BEFORE = "robustcomp.estimate.sent-before"
 """Name of the ArrayRecord in `Context.state` with the node's second-to-last payload, in case the server applies it late."""
 
 _ROUND = ".round"
-"""Name suffix of the state record that says in which round a stored compressed update was sent."""
+"""Suffix for a state record's name: the record holds the round in which the compressed update of that name was sent."""
 
 
 class _Sent(TypedRecord):
@@ -103,9 +103,10 @@ class KeptEstimate:
         return cls(None, Estimate(digest=asked.digest, anew=True), partly)
 
     def difference(self, x: Tensor, part: int) -> Tensor:
-        """Subtract the EF21 estimate g, in place, from x, the update of the group of arrays with index ``part``; return x.
+        """Return what EF21 compresses: the update x minus the estimate g, computed in place in x.
 
-        For an unbiased compressor the result is x - h - a (g - h), with the previous update h and a fraction a, as in DASHA.
+        x covers only group number ``part`` of the model's arrays. For an unbiased compressor the result is x - h - a (g - h),
+        as in DASHA, where h is the previous update and a in (0, 1] depends on the compressor's variance.
         """
         g = None if self.parts is None else self.parts[part]
         if any(self.partly):
@@ -120,7 +121,7 @@ class KeptEstimate:
         return x
 
     def keep(self, sent: Mapping[str, Array], round_: int, content: RecordDict, state: RecordDict) -> None:
-        """Add the EF21 estimate's hash to the reply's ``content``; store the estimate and compressed update in ``state``."""
+        """Store the EF21 estimate and the compressed update ``sent`` in ``state``; put the estimate's hash in the reply."""
         content[ESTIMATE] = self.name.record()
         for vector, parts in ((KEPT, self.parts), (FORMED, self.formed)):
             state.pop(vector.record, None)

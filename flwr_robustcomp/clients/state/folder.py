@@ -135,19 +135,19 @@ SETTING = "robustcomp.state_folder"
 """The key in a SuperNode's ``--node-config`` that sets the state folder."""
 
 OPEN_FOLDER: ContextVar[Path | None] = ContextVar("state_folder", default=None)
-"""The node's configured folder for state files, set while a message is handled; inner mods cannot see that config key."""
+"""The node's configured folder for state files, if any, while a message is handled. Inner mods get no config key for it."""
 
 _INSIDE: ContextVar[bool] = ContextVar("inside_state_folder", default=False)
 
 _FORMAT = 1
 _FORMAT_FILE = "robustcomp.format-"
-"""An empty file named with this prefix and a number marks the format version of a node's state folder; 1 if there is none."""
+"""Prefix of an empty file's name, which ends in the format version of a node's state folder. No such file means version 1."""
 
 _FILED = ".file"
-"""If a state record's data is stored in a file, the entry that describes the file has the record's name plus this suffix."""
+"""Suffix added to a state record's name to name a second record, which describes the file that holds the first one's data."""
 
 _OURS = re.compile(r"robustcomp\.([a-z.-]+)")
-"""Matches the names of this package's state records. If a record is stored in a file, the captured part names the file."""
+"""Matches the names of this package's records in a node's state; the group captures the part that is used in file names."""
 
 T = TypeVar("T")
 
@@ -232,7 +232,7 @@ def _check_format(folder: Path) -> None:
 
 
 def _filed_in(state: RecordDict, names: Collection[str]) -> dict[str, Filed]:
-    """Return the description of the file behind each named state record; one of unknown format is dropped with a warning."""
+    """Return the file metadata of each named state record; skip a record, with a warning, if its metadata is unreadable."""
     filed = {}
     for name in names:
         try:
@@ -317,7 +317,7 @@ class _Files:
                 (cast("Path", self.folder) / self.name(name, version)).unlink()
 
     def _clear(self, folder: Path, before: Mapping[str, Filed]) -> None:
-        """Delete this node's files that its state no longer refers to. At the start of a run, also those of other runs."""
+        """Delete this node's state files that ``before`` does not list; files of other runs only if its state is new."""
         named = {self.name(name, filed.version) for name, filed in before.items()}
         for path in folder.glob(f"robustcomp-{self.node}-*" if self.begins else f"{self._prefix}*"):
             if path.name not in named:

@@ -19,10 +19,10 @@ from flwr_robustcomp.wire.offer import RESUMED, TRAINING, offered
 __all__ = ["RUN", "in_training", "is_inherited", "note_run", "remember_model"]
 
 _OF_ONE_TRAINING = ("robustcomp.residual", "robustcomp.momentum", "robustcomp.page", "robustcomp.estimate")
-"""Name prefixes of the state records to clear when training starts afresh; not the model's copy or the privacy budget."""
+"""Name prefixes of the node's state records that are deleted when training restarts. Its model copy and privacy budget stay."""
 
 RUN = "robustcomp.run"
-"""Name of the state record with the ``id`` of the node's last training run, and checksums of the evaluated ``models``."""
+"""Name of the record in a node's state with the id of its last training run and checksums of the models it last evaluated."""
 
 
 @contextlib.contextmanager
