@@ -268,7 +268,7 @@ def _between_tabs(line: str) -> list[str]:
 
 
 def _first_row(rows: Sequence[Sequence[str]], expect: Collection[str]) -> int:
-    """Return the index of the row where the table starts, below any title lines. A column name from ``expect`` marks it."""
+    """Return the index of the table's first row, skipping title lines. A row with a column name from ``expect`` wins."""
     sample, wanted = rows[:_SAMPLED_LINES], {column_key(name) for name in expect}
     for index, cells in enumerate(sample):
         if wanted.intersection(map(column_key, cells)):

@@ -45,7 +45,7 @@ def plain_name(path: Path) -> Path:
 
 
 def read_bytes(path: Path, most: int | None = None) -> bytes:
-    """Read a file and decompress it if needed. The content decides, as browsers unpack downloads without renaming them.
+    """Read a file, and decompress it if its content is compressed. The suffix is ignored, as browsers unpack downloads.
 
     Raises
     ------
@@ -72,7 +72,7 @@ def read_bytes(path: Path, most: int | None = None) -> bytes:
 
 
 def check_unpacked(path: Path, packed: int, unpacked: int, most: int | None = None) -> None:
-    """Raise `ConfigurationError` if ``unpacked`` bytes exceed ``most``. The default limit grows with the ``packed`` size."""
+    """Raise `ConfigurationError` if a file's decompressed size exceeds ``most`` bytes (None: a limit based on ``packed``)."""
     if unpacked > (most := most or max(_UNPACKED_BYTES, _UNPACKED_RATIO * packed)):
         raise ConfigurationError(f"{path} must unpack to at most {most:,} bytes, got more: store it without compression")
 

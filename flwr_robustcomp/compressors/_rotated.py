@@ -80,7 +80,7 @@ class Rotated(Compressor):
         return False
 
     def largest_body_size(self, d: int, dtype: torch.dtype) -> int:
-        """Return the largest body size in bytes over all lengths up to d. A shorter vector can have more blocks to scale."""
+        """Return the largest body size in bytes for up to d entries. A shorter vector may need more blocks, so more scales."""
         # Below d, the lengths with the most blocks end in binary ones: clear one bit of d, and set all lower bits.
         ends = (((d >> i) << i) - 1 for i in range(1, largest_block(d).bit_length() + 1))
         return max(self.body_size(n, dtype) for n in (d, *ends) if n > 0)
@@ -129,7 +129,7 @@ class Rotated(Compressor):
             yield slice(start, stop), slice(first, first + len(block_sizes(stop - start)))
 
     def _rotate_in(self, flat: Tensor, first: int = 0) -> Floats:
-        """Return the rotated vector, shape (d,). It is float32, unless the input is float64 or could over- or underflow.
+        """Rotate ``flat``; return it in float32, or in float64 if it already is or if float32 could over- or underflow.
 
         ``first`` is the offset of ``flat`` in the whole vector. Raises ValueError if ``flat`` is not finite.
         """
@@ -231,7 +231,7 @@ class ScaledBlocks(Rotated):
                 row[part].sub_(decoded)
 
     def _decoded_parts(self, payload: Payload) -> Iterator[tuple[slice, Tensor]]:
-        """Decode a payload slice by slice; yield (coordinates, values), skipping all-zero slices. The buffer is reused."""
+        """Decode a payload in slices, yielding (coordinates, values) unless all zero. Each yield may overwrite the last."""
         parts = list(self._parts(payload.size))
         buffer = torch.empty(parts[0][0].stop, dtype=working_dtype(payload.dtype))
         factors = self._scales(payload).astype(buffer.numpy().dtype)

@@ -26,7 +26,7 @@ __all__ = ["Sparsified", "check_sparsity", "check_values", "kept_of", "largest_e
 
 
 def check_values(values: object) -> None:
-    """Check the inner compressor for a sparsifier's kept entries: raise if it needs matrices or wraps another one."""
+    """Raise unless ``values`` can compress a sparsifier's kept entries: it must accept vectors and wrap no compressor."""
     simple = isinstance(values, Compressor) and not values.wants_matrices and values.codec == values.name
     require(simple, "values", values, "a Compressor that is not composed itself")
 
@@ -56,7 +56,7 @@ _SAMPLE = 1 << 13
 """Size of the sample from which top-k selection estimates the k-th largest magnitude, to within a few percent."""
 
 _SPARSE = 8
-"""Top-k selection pre-filters the entries with a sampled threshold only if it keeps at most one entry in this many."""
+"""Top-k selection uses its shortcut, a magnitude threshold estimated from a sample, only if k <= d / this number."""
 
 Floats = npt.NDArray[np.floating]
 Places = npt.NDArray[np.int64]

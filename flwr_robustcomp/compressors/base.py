@@ -32,7 +32,7 @@ Scalars = tuple[int | float, ...]
 
 
 _LARGE = (2**12, 2**12)
-"""Shape of a typical large array. It replaces the unknown model when asking whether a compressor is a contraction."""
+"""Shape of a typical large array, used to decide whether a compressor is a contraction before any model is known."""
 
 _FLOATING_NAMES = f"one of {', '.join(DTYPE_NAMES)}"
 
@@ -343,14 +343,11 @@ class Compressor(ABC):
 
     @classmethod
     def from_scalars(cls, scalars: Scalars) -> Self:
-        """Reconstruct a compressor from its header scalars. Those that wrap another override `from_payload` instead."""
+        """Reconstruct a compressor from a payload's header. Compressors that wrap another override `from_payload` instead."""
         return cls()
 
     def writer_of(self, scalars: Scalars) -> Compressor:
-        """Return the compressor to decode a payload with this header: ``self``, or a variant for an older release.
-
-        The variant has the same settings, but that release's defaults.
-        """
+        """Return the compressor that decodes a payload with this header: ``self``, or a copy with an old release's defaults."""
         return self
 
     def upgraded(self, payload: Payload, version: int) -> Payload:
@@ -367,7 +364,7 @@ class Compressor(ABC):
 
     @property
     def other_forms(self) -> tuple[Compressor, ...]:
-        """Other compressors whose wire formats this one can also decode. The first is the one that users configure."""
+        """Other compressors whose payloads this one also accepts. A wrapper lists its inner compressor first."""
         return () if self.plain is None else (self.plain,)
 
     def adopted(self, payload: Payload) -> Payload:
@@ -375,7 +372,7 @@ class Compressor(ABC):
         return payload
 
     def sent_as(self, payload: Payload) -> tuple[Compressor, Payload]:
-        """Return the (compressor, payload) to put on the wire. A wrapper may unwrap both, which `adopted` reverses."""
+        """Return the (compressor, payload) to transmit: unchanged by default, but a wrapper may return its inner ones."""
         return self, payload
 
     def _with(self, name: str, value: object) -> Self:

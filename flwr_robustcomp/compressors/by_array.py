@@ -36,10 +36,13 @@ __all__ = ["DOUBLINGS", "Clipping", "PackedArrays", "array_norms", "has_ranges",
 DOUBLINGS = 3
 
 FLOOR = 1 / 3
-"""A coordinate's clipping range has a half-width of at least this times the array's typical entry (2-bit rounding error)."""
+"""Minimum half-width of the range to which a coordinate is clipped, as a fraction of its array's typical entry magnitude.
+
+It is about the rounding error of 2-bit quantisation.
+"""
 
 _SAMPLED_FROM = 2.0
-"""Coordinate clipping tries each range on a sample first, to save time, if set to widen ranges by at least this factor.
+"""Smallest `Clipping.margin` (range-widening factor) at which clipping ranges are first tried on a sample, to save time.
 
 Narrower ranges, as among IID nodes, are tested in full: attackers know the sample and could use it to force a wider range.
 """
@@ -58,10 +61,10 @@ def array_norms(compressor: Compressor, payload: Payload, shapes: Shapes) -> Dou
 
 
 def has_ranges(compressor: Compressor) -> bool:
-    """Whether the compressor's updates are dense enough for coordinate clipping, which needs a non-zero majority per entry.
+    """Whether coordinate clipping works with this compressor. It clips only coordinates where most updates are non-zero.
 
-    A sparsifier qualifies only if it keeps over half of the entries or shares its positions. Otherwise an attacker can pick
-    unclipped positions.
+    A sparsifier qualifies only if it keeps over half of the entries, or the same positions on all nodes. Otherwise an attacker
+    can pick unclipped positions.
     """
     q = compressor.plain or compressor
     return not q.sparse or bool(getattr(q, "shared", False)) or (getattr(q, "ratio", None) or 0) > 0.5
@@ -80,7 +83,7 @@ def unmasked_norms(compressor: Compressor, payload: Payload, shapes: Shapes) -> 
 
 @dataclass(frozen=True)
 class Clipping:
-    """Settings for coordinate clipping: each value is limited to the updates' range without ``trim`` extremes per side.
+    """Settings for clipping each coordinate to the range of the updates' values, less the ``trim`` highest and lowest.
 
     ``margin`` is the initial factor that widens this range (`ClippedSum`). At 1, clipping removes up to a third of an honest
     array as noise, and at 2 far less. If more than ``trim`` updates lose over ``tolerance`` / margin^2 of an array, its
@@ -200,7 +203,7 @@ def _values(compressor: Compressor, payload: Payload) -> Floats:
 
 
 def _readers(compressor: Compressor, payloads: Sequence[Payload]) -> list[Reader]:
-    """Return one function per payload that reads a coordinate range. Small or unseekable payloads are decoded up front."""
+    """Return a range-decoding function per payload. Payloads that are small or lack random access are decoded up front."""
     at_once = fits_a_block(payloads) and type(compressor) is not Identity
     readers = [None if at_once else compressor.reader(payload) for payload in payloads]
     rows = iter(decoded_rows(compressor.decode, [p for p, read in zip(payloads, readers, strict=True) if read is None]))

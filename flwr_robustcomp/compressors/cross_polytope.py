@@ -90,7 +90,7 @@ class CrossPolytope(Compressor):
         return (d - 1) / self.repetitions
 
     def delta(self, d: int) -> float | None:
-        """Return the contraction factor for R draws: R / (R + d - 1). If unbiased, 1 - (d - 1) / R, or None if <= 0."""
+        """Return the contraction factor for R draws: R/(R + d - 1), or if unbiased 1 - (d - 1)/R. None unless positive."""
         omega = self.omega(d)
         if self.contraction:
             return 1 / (1 + omega)

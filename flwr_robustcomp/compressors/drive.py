@@ -149,7 +149,7 @@ class Drive(ScaledBlocks):
         return bool(packed.reshape(full, MAX_BLOCK // 8)[blocks[:full]].min(initial=0xFF) == 0xFF and bits[in_rest].all())
 
     def norm(self, payload: Payload, order: float = 2) -> float:
-        """Return the decoded vector's norm. The scales suffice for l2, and for any order without rotation; else it decodes."""
+        """Return the decoded vector's norm, from the block scales alone. With rotation, orders other than 2 need decoding."""
         if order != 2 and self.rotate:
             return super().norm(payload, order)
         scales, sizes = self._scales(payload), self._lengths(payload.size)

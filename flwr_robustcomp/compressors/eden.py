@@ -67,7 +67,7 @@ POSITIVE_LEVELS: dict[int, tuple[int, ...]] = {
     ),
 }
 # fmt: on
-"""Positive Lloyd-Max quantisation levels in fixed point (times `UNIT`), ascending, by bit width. At one bit any level works."""
+"""The positive Lloyd-Max quantisation levels for each bit width, ascending, times 512. The one-bit level is arbitrary."""
 
 
 _UNBOUNDED = 1 << 40
@@ -184,7 +184,7 @@ class Cells:
         return np.asarray(counts @ np.square(self.levels))
 
     def possible(self, counts: Counts) -> npt.NDArray[np.bool_]:
-        """Return for each block whether its histogram of codes, ``counts``, can come from values of mean square 1."""
+        """Return for each block whether quantising some unit-RMS block could produce its histogram of codes, ``counts``."""
         size = counts.sum(axis=1) * (2 * UNIT) ** 2
         return np.asarray((counts @ self._inner <= size) & (size <= counts @ self._outer))
 
@@ -297,7 +297,7 @@ class Eden(ScaledBlocks):
         return self._scale_size(d, dtype) + packed_size(d, self.bits)
 
     def check(self, payload: Payload) -> None:
-        """Validate the header, padding and scales, and that each block's codes can come from values of mean square 1."""
+        """Validate the header, padding and scales, and that quantising some normalised block could give each block's codes."""
         self._check_header(payload, self.bits, "bits")
         check_padding(payload.body, payload.size * self.bits)
         scales = self._scales(payload)

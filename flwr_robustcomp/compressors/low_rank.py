@@ -232,7 +232,7 @@ class LowRank(ShapeAware):
         return self.delta_of((d,))
 
     def delta_of(self, shape: Sequence[int]) -> float | None:
-        """Return the contraction factor rank / q, for a shorter side q. For "atomo" it is 2 - q / rank, or None if <= 0."""
+        """Return the contraction factor r/q (rank over shorter side), or 2 - q/r for method "atomo". None unless positive."""
         share = min(1.0, self.rank / min(_sides(shape)))
         if self.method != "atomo":
             return share

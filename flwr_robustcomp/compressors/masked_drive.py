@@ -73,7 +73,7 @@ def segments_of(shapes: tuple[tuple[int, ...], ...]) -> Segments:
 HEADER = Drive.header + "I?"
 
 _SPARSE = MAX_BLOCK // 5
-"""If at most this many of a full rotation block's entries lie in non-zero rows, send those entries, not its signs."""
+"""A rotation block with at most this many entries in non-zero model rows is sent as those entries, not as 4096 signs."""
 
 _BATCH = 128
 """Number of mostly zero rotation blocks that are expanded to dense at a time: 2 MiB in float32."""
@@ -164,7 +164,7 @@ class MaskedForm:
         return body
 
     def _tables(self, body: Bytes, sent: Mask) -> list[tuple[Bytes, Mask]]:
-        """Split a `Drive` body into four byte tables, and pair each with a mask of its rows to transmit, from ``sent``.
+        """Return a `Drive` body as four (byte table, mask of table rows to send) pairs. ``sent`` marks the blocks to send.
 
         The tables are views of the full blocks' scales, the remainder's scales, the full blocks' signs and the remainder's
         signs. A table row covers one full rotation block, or the shorter remainder of the vector.
@@ -278,7 +278,7 @@ class MaskedDrive(AsValues):
         return self.delta_of((d,))
 
     def delta_of(self, shape: Sequence[int]) -> float | None:
-        """Return the contraction factor of `Drive`, or 1/4 if a block can be mostly zero, as such blocks are quantised twice.
+        """Return the contraction factor: `Drive`'s, or 1/4 if this shape allows mostly zero blocks, which are rounded twice.
 
         The first rounding is a projection that loses a share e <= 0.0285 (`Eden`), and `Drive` loses half of the rest at most.
         By the triangle inequality both lose at most (sqrt(e) + sqrt((1 - e) / 2))^2 < 3/4, in expectation.
@@ -355,13 +355,13 @@ class MaskedDrive(AsValues):
             self._masked(row, [payload])
 
     def norm(self, payload: Payload, order: float = 2) -> float:
-        """Return the decoded norm before all-zero rows are cleared of noise. It bounds the reply's effect on a sum."""
+        """Return the decoded vector's norm, counting quantisation noise in all-zero rows, as that noise can enter a sum."""
         if len(payload.scalars) == _NON_ZEROS:
             return self._non_zeros.norm(payload, order)
         return self.values.norm(self._shared(payload), order)
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
-        """Return bounds on the original vector's norm; (0, inf) if mostly zero blocks were sent in their own encoding."""
+        """Return bounds on the original vector's norm; (0, inf) if any mostly zero block was sent as entries, not signs."""
         if len(payload.scalars) == _NON_ZEROS:
             return self._non_zeros.norm_bounds(payload, order)
         if len(payload.scalars) == _MASKED and payload.scalars[-1]:
@@ -398,7 +398,10 @@ class MaskedDrive(AsValues):
     def inner_products(
         self, payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None = None
     ) -> npt.NDArray[np.float64]:
-        """Return the Gram matrix from the sign bits, ignoring the row masks. Legacy `NonZeros` payloads are decoded instead."""
+        """Return the Gram matrix, computed from the sign bits. It includes the quantisation noise in an update's all-zero rows.
+
+        `decode` clears that noise, so decoded vectors give other products. Old clients' `NonZeros` payloads are decoded first.
+        """
         current, earlier = _by_form(payloads)
         if chosen is not None or not earlier:
             return self.values.inner_products([self._shared(payload) for payload in payloads], chosen)
@@ -448,7 +451,7 @@ class MaskedDrive(AsValues):
         return cast("Mask", payload.notes["touched"])
 
     def _untouched(self, payloads: Sequence[Payload]) -> Mask | None:
-        """Return a mask of the row segments that are zero in all these updates; None if any was sent without a row mask."""
+        """Mark the pieces of model rows that are zero in all these updates; None if any update came without a row mask."""
         if any(len(payload.scalars) == _PLAIN for payload in payloads):
             return None
         return ~functools.reduce(np.logical_or, map(self._touched, payloads))

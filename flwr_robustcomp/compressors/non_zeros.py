@@ -54,11 +54,11 @@ class AsValues(Composed, ShapeAware):
         return replace(self, shapes=tuple(map(tuple, shapes)))  # type: ignore[type-var]
 
     def delta(self, d: int) -> float | None:
-        """Return the inner compressor's contraction factor for d entries, or None. It still holds if zeros are left out."""
+        """Return the inner compressor's contraction factor for d entries, or None if it has none. Wrapping preserves it."""
         return self.values.delta(d)
 
     def omega(self, d: int) -> float | None:
-        """Return the inner compressor's variance factor for d entries, or None. It still holds if zeros are left out."""
+        """Return the inner compressor's variance factor for d entries, or None if unknown. Wrapping preserves it."""
         return self.values.omega(d)
 
     def check_size(self, d: int) -> None:
@@ -100,7 +100,7 @@ def joined(payloads: Sequence[Payload], rows: Callable[[Sequence[Payload]], Tens
 
 
 def _behind(entries: Columns, mask: npt.NDArray[np.bool_]) -> Columns:
-    """Return a copy of ``entries``, vectors holding only the positions in ``mask``, whose aggregates expand to full length."""
+    """Return a copy of ``entries`` (updates cut down to ``mask``) that scatters its aggregate into a full-length vector."""
 
     def to_model(vector: Tensor) -> Tensor:
         dense = torch.zeros(mask.size, dtype=vector.dtype)
@@ -128,7 +128,7 @@ def signs_among_zeros(groups: Iterable[OneSupport], m: int, d: int) -> Signs | N
 
 
 def after_signs(rows: Iterable[npt.NDArray[np.floating]], signs: Signs) -> Signs:
-    """Return the bit-packed vectors ``signs`` with ``rows`` packed and prepended. Each row holds only -c, 0 and c."""
+    """Bit-pack the ternary vectors ``rows`` (entries -c, 0 or c), and return them followed by the vectors in ``signs``."""
     scales, plus, minus = zip(*(([np.abs(row).max()], pack_bits(row > 0), pack_bits(row < 0)) for row in rows), strict=True)
     return Signs(np.concatenate([scales, signs.scales]), signs.sizes, [*plus, *signs.plus], [*minus, *_minus(signs)])
 
@@ -150,7 +150,7 @@ def _spread(bitmap: bytes, places: npt.NDArray[np.intp] | None, d: int) -> bytes
 
 _LENGTH = "<I"
 _COUNTED = 4096
-"""Spacing, in coordinates, of the running counts of non-zero entries that let a range be decoded on its own."""
+"""For random access into a payload, the count of preceding non-zero entries is tabulated every this many coordinates."""
 
 _Group = tuple[list[int], npt.NDArray[np.bool_] | None, Compressor, list[Payload]]
 
@@ -230,7 +230,7 @@ class NonZeros(AsValues):
 
     @classmethod
     def from_payload(cls, scalars: Scalars, body: bytes, inner: Sequence[type[Compressor]]) -> Self:
-        """Reconstruct the wrapper from a payload. An all-zero payload has no inner settings, so a placeholder is wrapped."""
+        """Reconstruct the wrapper from a payload. A zero vector's payload has no inner settings, so it wraps a placeholder."""
         if not inner:
             raise WireError(f"{cls.name!r} is always composed with another compressor")
         if not any(scalars[1:]) and len(body) == scalars[0]:
@@ -309,7 +309,7 @@ class NonZeros(AsValues):
     def inner_products(
         self, payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None = None
     ) -> npt.NDArray[np.float64]:
-        """Return the Gram matrix. If most payloads have the same non-zero positions, those need not be decoded."""
+        """Return the Gram matrix. It avoids decoding where it can, mainly if most payloads share their non-zero positions."""
         if not payloads:
             return np.zeros((0, 0))
         support, usual = max(self._by_support(payloads).items(), key=lambda group: len(group[1]))
@@ -339,7 +339,7 @@ class NonZeros(AsValues):
         return dense_products(self.decompress_rows, payloads, chosen) if signs is None else sign_products(signs, chosen)
 
     def _rows_on(self, mask: npt.NDArray[np.bool_] | None, support: bytes, payloads: Sequence[Payload]) -> Tensor:
-        """Decode k payloads at the n positions in ``mask`` (None: all), shape (k, n). ``support`` is ``mask`` as bytes."""
+        """Decode k payloads at the n positions in ``mask`` (None: all), shape (k, n). ``support`` is the serialised mask."""
 
         def row(payload: Payload) -> Tensor:
             if payload.body[: int(payload.scalars[0])] == support:
@@ -364,7 +364,7 @@ class NonZeros(AsValues):
         return products
 
     def columns(self, payloads: Sequence[Payload]) -> Columns:
-        """Return a view for coordinate-wise aggregation. If all payloads have the same zeros, it leaves those out."""
+        """Return a view for coordinate-wise aggregation. If all payloads have the same support, it covers only that."""
         return joined(payloads, self.decompress_rows, self._columns(payloads))
 
     def reader(self, payload: Payload) -> Reader | None:

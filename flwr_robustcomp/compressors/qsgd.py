@@ -145,7 +145,7 @@ class QSGD(Compressor):
         return 1 - omega if omega < 1 else None
 
     def body_size(self, d: int, dtype: torch.dtype) -> int:
-        """Return the body size in bytes (at most, if entropy-coded): d levels and all bucket norms but the header's one."""
+        """Return the body size in bytes, an upper bound if entropy-coded: d levels and every bucket's norm but the first."""
         return self._norms_size(d, dtype) + self._form.largest(d)
 
     def upgraded(self, payload: Payload, version: int) -> Payload:

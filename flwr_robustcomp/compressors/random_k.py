@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 __all__ = ["RandomK", "drawn_positions"]
 
 _UNBIASED, _BY_KEYS = 1, 2
-"""Header flags: values are scaled by d/k; positions use the version 1 sampler, which draws a random key per coordinate."""
+"""Two header flag bits: kept values are scaled by d/k; positions come from the old sampler (a random key per coordinate)."""
 
 
 @dataclass(frozen=True)
@@ -108,7 +108,7 @@ class RandomK(Sparsified):
         require(not (self.shared and self.legacy_draws), "legacy_draws", True, "false where the choice is shared")
 
     def for_round(self, round_: int) -> Self:
-        """Return this compressor for the given round. It differs from ``self`` only if all nodes keep the same positions."""
+        """Return a copy that keeps this round's positions if all nodes share them (``shared``); otherwise ``self``."""
         return self._with("round_", round_) if self.shared else self
 
     @classmethod

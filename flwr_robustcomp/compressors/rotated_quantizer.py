@@ -98,7 +98,7 @@ class RotatedQuantizer(Rotated):
         return self._omega(largest_block(d))
 
     def delta(self, d: int) -> float | None:
-        """Return the contraction factor 1 / (1 + omega), omega being the variance factor. Unbiased: 1 - omega, or None."""
+        """Return the contraction factor: 1/(1 + w) for variance factor w, or 1 - w if unbiased. None unless positive."""
         omega = self.omega(d)
         if self.contraction:
             return 1 / (1 + omega)

@@ -95,7 +95,7 @@ class _ScaledSigns(Compressor):
         return self._scales(payloads) * sign_dots([p.body for p in payloads], widened(x), [x.numel()])[:, 0]
 
     def compress_rows(self, x: Tensor, rngs: Sequence[np.random.Generator | None]) -> list[Payload]:
-        """Compress k tensors with one pass over the matrix."""
+        """Compress a batch of k tensors, shape (k, ...), into k payloads in one vectorised pass."""
         if not x.numel() or dtype_name(x.dtype) not in DTYPE_NAMES:
             return super().compress_rows(x, rngs)  # which raises the specific error
         dense = as_numpy(x.detach().reshape(len(x), -1).cpu())
@@ -106,7 +106,7 @@ class _ScaledSigns(Compressor):
         return [Payload(tuple(x.shape[1:]), x.dtype, s, pack_bits(row >= 0)) for s, row in zip(headers, dense, strict=True)]
 
     def decompress_rows(self, payloads: Sequence[Payload]) -> Tensor:
-        """Decompress k payloads with one pass over the matrix."""
+        """Decode k payloads into the rows of a matrix, shape (k, d), in one vectorised pass."""
         return _sign_rows(payloads, self._scales(payloads))
 
     def decode(self, payload: Payload) -> Tensor:

@@ -203,7 +203,7 @@ class SparseTernary(Sparsified):
         return read_positions(body[stop:], k, d, self.coding), positive
 
     def upgraded(self, payload: Payload, version: int) -> Payload:
-        """Convert a version 1 payload by re-encoding its signs and positions. The "fixed" coding is unchanged."""
+        """Convert a version 1 payload: re-encode its signs and positions, or return it unchanged if ``coding`` is "fixed"."""
         if self.coding == "fixed":
             return payload
         k = self.kept(payload.size)

@@ -146,7 +146,7 @@ class TernGrad(Compressor):
         return 1 - omega if omega < 1 and self.clip is None else None
 
     def body_size(self, d: int, dtype: torch.dtype) -> int:
-        """Return the body size in bytes (at most, if entropy-coded): two d-bit bitmaps, and bucket scales after the first."""
+        """Return the body size in bytes, an upper bound if entropy-coded: 2 d bits and every bucket's scale but the first."""
         return self._scales_size(d, dtype) + self._form.largest(d)
 
     def upgraded(self, payload: Payload, version: int) -> Payload:

@@ -88,7 +88,7 @@ class Packing:
         granularity: Granularity | None = None,
         uncompressed: Sequence[str] | None = None,
     ) -> Self:
-        """Build a `Packing`; None selects a default. If given a `Packing`, return it, and raise if options are given too."""
+        """Build a `Packing`, with defaults for None options. An existing `Packing` is returned as is, and allows no options."""
         given = {"granularity": granularity, "uncompressed": uncompressed}
         given = {name: value for name, value in given.items() if value is not None}
         if not isinstance(compressor, cls):
@@ -118,19 +118,22 @@ class Packing:
 
     @functools.cached_property
     def unbiased(self) -> Packing | None:
-        """A copy that uses `Drive`'s unbiased scale, so needs no error feedback; None unless this uses biased `Drive`."""
+        """A copy that uses `Drive`'s unbiased scale, which needs no error feedback.
+
+        None unless the compressor is `Drive` with rotation and with its default, biased scale.
+        """
         q = self.compressor
         biased = is_instance(q, "Drive") and type(q) is compressors.Drive and q.rotate and not q.unbiased_scale
         return replace(self, compressor=cast("compressors.Drive", q).with_scale(unbiased=True)) if biased else None
 
     @property
     def may_be_unbiased(self) -> bool:
-        """Whether clients can switch to unbiased `Drive`: true for biased `Drive`, and `Arraywise`, which falls back to it."""
+        """Whether clients can switch to unbiased `Drive`: true if the compressor is rotated, biased `Drive` or `Arraywise`."""
         return isinstance(self.compressor, Arraywise) or self.unbiased is not None
 
     @functools.cached_property
     def fallback(self) -> Packing:
-        """The configuration for a server that does not offer `Arraywise`: a copy with `Drive` in its place, or ``self``."""
+        """A copy with `Drive` in place of `Arraywise`, for servers that lack `Arraywise`; ``self`` for other compressors."""
         return replace(self, compressor=compressors.Drive()) if isinstance(self.compressor, Arraywise) else self
 
     @functools.cached_property
@@ -194,7 +197,7 @@ class Packing:
 
 
 _SPANS: dict[bool, OneSlot[tuple[Span, ...]]] = {False: OneSlot(), True: OneSlot()}
-"""Caches of the update's slices and their compressors: key True for decoding, False for encoding. Simulations use both."""
+"""Caches of the last `Packing.spans` result (update slices with compressors): key True for decoding, False for encoding."""
 
 
 def build_compressor(field: str, component: Component) -> Compressor | Choice:

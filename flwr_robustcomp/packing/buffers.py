@@ -35,7 +35,7 @@ _LARGE_PRIME = 2_147_483_647  # as a stride it does not line up with the rows of
 
 
 def statistics_of(model: Mapping[str, Tensor | Values]) -> set[str]:
-    """Detect a model's running means and variances, and return their names. PyTorch's are matched elsewhere, by name.
+    """Return the names of a model's running means and variances, other than PyTorch's, which name patterns already cover.
 
     Examples
     --------
@@ -92,7 +92,7 @@ def _vector_runs(model: Mapping[str, Tensor | Values]) -> Iterator[tuple[list[st
 
 
 def _variances(positive: Sequence[bool], follows_weights: bool) -> list[int]:
-    """Return the indices of the likely BatchNorm running variances among consecutive vectors. Each follows its mean.
+    """Return which of a model's consecutive vectors look like BatchNorm variances, by index. The mean precedes each one.
 
     ``positive`` marks the vectors that are non-negative and not all zero. ``follows_weights`` is whether a matrix comes first.
     """

@@ -155,7 +155,7 @@ class Layout:
         return flat
 
     def split(self, flat: Tensor, slots: Sequence[Slot] | None = None) -> dict[str, Tensor]:
-        """Split a flat vector into named arrays with their shapes and dtypes. If it holds only some, pass their ``slots``."""
+        """Split a flat vector into named arrays with their shapes and dtypes. ``slots`` lists its arrays (None: all)."""
         slots = self.compressed if slots is None else slots
         first = slots[0].start
         return {s.name: flat[s.start - first : s.stop - first].reshape(s.shape).to(s.dtype) for s in slots}
@@ -170,7 +170,7 @@ _LAYOUT: OneSlot[Layout] = OneSlot()
 
 
 def shared_layout(arrays: Mapping[str, Shaped], uncompressed: tuple[str, ...]) -> Layout:
-    """Return the arrays' `Layout` in the flat update, cached while the names, shapes, dtypes and patterns stay the same."""
+    """Return `Layout.of` for these arguments, reusing the last result if names, shapes, dtypes and patterns are equal."""
     form = [(name, array.shape, dtype_name(array.dtype)) for name, array in arrays.items()]
     return _LAYOUT.get([], (form, uncompressed), lambda: Layout.of(arrays, uncompressed))
 

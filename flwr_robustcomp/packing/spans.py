@@ -36,7 +36,7 @@ _AT_ONCE = 1 << 22
 """Most coordinates that are processed together when an update is compressed array by array: 16 MB in float32."""
 
 _FINE = 4
-"""For dtypes of at least this many bytes (float32 and wider), rounding is ignored when measuring the compression error."""
+"""Smallest dtype size in bytes (float32) for which the measured compression error may ignore rounding to that dtype."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,7 @@ from flwr_robustcomp.compressors.ops.norms import array_norm
 __all__ = ["is_fragile", "is_non_negative", "is_replaced", "is_small_model", "replaced_arrays", "size_beyond", "spared_arrays"]
 
 _SMALL_MODEL = 16_384
-"""A model of at most this many entries is sent unquantised. In float32 it takes 52 ms at 10 Mbit/s."""
+"""A model of at most this many entries is sent unquantised: in float32, the transfer takes only 52 ms at 10 Mbit/s."""
 
 _SAMPLE = np.arange(2048) * 2_654_435_761
 """Indices, taken modulo an array's size, of the entries sampled to decide whether it is safe to quantise.
@@ -70,8 +70,8 @@ def is_replaced(before: npt.NDArray[Any], after: npt.NDArray[Any]) -> bool:
 def replaced_arrays(moved: Iterable[tuple[str, npt.NDArray[Any], npt.NDArray[Any]]]) -> set[str]:
     """Return the names of the large arrays that a reply replaces rather than trains, given (name, before, after) triples.
 
-    An array that was all zero may be a running sum or a zero-initialised layer. Such arrays count as replaced only if their set
-    of shapes equals that of the other arrays, as it does for running sums.
+    An array that was all zero is ambiguous: it may be a running sum, as in SCAFFOLD, or a zero-initialised layer. Such arrays
+    count as replaced only if they have the same set of shapes as the non-zero arrays, as running sums do.
     """
     verdicts = {
         name: (before.shape, is_replaced(before, after) if before.flat[0] or before.any() else None)
@@ -94,11 +94,11 @@ def size_beyond(sizes: Collection[int], share: float) -> float:
 def spared_arrays(shapes: Mapping[str, tuple[int, ...]], moved: Collection[str], fragile: Callable[[str], bool]) -> set[str]:
     """Return the names of the arrays to send unquantised: small ones, and those that quantisation noise could ruin.
 
-    A small model is sent whole. In any other, the smallest arrays qualify, up to 1/256 of the entries of the changed
-    (``moved``) arrays. These tend to be the first and last layers, which quantisation harms most.
+    In a small model, all arrays qualify. Otherwise the smallest do, up to 1/256 of the entries of the changed (``moved``)
+    arrays. These tend to be the first and last layers, which quantisation harms most.
 
-    ``fragile`` tells by name whether noise could ruin a changed array, such as a variance. All arrays of its shape qualify too,
-    which protects those that are divided by a variance, such as Adam's first moment or a mean.
+    ``fragile`` tells by name whether noise could ruin a changed array, such as a variance. All arrays of the same shape then
+    qualify too. That protects arrays that are divided by a variance, such as Adam's first moment or a mean.
     """
     if is_small_model(shapes.values()):
         return set(shapes)

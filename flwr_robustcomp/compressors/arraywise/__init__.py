@@ -103,13 +103,13 @@ class Arraywise(ShapeAware):
         return self._with("shapes", tuple(map(tuple, shapes)))
 
     def sparing(self, arrays: Iterable[int]) -> Self:
-        """Return this compressor set to send the arrays at these indices unquantised. The decoder needs no such setting."""
+        """Return a copy that sends the model arrays at these indices unquantised. The receiver needs no matching setting."""
         return self._with("exact", frozenset(arrays))
 
     def for_feedback(self) -> Self:
-        """Return a copy for error feedback, which scales each block to minimise the error rather than to avoid shrinking it.
+        """Return a copy for use with error feedback. Its block scales minimise the error, at the cost of a shorter update.
 
-        Error feedback and local training both correct the last round's error. With the default scale, it could then grow.
+        Error feedback and local training both correct the last round's error, so with the default scales that error could grow.
         """
         return self._with("least_error", True)
 
@@ -185,7 +185,7 @@ class Arraywise(ShapeAware):
         return torch.from_numpy(queries.decode(self.form(payload), self.coded(payload))).to(payload.dtype)
 
     def reader(self, payload: Payload) -> Reader | None:
-        """Return a function that decodes a coordinate range of a `Drive` payload. None for other payloads: use `Windows`."""
+        """Return a coordinate-range decoder if the payload is in the fallback `Drive` format; else None (use `Windows`)."""
         return self._drive.reader(payload) if _is_drive(payload) else None
 
     def exact_entries(self, payload: Payload, array: int) -> Floats | None:
@@ -258,7 +258,7 @@ class Arraywise(ShapeAware):
         return not _is_drive(payload)
 
     def coded(self, payload: Payload) -> Coded:
-        """Parse a payload into its fields, and cache them. A `Drive` payload is decoded into exact arrays, uncached."""
+        """Parse a payload into its fields, cached. A fallback `Drive` payload is decoded into unquantised arrays, uncached."""
         if _is_drive(payload):  # the dense arrays are too large to cache
             return self.form(payload).encode(as_numpy(self.decode(payload)), range(len(self._shapes(payload.shape))))
         if "coded" not in payload.notes:

@@ -91,14 +91,14 @@ class Blocks:
         self._end_rows = np.searchsorted(self.rows.edges, ends)
 
     def touched_by(self, rows: Mask | None) -> tuple[Mask, Mask]:
-        """Given a mask of model rows (None: all), return masks of the arrays and of the rotation blocks that they overlap."""
+        """Return two masks: which arrays, and which rotation blocks, overlap the model rows marked in ``rows`` (None: all)."""
         if rows is None:
             return np.ones(self.edges.size - 1, np.bool_), np.ones(self.sizes.size, np.bool_)
         before = np.append(0, np.cumsum(rows))
         return np.logical_or.reduceat(rows, self.rows.firsts), before[self._end_rows] > before[self._first_rows]
 
     def untouched_in(self, piece: Piece, rows: Mask) -> Runs:
-        """Return the ranges in the array slice ``piece`` whose rows are False in ``rows``, as offsets into the slice."""
+        """Return the coordinate ranges of the model rows not marked in ``rows``, within and relative to the slice ``piece``."""
         first, end = self._first_rows[piece.blocks.start], self._end_rows[piece.blocks.stop - 1]
         changes = np.flatnonzero(np.diff(rows[first:end], prepend=True, append=True))
         bounds = np.clip(self.rows.edges[first + changes] - piece.coordinates.start, 0, piece.size)

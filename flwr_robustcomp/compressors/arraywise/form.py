@@ -91,7 +91,7 @@ class Coded:
 
     @functools.cached_property
     def exact_norms(self) -> list[float]:
-        """The l2 norm of each large unquantised array, excluding its last (size % 64) entries, which are stored apart."""
+        """The l2 norm of each large array that was sent unquantised, without the entries past its last multiple of 64."""
         return [*map(array_norm, self.exact.values())]
 
     @functools.cached_property

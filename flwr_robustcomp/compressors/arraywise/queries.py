@@ -94,7 +94,10 @@ def dots(form: Form, vectors: Sequence[Coded], x: Floats) -> Doubles:
 
 
 def gram(form: Form, vectors: Sequence[Coded], chosen: npt.NDArray[np.intp] | None = None) -> Doubles:
-    """Return the Gram matrix. If given, ``chosen`` lists the 64-coordinate runs from which to estimate the quantised part."""
+    """Return the Gram matrix of parsed `Arraywise` updates.
+
+    ``chosen``, if given, indexes runs of 64 coordinates. Products of quantised arrays are then estimated from these runs alone.
+    """
     products = _dense_gram([vector.tails for vector in vectors])
     for piece in form.blocks.pieces:
         quantised, exact = _present(Coded.quantised, vectors, piece), _present(Coded.values, vectors, piece)

@@ -22,16 +22,16 @@ _ENTRIES = 1 << 18
 """Target number of entries decoded at a time, over all updates: 1 MiB in float32, which fits a core's cache."""
 
 _DECODED = 1 << 20
-"""Entries decoded at a time, over all updates not in `Arraywise` format. Large, as each step costs a call per update."""
+"""Total entries decoded at a time from all non-`Arraywise` updates. It is large because each step costs a call per update."""
 
 _NARROWEST = 4 * MAX_BLOCK
-"""Updates are decoded in ranges cut at multiples of this many coordinates, where entropy-coded segments also start."""
+"""Updates are decoded in coordinate ranges aligned to multiples of this, so that entropy decoding can start at each range."""
 
 _TINY = 1e-30
-"""A negligible value that replaces zeros in an update, so that coordinate clipping does not skip them as untrained."""
+"""A negligible value that replaces entries quantised to zero, because coordinate clipping skips mostly zero coordinates."""
 
 _SAMPLED = 16
-"""To try a clipping range cheaply, one rotation block in this many is read, within every second MiB of an array."""
+"""Coordinate clipping tests its limits on a sample: one rotation block in this many, from every second MiB of an array."""
 
 
 class Window(NamedTuple):
@@ -98,7 +98,7 @@ class Windows:
                 yield from self._of_piece(piece, buffer, step=_SAMPLED * MAX_BLOCK)
 
     def _of_piece(self, piece: Piece, room: Floats, step: int) -> Iterator[Window]:
-        """Decode all updates in the array slice ``piece`` into the buffer ``room``; yield a range every ``step`` entries."""
+        """Yield all updates' decoded values in the array slice ``piece``, one ``room``-sized window per ``step`` entries."""
         (m, width), first, factors = room.shape, piece.coordinates.start, self._factors[:, piece.array]
         quantised = [vector.quantised(piece) for vector in self._vectors]
         exact = {i: entries for i, vector in enumerate(self._vectors) if (entries := vector.values(piece)) is not None}
@@ -126,8 +126,8 @@ class Windows:
 class DecodedWindows:
     """Decodes m updates of any compressor side by side, one coordinate range (window) at a time, like `Windows`.
 
-    These payloads do not mark their all-zero rows, so clipping skips the coordinates where at least half of the updates are
-    zero. ``rounded`` means that the compressor rounds small entries to zero; only all-zero rows then count (`_fill_zeros`).
+    Coordinate clipping skips coordinates where at least half of the updates are zero. Set ``rounded`` if the compressor rounds
+    small entries to zero: in rows that most updates change, zeros then become tiny values (`_fill_zeros`).
     """
 
     def __init__(
