@@ -22,7 +22,7 @@ HEIGHT = 260
 """The height of a chart's plotting area, in pixels."""
 
 _LONGEST = 2000
-"""Chart text with control characters is cut to this length after escaping, which can make it six times longer."""
+"""The most characters kept of a chart's text once its control characters are escaped, which can lengthen it sixfold."""
 
 CONFIG: Spec = {
     "background": None,

@@ -54,7 +54,7 @@ class Fates:
 
     @property
     def legend(self) -> list[tuple[str, int]]:
-        """Always empty: this chart draws its own legend, so the page need not."""
+        """The entries for the page's shared legend. There are none, since this chart draws its own legend."""
         return []
 
     @property

@@ -66,7 +66,9 @@ _DASHES = ((1, 0), (7, 3), (2, 3), (8, 3, 2, 3), (4, 2), (12, 3), (2, 2, 6, 2), 
 
 
 def look(index: int) -> tuple[str, list[int]]:
-    """Return the colour and dash pattern for a line's style index. Indices 0 to 7 differ in both, and 0 to 63 in at least one.
+    """Return the colour and dash pattern for a line's style index.
+
+    No two of the first 8 styles share a colour or a pattern. The first 64 are all distinct combinations.
 
     Examples
     --------

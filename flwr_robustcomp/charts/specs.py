@@ -215,7 +215,7 @@ def _pointer(field: str) -> Spec:
 
 
 def _columns(series: Series, across: str) -> Spec:
-    """Return a line's data as a list per field, which is a third the size of a dict per point. ``across`` names the x field."""
+    """Return a line's data by column, which takes a third of the space of a dict per point. ``across`` names the x column."""
     low, high = series.low or series.mid, series.high or series.mid
     return {"label": series.label, **{name: [*map(number, of)] for name, of in ((across, series.x), ("y", series.mid))}} | {
         name: [*map(number, of)] for name, of in (("low", low), ("high", high))
@@ -244,7 +244,7 @@ def _named_marks(points: Points) -> Spec:
 
 
 def _names(chart: Chart) -> Spec:
-    """Return a layer with each line's name where the line ends, moved apart where lines end close together."""
+    """Return a Vega-Lite layer that labels each line at its end, with the labels shifted so that they do not overlap."""
     ends = [(last, series.label) for series in chart.series if (last := _last(series.mid)) is not None]
     places = apart([HEIGHT * (1 - chart.y.place(last)) for last, _ in ends], HEIGHT)
     rows = [{"label": label, "at": round(place, 1)} for place, (_, label) in zip(places, ends, strict=True)]

@@ -10,7 +10,7 @@ from flwr_robustcomp.records.record import Recorder, RoundRecord, read_records
 __all__ = ["FORMAT", "LoneRecorder"]
 
 FORMAT = 1
-"""The format version of a line in a standalone record file. Lines without a version have the same fields."""
+"""The format version written into each line of a standalone record file. Older, unversioned lines have the same fields."""
 
 
 class LoneRecorder(Recorder):
@@ -26,5 +26,5 @@ class LoneRecorder(Recorder):
         super().__init__(path)
 
     def __call__(self, record: RoundRecord) -> None:
-        """Write one round."""
+        """Append one round's record to the file, with the format version added."""
         super().__call__({**record, "format": FORMAT})

@@ -108,7 +108,10 @@ class Recorder:
                 raise
 
     def _take_back(self, written: int) -> None:
-        """Truncate the file by the ``written`` bytes of a failed write. If that fails too, reopening it ends the line."""
+        """Remove the ``written`` bytes of a failed write from the file.
+
+        If this fails too, the partial line stays, and gets its newline when the file is next opened for recording.
+        """
         try:
             self._file.truncate(os.fstat(self._file.fileno()).st_size - written)
         except OSError:

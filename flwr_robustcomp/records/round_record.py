@@ -30,7 +30,7 @@ def simulated_record(report: RoundReport, partition_of: Mapping[int, int], liars
 
 
 def deployed_record(report: RoundReport) -> RoundRecord:
-    """Return the record of a deployed round. It identifies nodes by id, and adds kept and late nodes and timings."""
+    """Return the record of a deployment's round. Unlike a simulation's, it has node ids, kept and late nodes, and timings."""
     record = _record(report, {})
     record |= {
         "kept_nodes": sorted(report.kept),

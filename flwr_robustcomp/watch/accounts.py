@@ -61,17 +61,17 @@ class Account:
 
     @property
     def left_out(self) -> int:
-        """The number of its updates that were trimmed, rejected or late."""
+        """The number of the node's recent updates that were dropped by a filter, rejected by validation, or late."""
         return self.trimmed + self.rejected.total() + self.late
 
     @property
     def ratio(self) -> float | None:
-        """The median ratio of its trimmed updates' norms to the threshold; None if there are none."""
+        """The median of norm / norm threshold over the node's updates that a filter dropped; None if there are none."""
         return statistics.median(self.excess) if self.excess else None
 
     @property
     def garbage(self) -> int:
-        """The number of its replies that were rejected for a fault that no honest client produces."""
+        """The number of the node's replies that were rejected for a fault that no honest client produces."""
         return sum(count for reason, count in self.rejected.items() if reason not in NO_GARBAGE)
 
     @property

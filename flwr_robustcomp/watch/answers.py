@@ -165,7 +165,7 @@ def _warnings(records: Sequence[RoundRecord]) -> list[str]:
 
 
 def _listed(named: Sequence[str], count: int) -> str:
-    """Join the names, and append how many of the ``count`` nodes are not named."""
+    """Join node names with commas. If the total, ``count``, is larger than their number, append ", and N more"."""
     more = f", and {count - len(named)} more" if count > len(named) else ""
     return ", ".join(named) + more
 

@@ -54,7 +54,7 @@ def _traffic(records: Sequence[RoundRecord]) -> Chart:
 
 
 def _norms(records: Sequence[RoundRecord]) -> Chart:
-    """Chart each group's median update norm with a min-max band, and the threshold."""
+    """Chart by round the norm threshold, and the min, median and max update norm of each node group, such as honest nodes."""
     series = norm_series(records, {group: group for group in _GROUPS}, threshold_look=7)
     values = [value for line in series for value in (*line.mid, *line.low, *line.high)]
     x, y = axis_of("round", [0, records[-1]["round"]]), axis_of("norm of the update", values, log=True)

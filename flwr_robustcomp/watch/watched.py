@@ -51,7 +51,7 @@ class WatchedRun:
 
     @property
     def name(self) -> str:
-        """A display name: the deployment's name, or the strategy, compressor, attack and seed; else the key."""
+        """A display name: a deployment's own name, or a simulation's strategy, compressor, attack and seed, or the run key."""
         if self.line is not None and self.line.deployment is not None:
             return self.line.deployment
         if (scenario := self.scenario) is None:
@@ -110,7 +110,7 @@ class Watched:
         return max(0.0, time.time() - (self.folder / ROUNDS_FILE).stat().st_mtime)
 
     def update(self) -> None:
-        """Read what was appended since the last call."""
+        """Read the records that were appended to the folder's files since the last call."""
         if (self.folder / ROUNDS_FILE).stat().st_size < self._read:  # deleted, and begun anew
             self._forget()
         for line in self._appended():

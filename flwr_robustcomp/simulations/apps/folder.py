@@ -153,7 +153,7 @@ class Workspace:
 
     @contextmanager
     def entered(self) -> Iterator[None]:
-        """Change into the copy's folder, and silence output, logs and warnings, for the duration of the context."""
+        """Within the context, work in the folder of the app's temporary copy, and silence output, logs and warnings."""
         level = logging.root.manager.disable
         logging.disable()
         try:
@@ -163,7 +163,7 @@ class Workspace:
             logging.disable(level)
 
     def remove(self) -> None:
-        """Delete the copy."""
+        """Delete this temporary copy of the app."""
         self._temporary.cleanup()
 
 
@@ -191,7 +191,7 @@ def remove_workspaces() -> None:
 def _mirror(origin: Path, root: Path) -> Path:
     """Recreate the absolute path ``origin`` under ``root``, and return the new, empty folder.
 
-    All other entries of its parent folders are symlinked, so that a relative path such as ``../data`` still works.
+    Each recreated parent folder gets symlinks to the real one's other entries, so that a path such as ``../data`` works.
     """
     real, mirrored = Path(origin.anchor), root
     for part in origin.parts[1:]:

@@ -110,9 +110,9 @@ def by_kind(calls: Sequence[Call]) -> dict[str, list[Call]]:
 def usage(calls: Sequence[Call], server_cpu: float) -> RoundRecord:
     """Return a round's traffic and CPU time as fields of its record.
 
-    ``bytes`` (up) and ``bytes_sent`` (down) are totals over all nodes. The fields for estimating run time assume that nodes
-    work in parallel, so they add the busiest node in training to the busiest in evaluation. Only the mods' CPU time is averaged
-    over nodes instead.
+    ``bytes`` (up) and ``bytes_sent`` (down) are totals over all nodes. Other sizes and the ClientApp's CPU time assume that
+    nodes work in parallel: each is the maximum over nodes in training, plus that in evaluation. The CPU time of the client mods
+    uses means instead of maxima.
     """
     phases = by_kind(calls).values()
     return {

@@ -14,7 +14,7 @@ __all__ = ["with_trimmed_mean"]
 def with_trimmed_mean(replies: list[Message]) -> list[Message]:
     """Overwrite every reply's model with the trimmed mean of all, in place, for the app's strategy to aggregate.
 
-    Each coordinate loses a fifth of its values at each end, but at least one, to match the plugin in `robustcomp trial`.
+    Per coordinate, the top and bottom 20 % (at least one value each) are dropped, to match the plugin in `robustcomp trial`.
     """
     valid = [reply for reply in replies if reply.has_content() and reply.content.array_records]
     keys = [next(iter(reply.content.array_records)) for reply in valid]

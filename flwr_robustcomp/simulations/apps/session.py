@@ -215,7 +215,7 @@ class Session:
                 self._metrics[f"{source}.{name}"] = float(number) if math.isfinite(number) else None
 
     def _off_the_clock(self, function: Callable[..., Any], *args: Any, **options: Any) -> Any:
-        """Call the app's central evaluation, and exclude its CPU time from the server's."""
+        """Call ``function``, the app's central evaluation, without counting its CPU time as the server's."""
         began = time.process_time()
         result = function(*args, **options)
         self._cpu_mark += time.process_time() - began
@@ -248,7 +248,7 @@ class Session:
         return self.scenario.strategy.name == UNCHANGED and self.scenario.strategy.params == PEER
 
     def _attribute(self, strategy: Strategy, name: str) -> Any:
-        """Replace ``Strategy.__getattribute__``, to intercept the app's call of ``start`` on any subclass."""
+        """Act as ``Strategy.__getattribute__``, so that the app's call of ``start`` on any strategy can be intercepted."""
         value = object.__getattribute__(strategy, name)
         return functools.partial(self._start, strategy, value) if name == "start" and not self._running else value
 

@@ -123,9 +123,9 @@ def or_infinite(value: float | None) -> float:
 
 
 def _found(cell: SuiteCell, record: RoundRecord) -> float | None:
-    """Return the fraction of the Byzantine nodes that a round trimmed.
+    """Return the fraction of the Byzantine nodes whose updates were filtered out in a round.
 
-    None in the run's first half, under client sampling, without attackers, and if the round trimmed no node.
+    None in the run's first half, under client sampling, without attackers, and if no update was filtered out.
     """
     scenario = cell.scenario
     sampled = scenario.sampled or record.get("asked", scenario.nodes) != scenario.nodes

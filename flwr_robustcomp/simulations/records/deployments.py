@@ -24,10 +24,10 @@ def known_settings(scenario: Scenario) -> dict[str, Any]:
 
 
 def as_scenarios(lines: Mapping[str, CellLine], curves: Curves) -> tuple[dict[str, CellLine], Curves]:
-    """Return copies of a folder's run index and round records, with each real deployment re-keyed by a placeholder scenario.
+    """Return copies of a folder's run index and round records, in which each real deployment looks like a simulated run.
 
-    The scenario's node count covers every node ever kept, trimmed or late, and its rounds are those so far. A deployment with
-    fewer than two records is dropped.
+    A deployment gets a placeholder scenario and that scenario's key. The scenario counts the rounds so far, and every node
+    whose update was ever kept, filtered out or late. A deployment with fewer than two records is dropped.
     """
     index, rounds = dict(lines), dict(curves)
     for name, line in lines.items():

@@ -59,7 +59,7 @@ def resolved(scenario: Scenario) -> Tables:
 
 
 def _default_filters(tables: Tables) -> str:
-    """Return the filters that the strategy will use by default. A user-defined compressor is treated as dense."""
+    """Return the default update filters for a scenario's strategy and compressor. A custom compressor counts as dense."""
     strategy = tables["strategy"]
     if strategy["name"] != "robust-compressed" or strategy.get("rule") != "mean":
         return RECIPE
@@ -69,7 +69,7 @@ def _default_filters(tables: Tables) -> str:
 
 @functools.lru_cache(maxsize=256)
 def _compressors(text: str) -> tuple[Compressor, ...]:
-    """Build the compressors that a JSON configuration names; empty if it has an import path, which is never imported here."""
+    """Build the compressors that a JSON configuration names. If it holds an import path, import nothing and return ()."""
     table = json.loads(text)
     if any(":" in str(value) for value in flatten(table).values()):
         return ()
@@ -79,8 +79,8 @@ def _compressors(text: str) -> tuple[Compressor, ...]:
 def _with_filters(stored: Mapping[str, Any], *, rooted: bool) -> Mapping[str, Any]:
     """Return a run's stored settings, with the strategy's ``filters`` filled in if an older version did not store them.
 
-    Those versions omitted them if the compressor was chosen per array. Nothing is filled in if ``rooted``, which means that the
-    server has clean data of its own.
+    Older versions omitted the filters if the compressor was chosen per array. Nothing is filled in if ``rooted``, which means
+    that the server has clean data of its own.
     """
     strategy, compressor = stored.get("strategy"), stored.get("compressor")
     if not isinstance(strategy, dict) or not isinstance(compressor, dict) or compressor.get("name") not in CHOICES:

@@ -43,7 +43,7 @@ def cards(section: Section, verdicts: Verdicts) -> list[Card]:
 
 
 def _most_robust(section: Section, verdicts: Verdicts, attacks: list[Setting]) -> Defence | None:
-    """Return the defence that withstands the most attacks; of several, the one whose worst result is best."""
+    """Return the defence that withstands the most attacks, or None if none ran them all. The best worst case breaks ties."""
     complete = [
         defence
         for defence in dict.fromkeys(defence for defence, _ in verdicts.finals)
@@ -60,7 +60,7 @@ def _most_robust(section: Section, verdicts: Verdicts, attacks: list[Setting]) -
 
 
 def _worst(verdicts: Verdicts, defence: Defence, settings: list[Setting]) -> tuple[float, Setting]:
-    """Return a sort key (larger is worse) of a defence's worst result under the attacks in ``settings``, and that attack."""
+    """Find the attack in ``settings`` under which a defence does worst. Return (badness as a sort key, that attack)."""
     return max(((verdicts.cost(verdicts.finals[defence, setting]), setting) for setting in settings), key=lambda pair: pair[0])
 
 

@@ -19,7 +19,7 @@ _CHECKPOINTS = (0.25, 0.5, 0.75, 1.0)
 """A report's tables list the metric after these fractions of a run's rounds."""
 
 _AXIS = {True: "megabytes, both ways", False: "megabytes sent by all nodes; the way down is not recorded"}
-"""The two labels of a chart's traffic axis: under True if every run recorded its downlink bytes, else under False."""
+"""The label of a chart's traffic axis, keyed by whether every run recorded its downlink bytes."""
 
 
 def lone_compressors(section: Section) -> set[str]:
@@ -121,7 +121,10 @@ def _lines(section: Section, runs: Sequence[Run]) -> Iterator[tuple[Setting, str
 
 
 def _series(section: Section, label: str, look: int, runs: Sequence[Run], field: str = "round") -> Series:
-    """Return a chart line of the runs' mean metric against ``field``, with a min-max band; ``look`` is its style index."""
+    """Return a chart line of the runs' mean metric, with a min-max band.
+
+    The x values come from the record field ``field``. ``look`` is the index of the line's colour and dashes.
+    """
     columns = list(zip(*([section.value(record) for record in run.records] for run in runs), strict=False))
     at = thinned(len(columns))
     x = [statistics.fmean(run.records[i][field] for run in runs) for i in at]
@@ -136,7 +139,7 @@ def _final(section: Section, runs: Sequence[Run]) -> Estimate:
 
 
 def _panels(section: Section, lines: dict[Setting, list[Series]], *, name: str, x: str = "round") -> list[Chart]:
-    """Return one chart per (Byzantine count, attack) in ``lines``, all with the same axes. ``name`` prefixes their names."""
+    """Return a chart for each (Byzantine count, attack) in ``lines``, on shared axes. Chart names start with ``name``."""
     every = [series for members in lines.values() for series in members]
     percent = section.metric == "accuracy"
     y = axis_of(

@@ -34,7 +34,7 @@ class Estimate:
 
     @property
     def short(self) -> str:
-        """The mean alone as text, rounded as it would be in "mean ± spread over the seeds"."""
+        """The mean as text, rounded to the precision that the spread over seeds justifies. The spread is not shown."""
         return self._text(with_spread=False)
 
     def __str__(self) -> str:
@@ -56,8 +56,8 @@ class Estimate:
 def aligned(finals: Sequence[Estimate]) -> list[str]:
     """Format the means with a common number of decimals, for a table.
 
-    Accuracies are in percent, and have a decimal only if there are several seeds. If any other value lies outside 0.001 to
-    100,000, all get an exponent.
+    Accuracies are in percent, and have a decimal only if there are several seeds. Other metrics use scientific notation if any
+    mean lies outside 0.001 to 100,000.
     """
     means = [abs(final.mean) for final in finals if math.isfinite(final.mean) and final.mean]
     if any(final.metric == "accuracy" for final in finals):

@@ -248,6 +248,6 @@ def _shown_mean(values: Iterable[float | None]) -> str:
 
 
 def _warned(runs: Sequence[Run]) -> str:
-    """Return a table cell such as "2 of 3": the runs that warned that their filters may be dropping an honest minority."""
+    """Count the runs with a warning that an honest minority may be filtered out, as a table cell such as "2 of 3"."""
     count = sum(any(record.get("minority_warning") for record in run.records) for run in runs)
     return f"{count} of {len(runs)}" if count else MISSING

@@ -22,7 +22,7 @@ class Heat:
     Attributes
     ----------
     text, full : str
-        The mean over seeds as text: alone, with the same decimals in all cells, and as "mean ± spread".
+        ``text`` is the mean over seeds, with the same decimals in all cells. ``full`` is "mean ± spread".
     best : bool
         Whether it is the best in its column among the defences with the same compressor.
     """
@@ -87,7 +87,7 @@ def heat_map(section: Section, verdicts: Verdicts) -> HeatMap:
 
 
 def _best(section: Section, verdicts: Verdicts) -> set[tuple[Defence, Setting]]:
-    """Return the heat-map cells to highlight: the best defence for each attack and compressor, unless it has no rival."""
+    """Return the heat-map cells to highlight: the best defence per attack and compressor, where at least two compete."""
     winners = set()
     for setting in section.settings:
         ranked: dict[str, list[Defence]] = {}

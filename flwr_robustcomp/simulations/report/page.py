@@ -159,7 +159,7 @@ _NAMED = 5
 """The most invalid lines of the record files that a report lists; a damaged file may have millions."""
 
 STILLS = 8
-"""For readers without JavaScript, this many charts at the start of each report topic are also embedded as static SVG."""
+"""The number of charts per report topic that are also embedded as static SVG, for readers without JavaScript."""
 
 
 @dataclass(frozen=True)
@@ -180,7 +180,7 @@ class Chapter:
 
     @property
     def tables(self) -> list[Table]:
-        """Every table, for exports."""
+        """All tables in the report on this comparison, for export to CSV or LaTeX."""
         block_tables = [block.table for blocks in self.blocks.values() for block in blocks]
         return [self.heat.table, *block_tables, *([self.cost] if self.cost else [])]
 
@@ -220,7 +220,7 @@ class Chapter:
 def chapters(study: Study, trial: Verdict | None) -> list[Chapter]:
     """Return the report's content for each comparison in a folder of records.
 
-    If `robustcomp trial` wrote the folder, ``trial`` is that command's outcome. It then supplies the heat map's grades, and the
+    If `robustcomp trial` wrote the folder, ``trial`` is that command's outcome. Its grades then colour the heat map, and the
     usual text summary and summary cards are left out.
     """
     chapters = []

@@ -43,7 +43,7 @@ class Run:
 
     @property
     def asked(self) -> int:
-        """The number of nodes sampled per round: from the records if there, as for a user's app, else from the scenario."""
+        """The number of nodes sampled per round: the recorded number if there is one, and else the configured one."""
         recorded = self.records[:2][-1].get("asked")
         return recorded if isinstance(recorded, int) and recorded > 0 else self.cell.scenario.asked
 
@@ -95,12 +95,12 @@ class Section:
 
     @cached_property
     def strategies(self) -> list[str]:
-        """The strategies' labels, in the order of the suite."""
+        """The labels of the compared strategies, in the order in which they were configured."""
         return list(dict.fromkeys(cell.group.strategy for cell in self.cells))
 
     @cached_property
     def compressors(self) -> list[str]:
-        """The compressors in the order of the suite, except that those used by only one strategy come last."""
+        """The labels of the compared compressors, in configured order. Those used by only one strategy come last."""
         users = Counter(compressor for compressor, _ in {(c.group.compressor, c.group.strategy) for c in self.cells})
         return sorted(dict.fromkeys(cell.group.compressor for cell in self.cells), key=lambda name: users[name] == 1)
 
@@ -116,7 +116,7 @@ class Section:
 
     @cached_property
     def reference(self) -> str | None:
-        """The compressor label of the uncompressed baseline run, or None. The report's filters never hide its charts."""
+        """The compressor label of the uncompressed baseline run, or None. Filtering the page by compressor never hides it."""
         return next((run.cell.group.compressor for run in self.runs if run.is_dense_average), None)
 
     def of(self, **group: Any) -> list[Run]:

@@ -36,7 +36,7 @@ _MOST_RUNS = 100_000
 """The most planned runs that a report accepts from a folder. A short file can describe a huge grid of scenarios."""
 
 _LARGEST, _SMALLEST = 1e100, 1e-100
-"""Recorded magnitudes above the first count as divergence, and below the second as zero, so that arithmetic stays finite."""
+"""Bounds on recorded magnitudes, so that arithmetic stays finite. Larger ones count as divergence, and smaller ones as 0."""
 
 _KNOWN_METRICS = {"accuracy": "higher", "error": "lower", "loss": "lower"}
 """The metrics to look for if old records name no main metric, each with whether higher or lower is better."""
@@ -44,7 +44,7 @@ _KNOWN_METRICS = {"accuracy": "higher", "error": "lower", "loss": "lower"}
 
 @dataclass
 class _Found:
-    """The parsed contents of a folder of records: by run key, the rounds, time and memory, and scenario; and invalid lines."""
+    """A parsed folder of records: each run's rounds, time and memory, and scenario, by run key. It also lists bad lines."""
 
     curves: Curves
     costs: Mapping[str, Mapping[str, Any]]
@@ -175,7 +175,7 @@ def _check_nodes(scenario: Scenario) -> None:
 
 
 def _loose(lines: Iterable[CellLine], known: set[str]) -> tuple[dict[str, list[SuiteCell]], int]:
-    """Group the recorded runs by problem, nodes and rounds, except those with a key in ``known``, which are already grouped.
+    """Group recorded runs into comparisons that share problem, node count and rounds. Runs keyed in ``known`` are skipped.
 
     Return the groups by title, and the number of runs whose scenario cannot be parsed.
     """

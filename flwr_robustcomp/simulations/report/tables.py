@@ -71,7 +71,7 @@ class Table:
     labels: int = 1
 
     def csv(self) -> str:
-        """Return the table as CSV (RFC 4180), the header first; an apostrophe keeps text from being run as a formula."""
+        """Return the table as CSV (RFC 4180), header first. Text that looks like a formula gets a leading apostrophe."""
         out = io.StringIO(newline="")
         csv.writer(out).writerows(map(_csv_cell, row) for row in (self.header, *self.rows))
         return out.getvalue()

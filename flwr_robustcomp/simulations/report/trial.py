@@ -29,7 +29,7 @@ _NOTICED = 0.3
 
 
 class Notes(BaseModel):
-    """The ``app.json`` of `robustcomp trial`: the plugin's import time, and a source diff and caveat per configuration."""
+    """What `robustcomp trial` stores in ``app.json``: the plugin's import time, and each configuration's diff and caveat."""
 
     format: int = Field(default=1, ge=1, le=1)
     import_seconds: float = Field(ge=0, le=1e6)
@@ -83,7 +83,7 @@ def verdict_of(study: Study) -> Verdict | None:
 
 
 def _refusal(results: Results, best: Recipe, faster: bool) -> str | None:
-    """Return why not even the ``best`` plugin configuration is recommended, or None. ``faster`` says if it saves time."""
+    """Return why the ``best`` plugin configuration is not recommended; None if it is. ``faster`` says if it saves time."""
     stock, gaps, name = results.stock, results.gaps(best), f'"{best.name}"'
     if not results.learns:
         once = "is reported only once" if results.evaluations < 2 else "does not improve from its first value to its last"

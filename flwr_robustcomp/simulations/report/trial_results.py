@@ -23,7 +23,7 @@ from flwr_robustcomp.simulations.scenario.suite import NO_ATTACK, SuiteCell
 __all__ = ["REPEATS", "SUITE", "Gap", "Metric", "Recipe", "Results", "results_of"]
 
 SUITE, REPEATS = "trial", "repeats"
-"""The names of a trial's two sets of runs: all plugin configurations on the first seed, and the finalists on more seeds."""
+"""The two stages of `robustcomp trial`: run all plugin configurations on one seed, then the promising ones on more seeds."""
 
 
 @dataclass(frozen=True)
@@ -53,7 +53,7 @@ class Metric:
 
     @property
     def allowance(self) -> float:
-        """The tolerated worsening of the metric under attack. It exceeds the usual tolerance, as attackers' data are lost."""
+        """How much the metric may worsen under attack. This is more than without attack, as the attackers' data are lost."""
         return max(2 * self.margin, self.progress / 10, 1e-300)
 
 
@@ -83,8 +83,8 @@ class Gap:
     def finding(self) -> Literal["level", "worse", "unclear"]:
         """Whether the plugin makes the metric worse than in the unchanged app.
 
-        "worse" means that the mean worsens beyond the metric's tolerance, and every seed is worse. "unclear" means that the
-        mean does so but the seeds disagree, or that only some seed worsens by over three tolerances. The rest is "level".
+        If the mean over seeds worsens beyond the metric's tolerance, it is "worse" if every seed is worse, and else "unclear".
+        Otherwise it is "level", unless some seed worsens by over three times the tolerance, which is also "unclear".
         """
         gains, margin = self.gains, self.metric.margin
         if self.mean < -margin:
@@ -119,7 +119,7 @@ class Recipe:
         return Estimate(metric.key, tuple(_curve(run, metric.key)[-1] for run in runs))
 
     def cpu(self, *parts: str) -> float:
-        """Return the median CPU seconds per round in ``parts``: "app" (ClientApp), "node" (the plugin's mods), "server"."""
+        """Return the median CPU seconds per round, summed over ``parts``: any of "app", "node" (plugin mods) and "server"."""
         return cpu_seconds([record for run in self.runs for record in run.records], parts)
 
     def saving(self, stock: Recipe, import_seconds: float) -> Saving:
@@ -230,9 +230,9 @@ class Results:
     def best(self, *, hoping: bool = False) -> Recipe:
         """Return the plugin configuration to recommend: the default, unless another is clearly better.
 
-        A rival must match the unchanged app's final metrics without attack. It wins if the default is worse in those, or if its
-        own worst result under attack is clearly better. A rival that has not run all seeds competes only if ``hoping`` is true,
-        and then need match only the main metric, since one seed is noisy.
+        Without attack, a rival must do as well as the unchanged app. It then wins if the default does worse than that app, or
+        if it clearly beats the default's worst case under attack. ``hoping`` also admits rivals that have not run all seeds;
+        they need match only the app's main metric, since one seed is noisy.
         """
         default, *others = self.recipes
         worst = {recipe.name: self.damage(recipe, self.worst_attack(recipe)) for recipe in self.recipes}
@@ -273,7 +273,7 @@ def results_of(study: Study) -> Results | None:
 
 
 def _is_clearly_less(damage: float, other: float) -> bool:
-    """Whether ``damage`` is below ``other`` by over 1 and by over a third. Each is a metric's worsening / its tolerance."""
+    """Whether ``damage`` < min(other - 1, 2/3 other). Both measure an attack's harm, in multiples of the tolerated harm."""
     return max(damage, 0) < min(other - 1, other * 2 / 3)
 
 

@@ -25,7 +25,7 @@ ACCURACY_MARGIN = 0.05
 """The accuracy that a defence may lose under attack and still count as withstanding it."""
 
 ERROR_SHARE = 0.5
-"""To withstand an attack, a defence must lower the log error by this fraction of what an unattacked run achieves.
+"""A defence withstands an attack if its log error falls by at least this fraction of the fall without attack.
 
 At 0.5, an attack may halve the rate of convergence. The ratio of final errors would be a poor test: errors fall geometrically,
 so that ratio grows with the rounds.
@@ -149,7 +149,7 @@ class Verdicts:
         return final.mean <= max(reference, allowed)
 
     def ranked(self, setting: Setting) -> list[tuple[Defence, Estimate]]:
-        """Return the results under one attack, best first. Backdoored ones follow by success rate, and diverged ones last."""
+        """Rank the results under one attack: best first, then backdoored ones by backdoor success, then diverged ones."""
         return list(self._ranked.get(setting, ()))
 
     @cached_property
@@ -171,7 +171,7 @@ class Verdicts:
 
 
 def judge(section: Section, grades: Mapping[SuiteCell, Grade] | None = None) -> Verdicts:
-    """Collect the final results for grading each defence under each attack. Any given ``grades`` are used as they are."""
+    """Collect a comparison's final results, to grade each defence under each attack. ``grades`` overrides the grading."""
     values: dict[tuple[Defence, Setting], list[float]] = {}
     successes: dict[tuple[Defence, Setting], list[float]] = {}
     trial: dict[tuple[Defence, Setting], Grade] = {}

@@ -45,7 +45,7 @@ def summary(section: Section, verdicts: Verdicts) -> list[str]:
 
 
 def _time(section: Section) -> list[str]:
-    """Return a line on each defence's longest run on the virtual clock; none if the runs have no such clock."""
+    """Return a line with each defence's longest simulated run time, as a list; empty if the runs do not simulate time."""
     longest: dict[str, float] = {}
     for run in section.runs:
         if (seconds := run.records[-1].get("virtual_seconds")) is not None:
@@ -84,7 +84,7 @@ def _has_clean(section: Section) -> bool:
 
 
 def _subjects(section: Section) -> list[str]:
-    """Return the strategies for the text summary to discuss: all for a user's app, else the first and norm thresholding."""
+    """Return the strategies to discuss in the summary: the first listed and norm thresholding, or all for a user's app."""
     if section.cells[0].scenario.app:  # the user chooses among all of them
         return section.strategies
     rows = {cell.group.strategy: cell.scenario.strategy for cell in section.cells}
@@ -131,7 +131,7 @@ def beaten_in_words(section: Section, verdicts: Verdicts, subject: str) -> list[
 
 
 def _with(some: Sequence[Defence], of: Sequence[Defence]) -> str:
-    """Return text such as " with A and B" that names the compressors in ``some``, a subset of ``of``; "" if it is all of it."""
+    """Return " with A and B", naming the compressors of the defences in ``some``; "" if ``some`` equals ``of``."""
     return "" if len(some) == len(of) else f" with {join(defence.compressor for defence in some)}"
 
 

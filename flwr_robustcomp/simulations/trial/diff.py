@@ -101,7 +101,7 @@ def _is_given(argument: ast.expr | None) -> bool:
 def _calls(node: ast.AST, run_config: str) -> Iterator[tuple[ast.Call, str]]:
     """Yield every call under ``node``, with a source expression that gives the run config at that place.
 
-    That is, for example, ``context.run_config`` inside a function that takes a Context, and the given ``run_config`` elsewhere.
+    Inside a function that takes a Context, the expression is like ``context.run_config``. Elsewhere it is ``run_config``.
     """
     if isinstance(node, ast.FunctionDef):
         for argument in node.args.args:
@@ -118,7 +118,7 @@ def _around(node: ast.expr | ast.keyword, before: str, after: str) -> list[_Inse
 
 
 def _add_mod(call: ast.Call, mods: ast.expr | None) -> list[_Insertion]:
-    """Return the source edits that make the plugin's mod a ClientApp's first, so that its other mods see dense weights."""
+    """Return source edits that put the plugin's mod first in a ``ClientApp(...)`` call, so later mods see dense weights."""
     if isinstance(mods, ast.List):
         return _around(mods.elts[0], f"{_MOD}, ", "") if mods.elts else [(mods.lineno, mods.col_offset + 1, _MOD)]
     if mods is not None:

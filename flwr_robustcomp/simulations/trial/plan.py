@@ -29,8 +29,8 @@ _ATTACKS: list[dict[str, Any]] = [
 ]
 """The attacks that `robustcomp trial` runs, from crude to subtle.
 
-The first reverses and lengthens the update, but passes the norm check. The second is gradient ascent with an honest norm, and
-the third also has honest inner products.
+The first reverses and lengthens the update, but passes the norm check. The second is gradient ascent, scaled to the norm of an
+honest update. The third also mimics the inner products of honest updates.
 """
 
 _EVEN = 1.25
@@ -66,7 +66,7 @@ class Trial:
     seeds: int
 
     def repeats(self, recipes: Collection[str], attack: str) -> Suite:
-        """Return the runs for the other seeds: the unchanged app and the named configurations, with and without ``attack``."""
+        """Plan the runs on further seeds: the unchanged app and the named configurations, with and without ``attack``."""
         unchanged, *others = self.suite.strategies
         return self.suite.model_copy(
             update={
