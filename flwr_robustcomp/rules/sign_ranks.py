@@ -30,7 +30,7 @@ from flwr_robustcomp.rules.base import Mass
 __all__ = ["add_uncut_signs"]
 
 _WORDS = 1 << 11
-"""The chunk size of the NumPy code, in 64-bit words of sign bits per vector. A few hundred chunks fit in a core's cache."""
+"""How many 64-bit words of each vector's sign bits NumPy processes at once. A few hundred such chunks fit in a core's cache."""
 
 Words = npt.NDArray[np.uint64]
 Floats = npt.NDArray[np.floating]
@@ -127,12 +127,15 @@ def _add_with_numpy(
 
 
 def _ranked(words: Words, order: npt.NDArray[np.intp]) -> Words:
-    """Sort k vectors' sign bitmaps, shape (k, blocks, 64-bit words), within each block by ``order``, shape (k, blocks)."""
+    """Reorder k vectors' sign bitmaps, shape (k, blocks, uint64s). ``order``, shape (k, blocks), gives each block's ranking."""
     return np.asarray(np.take_along_axis(words, order[:, :, None], axis=0))
 
 
 class _Counters:
-    """One counter per coordinate, bit-sliced 64 to a uint64. They saturate (bitmap ``full``) at the trim count plus one."""
+    """One counter per coordinate, bit-sliced: each uint64 holds one binary digit of 64 counters.
+
+    They stop at b + 1, where b values are trimmed from each end. The bitmap ``full`` marks the counters that have stopped.
+    """
 
     def __init__(self, b: int, shape: tuple[int, ...]) -> None:
         self._first = (1 << (b + 1).bit_length()) - (b + 1)  # from here b + 1 steps overflow
@@ -188,7 +191,7 @@ def _uncut(positive: Words, negative: Words, cut: int, *, zeros: bool) -> tuple[
 
 
 def _add_scales(out: Floats, weights: Floats, positive: Words, negative: Words) -> None:
-    """Add k sign vectors, given as bitmaps and scales ``weights``, shape (blocks, k), to ``out``, shape (blocks, size)."""
+    """Add k sign vectors, given as bitmaps, to ``out``, shape (blocks, size). ``weights``, shape (blocks, k), scales them."""
     count, size = out.shape
     for first in range(0, len(positive), GROUP):
         sums = subset_sums(weights[:, first : first + GROUP])  # (count, 256)

@@ -23,7 +23,7 @@ Floats = npt.NDArray[np.floating]
 
 
 def used_columns(compressor: Compressor, payloads: Sequence[Payload], coefficients: Matrix) -> tuple[Columns, Matrix]:
-    """Return a per-coordinate reader of the updates with non-zero coefficients, and those coefficients' columns."""
+    """Drop the payloads whose column of ``coefficients`` is all zero; return a reader of the rest, and their columns."""
     used = np.flatnonzero(coefficients.any(axis=0)).tolist() or [0]
     return compressor.columns([payloads[i] for i in used]), coefficients[:, used]
 
@@ -51,7 +51,7 @@ def add_trimmed_mean(out: Tensor, columns: Columns, coefficients: Matrix, cut: i
 
 
 def trimmed_columns(values: Floats, cut: int) -> tuple[Floats, Mass]:
-    """Return each column's mean without its ``cut`` lowest and highest values, and each row's l1 norm before and after.
+    """Return each column's mean without the ``cut`` extremes at each end, and each row's l1 norm before and after trimming.
 
     ``values`` has shape (k, c). Values that tie at the trimming boundary all count as kept.
     """
@@ -73,7 +73,7 @@ def _picked(coefficients: Matrix) -> tuple[npt.NDArray[np.intp], Matrix] | None:
 
 
 def _combined(coefficients: Matrix, chosen: tuple[npt.NDArray[np.intp], Matrix] | None, block: Floats) -> Floats:
-    """Return ``coefficients @ block``. If each row has one non-zero, ``chosen`` holds its index and value, for speed."""
+    """Return ``coefficients @ block``. ``chosen``, if given, holds the index and value of each row's only non-zero."""
     if chosen is None:
         return np.asarray(coefficients.astype(block.dtype) @ block)
     return np.asarray(block[chosen[0]] * chosen[1][:, None].astype(block.dtype))

@@ -83,7 +83,7 @@ class SharedOptions(RoundOptions, total=False):
 
 
 def _check_options(strategy: type, options: Iterable[str]) -> None:
-    """Raise `ConfigurationError` for a leftover option that `FedAvg` does not accept, and suggest the closest name."""
+    """Raise `ConfigurationError`, suggesting a similar name, if an option to be passed on to `FedAvg` is unknown to it."""
     for name in options:
         if name not in inspect.signature(FedAvg).parameters:
             specs = (inspect.getfullargspec(vars(cls)["__init__"]) for cls in strategy.__mro__ if "__init__" in vars(cls))
@@ -240,7 +240,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         """
 
     def summary(self) -> None:
-        """Log the sampling options and record keys. If this object wraps the app's strategy, leave the logging to that."""
+        """Log the sampling options and record keys, unless the app has its own strategy, which logs them itself."""
         if self._server.host is None:
             super().summary()
 
@@ -325,11 +325,11 @@ class CompressedStrategy(PackedStrategy, FedAvg):
             )
 
     def told(self, messages: Iterable[Message]) -> Iterable[Message]:
-        """Return a round's training messages. Subclasses override this hook to add data for the nodes."""
+        """Return the training messages unchanged. Subclasses override this hook to add data for the nodes."""
         return messages
 
     def _need(self) -> Need:
-        """Return a check that the nodes are enough to tolerate the expected attackers, even if slow nodes are cut off."""
+        """Return a check that raises if a node count, with or without slow nodes, is too low for the expected attackers."""
 
         def check(strategy: CompressedStrategy, nodes: int) -> None:
             strategy.check_nodes(nodes)
@@ -405,7 +405,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         check_vectors("the strategy's", state, d)
 
     def _seed_in(self, state: RecordDict) -> int | None:
-        """Return the random seed in a checkpoint. Fall back on the current seed if none was saved or none is used."""
+        """Return the checkpoint's random seed, or the current seed if it has none; None if the strategy has no seed."""
         if self.seed is None or not isinstance(record := state.get(self.seed_record), ConfigRecord):
             return self.seed
         if type(seed := record.get("seed")) is not int or not 0 <= seed < 2**64:

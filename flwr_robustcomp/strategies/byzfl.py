@@ -46,7 +46,7 @@ _CENTRED = "CenteredClipping"
 
 @dataclass(frozen=True)
 class _Part:
-    """The specification of one ByzFL rule. It is rebuilt each round, as its Byzantine count f can depend on the replies."""
+    """A ByzFL rule's name and parameters. The rule is rebuilt each round, as the Byzantine count f can vary."""
 
     component: Component
     registry: Mapping[str, Callable[..., Any]]

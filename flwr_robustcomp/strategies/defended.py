@@ -33,7 +33,7 @@ _NO_SUM = (
 
 
 def sizes_of(updates: Sequence[Update], counted: Mapping[int, float]) -> dict[int, int]:
-    """Return the example count to weight each node by: its entry in ``counted``, or else the median reported count."""
+    """Return each node's example count for weighting: its entry in ``counted`` if any, else the median of those reported."""
     median = statistics.median_low(update.weight for update in updates)
     return {update.node_id: max(1, round(counted.get(update.node_id, median))) for update in updates}
 
@@ -113,7 +113,7 @@ class Defended(Decoded):
 
     @property
     def is_whole(self) -> bool:
-        """Whether all updates that passed the filters are still valid. One that crashes the app's strategy is rejected."""
+        """Whether no update that passed the Byzantine filters was later rejected for crashing the app's strategy."""
         return self._kept <= {update.node_id for update in self.screened.accepted}
 
     def mean(self) -> NextModel:
@@ -125,7 +125,7 @@ class Defended(Decoded):
         return model
 
     def unfinished_mean(self) -> ArrayRecord:
-        """Return the mean of the kept models as input for a server optimiser; in at least float32, to keep small steps."""
+        """Return the kept client models' mean, for a server optimiser. It is at least float32, to preserve small steps."""
         round_, start = self.finish.round_, self.finish.start
         arrays = stepped(start, round_.layout, round_.spans, self.outcome.step, self.step_size)
         moved = {name: array.clone() for name, array in arrays if name not in self.buffers}

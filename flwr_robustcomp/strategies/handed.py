@@ -93,7 +93,7 @@ class Handed:
         return key, metrics
 
     def errors(self) -> list[Message]:
-        """Return a Flower error reply for each rejected node, except those that get a substitute reply with a model."""
+        """Return a Flower error reply for each rejected node, unless it already has a placeholder reply (for privacy)."""
         requests = self.decoded.expected.requests
         rejections = {rejection.node_id: rejection for rejection in self.decoded.screened.rejected}
         return [
@@ -103,7 +103,7 @@ class Handed:
         ]
 
     def correct(self, outliers: Iterable[Outlier]) -> None:
-        """Clip or remove outlying metric and config values in the replies. ``Outlier.index`` counts accepted updates."""
+        """Clip or remove outlying metric and config values in place. Each outlier's ``index`` selects an accepted update."""
         accepted = self.decoded.screened.accepted
         for outlier in outliers:
             node = accepted[outlier.index].node_id
@@ -132,9 +132,9 @@ class Handed:
     def as_sent(self, contents: Sequence[RecordDict] | None = None, *, bare: bool = False) -> list[RecordDict]:
         """Return the replies' contents as the nodes sent them, as input for the app's metrics aggregation function.
 
-        ``contents`` are the decompressed replies that the app's strategy passed on. If they are a subset, only those nodes are
-        used; otherwise so are those that the defence dropped. Nodes with zero examples are always added. If the strategy edited
-        any metrics, its ``contents`` are used instead. ``bare`` omits the models.
+        ``contents`` are the decompressed replies that the app's strategy passed on. If it passed all, the nodes that the
+        defence dropped are included too; otherwise only those passed are. Nodes with zero examples are always added. If the
+        strategy edited any metrics, its ``contents`` are used instead. ``bare`` omits the models.
         """
         screened, expected = self.decoded.screened, self.decoded.expected
         updates: Sequence[Update] = screened.accepted
@@ -147,7 +147,7 @@ class Handed:
         return contents_as_sent([*updates, *screened.abstentions], expected, bare=bare)
 
     def note_result(self, arrays: ArrayRecord, finished: NextModel | None) -> None:
-        """Remember the model that Flower's own aggregation returned. ``finished`` is that model after post-processing."""
+        """Remember the model ``arrays`` from Flower's aggregation, and its post-processed version ``finished``, if any."""
         self._result, self.finished = stored_bytes(arrays), finished
 
     def is_inherited(self, arrays: ArrayRecord) -> bool:

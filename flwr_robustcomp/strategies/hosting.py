@@ -45,7 +45,7 @@ Aggregate = tuple[ArrayRecord | None, Any]
 """The return value of a strategy's ``aggregate_train``: arrays and metrics."""
 
 _RETRIES = 2
-"""The number of retries of a failed aggregation: one without replies that miss fields, one without those with extra fields."""
+"""How often a failed aggregation is retried: first excluding replies with missing fields, then those with extra fields."""
 
 
 @dataclass(frozen=True)
@@ -163,7 +163,7 @@ class Host:
         return list(self._run(self.strategy, "configure_evaluate", server_round, arrays, config, grid))
 
     def screen(self, screened: Screened, expected: RoundRequest, trim: int, *, warn: bool) -> None:
-        """Reject the replies that would break the app's strategy, and clip outlying non-model arrays; both in place."""
+        """Reject replies whose metrics would break the app's strategy, and clip outlying non-model arrays, in place."""
         leave_out(screened, self.strategy, None if self.wrapper is None else expected.weight_key)
         if warn and not self.differences and (self.wrapper or self.has_own_code):
             warn_of_updates(screened.accepted, expected, self.wrapper)
@@ -259,7 +259,7 @@ class Host:
         return {nodes[index]: how for index, how in odd.items()} if len(odd) < len(nodes) else {}
 
     def _hands_differences(self) -> bool:
-        """Whether to give the app's strategy model differences. Flower's optimisers, QFedAvg and clipping need weights."""
+        """Whether the app's strategy gets model differences. Flower's optimisers, QFedAvg and DP clipping get weights."""
         if not self.differences or self.wrapper is not None:
             return self.differences
         compares = is_optimiser(self.core) or flower_class(type(self.core)).__name__ == "QFedAvg" or is_clipped(self.strategy)
@@ -312,7 +312,7 @@ class Host:
         return result
 
     def _twin(self, attributes: Mapping[str, Any], inherited: Inherited) -> Any:
-        """Return a proxy of the app's FedAvg that overrides these attributes and methods. Other strategies pass through."""
+        """Return a proxy of the app's strategy with these attributes and methods overridden. A non-FedAvg is unchanged."""
         *wrappers, core = layers_of(self.strategy)
         if not isinstance(core, self.base):
             return self.strategy
@@ -355,7 +355,7 @@ class Host:
         return arrays, metrics
 
     def _finished(self, handed: Handed, arrays: ArrayRecord | None, metrics: Mapping[str, Any]) -> Combined:
-        """Post-process the model from the app's strategy. No model, or a non-finite model or state, skips the round."""
+        """Post-process the app's model. Skip the round if it is missing, or if it or the strategy's state is not finite."""
         expected, counted = handed.decoded.expected, self.wrapper is not None
         if not arrays:  # a strategy with a model for each group of nodes need not return a global one
             return Combined(None, metrics, "the inner strategy gave no result", bool(expected.personal), counted)
@@ -422,7 +422,7 @@ class Host:
             LOG.warning("\t> outliers in these %s are clipped or removed for %s: %s", what, type(self.strategy).__name__, shown)
 
     def _log_way(self, decoded: Decoded) -> None:
-        """Log whether the app's strategy forces the updates to be decompressed: in the first round, and on any change."""
+        """Log whether the updates had to be decompressed for the app's strategy, unless the last round was the same."""
         name, dense = type(self.strategy).__name__, bool(decoded.models)
         if self._dense == dense:
             return

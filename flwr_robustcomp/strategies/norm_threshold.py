@@ -33,7 +33,7 @@ __all__ = ["NormSource", "NormThreshold", "Weighting"]
 
 
 NormSource = Literal["compressed", "reported"]
-"""Rank updates by their compressed norm (Ghosh et al., Algorithm 2), or by the client-reported norm if larger (Algorithm 1)."""
+"""What ranks updates in Ghosh et al.: the norm after compression (Algorithm 2), or the reported one if larger (Algorithm 1)."""
 
 
 class NormThreshold(CompressedStrategy):
@@ -134,7 +134,7 @@ class NormThreshold(CompressedStrategy):
 
     @property
     def theorem(self) -> Theorem:
-        """The theorem of Ghosh et al. 2020 that applies: 1 for client-reported norms, 2 for those of compressed updates."""
+        """The number of the theorem in Ghosh et al. 2020: 1 if ranking by reported norms, 2 if by norms after compression."""
         return 1 if self.norm == "reported" else 2
 
     def summary(self) -> None:

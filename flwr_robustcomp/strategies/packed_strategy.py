@@ -191,7 +191,7 @@ class PackedStrategy(Strategy):
         return self._server.aggregate_evaluate(server_round, replies, self._summed_up)
 
     def _summed_up(self, server_round: int, accepted: Sequence[Evaluation]) -> MetricRecord:
-        """Aggregate the evaluation metrics. This hook is bypassed if the app has its own strategy to aggregate them."""
+        """Aggregate the evaluation metrics; empty unless overridden. Not called if the app has its own strategy."""
         return MetricRecord()
 
     # -- optional hooks, with their defaults ---------------------------------------------------------------------------------

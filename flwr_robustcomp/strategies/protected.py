@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 
 class Facade(StandsFor):
-    """A proxy for the app's strategy. If that lacks an attribute, the proxy looks on the robust strategy that defends it."""
+    """A proxy for the app's strategy. Attributes that the strategy lacks are looked up on the Byzantine defence."""
 
     defence: CompressedStrategy
 
@@ -80,7 +80,7 @@ class Protected(Facade, Strategy):
         self.defence.summary()
 
     def _through(self, method: Callable[..., T], arguments: tuple[Any, ...], args: Any, options: Any) -> T:
-        """Return ``method(*arguments)``, a call of the defence. The app's strategy gets extra ``args`` and ``options``."""
+        """Return ``method(*arguments)``. If it calls the app's strategy, ``args`` and ``options`` are added to that call."""
         self._host.call = {"args": args, "options": options}
         try:
             return method(*arguments)

@@ -141,7 +141,7 @@ def _reserved(factory: Callable[..., FedAvg]) -> set[str]:
 
 
 def _check_root(name: str, factory: Callable[..., FedAvg], options: Mapping[str, Any]) -> None:
-    """Raise `ConfigurationError` if the option ``root`` (FLTrust's server training) is given to a strategy that lacks it."""
+    """Raise `ConfigurationError` if ``root`` (server-side training, as in FLTrust) is set but the strategy does not take it."""
     if "root" in options:
         allowed = f"left out with the strategy {name!r} (robust-compressed has filters that look at one)"
         require("root" in inspect.signature(factory).parameters, "root", options["root"], allowed)

@@ -91,7 +91,7 @@ _MOST_NODES = 30_000
 """The maximum number of nodes in a round. Their Gram matrix takes 7 GB."""
 
 _WANTED_NODES = 5
-"""The first round waits briefly for this many nodes, because Byzantine nodes can be the first to connect."""
+"""The first round waits briefly for this many nodes to connect, so that early Byzantine nodes are not a majority."""
 
 _UNDEFENDED = (
     f"none, because it takes {FEWEST_DEFENDED} nodes to outvote a Byzantine one. Updates are still compressed and screened. "
@@ -300,7 +300,10 @@ class RobustCompressed(CompressedStrategy):
         return [trim for trim in (self.trim, *(filter_.trim for filter_ in self.filters)) if trim]
 
     def shows(self) -> tuple[str, ...]:
-        """Return which extra inputs the filters can request: "signs" and, if configured, "history", "root" and "losses"."""
+        """Return the names of the extra inputs that this strategy can give its filters.
+
+        "signs" is always there; "history" (past updates), "root" (the server's own update) and "losses" only if configured.
+        """
         return ("signs", *(() if self.memory is None else ("history",)), *(() if self.root is None else self.root.shows))
 
     def check_nodes(self, nodes: int) -> None:
@@ -316,7 +319,7 @@ class RobustCompressed(CompressedStrategy):
         require(not idle, "rule", self.rule.name, "mean behind filters that leave a single vector")
 
     def trimmed_by_norm(self, nodes: int) -> tuple[int, float]:
-        """Return how many of ``nodes`` replies may be dropped as Byzantine, and the order of the norm, always 2."""
+        """Return a pair: how many of ``nodes`` replies may be dropped as Byzantine, and 2, as the filters use the l2 norm."""
         return trim_of(self.trim, nodes), 2
 
     def with_trim(self, trim: int) -> Self:

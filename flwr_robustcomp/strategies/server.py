@@ -54,7 +54,7 @@ class Defence:
 
 @dataclass(frozen=True)
 class RoundResult:
-    """The result of a training round. ``arrays`` is None if it was skipped; ``metrics`` come only from the app's strategy."""
+    """A training round's report, new model (``arrays``; None if skipped), and the ``metrics`` of the app's strategy, if any."""
 
     report: RoundReport
     screened: Screened

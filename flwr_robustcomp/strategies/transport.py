@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 __all__ = ["Transport"]
 
 _OFFERS = "robustcomp.offers"
-"""Name of a checkpoint record. Its presence means that the run lets clients use the `Arraywise` compressor."""
+"""Name of a checkpoint record whose presence marks a run in which clients may use the per-layer compressor `Arraywise`."""
 
 _PRIVATE = "under a wrapper for differential privacy, whose noise is meant for an update that counts once"
 
@@ -194,7 +194,7 @@ class Transport:
         return self.outgoing.pack(arrays, asked, grid)
 
     def ask_to_evaluate(self, arrays: ArrayRecord, grid: Grid, sample: Callable[[], Iterable[Message]]) -> list[Message]:
-        """Return the evaluation messages, with the model compressed. Raise if all training so far failed for one reason.
+        """Return the evaluation messages, with the model compressed. Raise if all training so far failed with the same error.
 
         An asynchronous run skips the nodes that were late in this round, because evaluation would delay their training.
         """
@@ -221,9 +221,9 @@ class Transport:
         return screened
 
     def rebase(self, screened: Screened) -> None:
-        """Correct the updates, in place, for arrays that most nodes overwrite instead of training (as in SCAFFOLD).
+        """Rewrite the updates in place as if nodes had received zeros in the arrays that most overwrite (as in SCAFFOLD).
 
-        The correction needs the model that each node received. So once such arrays appear, the server stops substituting
+        This needs the model that each node received. So once such arrays appear, the server stops substituting
         earlier updates for late nodes.
         """
         if self.receiver.rebase(screened, self.outgoing.model_of) and self._stand_ins is not None:
@@ -238,7 +238,7 @@ class Transport:
         return accepted
 
     def _collect(self, replies: Iterable[Message]) -> Iterable[Message]:
-        """Return the replies, resending the model to nodes that ask for it. Replies that were prefetched pass through."""
+        """Return the replies, resending the model to nodes that ask for it, unless that was done when they were received."""
         return replies if self._listed else self.outgoing.collect(replies)
 
     def close_stream(self) -> dict[int, float]:

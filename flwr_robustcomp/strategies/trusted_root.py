@@ -28,7 +28,7 @@ RootFunction = Callable[[int, ArrayRecord], ArrayRecord | Mapping[str, Any]]
 
 
 _HALVINGS = 4
-"""A step that raises the loss on the server's clean data is halved at most this often, then applied: that loss is noisy."""
+"""The most times that a step is halved for raising the (noisy) loss on the server's clean data. It is then applied anyway."""
 
 
 @dataclass(frozen=True)
@@ -123,7 +123,7 @@ class TrustedRoot:
         return AskedRoot(self, round_, x, buffers if trusted else None)
 
     def _statistics(self, round_: Round) -> set[str]:
-        """Return the names of running means and variances that clients send losslessly, though listed as compressed."""
+        """Return the names of the model's running means and variances that are detected automatically and sent losslessly."""
         return statistics_of(round_.model) if self.reply == "weights" and round_.packing.uncompressed else set()
 
     def _update(self, round_: Round) -> tuple[Tensor, dict[str, Tensor]]:
@@ -186,7 +186,7 @@ class AskedRoot:
         return replace(other, root=root_view, losses=None if self.root.loss is None else self._losses)
 
     def joined(self, aggregate: Tensor) -> Tensor:
-        """Mix the server's update into the aggregate, shape (d,); halve the result while it raises the server's loss."""
+        """Mix the server's own update into the aggregate, shape (d,). Halve the result up to 4 times if it raises the loss."""
         if self.x is None:
             return aggregate
         share = self.root.share
@@ -201,7 +201,7 @@ class AskedRoot:
         return joined
 
     def _losses(self, mixing: Matrix) -> Matrix:
-        """Try one step per row of ``mixing``, which holds weights for the updates; return the losses on the server's data."""
+        """Return the loss on the server's data after each of k trial steps. ``mixing``, shape (k, m), weights the updates."""
         return np.array([self._loss_less(row) for row in mixing])
 
     def _loss_less(self, weights: Matrix) -> float:

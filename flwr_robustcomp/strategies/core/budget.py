@@ -52,10 +52,10 @@ class Budget:
         return down / self.nodes if down and 3 * trim_of(trim, self.nodes) >= self.nodes else trim
 
     def counted(self, trim: int | float) -> int | float:
-        """Adjust the Byzantine count or fraction ``trim`` for nodes that sent no update, assuming all attackers replied.
+        """Return how many updates may be Byzantine, given the configured count or fraction ``trim``.
 
-        A fraction is then applied to all nodes, and returned as a count. Late nodes are always included. Other
-        missing nodes raise the count only while it stays below half of the updates.
+        A fraction stays a fraction unless some nodes sent no update. Then it is applied to all nodes, as all attackers may have
+        replied. Late nodes always count; other missing nodes raise the result only while it stays below half of the updates.
         """
         trim = self._rounded(trim)
         if not self.missing and not self.absent:
@@ -63,7 +63,7 @@ class Budget:
         return max(trim_of(trim, self.accepted + self.missing), min(self.wanted(trim), (self.accepted - 1) // 2))
 
     def wanted(self, trim: int | float) -> int:
-        """Return the Byzantine count or fraction ``trim`` as a count out of all nodes, even those that sent no update."""
+        """Convert the configured Byzantine count or fraction ``trim`` to a count, including nodes that sent no update."""
         return trim_of(self._rounded(trim), self.nodes)
 
     def expected(self, trim: int | float) -> int:

@@ -65,7 +65,7 @@ def stopped_by_length(norms: dict[int, float], trim: int, factor: float | None, 
 
 
 def longest_left(norms: Mapping[int, float], stopped: Collection[int]) -> float | None:
-    """Return the largest norm among the nodes that were not dropped (``stopped``); None if no node was dropped.
+    """Return the largest norm among the kept nodes, given the ids of the dropped ones, ``stopped``; None if that is empty.
 
     Examples
     --------
@@ -83,7 +83,7 @@ LONGEST = 2.0**480
 
 
 def federation_sizes(connected: Iterable[int], roster: Roster) -> dict[int, float]:
-    """Return each connected node's example count from the operator's node list. The default is the smallest listed count."""
+    """Return each connected node's example count, as declared by the operator. Unlisted nodes get the smallest declared."""
     return {node: roster.weight(node) for node in sorted(set(connected))}
 
 
@@ -173,7 +173,7 @@ def _are_enough(m: int, filters: Sequence[Filter]) -> bool:
 
 
 def distances(vectors: Vectors, survived: Matrix) -> Matrix | None:
-    """Return each update's distance from the kept updates' mean, divided by the median distance; None without a Gram matrix."""
+    """Return each update's distance from the kept updates' mean, relative to the median distance; None if not computable."""
     if not vectors.has_gram or not survived.any():
         return None
     apart = np.sqrt(np.maximum(np.diag(centred(vectors.gram, survived / np.count_nonzero(survived))), 0.0))

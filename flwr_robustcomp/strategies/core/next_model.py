@@ -139,7 +139,7 @@ def project(w: Tensor, radius: float | None) -> Tensor:
 def stepped(
     model: Mapping[str, Tensor], layout: Layout, spans: Sequence[Span], step: Tensor | PackedSum, step_size: float
 ) -> Iterator[tuple[str, Tensor]]:
-    """Yield each compressed array's name and new value, ``model - step_size * step``. The values share one reused buffer."""
+    """Yield the name and value of each compressed array in ``model - step_size * step``. All values reuse one buffer."""
     parts = parts_of(spans, layout.compressed, whole=False)
     if not isinstance(step, PackedSum):  # no need for a second whole vector
         parts = [Part(0, slot.start, slot.stop, (), (slot,)) for slot in layout.compressed]

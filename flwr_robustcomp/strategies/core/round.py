@@ -114,7 +114,10 @@ class Round:
         return Budget(len(self), self.missing, self.absent, self.rejected, self.policy)
 
     def counted(self, trim: int | float) -> int | float:
-        """Adjust the Byzantine count or fraction ``trim`` for nodes that sent no update, assuming all attackers replied."""
+        """Return how many updates may be Byzantine, given the configured count or fraction ``trim``.
+
+        If some nodes sent no update, all attackers are assumed to have replied. Otherwise a fraction is returned as a fraction.
+        """
         return self.budget.counted(trim)
 
     def to_trim(self, trim: int | float) -> int:
@@ -144,7 +147,7 @@ class Round:
 
     @property
     def arrays_by_span(self) -> list[slice]:
-        """Which of the model's compressed arrays each payload holds, as slices: one payload has all, or each has one."""
+        """For each payload of an update, the slice of the model's compressed arrays that it encodes: all, or just one."""
         whole = self.spans[0].name is None
         return [slice(None)] if whole else [slice(i, i + 1) for i in range(len(self.spans))]
 

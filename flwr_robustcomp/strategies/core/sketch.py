@@ -20,9 +20,9 @@ Runs = npt.NDArray[np.intp]
 """The indices of the blocks of consecutive coordinates that are sampled from one compressed vector."""
 
 _DEVIATIONS = 5.0
-"""A norm estimated from sampled coordinates may be off by this many standard errors. Chance exceeds it once in 1.5 million."""
+"""The tolerance, in standard errors, of a squared norm estimated from sampled coordinates. False alarms: 1 in 1.5 million."""
 _HIDDEN = 8.0
-"""An update is suspect if its squared norm, estimated from sampled coordinates, is off by more than this factor plus noise."""
+"""An update is dropped if sampled coordinates misestimate its squared norm by more than this factor, beyond sampling error."""
 _TYPICAL = 2.0
 """If sampled coordinates misestimate the median update's squared norm by more than this factor, all coordinates are used."""
 

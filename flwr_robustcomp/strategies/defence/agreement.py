@@ -23,18 +23,18 @@ _KEEP = 0.9
 """The decay per round of the moving average of a node's cosine similarity with the majority."""
 
 _DISCOUNT = 1 / 3
-"""The factor applied to a node's negative average cosine with the majority, if that average was positive earlier.
+"""If a node's average cosine with the majority is negative but was once positive, it is multiplied by this factor.
 
 This is lenient to honest non-IID nodes, whose updates begin to oppose each other near the optimum.
 """
 
 SUDDEN = 5.0
-"""If a node's cosine with the majority's updates is this many standard deviations too low, its moving average is reset."""
+"""A node's average cosine with the majority is reset if one round's cosine is this many standard deviations too low."""
 
 _UNKNOWN = (0.0, 0.0, False)
 
 _NEGLIGIBLE = 0.1
-"""An absent node's average cosine with the majority is discarded once its weight decays to this. That bounds memory use."""
+"""To bound memory, an absent node's moving average of cosines is discarded once its total weight decays to this value."""
 
 
 class Agreement(BaseModel, frozen=True):

@@ -24,7 +24,7 @@ from flwr_robustcomp.strategies.replies.common import are_finite
 __all__ = ["FACTOR", "Outlier", "clip_further_arrays", "outliers", "rare_texts"]
 
 FACTOR = 5.0
-"""A reply's metric or non-model array is clipped if it exceeds the majority's range by more than this factor, as norms are."""
+"""A reply's metric or non-model array is clipped if it lies beyond the majority's range by more than this factor."""
 
 
 def clip_further_arrays(contents: Sequence[RecordDict], trim: int) -> tuple[set[str], dict[int, str]]:
@@ -89,7 +89,7 @@ def _measure(array: Array) -> tuple[float, int, bool]:
 
 @dataclass(frozen=True)
 class Outlier:
-    """An outlying entry ``name`` in record ``key`` of reply ``index``, with its replacement ``value``; None removes it.
+    """An outlying metric or config entry (reply ``index``, record ``key``, ``name``). ``value`` replaces it; None removes it.
 
     ``label`` is set if the entry may be an id or a flag: an integer between 0 and the number of nodes.
     """
@@ -104,9 +104,9 @@ class Outlier:
 def outliers(contents: Sequence[RecordDict], trim: int, nodes: int, weights: Mapping[str, float]) -> list[Outlier]:
     """Find the outlying numbers in the replies' metric and config records, and return them with replacement values.
 
-    The allowed range runs from the (``trim`` + 1)-th smallest to the (``trim`` + 1)-th largest value, widened by `FACTOR`;
-    lists count by their extremes. Non-finite and non-numeric values get the median. ``weights`` maps metrics known to serve as
-    weights to their own factors. Integers from 0 to ``nodes`` are marked as possible ids.
+    The allowed range runs from the (``trim`` + 1)-th smallest to the (``trim`` + 1)-th largest value, widened by a factor of 5,
+    or by the factor that ``weights`` gives for that metric. A list is judged by its extremes. Non-finite and non-numeric values
+    are replaced by the median. Integers from 0 to ``nodes`` are marked as possible ids.
     """
     entries: defaultdict[str, list[tuple[int, str, Any]]] = defaultdict(list)
     for index, content in enumerate(contents):

@@ -84,7 +84,7 @@ class CoordinateClipping(Stage):
     name: ClassVar[str] = "coordinate-clipping"
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
-        """Set up per-coordinate clipping: how many extremes to exclude and how far to widen the range. Clip nothing yet."""
+        """Choose the settings for clipping each coordinate to the majority's range. They are applied later, in the sum."""
         kept = np.flatnonzero(survivors.weights)
         if not (trim := survivors.attackers(self.trim, kept.size)) or _is_small(survivors):
             return survivors, state
@@ -109,7 +109,7 @@ class Excess(Stage):
     name: ClassVar[str] = "excess"
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
-        """Drop the updates that lose unusually much to clipping. If none does, the clipped sum stays cached for reuse."""
+        """Drop the updates that lose far more to clipping than the others do. If none does, their sum stays cached."""
         kept, trim = np.flatnonzero(survivors.weights), survivors.attackers(self.trim)
         if (left := trim - (len(survivors.round_) - kept.size)) <= 0 or not survivors.is_clipped:
             return survivors, state
@@ -141,7 +141,7 @@ def _widening(cosines: Matrix, trim: int) -> float:
 
 
 def _unmasked(survivors: Survivors) -> Matrix:
-    """Return each update's per-array norms, shape (m, arrays), before the `MaskedDrive` compressor zeroes unchanged rows.
+    """Return each update's per-array norms, shape (m, arrays), including `MaskedDrive`'s quantisation noise in all-zero rows.
 
     The norms include the scaling by the filters and by norm clipping. They are zero for other compressors.
     """
@@ -169,7 +169,7 @@ def clipped_sum(survivors: Survivors) -> Clipped:
 
 
 def _summed(survivors: Survivors, terms: Tensor | None) -> Clipped:
-    """Compute the weighted mean of the clipped updates. If given, the zeroed matrix ``terms`` gets one summand per row."""
+    """Compute the weighted mean of the clipped updates. If given, the zero matrix ``terms`` gets each kept update's summand."""
     round_, kept = survivors.round_, np.flatnonzero(survivors.weights)
     norms, weights, judged = round_.array_norms(), survivors.weights[kept], survivors.length_factors[kept]
     by_array, by_coordinate, cut = survivors.factors, np.ones_like(norms), np.zeros_like(norms)

@@ -42,7 +42,7 @@ class LengthScreen(Stage):
         return self.factor_of_two if self.factor and self.factor_of_two and nodes < FEWEST_DEFENDED else self.factor
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
-        """Drop the updates above the norm limit. If ``lenient``, the state holds the largest limit so far."""
+        """Drop updates whose norm is far above the median. If ``lenient``, the state keeps the highest cut-off so far."""
         updates, factor = survivors.updates, self.factor_for(survivors.asked)
         lengths, weights = updates.lengths, updates.weights
         limit = math.inf if factor is None else length_limit(lengths, survivors.budget.expected(self.trim), factor)
@@ -59,7 +59,7 @@ class LengthScreen(Stage):
         return replace(survivors, limit=limit).without([updates.nodes[i] for i in np.flatnonzero(stopped)], self.name), state
 
     def load(self, records: RecordDict) -> Any:
-        """Load and validate the norm limit from a checkpoint."""
+        """Load and validate the checkpointed cut-off: the highest norm limit for updates in any round so far."""
         return self.checked(super().load(records), limit=())
 
 

@@ -43,7 +43,7 @@ class Probation(Agreement, frozen=True):
     opposed: dict[int, tuple[Annotated[float, Field(ge=-2, le=0)], bool]] = Field(default_factory=dict)
 
     def after(self, round_: int, nodes: Sequence[int], vectors: Vectors, trim: int, dimension: int) -> Self:
-        """Return a copy updated with this round's cosines and suspect nodes. A ``round_`` that is not new resets it."""
+        """Return a copy with this round's cosines and suspects added. History is cleared if ``round_`` has not advanced."""
         past = self if round_ > self.last_round else type(self)()
         ids, cosines = np.array(nodes, object), np.clip(agreement_of(vectors.cosines, trim), -1, 1)
         agreed_in = {node: last for node, last in past.agreed_in.items() if round_ - last <= _RECENT}
@@ -63,6 +63,6 @@ class Probation(Agreement, frozen=True):
         return history.model_copy(update={"agreed_in": agreed_in, "opposed": opposed})
 
     def of(self, nodes: Sequence[int]) -> Matrix:
-        """Return each node's average cosine with the majority, shape (m,). One flagged repeatedly keeps its worst value."""
+        """Return each node's average cosine with the majority, shape (m,); for a repeat suspect, its lowest past average."""
         lowest = {node: agreement for node, (agreement, repeatedly) in self.opposed.items() if repeatedly}
         return np.minimum(super().of(nodes), [lowest.get(node, np.inf) for node in nodes])

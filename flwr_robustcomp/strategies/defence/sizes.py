@@ -67,7 +67,7 @@ class Sizes(Stage):
         return replace(survivors, updates=updates), state
 
     def _without_jumps(self, sizes: Matrix, fixed: Any, nodes: Sequence[int], trim: int, state: Any) -> tuple[Matrix, Any]:
-        """Cap each node's growth in example count since its last reply, except where ``fixed``; return counts and state."""
+        """Limit how fast each node's example count grows, unless the mask ``fixed`` exempts it; return counts and state."""
         known = state["nodes"].astype(np.uint8).view("<u8").ravel().tolist() if state else []
         last = dict(zip(known, state.get("sizes", ()), strict=True))
         limits = np.maximum(np.sort(sizes)[-1 - trim], [self.growth * last.get(node, np.inf) for node in nodes])

@@ -36,7 +36,7 @@ class Sketch(Stage):
     name: ClassVar[str] = "sketch"
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
-        """Sample this round's coordinates, and drop the updates that they misrepresent."""
+        """Sample coordinates for estimating inner products, and drop updates whose norm the sample badly misestimates."""
         round_, weights = survivors.round_, survivors.updates.weights
         compressors, sizes = [s.compressor for s in round_.spans], [s.stop - s.start for s in round_.spans]
         runs = choose_runs(sizes, self.size, self.seed, round_.number)

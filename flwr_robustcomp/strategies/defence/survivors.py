@@ -24,7 +24,7 @@ from flwr_robustcomp.strategies.trusted_root import AskedRoot
 __all__ = ["Cause", "Clipped", "ClippedLengths", "Survivors"]
 
 _MOST_STRETCH = 10.0
-"""After the largest updates are capped, all are scaled up to compensate, by at most this: a tiny update is mostly rounding."""
+"""The largest factor by which updates are scaled up to make up for clipping. More would amplify rounding errors."""
 
 
 @dataclass(frozen=True)
@@ -41,8 +41,8 @@ class ClippedLengths:
 
     ``counted`` are the updates' scale factors in the final sum; ``judged`` are those applied before later stages inspect them.
 
-    An update's influence is its weight times its norm. The joint influence of any ``trim`` updates is capped. The total is then
-    multiplied by ``stretch``, but not beyond ``radius``.
+    An update's influence is its weight times its norm. The joint influence of any ``trim`` updates is capped. The total
+    influence is then multiplied by ``stretch``, but not beyond the norm ``radius``.
     """
 
     counted: Matrix
@@ -108,11 +108,11 @@ class Survivors:
         return self.round_.array_norms() * self.length_factors[:, None] * self.factors
 
     def expected(self, trim: int | float) -> int:
-        """Return the Byzantine count or fraction ``trim`` as a count below m / 2, without deducting dropped updates."""
+        """Convert the Byzantine count or fraction ``trim`` to a count below half of the updates. Drops are not deducted."""
         return max(0, min(self.budget.expected(trim), (len(self.round_) - 1) // 2))
 
     def attackers(self, trim: int | float, among: int | None = None) -> int:
-        """Return how many remaining updates may be Byzantine: under half of them, or of ``among`` updates if given.
+        """Return how many remaining updates may be Byzantine, capped below half of ``among`` (by default, their number).
 
         ``trim`` is the configured count or fraction. Updates that a stage has removed (`without`) are deducted from it. Updates
         that a filter gave zero weight are not, because they may have been honest.
@@ -168,7 +168,7 @@ class Survivors:
 
     @property
     def spared(self) -> npt.NDArray[np.bool_]:
-        """Which updates are never clipped, shape (m,): those trusted, or heavier than the total assumed Byzantine weight."""
+        """A mask, shape (m,), of the updates exempt from clipping: trusted, or weighing more than all attackers could."""
         weights = self.updates.weights
         return np.array([weights is not None and not weights.may_drop([i]) for i in range(len(self.round_))])
 
