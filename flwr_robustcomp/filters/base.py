@@ -109,7 +109,7 @@ class Filter(ABC):
 
     @property
     def most_relief(self) -> float:
-        """The largest factor by which this filter's clipping of a vector is undone once all filters have run; 1 by default."""
+        """The largest factor by which a vector that this filter clipped is scaled back up after the last filter; 1 if never."""
         return 1.0
 
     def relief(self, vectors: Vectors, trim: int) -> Matrix | None:

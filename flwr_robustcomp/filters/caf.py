@@ -14,7 +14,7 @@ from flwr_robustcomp.filters.vectors import Matrix, Vectors, centred, is_roundin
 __all__ = ["CAF"]
 
 _ROUNDING = 1e-9
-"""CAF multiplies each vector's weight by a factor in every step. Factors below this may be rounding error, so become 0."""
+"""The CAF filter shrinks each vector's weight by a factor per step. A factor below this is taken for rounding, and set to 0."""
 
 
 @dataclass(frozen=True)
@@ -63,7 +63,7 @@ class CAF(Filter):
     name: ClassVar[str] = "caf"
 
     def left(self, m: int, trim: int) -> int:
-        """Return 1, because the output is a single weighted mean."""
+        """Return the number of output vectors, which is always 1: a weighted mean of the inputs."""
         return 1
 
     def norm_bound(self, m: int, trim: int) -> float:
@@ -77,7 +77,7 @@ class CAF(Filter):
         return 1 + math.sqrt(2 * honest / (honest - trim)) * (math.sqrt(trim / honest) + math.sqrt(m / (m - 2 * trim)))
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Down-weight outliers in steps; return the weights (1, m) of the step with the smallest top covariance eigenvalue."""
+        """Down-weight outliers repeatedly; return the weights, shape (1, m), that gave the least top covariance eigenvalue."""
         m = len(vectors)
         weights = np.ones(m)
         best, smallest = weights / m, math.inf
@@ -99,7 +99,7 @@ class CAF(Filter):
 
 
 def _leading(gram: Matrix, shares: Matrix) -> tuple[float, Matrix]:
-    """Return the ``shares``-weighted covariance's top eigenvalue, and each vector's projection on that axis, up to scale."""
+    """Run PCA with sample weights ``shares``; return the top eigenvalue and each vector's unnormalised score on that axis."""
     roots, about = np.sqrt(shares), centred(gram, shares)
     values, axes = np.linalg.eigh(roots[:, None] * about * roots)
     return float(values[-1]), about @ (roots * axes[:, -1])

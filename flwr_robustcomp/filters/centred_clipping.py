@@ -58,7 +58,7 @@ class CentredClipping(Filter):
         require(self.radius is None or self.radius > 0, "radius", self.radius, "positive or None")
 
     def left(self, m: int, trim: int) -> int:
-        """Return 1, because the output is the single final centre."""
+        """Return the number of output vectors, which is always 1: the centre after the last clipping step."""
         return 1
 
     def norm_bound(self, m: int, trim: int) -> float:

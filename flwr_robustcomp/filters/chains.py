@@ -158,7 +158,7 @@ def fitted(filters: Sequence[Filter], m: int, shares: Sequence[bool] | None = No
 
 
 def own_budgets(filters: Sequence[Filter]) -> list[Filter]:
-    """Return the filters that always expect their full ``trim`` of Byzantine vectors, however many earlier filters drop."""
+    """Return those filters of a chain whose ``trim`` (Byzantine vectors to expect) is never lowered by earlier drops."""
     spending = itertools.accumulate((stage.spends for stage in filters), operator.or_, initial=False)
     return [stage for stage, shared in zip(filters, spending, strict=False) if not (stage.shares and shared)]
 

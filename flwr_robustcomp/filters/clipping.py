@@ -57,11 +57,14 @@ class NormClipping(Filter):
         require(self.radius is None or self.quantile is None, "quantile", self.quantile, "None where a radius is given")
 
     def longest(self, m: int, trim: int) -> float:
-        """Return 1: no output is longer than the longest honest vector; inf for a fixed radius or a quantile > 1 - trim/m."""
+        """Return the bound on output norms, as a multiple of the largest honest norm, if ``trim`` of m vectors are Byzantine.
+
+        It is 1, or inf if the clipping radius is fixed or is a quantile of the norms above 1 - trim/m.
+        """
         return 1.0 if self.radius is None and self._rank(m, trim) <= m - trim else math.inf
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Scale each vector by min(1, radius / norm)."""
+        """Return the diagonal matrix of clipping factors, min(1, radius / norm) for each vector."""
         if self.quantile is None:
             radius = self.radius or vectors.honest_norm(trim)
         else:
@@ -75,7 +78,7 @@ class NormClipping(Filter):
 
 @dataclass(frozen=True)
 class LooseClipping(Filter):
-    """Clip all norms to a radius r for the later filters; in the final mean, kept vectors may have norm up to ``margin`` r.
+    """Clip all norms to a radius r while later filters choose; then let the kept vectors grow back to at most ``margin`` r.
 
     Parameters
     ----------
@@ -124,7 +127,7 @@ class LooseClipping(Filter):
         return self.margin
 
     def longest(self, m: int, trim: int) -> float:
-        """Return ``margin``: no output exceeds that multiple of the largest honest norm."""
+        """Return the bound on each output's norm, as a multiple of the largest honest norm; it equals ``margin``."""
         return self.margin
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
@@ -142,7 +145,7 @@ class LooseClipping(Filter):
 
 @dataclass(frozen=True)
 class AdaptiveClipping(Filter):
-    """Adaptive robust clipping (ARC): clip the k = floor(2 (t/m) (m - t)) longest of m vectors to the next largest norm.
+    """Adaptive robust clipping (ARC): with t of m Byzantine, clip the k = floor(2 t (m - t) / m) largest norms to the next.
 
     Parameters
     ----------
@@ -170,11 +173,11 @@ class AdaptiveClipping(Filter):
     name: ClassVar[str] = "adaptive-clipping"
 
     def longest(self, m: int, trim: int) -> float:
-        """Return 1: no output is longer than the longest honest vector; inf if half or more of the m may be Byzantine."""
+        """Return the bound on output norms, as a multiple of the largest honest norm: 1, or inf without an honest majority."""
         return 1.0 if 2 * trim < m else math.inf
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Scale each vector by min(1, radius / norm)."""
+        """Return diagonal factors that clip the floor(2 trim (m - trim) / m) longest of m vectors to the next largest norm."""
         m = len(vectors)
         clipped = 2 * trim * (m - trim) // m
         return np.diag(shortening(vectors.norms, float(np.sort(vectors.norms)[m - clipped - 1])))

@@ -66,7 +66,7 @@ class DnC(Filter):
         require(isinstance(self.iterations, int) and self.iterations >= 1, "iterations", self.iterations, "at least 1")
 
     def least(self, trim: int) -> int:
-        """Return the minimum number of input vectors: 2 trim + 1, or one more than all passes drop if that is larger."""
+        """Return the minimum number of input vectors: enough for an honest majority (2 trim + 1), and for one to be kept."""
         return max(2 * trim, self.iterations * self._dropped(trim)) + 1
 
     def left(self, m: int, trim: int) -> int:

@@ -14,12 +14,12 @@ from flwr_robustcomp.filters.vectors import Matrix, Vectors
 __all__ = ["FLTrust"]
 
 _SHORTEST = 2.0**-64
-"""An update is ignored if its norm is below this times that of the server's own: rescaling it could overflow float32."""
+"""FLTrust ignores an update whose norm is below this fraction of the server update's: scaling it up could overflow float32."""
 
 
 @dataclass(frozen=True)
 class FLTrust(Filter):
-    """Average the updates, each rescaled to the norm of the server's own (root) update and weighted by its cosine with it.
+    """Average the updates, rescaled to the norm of the server's own (root) update and weighted by their cosines with the root.
 
     Parameters
     ----------
@@ -68,7 +68,7 @@ class FLTrust(Filter):
         return 1
 
     def left(self, m: int, trim: int) -> int:
-        """Return 1, because the output is a single weighted mean."""
+        """Return the number of output vectors, which is always 1: a weighted mean of the inputs."""
         return 1
 
     def longest(self, m: int, trim: int) -> float:
@@ -76,7 +76,7 @@ class FLTrust(Filter):
         return 1.0
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Return coefficients (1, m): each vector is scaled to the server update's norm, and weighted by its cosine with it."""
+        """Return the FLTrust mean's coefficients (1, m): rescale to the server update's norm, weight by cosine with it."""
         root = vectors.root
         require(0 < root.norm < np.inf, "norm of the root's update", root.norm, "positive and finite")
         norms = np.where(vectors.norms > _SHORTEST * root.norm, vectors.norms, np.inf)

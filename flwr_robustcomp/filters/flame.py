@@ -53,7 +53,7 @@ class Flame(Filter):
         return m // 2 + 1
 
     def longest(self, m: int, trim: int) -> float:
-        """Return 1: no output is longer than the longest honest vector; inf if half or more of the m may be Byzantine."""
+        """Return the bound on output norms, as a multiple of the largest honest norm: 1, or inf without an honest majority."""
         return 1.0 if 2 * trim < m else math.inf
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:

@@ -65,7 +65,7 @@ class GeometricMedian(Filter):
         require(0 < self.smoothing <= 1, "smoothing", self.smoothing, "in (0, 1]")
 
     def left(self, m: int, trim: int) -> int:
-        """Return 1, because the output is the single median vector."""
+        """Return the number of output vectors, which is always 1: the geometric median."""
         return 1
 
     def norm_bound(self, m: int, trim: int) -> float:

@@ -64,7 +64,7 @@ class Length(Filter):
         return (m + 1) // 2
 
     def longest(self, m: int, trim: int) -> float:
-        """Return ``factor``: no kept norm exceeds that multiple of the largest honest norm; inf without an honest majority."""
+        """Bound kept norms, as a multiple of the largest honest norm: ``factor``, or inf without an honest majority."""
         return self.factor if 2 * trim < m else math.inf
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
@@ -78,7 +78,7 @@ def overlong(norms: Matrix, trim: int, factor: float = FACTOR) -> npt.NDArray[np
 
 
 def length_limit(norms: Matrix, trim: int, factor: float) -> float:
-    """Return the largest allowed norm, ``factor`` times the lower median; the (trim + 1)-th largest replaces a median of 0."""
+    """Return the largest allowed norm: ``factor`` times the lower median of ``norms`` (if 0, the (trim + 1)-th largest)."""
     ordered = np.sort(norms)
     # Long Byzantine vectors cannot raise the lower median above the honest norms, even if they are exactly half.
     return factor * float(ordered[(norms.size - 1) // 2] or ordered[max(0, norms.size - 1 - trim)])

@@ -50,7 +50,7 @@ class Norm(Filter):
         return m - trim
 
     def longest(self, m: int, trim: int) -> float:
-        """Return 1: no kept vector is longer than the longest honest one, because the ``trim`` longest are dropped."""
+        """Return the bound on kept norms, as a multiple of the largest honest norm: 1, as the ``trim`` longest are dropped."""
         return 1.0
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:

@@ -64,7 +64,7 @@ class Opposition(Filter):
         return m - trim
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Drop up to ``trim`` vectors from nodes with an unusually negative recent cosine with the majority, lowest first."""
+        """Drop up to ``trim`` vectors whose nodes have lately opposed the majority (unusually negative cosine), worst first."""
         trusted = False if vectors.weights is None else vectors.weights.trusted
         judged, suspicion = np.flatnonzero(np.where(trusted, 0, vectors.norms)), np.zeros(len(vectors))
         if trim := max(0, min(trim, (judged.size - 1) // 2)):

@@ -77,7 +77,7 @@ class OverTime(Filter):
 
     @property
     def most_relief(self) -> float:
-        """The largest factor by which the wrapped filter's clipping of a vector is undone once all filters have run."""
+        """The largest factor by which a vector that the wrapped filter clipped is scaled back up after the last filter."""
         return self.filter.most_relief
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
@@ -85,7 +85,10 @@ class OverTime(Filter):
         return self.filter.combine(_histories(vectors), trim)
 
     def relief(self, vectors: Vectors, trim: int) -> Matrix | None:
-        """Return factors that partly undo the wrapped filter's clipping, if any, based on the updates' moving averages."""
+        """Return the wrapped filter's factors for scaling clipped vectors back up after the last filter; None if it has none.
+
+        They are computed from the moving averages of the nodes' updates, not from this round's.
+        """
         return self.filter.relief(_histories(vectors), trim)
 
 

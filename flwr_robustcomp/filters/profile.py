@@ -14,7 +14,7 @@ from flwr_robustcomp.filters.vectors import Matrix, Vectors
 __all__ = ["Profile", "excess"]
 
 _MARGIN = 2.0
-"""An update's norm in a layer is excessive above this multiple of the (trim + 1)-th largest of all updates in that layer."""
+"""A layer of an update is too large if its norm exceeds this multiple of the (trim + 1)-th largest update's in that layer."""
 
 
 def excess(array_norms: Matrix, trim: int) -> Matrix:
@@ -71,5 +71,5 @@ class Profile(Filter):
         return m - trim
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Drop up to ``trim`` vectors, worst first, if over ``share`` of their squared norm exceeds the usual layer norms."""
+        """Drop up to ``trim`` vectors, worst first, if unusually large layers add more than ``share`` of their squared norm."""
         return all_but(vectors, excess(vectors.array_norms, trim).sum(axis=1) - self.share if trim else None, trim)

@@ -110,11 +110,11 @@ class SignGuard(Filter):
         require(1 <= self.upper < math.inf, "upper", self.upper, "at least 1 and finite")
 
     def left(self, m: int, trim: int) -> int:
-        """Return 1, because only one vector is guaranteed to be kept."""
+        """Return the minimum number of vectors kept, which is 1: the tests may reject all the others."""
         return 1
 
     def longest(self, m: int, trim: int) -> float:
-        """Return 1: no output is longer than the longest honest vector; inf if half or more of the m may be Byzantine."""
+        """Return the bound on output norms, as a multiple of the largest honest norm: 1, or inf without an honest majority."""
         return 1.0 if 2 * trim < m else math.inf
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:

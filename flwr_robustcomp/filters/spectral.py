@@ -26,7 +26,7 @@ _LINE = 0.7
 """Normalised updates count as collinear if one axis holds more than this fraction of their total squared norm."""
 
 _STEPS = 8
-"""`Spectral` drops outliers in about this many batches; one by one is slower, and was no better on a regression task."""
+"""`Spectral` spreads its drops over about this many passes. One vector per pass is slower, and was no better in regression."""
 
 
 @grown_method("is_quiet", "d")
@@ -331,7 +331,7 @@ class Groups(Directions):
 
 
 def _at_both_ends(vectors: Vectors, trim: int) -> bool:
-    """Whether the vectors lie nearly on one line, and more than ``trim`` point each way, so both ends have an honest one."""
+    """Whether the vectors are nearly collinear, with more than ``trim`` (so at least one honest vector) pointing each way."""
     line, weights = _LINE * len(vectors), vectors.weights
     if np.linalg.norm(vectors.cosines) <= line:  # bounds the leading eigenvalue, and spares most rounds the decomposition
         return False
@@ -404,7 +404,7 @@ def spread_of(vectors: Vectors, trim: int) -> VectorSpread:
 
 
 def eigenvalue_ratio(gram: Matrix, trim: int) -> float | None:
-    """Return lambda_1 / lambda_{trim+2}, descending eigenvalues of the centred Gram matrix; None if the divisor is zero."""
+    """Return the centred Gram matrix's largest eigenvalue over its (trim + 2)-th largest; None if that is zero or missing."""
     m = len(gram)
     if m < trim + 3:  # the scatter has m - 1 eigenvalues
         return None

@@ -204,7 +204,7 @@ class Vectors:
 
     @functools.cached_property
     def agreement(self) -> Matrix:
-        """Each node's mean cosine with the majority, averaged over the last rounds, shape (m,)."""
+        """Each node's mean cosine with the majority of the updates, averaged over recent rounds, shape (m,)."""
         return _known(self._beside.agreement, "agreement")()
 
     @functools.cached_property
@@ -226,7 +226,7 @@ class Vectors:
     def honest_norm(self, trim: int) -> float:
         """Return the (trim + 1)-th largest norm, which is at most the largest honest one if at most ``trim`` are Byzantine.
 
-        If the Byzantine nodes are bounded by total weight instead, skip the longest vectors until that weight is used up.
+        If a bound on the Byzantine nodes' total weight is set, it replaces ``trim``: the longest vectors within it are skipped.
         """
         suspects = self.weights.longest_suspects(self.norms) if self.weights and not self.weights.by_count else trim
         return float(np.sort(self.norms)[len(self) - suspects - 1])
@@ -252,9 +252,9 @@ class Vectors:
         return Vectors.of_gram((gram + gram.T) / 2, beside)
 
     def _picked(self, picked: npt.NDArray[np.intp], scales: Matrix) -> Beside:
-        """Return the filters' extra inputs (`Beside`) for the vectors ``picked``, each multiplied by its scale.
+        """Return the side information that filters read (`Beside`) for the vectors ``picked``, multiplied by ``scales``.
 
-        Only ``root``, ``losses`` and ``array_norms`` reflect the scaling.
+        The scales affect only the per-layer norms, the losses, and the inner products with the server's own update.
         """
         side, chosen = self._beside, np.eye(len(self))[picked] * scales[:, None]  # (k, m)
         return Beside(
@@ -269,9 +269,9 @@ class Vectors:
         )
 
     def _mixed(self, coefficients: Matrix) -> Beside:
-        """Return the side information for linear combinations of the vectors, with ``coefficients`` of shape (k, m).
+        """Return the side information that filters read (`Beside`) for k linear combinations, ``coefficients`` (k, m).
 
-        Moving averages, products with the server's update and losses carry over; sign statistics and weights do not.
+        Of the per-vector items, only moving averages of updates, losses, and products with the server's own update carry over.
         """
         side = self._beside
         return Beside(
@@ -283,7 +283,7 @@ class Vectors:
 
 
 def scaled_vectors(coefficients: Matrix) -> tuple[npt.NDArray[np.intp], Matrix] | None:
-    """Return each row's (column index, value) as two arrays, if no row has several non-zeros or a negative one; else None."""
+    """Return (column indices, values) if each row of ``coefficients`` just scales one vector by a factor >= 0; else None."""
     if bool((np.count_nonzero(coefficients, axis=1) > 1).any()) or bool((coefficients < 0).any()):
         return None
     picked = np.asarray(coefficients.argmax(axis=1))
@@ -291,7 +291,7 @@ def scaled_vectors(coefficients: Matrix) -> tuple[npt.NDArray[np.intp], Matrix] 
 
 
 def agreement_of(cosines: Matrix, trim: int) -> Matrix:
-    """Return each vector's mean cosine with the majority, shape (m,): the m - trim vectors with the largest cosine sums."""
+    """Return each vector's mean cosine with the majority, defined as the m - trim vectors most aligned with all others."""
     others = cosines - np.diag(np.diag(cosines))
     majority = np.isin(np.arange(len(others)), np.argsort(others.sum(axis=1), kind="stable")[trim:])
     return np.asarray(others[:, majority].sum(axis=1) / np.maximum(1, majority.sum() - majority))
@@ -307,7 +307,7 @@ def _distance_losses(rows: Matrix, root: Matrix, mixing: Matrix) -> Matrix:
 
 
 def _composed(losses: Callable[[Matrix], Matrix] | None, coefficients: Matrix) -> Callable[[Matrix], Matrix] | None:
-    """Return ``c -> losses(c @ coefficients)``: ``losses`` adapted to weights c on k mixtures of m vectors. None stays None."""
+    """Return ``c -> losses(c @ coefficients)``, the loss function for vectors after mixing; None if ``losses`` is None."""
     return losses and (lambda mixing: losses(mixing @ coefficients))
 
 
@@ -340,7 +340,7 @@ def is_rounding(value: float, gram: Matrix) -> bool:
 
 
 _COSINE = 1e-6
-"""Filter chains are dry-run on synthetic unit vectors (`specimen`), whose pairwise cosines are at most this.
+"""The largest cosine between the synthetic unit vectors (`specimen`) on which a filter chain is dry-run.
 
 It is far above rounding error, but too small for a spectral filter to drop any of them.
 """

@@ -14,7 +14,7 @@ _Floats = npt.NDArray[np.float64]
 _Indices = npt.NDArray[np.intp]
 
 MOST_SHARE = 0.45
-"""Node weights are capped so that Byzantine nodes hold at most this share of the total. The cap is at least the median."""
+"""The largest fraction of the total weight that Byzantine nodes may hold. Weights are capped to fit, never below the median."""
 
 _ROUNDING = 1e-9
 _EXPONENTS = np.linspace(0, 1, 101)
@@ -56,7 +56,7 @@ class Weights:
         return self.budget == np.inf
 
     def subset(self, kept: _Indices) -> Weights:
-        """Return the weights of the ``kept`` vectors, with the dropped weight deducted from the total that filters may drop."""
+        """Return the weights of the vectors ``kept``, and deduct the others from the total weight that filters may drop."""
         return Weights(self.shares[kept], self.trusted[kept], self.budget - float(np.delete(self.shares, kept).sum()))
 
     def may_drop(self, indices: list[int]) -> bool:
@@ -86,7 +86,7 @@ class Weights:
 
 
 def capped(values: _Floats, trim: int, exempt: npt.NDArray[np.bool_]) -> _Floats:
-    """Cap m weights at the highest value for which no ``trim`` of them together hold over 45 % (`MOST_SHARE`) of the sum.
+    """Cap node weights just enough that no ``trim`` of them together hold over 45 % (`MOST_SHARE`) of the total.
 
     The cap is at least the median, so a few tiny values cannot pull the others down. ``exempt`` values count in the sum
     uncapped.
@@ -123,7 +123,7 @@ def weight_budget(fraction: float, sizes: Iterable[float]) -> float:
 
 
 def counted_shares(rows: _Floats) -> _Floats:
-    """Return how much of each of m inputs survives the filters' coefficients ``rows`` (k, m): 0 if dropped, 1 if kept whole."""
+    """Return the fraction kept of each of m inputs (0 if dropped, 1 if whole), from filter coefficients ``rows`` (k, m)."""
     sums = rows.sum(axis=0)
     return np.asarray(sums * (np.count_nonzero(sums) / max(1, len(rows))))
 

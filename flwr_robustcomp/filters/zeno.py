@@ -67,7 +67,7 @@ class Zeno(Filter):
         return m - trim
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Select the m - trim vectors with the lowest loss plus norm penalty."""
+        """Keep the m - trim updates with the lowest sum of loss on the server's clean data and ``rho`` times squared norm."""
         losses = np.where(np.isnan(vectors.losses), np.inf, vectors.losses)
         require(bool(np.isfinite(losses).any()), "finite losses of the model less one update", 0, "at least 1")
         order = np.argsort(losses + self.rho * np.square(vectors.norms), kind="stable")

@@ -85,7 +85,7 @@ _ARGUMENTS = {
 """Each kernel's C signature, shared by its float32 and float64 variants: p is a pointer, n a size_t, u a uint64."""
 
 _LEAST = 1 << 22
-"""Each thread gets at least this many inner-loop steps of a kernel (about a millisecond); fewer do not repay its start."""
+"""The least work, in inner-loop steps (about a millisecond), for which a kernel starts another thread."""
 
 _NO_BYTES = ctypes.c_char * 0
 

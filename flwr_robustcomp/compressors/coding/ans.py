@@ -18,7 +18,7 @@ _WORD = 32
 
 
 def cumulative_frequencies(counts: npt.NDArray[np.int64]) -> list[int]:
-    """Return the ANS model of k symbols as k + 1 cumulative bounds in [0, 2^24], from positive counts c_i that sum to n.
+    """Turn k positive symbol counts c_i that sum to n into the k + 1 cumulative frequencies of an ANS model, 0 to 2^24.
 
     Bound i is i + floor(C_i (2^24 - k) / n) with C_i = sum_{j<i} c_j, in double precision and with the quotient first.
     """
@@ -63,7 +63,7 @@ class AnsCoder:
         return np.array(symbols, np.int32)
 
     def get_compressed(self) -> npt.NDArray[np.uint32]:
-        """Return the output as 32-bit words: those emitted so far, then the state (low word first, no leading zero words)."""
+        """Return the encoded data as uint32: the values emitted so far, then the state (low half first, no leading zeros)."""
         state = [self._state >> shift & 0xFFFFFFFF for shift in range(0, self._state.bit_length(), _WORD)]
         return np.array(self._stack + array("I", state), np.uint32)
 

@@ -111,7 +111,7 @@ def unpack_uints(body: bytes, count: int, width: int) -> npt.NDArray[np.uint32]:
 
 
 def pack_codes(codes: npt.NDArray[np.uint8], width: int) -> bytes:
-    """Pack uint8 codes of ``width`` <= 8 bits like `pack_uints`, but without widening them if ``width`` divides 8."""
+    """Bit-pack uint8 values of ``width`` <= 8 bits each; the same bytes as `pack_uints`, but faster if ``width`` divides 8."""
     if 8 % width:
         return pack_uints(codes, width)
     padded = np.zeros((packed_size(codes.size, width), 8 // width), np.uint8)

@@ -113,7 +113,7 @@ def _is_canonical(index: Positions, data: bytes, d: int) -> bool:
 
 
 def _rice_parameter(k: int, d: int) -> int:
-    """Return how many low bits of a gap between k random indices below d a Rice code sends raw: about log2(ln 2 * d/k)."""
+    """Return the Rice code's parameter (low bits sent raw) for gaps between k random indices below d: about log2(ln 2 d/k)."""
     return max(0, round(math.log2(max(1.0, math.log(2) * d / k))))
 
 

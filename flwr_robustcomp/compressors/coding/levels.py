@@ -82,7 +82,7 @@ class Integers:
 
     @property
     def width(self) -> int:
-        """The number of bits per level."""
+        """The number of bits that one quantisation level takes in this fixed-width encoding."""
         return (2 * self.s).bit_length()
 
     def size(self, d: int) -> int:
@@ -90,7 +90,7 @@ class Integers:
         return packed_size(d, self.width)
 
     def pack(self, levels: Levels) -> bytes:
-        """Encode levels as bit-packed unsigned integers."""
+        """Encode quantisation levels in [-s, s] by adding s and bit-packing the results at a fixed width."""
         return pack_uints((levels.astype(np.int32) + self.s).astype(np.uint32), self.width)
 
     def unpack(self, body: bytes, d: int) -> Levels:
@@ -139,7 +139,7 @@ class Bitmaps:
 
 
 LARGEST = 1023
-"""The largest magnitude of a quantisation level that the rANS coder supports, so that 1024 squared levels sum below 2^31."""
+"""The largest absolute quantisation level that is rANS-coded. It keeps a sum of 1024 squared levels within an int32."""
 
 _HEAD = struct.Struct("<hB")
 
@@ -185,9 +185,10 @@ class CodedLevels:
 
     @classmethod
     def read(cls, body: bytes, start: int, d: int, largest: int) -> CodedLevels | Levels:
-        """Parse the header of d rANS-coded levels in [-largest, largest] at ``body[start:]``; a plain array if all are equal.
+        """Parse, without decoding, d rANS-coded quantisation levels in [-largest, largest] at ``body[start:]``.
 
-        Raises `WireError` if the frequencies or segment sizes are truncated or invalid. The coded data is not checked.
+        If all levels are equal, returns them as a plain array. Raises `WireError` if the header (frequencies and segment sizes)
+        is truncated or invalid. The coded data is not checked.
         """
         if len(body) < start + _HEAD.size:
             raise WireError("truncated levels")
@@ -230,7 +231,7 @@ class CodedLevels:
         return replace(self, d=stop - start, segments=self.segments[offset : ends[-1]], ends=ends - offset).levels()
 
     def measured(self, s: int, bucket: int | None) -> Magnitudes:
-        """Return per-bucket statistics of the absolute levels, which lie in [-s, s]; raises `WireError` unless canonical."""
+        """Return per-bucket counts, sums and maxima of |level| <= s; raises `WireError` if the rANS code is not canonical."""
         measure = kernels.kernel("measure_words")
         if measure is None:
             levels = self.levels()
@@ -306,7 +307,7 @@ def add_coded(
 
 
 def _counts(levels: Levels, low: int, high: int) -> npt.NDArray[np.int64]:
-    """Return how often each level from ``low`` to ``high`` occurs."""
+    """Return the histogram of the quantisation levels: one count for each integer from ``low`` to ``high`` inclusive."""
     count = kernels.kernel("count_levels")
     if count is None or not levels.flags.c_contiguous:
         # numpy widens levels to 8 bytes before it counts them, so count in chunks.
@@ -342,14 +343,14 @@ class LevelEntries:
         return Magnitudes(numbers)
 
     def add_to(self, out: npt.NDArray[np.floating], steps: npt.NDArray[np.floating], bucket: int | None) -> None:
-        """Add the levels, scaled by the per-bucket step sizes ``steps``, to ``out`` in place."""
+        """Dequantise this sparse vector and add it to ``out``; ``steps`` has one step size per ``bucket`` coordinates."""
         out[self.index] += self.values.astype(out.dtype) * steps[self.index // (bucket or self.d)]
 
 
 _FIXED, _WORDS, _ENTRIES, _WIDE = range(4)
 
 _SPARSE = 32
-"""If at most 1 quantisation level in this many is non-zero, a sparse code is used: an rANS symbol covers at most 8 zeros."""
+"""Quantisation levels are sent sparsely if at most 1 in this many is non-zero, because one rANS symbol holds only 8 zeros."""
 
 _SIZES = struct.Struct("<II")
 
@@ -359,7 +360,7 @@ PackedLevels = CodedLevels | LevelEntries | Levels
 
 @dataclass(frozen=True)
 class LevelForm:
-    """The writer and reader of a vector of quantisation levels in a payload, which chooses among several encodings (forms).
+    """Write and read a payload's vector of quantisation levels, in whichever of several encodings (forms) suits the data.
 
     Attributes
     ----------

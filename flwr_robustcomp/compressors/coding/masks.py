@@ -63,7 +63,7 @@ class Runs:
 
 @dataclass(frozen=True)
 class Segments:
-    """A flat update, cut into n segments at the boundaries of its arrays' rows and of chunks of `MAX_BLOCK` coordinates.
+    """A partition of a flat update into n segments: cut at the end of every array row, and every `MAX_BLOCK` coordinates.
 
     Attributes
     ----------
@@ -84,7 +84,7 @@ class Segments:
         return self.lengths.size
 
     def touched(self, x: Floats) -> Mask:
-        """Return a mask of the segments in which the contiguous vector x has a non-zero entry."""
+        """Return one flag per segment (index range) of the contiguous vector x: True if it has a non-zero entry there."""
         if (scan := kernels.kernel(f"any_in_runs_f{8 * x.itemsize}")) is None:
             return np.asarray(np.logical_or.reduceat(x != 0, self.edges[:-1]))
         touched = np.empty(len(self), np.bool_)
@@ -92,11 +92,11 @@ class Segments:
         return touched
 
     def occupancy(self, mask: Mask) -> Integers:
-        """Count, for each chunk of `MAX_BLOCK` coordinates, how many lie in a segment (index range) selected by ``mask``."""
+        """Count the selected coordinates in each chunk of `MAX_BLOCK`. ``mask`` selects whole segments (index ranges)."""
         return np.asarray(np.add.reduceat(self.lengths * mask, self.firsts))
 
     def runs(self, mask: Mask, part: slice | None = None) -> Runs:
-        """Return the coordinate ranges of the segments that ``mask`` selects, with adjacent ones merged.
+        """Convert ``mask``, one flag per segment of a vector, to the coordinate ranges it selects; adjacent ones merge.
 
         ``part`` restricts them to a slice whose bounds are multiples of `MAX_BLOCK` (or d); offsets then count from its start.
         """
@@ -106,7 +106,7 @@ class Segments:
         return Runs(bounds[::2] - self.edges[first], bounds[1::2] - bounds[::2])
 
     def runs_in(self, mask: Mask, chunks: Integers) -> Runs:
-        """Return the coordinate ranges of the segments that ``mask`` selects, within some chunks of the vector only.
+        """Convert ``mask``, one flag per segment of a vector, to the coordinate ranges it selects in the given ``chunks``.
 
         ``chunks`` holds ascending indices of full chunks of `MAX_BLOCK` coordinates. Offsets refer to their concatenation.
         """

@@ -53,7 +53,7 @@ def upgraded_with(payload: Payload, compressor: Compressor) -> Payload:
 
 
 def no_scalars(compressor: Compressor) -> Scalars:
-    """Return the compressor's header fields, all set to zero; an outer codec sends these if there are no values to encode."""
+    """Return all-zero header fields for ``compressor``; a codec that wraps it sends these if it has no values to encode."""
     return struct.unpack_from(compressor.header, bytes(struct.calcsize(compressor.header)))
 
 
@@ -104,7 +104,7 @@ class Unspoken(Compressor):
         return None
 
     def body_size(self, d: int, dtype: torch.dtype) -> int:
-        """Return 0, because the placeholder encodes no values."""
+        """Return a payload body size of 0 bytes: this class replaces an inner compressor that had no values to encode."""
         return 0
 
     def check(self, payload: Payload) -> None:

@@ -58,7 +58,7 @@ __all__ = [
 # a / 16. For a = 8 a byte encodes exactly eight bits.
 
 SIXTEENTHS = 16
-"""The Tunstall code for sparse indices rounds the probability of a 1 bit to sixteenths; a finer grid saves only 0.1 %."""
+"""The Tunstall code for sparse indices rounds probabilities to multiples of 1 / this; finer steps would save only 0.1 %."""
 
 _CODES = 256
 _ONES = 8

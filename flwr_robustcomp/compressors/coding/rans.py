@@ -42,7 +42,7 @@ BITS = 12
 """The precision of the rANS coder's probabilities, in bits: the frequencies in each of its tables sum to 2^12."""
 
 RANGE = 256
-"""An rANS model covers at most this many distinct consecutive quantisation levels, and has at most this many symbols."""
+"""The most symbols that an rANS model may have, and the most consecutive quantisation levels that it may cover."""
 
 _LONGEST = 8
 """The maximum number of consecutive quantisation levels that the rANS coder combines into one symbol."""
@@ -177,7 +177,7 @@ _LOWEST = 1 << 16
 """The lower bound of an rANS state, and its initial value."""
 
 _NO_WORD = RANGE
-"""A dummy rANS symbol for streams that have already ended, since the NumPy decoder advances all streams in lockstep."""
+"""A padding symbol. The NumPy rANS decoder advances many streams together, and records this for those that have ended."""
 
 Levels = npt.NDArray[np.int16]
 Ends = npt.NDArray[np.int64]
@@ -258,7 +258,7 @@ def _write_group(levels: npt.NDArray[np.int16], words: Words) -> list[bytes]:
 
 
 def _cut(levels: Levels, words: Words) -> npt.NDArray[np.int64]:
-    """Split quantisation levels into short runs, and return each run's rANS symbol; the smallest level pads the last run."""
+    """Split quantisation levels into the short runs that are rANS symbols, padding with the least level; return the symbols."""
     n = levels.size
     symbols = np.zeros(n + 8, np.int64)
     symbols[:n] = levels.astype(np.int64) - words.low

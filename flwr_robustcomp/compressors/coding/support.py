@@ -205,7 +205,7 @@ class _Reader:
 
 
 def _write_gone(left: Mask) -> bytes:
-    """Encode the False entries of a mask: their count, the byte length of their encoded positions, and the positions."""
+    """Encode where the mask ``left`` is False, as: the number of such indices, their encoded size in bytes, the indices."""
     gone = np.flatnonzero(~left)
     number = gone.size.to_bytes(_number(left.size), "little")
     if not gone.size:
@@ -240,7 +240,7 @@ def _holed(left: Mask, lengths: npt.NDArray[np.intp]) -> Mask:
 
 
 def _flags(some: Sequence[Mask], sides: Sequence[tuple[Mask, Mask]]) -> Mask:
-    """Concatenate the row and column masks of all matrices in ``some`` with several rows; ``sides`` has a pair per matrix."""
+    """Concatenate the (row mask, column mask) pairs ``sides``, one per matrix in ``some``, skipping single-row matrices."""
     masks = [flags for part, side in zip(some, sides, strict=True) if len(part) > 1 for flags in side]
     return np.concatenate(masks) if masks else np.zeros(0, np.bool_)
 
@@ -262,7 +262,7 @@ def _parts(mask: Mask, shapes: Sequence[Shape]) -> Iterator[Mask]:
 
 
 def _sides(part: Mask) -> tuple[Mask, Mask]:
-    """Return (row mask, column mask) of a boolean matrix: True where any entry is True, or everywhere if it has one row."""
+    """Return masks of the rows and of the columns that contain a True. For a single-row matrix both masks are all True."""
     n, c = part.shape
     if n == 1:
         return np.ones(1, np.bool_), np.ones(c, np.bool_)

@@ -140,7 +140,7 @@ def spread(values: Numbers, bucket: int | None, start: int, stop: int) -> Number
 
 
 def values_size(d: int, bucket: int | None, dtype: torch.dtype) -> int:
-    """Return the body bytes taken by the per-bucket scales of d coordinates. The header holds the first scale instead."""
+    """Return the bytes that a payload's body needs for one scale per bucket of d coordinates; the first is in the header."""
     return (-(-d // (bucket or d)) - 1) * dtype.itemsize
 
 
@@ -160,7 +160,7 @@ def bucket_values(payload: Payload, bucket: int | None, dtype: torch.dtype) -> n
 
 
 _PART = 1 << 16
-"""How many quantisation levels are processed at a time. They fit a core's cache, and no smaller bucket is split."""
+"""Quantisation levels are processed in cache-sized chunks of this many. Every smaller bucket lies within one chunk."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -177,7 +177,7 @@ class Magnitudes:
 
     @classmethod
     def of_cells(cls, numbers: Counts, cells: int) -> Magnitudes:
-        """Merge statistics of sub-buckets, one per row of ``numbers``, into those of buckets of ``cells`` sub-buckets each."""
+        """Build per-bucket statistics by merging every ``cells`` consecutive rows of ``numbers``, each a part of a bucket."""
         if cells == 1:
             return cls(numbers)
         starts = np.arange(0, len(numbers), cells)
@@ -186,7 +186,7 @@ class Magnitudes:
 
     @property
     def some(self) -> Counts:
-        """The number of non-zero levels in each bucket, shape (n,)."""
+        """The number of non-zero quantisation levels in each of the n buckets, shape (n,)."""
         return self.numbers[:, 0]
 
     @property
@@ -227,7 +227,7 @@ def magnitudes_of(levels: npt.NDArray[np.signedinteger], s: int, bucket: int | N
 def add_levels(
     out: npt.NDArray[np.floating], levels: npt.NDArray[np.signedinteger], steps: npt.NDArray[np.floating], bucket: int | None
 ) -> None:
-    """Add levels, shape (d,), scaled by the per-bucket step sizes ``steps``, shape (n,), to ``out`` in place."""
+    """Dequantise ``levels`` (d,) and add them to ``out`` in place; ``steps`` has one step size per ``bucket`` coordinates."""
     for start in range(0, out.size, _PART):
         stop = min(start + _PART, out.size)
         out[start:stop] += levels[start:stop].astype(out.dtype) * spread(steps, bucket, start, stop)

@@ -64,12 +64,15 @@ class ClippedSum:
         return np.asarray(np.divide(cut, squares, out=np.zeros_like(cut), where=(squares > 0) & (squares < np.inf)) ** 0.5)
 
     def typical(self) -> npt.NDArray[np.float64]:
-        """Return each vector's ||x||_2^2 / ||x||_1, shape (m,): a typical entry magnitude that is unaffected by sparsity."""
+        """Return each vector's ||x||_2^2 / ||x||_1, shape (m,). It measures the size of the entries, and ignores zeros."""
         before, _, squares, _ = self._sums.T
         return np.asarray(np.divide(squares, before, out=np.zeros_like(before), where=(before > 0) & (squares < np.inf)))
 
     def write(self, out: Floats, values: Floats, exempt: Mask) -> None:
-        """Clip the outliers in each non-``exempt`` column of contiguous ``values``; write the rows' weighted sum to ``out``."""
+        """Write the weighted sum of the rows of contiguous ``values`` to ``out``, after clipping outliers in each column.
+
+        Columns marked in ``exempt`` are not clipped. The statistics on how much each row was clipped are updated.
+        """
         m, n = values.shape
         if self._kernel is not None:
             bounds = np.empty((2, n), values.dtype)

@@ -105,7 +105,7 @@ class Columns:
         return len(self.payloads)
 
     def in_model(self, vector: Tensor) -> Tensor:
-        """Map a vector from the basis of these columns, which may be rotated, back to the model's coordinates, shape (d,)."""
+        """Convert an aggregate from the compressed updates' basis, which may be rotated, to the model's basis, shape (d,)."""
         return vector if self.to_model is None else self.to_model(vector)
 
     def blocks(self) -> Iterator[tuple[int, Tensor]]:
@@ -139,7 +139,7 @@ def column_blocks(
 
 
 def aligned(read: Reader, unit: int, d: int) -> Reader:
-    """Return a reader of any slice of a length-d vector, given ``read``, which needs bounds at multiples of ``unit`` or d."""
+    """Wrap ``read(start, stop)``, which slices a length-d vector only at multiples of ``unit`` or d, to accept any bounds."""
 
     def widened(start: int, stop: int) -> npt.NDArray[np.floating]:
         first = start - start % unit

@@ -38,13 +38,13 @@ _ENTRIES = 1 << 18
 """Short rows are summed in batches of about this many entries, as each NumPy call costs a few hundred additions."""
 
 _SHORT = 64
-"""Groups of this many entries are summed in float32, then the groups in float64. Each rounding (2^-24) is unbiased."""
+"""A float32 norm is summed in groups of this many entries, and only the group totals in float64. Rounding is unbiased."""
 
 _FEW = 512
 """Rows up to this length are summed directly in float64, because float32 would be no faster."""
 
 _TINY = 1e-30
-"""A float32 sum of squares is trusted if the mean square exceeds this: squares that underflow (< 1e-38) are negligible."""
+"""A float32 sum of squares is redone in float64 unless the mean square exceeds this, since squares below 1e-38 underflow."""
 
 Rows = npt.NDArray[np.floating]
 Sums = npt.NDArray[np.float64]
@@ -157,7 +157,7 @@ _SHORT_VECTOR = 256
 """Up to this length, the exactly rounded `math.fsum` is the fastest reproducible sum."""
 
 _LONG = 4096
-"""To compute a norm, vectors longer than this are converted to float64 in chunks; shorter ones are twice as fast whole."""
+"""The norm of a vector longer than this is computed in float64 chunks. Up to it, converting all at once is twice as fast."""
 
 
 def vector_norm(x: Tensor, order: float) -> float:

@@ -57,7 +57,7 @@ Bytes = npt.NDArray[np.uint8]
 
 @dataclass(frozen=True)
 class Pieces:
-    """A vector's blocks (coordinate ranges that share a scale), cut into p pieces of at most `PIECE` coordinates for summing.
+    """A vector's coordinates, cut into p ranges (pieces) of at most `PIECE` for summing. Each lies in a block with one scale.
 
     Attributes
     ----------
@@ -91,7 +91,7 @@ class Pieces:
         return self.blocks.size
 
     def by_block(self, counts: npt.NDArray[np.integer]) -> Integers:
-        """Given one row of ``counts`` per piece (a slice of a coordinate block), return the sum of the rows of each block."""
+        """Sum the rows of ``counts`` by block. Each block of coordinates is cut into pieces, and each piece has one row."""
         first = np.flatnonzero(np.diff(self.blocks, prepend=-1))
         return np.asarray(np.add.reduceat(counts, first, axis=0, dtype=np.int64))
 
@@ -147,7 +147,7 @@ def dense_counts(values: Tensor) -> SignCounts:
 
 
 def bitmap_counts(bitmap: bytes, d: int) -> SignCounts:
-    """Return the (negative, zero, positive) counts of d packed signs: bit 1 is +1, bit 0 is -1, and padding is zero."""
+    """Count the (negative, zero, positive) entries of d packed signs. Bit 1 is +1, bit 0 is -1; padding bits must be 0."""
     positive = count_bits(bitmap)
     return d - positive, 0, positive
 
@@ -169,7 +169,7 @@ GROUP = 8
 """Sign vectors are added this many at a time: their bits at one coordinate form a byte, which indexes a table of sums."""
 
 _THIRD = 3
-"""NumPy adds eight signed weights in groups of at most this many (3 + 3 + 2), so that it rounds as the C kernel does."""
+"""NumPy sums the weights of eight sign vectors in groups of this many (3 + 3 + 2), to round exactly as the C kernel does."""
 
 _COORDINATES = 1 << 17
 """Coordinates processed at a time when NumPy sums sign vectors; it balances call overhead against cache size."""
@@ -213,7 +213,7 @@ def accumulate_block_signs(out: Floats, bitmaps: Sequence[bytes], weights: Float
 
 
 def _add(out: Floats, bitmaps: Sequence[bytes], weights: Floats, ends: npt.NDArray[np.int64]) -> None:
-    """Add m weighted sign bitmaps to ``out`` in NumPy. Coordinate block j ends at ``ends[j]`` and uses ``weights[j]`` (m,)."""
+    """Add m sign bitmaps to ``out`` in NumPy; ``weights[j, i]`` scales bitmap i in block j, which ends at index ``ends[j]``."""
     for first in range(0, len(bitmaps), GROUP):
         group = bitmap_rows(bitmaps[first : first + GROUP])
         sums = signed_sums(weights[:, first : first + GROUP])  # (n, 256)
@@ -279,7 +279,7 @@ def codes_of(group: npt.NDArray[np.uint8]) -> npt.NDArray[np.uint8]:
 # of a 64-bit word are added pairwise, upper half to lower half. A piece's words are added in order, and pieces by `total`.
 
 _QUARTETS = 16
-"""Inner products with sign bitmaps look up four bits at a time in a table, so a 64-bit word takes this many lookups."""
+"""The number of 4-bit groups in a uint64. An inner product with a sign bitmap makes one table lookup per group."""
 
 _SHIFTS = np.arange(0, 64, 4, dtype=np.uint64)
 

@@ -26,7 +26,7 @@ _GROUP_ENTRIES = 8 << 20  # per group of vectors; two groups are in memory, 64 M
 _BLOCK_BYTES = 8 << 20  # per densified block of columns; two are in memory
 
 DENSE = 1 / 16
-"""In a Gram matrix of sparse vectors, coordinate ranges with more than this share of non-zeros use a dense product."""
+"""Sparse vectors are multiplied in blocks of columns; a block with more than this fraction of non-zeros is made dense."""
 
 
 @dataclass(frozen=True)
@@ -41,7 +41,7 @@ class _Group:
         return self.starts.size - 1
 
     def cuts(self, edges: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
-        """Return the CSR offset of each vector's first entry at or after each coordinate in ``edges``, shape (m, n)."""
+        """For each of m sparse vectors and n coordinates ``edges``, return the CSR offset of the first entry from there on."""
         bounds = zip(self.starts, self.starts[1:], strict=False)
         return np.stack([a + np.searchsorted(self.positions[a:b], edges) for a, b in bounds])
 
