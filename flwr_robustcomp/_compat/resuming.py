@@ -45,9 +45,9 @@ def _put_back(protected: Any, snapshot: tuple[dict[str, Any], bool, bool]) -> No
 
 
 def _had_the_mean(protected: Any, state: RecordDict) -> bool:
-    """Whether the checkpoint's run began under 0.2.0, which replaced Flower's robust rule by a mean of filtered updates.
+    """Whether the checkpointed run averaged its updates, as 0.2.0 did, instead of applying the app's rule, such as Krum.
 
-    If the checkpoint ``state`` does not say, this is inferred from the absence of a record that 0.3.0 would have written.
+    If ``state`` does not say, that is inferred from the absence of records that 0.3.0 writes.
     """
     if isinstance(record := state.get(_RECORD), ConfigRecord):
         return record.get("former_mean") is True

@@ -334,7 +334,10 @@ class NonZeros(AsValues):
         return gram
 
     def _among_zeros(self, payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None) -> npt.NDArray[np.float64]:
-        """Return the Gram matrix of the full-length vectors: from bitmaps if they are scaled signs, else by decoding."""
+        """Return the Gram matrix of the decoded vectors, zeros included; scaled signs need no decoding.
+
+        If ``chosen`` is given, it selects runs of 64 coordinates, from which the matrix is estimated.
+        """
         signs = signs_among_zeros(self._columns(payloads), len(payloads), payloads[0].size)
         return dense_products(self.decompress_rows, payloads, chosen) if signs is None else sign_products(signs, chosen)
 

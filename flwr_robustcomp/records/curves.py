@@ -36,7 +36,10 @@ def read_curves(out: Path, skip: Callable[[SkippedLine], None] = lambda line: No
 
 
 def read_cells(out: Path, skip: Callable[[SkippedLine], None] = lambda line: None) -> list[CellLine]:
-    """Return the index of the runs in ``out``, a line each; `ConfigurationError` if its format is too new for this version."""
+    """Read ``cells.jsonl`` in the folder ``out``, and return one `CellLine` per run; ``skip`` gets each invalid line.
+
+    Raise `ConfigurationError` if the file's format is too new.
+    """
     newer = []
 
     def check(record: RoundRecord) -> None:

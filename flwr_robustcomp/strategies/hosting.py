@@ -266,7 +266,10 @@ class Host:
         return self.has_own_code and not compares
 
     def _outliers(self, decoded: Decoded, trim: int) -> list[Outlier]:
-        """Return the replies' outlying metric and config values, if the strategy might use any as aggregation weights."""
+        """Return the metric and config values that lie far outside the other replies' range, allowing for ``trim`` attackers.
+
+        There are none unless the strategy could weight updates by them: QFedAvg by its loss, or user code by any value.
+        """
         core, accepted = self.core, decoded.screened.accepted
         # QFedAvg weights by the power q of the loss, and divides by the power q - 1. This factor changes either by 2 at most.
         weights = {core.train_loss_key: 2 ** (1 / max(1, core.q))} if isinstance(core, QFedAvg) else {}

@@ -161,14 +161,12 @@ class Decoys(Collusion):
 
     Notes
     -----
-    A spectral filter cannot tell n copies from their original: each has the share 1 / (n + 1) of the leading eigenvector. So n
-    decoys cost it up to n + 1 of its budget, including one honest node, while their joint scatter stands out. Few honest nodes
-    can be lost this way: if lambda_1 > kappa lambda_H, they hold less than 1/kappa of the leading eigenvector, apart from the
-    shift of the mean.
+    The decoys are the colluders that copy. A spectral filter cannot tell n copies from their original, so it may spend n + 1 of
+    its ``trim`` drops on them, one on an honest node. Few honest nodes can be lost this way (see the bound in `Spectral`).
 
-    The other colluders use the scale that would pass without decoys. By the bound of `Spectral`, half of the colluders move the
-    mean 1 / sqrt(2) as far. But the decoys trigger the filter's lower threshold, ``resume_slack``, which catches many of them.
-    So the attack works best against a single threshold. Original to this project.
+    The other colluders add the largest bias that would pass without decoys; being half as many, they move the mean 1/sqrt(2) as
+    far. Once the filter starts dropping, it uses the stricter ``resume_slack`` and catches many of them. So the attack works
+    best if ``resume_slack`` is no stricter than ``slack``. It is original to this project.
     """
 
     groups: int = 2

@@ -47,7 +47,7 @@ class Rod(Collusion):
         require(0 < self.push < math.inf, "push", self.push, "positive and finite")
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return updates against the honest mean, shape (b, d), of which the first is enormous, and ``state`` unchanged."""
+        """Return one update per attacker, each pointing opposite to the honest mean; the first is enormous."""
         u, n = against(seen), honest_length(seen)
         rows = decoded_at(seen, u.repeat(seen.byzantine, 1), self.push * n)
         rows[0] = u * carried(self.length * n, u.dtype)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import math
 from collections.abc import Collection, Mapping
 from pathlib import Path
 from types import MappingProxyType
@@ -168,9 +167,9 @@ class Scenario(BaseModel):
     @field_validator("node_seconds", "node_mbit", mode="before")
     @classmethod
     def _amount_by_node(cls, value: Any, info: ValidationInfo) -> Any:
-        amounts, nodes = value if isinstance(value, list) else [value], info.data.get("nodes", math.inf)
-        valid = 0 < len(amounts) <= nodes and all(is_number(amount) and 0 <= amount <= 1e6 for amount in amounts)
-        require(valid, str(info.field_name), value, f"a number in [0, 1e6], or a list of at most {nodes} such numbers")
+        amounts = value if isinstance(value, list) else [value]
+        valid = bool(amounts) and all(is_number(amount) and 0 <= amount <= 1e6 for amount in amounts)
+        require(valid, str(info.field_name), value, "a number in [0, 1e6], or a list of such numbers")
         return value
 
     @model_serializer(mode="wrap")
@@ -184,6 +183,9 @@ class Scenario(BaseModel):
         for field in ("problem", "sampled", "root_samples", "page_probability", *_TIMING) if self.app else ():
             if getattr(self, field) != type(self).model_fields[field].default:
                 raise ConfigurationError(f"{field} must be left out with an app, which has its own data and rounds")
+        for field in ("node_seconds", "node_mbit"):
+            if isinstance(amounts := getattr(self, field), list):
+                require(len(amounts) <= self.nodes, field, amounts, f"a number, or a list of at most nodes = {self.nodes}")
         if self.byzantine > self.nodes:
             raise ConfigurationError(f"byzantine must be in [0, nodes = {self.nodes}], got {self.byzantine}")
         if self.sampled > self.nodes:

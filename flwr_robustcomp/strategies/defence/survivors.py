@@ -108,7 +108,10 @@ class Survivors:
         return self.round_.array_norms() * self.length_factors[:, None] * self.factors
 
     def expected(self, trim: int | float) -> int:
-        """Convert the Byzantine count or fraction ``trim`` to a count below half of the updates. Drops are not deducted."""
+        """Return how many of the round's updates are assumed Byzantine: ``trim`` (a count or fraction), capped below half.
+
+        Unlike `attackers`, this does not subtract the updates that were already dropped.
+        """
         return max(0, min(self.budget.expected(trim), (len(self.round_) - 1) // 2))
 
     def attackers(self, trim: int | float, among: int | None = None) -> int:

@@ -164,7 +164,10 @@ def _moved_rows(tensor: Tensor, old: Values) -> Tensor:
 
 
 def _is_roundable(values: Values, dtype: str) -> bool:
-    """Whether an array may be sent rounded: it is well within float32's and its dtype's range, and not all integers."""
+    """Whether an array may be sent rounded; scalars and empty arrays may not.
+
+    It must be all zeros, or have a non-integer value and a largest magnitude that is safe from overflow and underflow.
+    """
     largest = max(-float(values.min(initial=0)), float(values.max(initial=0)))
     if not values.ndim or not 1e-30 < largest < (6e4 if dtype == "float16" else 1e30):
         return largest == 0 and values.ndim > 0 and values.size > 0

@@ -25,7 +25,7 @@ from flwr_robustcomp.strategies.streaming.stream import Stream
 __all__ = ["Downloads", "GridStream", "Overdue", "StreamingGrid", "kind_of"]
 
 _LOST = 3
-"""Number of consecutive late replies after which rounds stop waiting for a node."""
+"""Rounds stop waiting for a node once it has missed this many requests in a row, training and evaluation together."""
 
 _ASYNCHRONOUS = "robustcomp.arrivals.asynchronous = true lets slow nodes count without holding up the others"
 

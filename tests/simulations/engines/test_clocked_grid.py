@@ -60,9 +60,7 @@ def test_a_resumed_run_goes_on_at_its_time_and_waits_for_all_once(tmp_path):
 @pytest.mark.parametrize("value", [-1, [], "slow", float("nan"), True, [[1]], [1.0] * 6])
 @pytest.mark.parametrize("field", ["node_seconds", "node_mbit"])
 def test_a_wrong_time_or_link_is_one_line(field, value):
-    with pytest.raises(
-        ConfigurationError, match=rf"^{field} must be a number .*, or a list of at most 5 such numbers, got [^;]*$"
-    ):
+    with pytest.raises(ConfigurationError, match=rf"^{field} must be a number.*, or a list of .*, got [^;]*$"):
         SCENARIO.varied(**{field: value})
 
 
