@@ -28,6 +28,7 @@ from flwr_robustcomp.strategies.downlink.nodes import Handler, Nodes
 from flwr_robustcomp.strategies.nodes.history import RunHistory
 from flwr_robustcomp.strategies.replies.common import sender
 from flwr_robustcomp.strategies.report import UNAVAILABLE, RoundReport, listed
+from flwr_robustcomp.strategies.streaming.grid import kind_of
 from flwr_robustcomp.strategies.streaming.stream import Given, Stream
 
 __all__ = ["Outgoing", "Sent", "Traffic"]
@@ -51,7 +52,7 @@ class Sent:
     @property
     def kind(self) -> str:
         """The message type without its action, such as ``train`` or ``evaluate``."""
-        return self.message.metadata.message_type.partition(".")[0]
+        return kind_of(self.message.metadata)
 
     @property
     def compressed(self) -> bool:

@@ -115,6 +115,12 @@ def test_evaluation_does_not_wait_for_a_slow_node_or_keep_it_from_training():
     assert run.result.evaluate_metrics_clientapp[9]["robustcomp.evaluated"] == 4
 
 
+@pytest.mark.parametrize(("factor", "holds_up"), [(16, False), (18, True)])
+def test_a_node_may_be_sixteen_times_as_slow(factor, holds_up):
+    run = Run(mean(), [factor, 1, 1], 70, mods=DENSE)
+    assert (max(np.diff(run.ends)[1:]) > 1.5) == holds_up
+
+
 def test_a_round_waits_for_a_node_whose_update_is_too_old():
     run = Run(mean(arrivals=Arrivals(asynchronous=True, straggler_factor=None)), [100, 1, 1], 40, mods=DENSE)
     assert all(len(report.kept) == 3 for report in run.reports)
