@@ -68,7 +68,7 @@ class MissingParameterError(ConfigurationError):
         return ValueError.__new__, (type(self), *self.args), vars(self)
 
     def in_toml(self, key: str, name: str) -> str:
-        """Return the error message with its example as a TOML line, such as ``key = {name = "top-k", ratio = 0.01}``."""
+        """Return the error message with a TOML example that sets ``key`` to the component ``name`` with valid parameters."""
         written = "".join(f", {name} = {value}" for name, value in self.example.items())
         return f'{self.missing} must be given, as in {key} = {{ name = "{name}"{written} }}'
 

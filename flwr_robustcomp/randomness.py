@@ -174,7 +174,7 @@ def reseed_global_generators() -> None:
 def global_random_state() -> dict[str, Any]:
     """Return the states of the global generators of Python and NumPy as a JSON value.
 
-    Differential privacy noise may come from them, as Flower's does. Storing the state reveals it; restoring repeats it.
+    Flower draws its differential privacy noise from them: a stored state reveals that noise, and a restored one repeats it.
     """
     version, internal, gauss = random.getstate()
     name, keys, position, has_gauss, cached = np.random.get_state(legacy=True)  # noqa: NPY002 (Flower's, not ours)
@@ -257,8 +257,8 @@ def random_signs(seed: int, round_: int, d: int, *, first: int = 0) -> npt.NDArr
 
     Notes
     -----
-    With s = `signs_seed`, sign j is +1 where bit j % 64 of output j // 64 + 1 of splitmix64 started at s is set. A shorter
-    draw is a prefix of a longer one.
+    The signs are the bits of splitmix64's 64-bit outputs, seeded by `signs_seed`, lowest bit first; a set bit gives +1. A
+    shorter draw is a prefix of a longer one.
     """
     words = _splitmix64(signs_seed(seed, round_) + first // 64 * int(_GOLDEN) & _MASK, (d + 63) // 64)
     bits = np.unpackbits(words.astype("<u8").view(np.uint8), count=d, bitorder="little")

@@ -59,8 +59,8 @@ _UNLISTED = Site()
 class Roster:
     """The names, dataset sizes and trust that the operator declares for nodes; ``roster[node_id]`` returns a `Site`.
 
-    ``sites`` holds the entries, keyed by node id, partition, public key fingerprint or ``"@account/name"``. ``keys`` maps node
-    ids to the other kinds of key; it is None until `resolved` has matched the entries to the connected nodes.
+    ``sites`` holds the entries, each listed under a node id or an alias: a partition, a public key fingerprint or
+    ``"@account/name"``. ``keys`` maps the connected nodes' ids to their aliases; it is None until `resolved` fills it in.
 
     Examples
     --------
@@ -162,8 +162,8 @@ def load_roster(source: RosterSource | None) -> Roster:
     Notes
     -----
     A file that does not end in ``.toml`` is CSV, with the columns ``node_id``, ``name``, ``examples``, ``trusted`` and
-    ``notes``. Other columns are refused unless the first four are all present, since they could be misspellings. Spreadsheets
-    keep 15 digits, so an id that looks rounded is refused unless it has a leading ``'``.
+    ``notes``. If one of the first four is missing, an unknown column is refused as a likely misspelling. Spreadsheets round
+    numbers to 15 digits, so a node id that looks rounded is refused unless a leading ``'`` marks it as text.
     """
     if source is None or source == "":
         return Roster()

@@ -1,7 +1,8 @@
 """Support for resuming an earlier release's checkpoint, so that the run keeps aggregating as that release did.
 
-Up to 0.3.0, `configured_strategy` replaced Flower's optimisers with this package's server step, whose moments are in the
-checkpoint. 0.2.0 also replaced Flower's robust rules with a mean of the filtered updates. A resumed run keeps both.
+Up to 0.3.0, `configured_strategy` replaced the optimiser of FedAdam and the like by this package's own, whose moments are in
+the checkpoint. 0.2.0 also replaced rules such as Krum by a mean of the filtered updates. A resumed run keeps these
+replacements.
 """
 
 from __future__ import annotations

@@ -133,15 +133,15 @@ class Table:
 
 
 def read_table(path: str | Path, *, header: bool | None = True, expect: Collection[str] = (), most: int | None = None) -> Table:
-    """Read a CSV file, without its titles, empty rows and empty columns.
+    """Read a CSV file, skipping empty rows, empty columns, and any title lines above the table.
 
     Parameters
     ----------
     header : bool or None
-        Whether a row names the columns. None: it does if the table's first row has no number.
+        Whether the table's first row names the columns. None assumes so if that row has no number.
     expect : collection of str
-        Column names. The first row with one of them is the header, and all above it is a title. Otherwise titles are the
-        leading rows without a number that are at most half filled.
+        Expected column names: the table starts at the first row that has one. Without a match, leading rows are skipped as
+        titles if they have no number and are at most half filled.
     most : int, optional
         Limit in bytes on the decompressed size of a compressed file.
 
@@ -291,7 +291,7 @@ def _number(cell: str, mark: str, *, whole: bool = False) -> float | None:
 
 
 def _proven_mark(cells: Iterable[str], *, whole: bool = False) -> str:
-    """Return the decimal mark, "." or ",", under which more cells parse as numbers; "" for a tie."""
+    """Return the decimal mark, "." or ",", under which more cells parse as numbers (as integers if ``whole``); "" for a tie."""
     marked = {cell for cell in cells if "." in cell or "," in cell}
     votes = Counter(mark for cell in marked for mark in _NUMBER if _number(cell, mark, whole=whole) is not None)
     return "" if votes["."] == votes[","] else votes.most_common(1)[0][0]

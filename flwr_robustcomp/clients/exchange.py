@@ -47,10 +47,10 @@ def allow_time_to_save(context: Context) -> None:
 
 @dataclass(frozen=True)
 class Exchange:
-    """A training request and the node's reply, as a mod sees them after training.
+    """A training request (``message``) and the node's reply (``answer``), as a mod sees them after training.
 
-    The model's ArrayRecord is named ``received`` in the request and ``key`` in the reply. ``model`` is the model that the node
-    received, and ``layout`` gives the position of each of its arrays in the flat update vector.
+    The fields ``received`` and ``key`` hold the name of the model's ArrayRecord in the request and in the reply. ``model`` is
+    the model that the node received, and ``layout`` gives the position of each of its arrays in the flat update vector.
     """
 
     message: Message  # the server's request
@@ -161,9 +161,10 @@ class TrainingMod(ABC):
             raise
 
     def exact_arrays(self, exchange: Exchange) -> dict[str, Tensor]:
-        """Return the reply's arrays, such as running statistics, that must stay uncompressed although no setting names them.
+        """Detect and return the reply's arrays, such as running statistics, that must be sent uncompressed.
 
-        The result is empty if the mod's ``uncompressed`` setting is empty, or if the app replies with an update, not weights.
+        These add to the arrays that the ``uncompressed`` patterns match. Nothing is detected if there are no such patterns, or
+        if the app replies with an update instead of weights.
         """
         return {name: wire.read_dense(array) for name, array in self._exact(exchange).items()}
 

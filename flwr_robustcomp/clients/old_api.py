@@ -57,8 +57,8 @@ def through_old_api(
     """Run a new-API mod on a training request of the old API, and return an old-API reply.
 
     The mod sees ``arrays`` and ``config`` in the request, and ``arrays`` and ``metrics`` in the reply. ``call_next`` gets the
-    original request, minus the config keys that the mod hides. The mod's metrics, its reported norms and `STYPES_METRIC` are
-    added to ``fitres.metrics``. An error reply, or a ``FitRes`` whose status is not OK, passes unchanged.
+    original request, minus the config keys that the mod hides. The mod's metrics, its reported norms and each Array's ``stype``
+    (`STYPES_METRIC`) are added to ``fitres.metrics``. An error reply, or a ``FitRes`` whose status is not OK, passes unchanged.
 
     Raises `ConfigurationError` if the request has no round number, or the reply has a different number of arrays.
     """

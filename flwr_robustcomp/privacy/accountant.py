@@ -83,8 +83,8 @@ def leaked(epsilon: float, mu: float) -> float:
 
     Notes
     -----
-    Phi(-a) - e^epsilon Phi(-b) with a, b = epsilon / mu -+ mu / 2 (Balle and Wang 2018, Theorem 8). b^2 - a^2 = 2 epsilon, so
-    the second term is exp(-a^2 / 2) times Phi(-b) exp(b^2 / 2), and nothing overflows.
+    delta = Phi(-a) - e^epsilon Phi(-b), where Phi is the normal CDF, a = epsilon / mu - mu / 2 and b = a + mu (Balle and Wang
+    2018, Theorem 8). To avoid overflow, the second term is computed as exp(-a^2 / 2) erfcx(b / sqrt(2)) / 2.
     """
     if mu == 0:
         return 0.0

@@ -29,8 +29,9 @@ __all__ = [
 RoundRecord = dict[str, Any]
 """The record of one round, as a JSON object. It holds ``round``, the problem's metrics and, from round 1:
 
-- ``kept`` (a count), ``trimmed`` and ``rejected`` (nodes), the norm ``threshold``, ``skipped`` (why the model was left as it
-  was), and ``delta`` (the measured contraction factor).
+- ``kept`` (the number of updates used), ``trimmed`` (the nodes that filters dropped), ``rejected`` (those with invalid
+  replies), ``threshold`` (the largest kept norm), ``skipped`` (why the model was left as it was), and ``delta`` (the
+  compression's measured contraction factor).
 - ``bytes`` of the replies, ``bytes_sent`` to the nodes, and ``bytes_dense``, the downlink's size with the dense model.
   ``forms`` counts the nodes per downlink encoding, and ``resent`` lists those sent the model again. Older records lack the
   downlink.
@@ -41,8 +42,8 @@ RoundRecord = dict[str, Any]
   of reused updates, and ``virtual_seconds`` (simulated time).
 
 A simulation's record depends only on its scenario; machine-dependent data go to other files (`cost`, `provenance`). A
-deployment's record adds ``kept_nodes``, ``late``, and the timings ``arrived`` and ``seconds`` of `RoundReport`. Its ``norms``
-are grouped into ``kept`` and ``trimmed``.
+deployment's record adds ``kept_nodes``, ``late`` (nodes with no reply in time and no earlier update to reuse), ``arrived``
+(each node's reply time) and ``seconds`` (each phase's duration). Its ``norms`` are grouped into ``kept`` and ``trimmed``.
 """
 
 LONGEST = 2**24
@@ -255,7 +256,7 @@ def node_names(records: Iterable[RoundRecord]) -> dict[int, str]:
 
 
 def format_metric(metric: str, value: float) -> str:
-    """Return a value as tables show it: accuracies in percent, errors in scientific notation."""
+    """Format a metric for a table: "accuracy" in percent, any other in scientific notation, NaN or infinity as "diverged"."""
     if not math.isfinite(value):
         return "diverged"
     return f"{value:.1%}" if metric == "accuracy" else f"{value:.2e}"

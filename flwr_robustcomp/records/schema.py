@@ -85,9 +85,9 @@ BY_ROUND = frozenset(RoundLine.model_fields)
 
 
 class ProblemFacts(_Line):
-    """Facts about a problem, stored with a run so that a report need not build the problem.
+    """Facts about a run's learning task, stored with the run so that a report need not build the task's model and data.
 
-    They are its metric, the metric's better direction, and the number of floating-point coordinates in its model.
+    ``metric`` names the main metric, ``better`` is its good direction, and ``dimension`` counts the model's float coordinates.
     """
 
     metric: Annotated[str, Field(min_length=1, max_length=100)]

@@ -70,7 +70,7 @@ class Settings(ClientSettings):
 
     Notes
     -----
-    Every strategy accepts ``trim = 0``, because ``--run-config`` cannot remove a key.
+    A strategy without a ``trim`` parameter still accepts ``trim = 0``, because ``--run-config`` can override but not remove it.
 
     Keys may be written with dashes, as Flower's are, or with underscores. An app without the table gets the defaults on both
     sides. The defaults send two bits per coordinate in each direction, come close to the accuracy of dense `FedAvg`, and
@@ -102,8 +102,8 @@ class Settings(ClientSettings):
     def make_strategy(self, **options: Any) -> CompressedStrategy | Decompressed:
         """Build the server's strategy.
 
-        ``options`` are passed on: those of Flower's strategy (``fraction_train``, ``min_available_nodes``, ...), ``on_round``,
-        ``root``, and ``roster``, a mapping or a path as for `RobustCompressed`.
+        ``options`` go to its constructor: Flower's own (``fraction_train``, ``min_available_nodes``, ...), the callback
+        ``on_round``, ``root`` (trusted data on the server), and ``roster`` (the declared nodes, as a mapping or a path).
         """
         table_keys = {"trim", "filters", "step_size", "radius", "length_screen", "sketch", "memory", "seed", "rule"}
         table_keys |= {name for name in ("roster", "weighting") if name in self.strategy.params}

@@ -296,9 +296,9 @@ COMPRESSOR_PROMISES: tuple[Promise[Compressor], ...] = (
 def check_compressor(q: Compressor, *, besides: Collection[str] = (), examples: int = 50) -> None:
     """Test a compressor against the contract of `Compressor` on generated inputs.
 
-    Use small parameters, because most test vectors are short. Tries ``examples`` inputs for each of the `COMPRESSOR_PROMISES`,
-    except those named in ``besides``. A failure raises `BrokenPromise` with the violated property, the observed behaviour and
-    the smallest failing input.
+    Give ``q`` small settings, such as a low k or rank, because most test vectors are short. Tries ``examples`` inputs for each
+    of the `COMPRESSOR_PROMISES`, except those named in ``besides``. A failure raises `BrokenPromise` with the violated
+    property, the observed behaviour and the smallest failing input.
 
     Examples
     --------

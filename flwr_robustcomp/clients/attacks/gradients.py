@@ -70,11 +70,14 @@ class GradientAscent(UpdateAttack):
         self.per, self.factor = per, factor
 
     def transform(self, x: Tensor, rng: np.random.Generator) -> Tensor:
-        """Return the Byzantine update, using the honest update x as the gradient."""
+        """Return the attack's update when no gradient is available: the honest update x stands in for it in `aim`."""
         return self.aim(x, x, [len(x)])
 
     def aim(self, x: Tensor, gradient: Tensor, sizes: Sequence[int]) -> Tensor:
-        """Return the Byzantine update, given the honest update x and the gradient, both of shape (d,), and the array sizes."""
+        """Return the attack's update: ``gradient`` rescaled to the norm of the honest update x, times ``factor`` and ``sign``.
+
+        ``gradient`` and x have shape (d,). ``sizes`` are the lengths of the model's arrays, for matching each array's norm.
+        """
         if self.per == "coordinate":
             aimed = gradient.sign() * x.abs()
         else:
@@ -99,7 +102,9 @@ class GradientAscent(UpdateAttack):
 
 
 class Overshoot(GradientAscent):
-    """Step down the gradient with the norm of the honest update: the step looks helpful, but goes much too far.
+    """Step down the gradient with the norm of the honest update: the step looks helpful, but overshoots the minimum.
+
+    Most of an honest update's norm is noise, so spending all of it along the gradient goes much too far.
 
     Parameters
     ----------
@@ -119,7 +124,7 @@ class Overshoot(GradientAscent):
 
 
 class FewWeights(UpdateAttack):
-    """Concentrate the honest update's whole norm on the last weights that training changed, usually an output bias.
+    """Put the honest update's whole norm on its last ``count`` non-zero coordinates, which are usually an output bias.
 
     Parameters
     ----------

@@ -94,7 +94,7 @@ class ShiftedLabels(LabelAttack):
 
 
 class RandomLabels(LabelAttack):
-    """Replace every label by a random class, the same in every round (the paper, section 7).
+    """Give each example its own uniformly random label, which stays the same in every round (the paper, section 7).
 
     Examples
     --------

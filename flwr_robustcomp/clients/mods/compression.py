@@ -65,7 +65,7 @@ class CompressionMod(TrainingMod):
     reply : {"weights", "update"}
         Whether the training function returns new weights w_local, giving the update x = w_t - w_local, or x itself.
     report_norm : {1, 2, inf}, optional
-        Also send ||p||_q of the vector before compression, which Algorithm 1 sorts by.
+        Also send this norm of the vector before compression; Algorithm 1 sorts by it.
     seed : int, optional
         Seed of randomized compressors; by default the run config's ``seed``, else 0.
     report_delta : bool
@@ -85,9 +85,10 @@ class CompressionMod(TrainingMod):
 
     Notes
     -----
-    The model's ArrayRecord is replaced by compressed Arrays (`wire`); the other records are unchanged. As in the paper, the
-    server subtracts the update. x is computed in working precision (float32 for half-precision models) and cast to the model's
-    dtype before compression; with error feedback the residual includes that rounding error.
+    The model's ArrayRecord is replaced by compressed Arrays (`wire`); the other records are unchanged. They encode Q(p), where
+    Q is the compressor and p is the update x plus any residual. As in the paper, the server subtracts the update. x is computed
+    in working precision (float32 for half-precision models) and cast to the model's dtype before compression; with error
+    feedback the residual includes that rounding error.
 
     The order of the mods sets the threat model: a mod listed before this one sees the compressed reply.
 
@@ -152,9 +153,10 @@ class CompressionMod(TrainingMod):
     def for_message(self, message: Message) -> tuple[Packing, bool]:
         """Return the compression settings for the reply to this request, and whether to use error feedback.
 
-        They can differ from the configured ones. The compressor `Arraywise` is replaced by `Drive` unless the server announces
-        support for it. If the server samples each node rarely and ``error_feedback`` is unset, `Drive` runs unbiased and
-        without error feedback. Biased, it delivers only 2/pi of an update, and a rarely sampled node would never send the rest.
+        They differ from the configured ones in two cases. If the server does not announce support for the compressor
+        `Arraywise`, `Drive` replaces it. If the server samples each node rarely and ``error_feedback`` is unset, `Drive` runs
+        unbiased and without error feedback. The reason is that biased `Drive` sends only 2/pi of an update, and leaves the rest
+        in a residual that such a node would never get to send.
         """
         packing, feedback, content = self.packing, self.error_feedback, message.content
         if isinstance(packing.compressor, Arraywise) and not offer.reads(content, wire.stype_of(packing.compressor)):

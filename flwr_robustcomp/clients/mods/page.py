@@ -41,6 +41,8 @@ _OTHER_MINIBATCH = (
 class PAGE(TrainingMod):
     """A mod that sends a variance-reduced estimate h_t of the full gradient instead of a minibatch gradient.
 
+    In most rounds it calls the training function twice, at the current model w_t and at the previous one. F_i is node i's loss.
+
     Parameters
     ----------
     probability : float
@@ -74,8 +76,8 @@ class PAGE(TrainingMod):
     round, or use ``rewind``. It should use all examples if `wants_full_batch` is true. Otherwise h_t is only a minibatch
     gradient in full-batch rounds.
 
-    *Lost replies are harmless*, because h is stored together with its model. A node computes a full-batch gradient if it has
-    neither: in its first round, after a restart, or after a non-finite gradient.
+    *Lost replies are harmless*, because h is stored with the model at which it was computed. A node without a stored h computes
+    a full-batch gradient: in its first round, after a restart, or after a non-finite gradient.
 
     *Full-batch rounds are predictable* to anyone who knows the seed, which the theorem does not allow for.
 

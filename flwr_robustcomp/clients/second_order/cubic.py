@@ -20,14 +20,14 @@ _NOISE = 100
 
 
 def krylov(gradient: Tensor, product: Product, products: int) -> tuple[Tensor, Tensor]:
-    """Return an orthonormal basis V, shape (k, d), of the Krylov space of g, u, H g, H u, ..., and V H V^T, shape (k, k).
+    """Return an orthonormal basis V, shape (k, d), of a Krylov subspace, and the projected Hessian V H V^T, shape (k, k).
 
-    g is the ``gradient``, shape (d,), and ``product`` computes v -> H v for a symmetric H. Each basis vector costs one product,
-    so k <= ``products``. u is Gaussian noise, the same on all nodes. It supplies the directions of negative curvature, which
-    the gradient may lack: at a saddle point g is zero.
+    The subspace is spanned by g, u, H g, H u, ..., where g is the ``gradient``, shape (d,), and u is Gaussian noise, the same
+    on all nodes. u supplies the directions of negative curvature that g may lack: at a saddle point g is zero.
 
-    More products only extend the subspace. If k < ``products``, the subspace is invariant under H, and the lowest eigenvalue of
-    H is an eigenvalue of V H V^T.
+    ``product`` computes v -> H v for a symmetric H. It is called once per basis vector, at most ``products`` times; a higher
+    limit only extends the subspace. If k < ``products``, the subspace is invariant under H, and V H V^T has H's lowest
+    eigenvalue.
     """
     d = len(gradient)
     most = min(products, d)
@@ -82,15 +82,15 @@ def cubic_direction(gradient: Tensor, hessian: Tensor | Product, *, smoothness: 
     *Guarantee.* If M is a true Lipschitz constant, the loss falls by at least M ||p||^3 / 12. p = 0 only if g = 0 and H is
     positive semidefinite.
 
-    *Hessian-free mode.* p is exact in the Krylov subspace of g and a fixed random vector (Carmon and Duchi 2018). The minimum
-    is never above 0, more products never raise it, and the loss falls as above. With d products p is a global minimiser, up to
-    rounding. Few are enough: on a network of 1,210 weights, ten came within 1 % of the minimum.
+    *Hessian-free mode.* p is exact in the Krylov subspace of g and a fixed random vector (Carmon and Duchi 2018). The cubic
+    objective at p is never above 0, more ``iterations`` never raise it, and the guarantee holds. With d iterations p is a
+    global minimiser, up to rounding. Few are enough: on a network of 1,210 weights, ten came within 1 % of the minimum.
 
     *Saddle points.* If g is orthogonal to the eigenvector v of a negative lowest eigenvalue, p + c v and p - c v can be equally
     good. All nodes choose the sign that makes the largest entry of c v positive, so that their steps do not cancel.
 
     *Source.* Nodes in Ghosh, Maity, Mazumdar and Ramchandran (2021) send compressed minimisers of <g, p> + gamma <p, H p> / 2 +
-    M gamma^2 ||p||^3 / 6. These are -1 / gamma times the ones here, where gamma is part of the server's step size.
+    M gamma^2 ||p||^3 / 6. Theirs is -1 / gamma times this function's result; here gamma is left to the server's step size.
 
     Examples
     --------
@@ -159,13 +159,14 @@ def _minimiser(gradient: Tensor, hessian: Tensor, smoothness: float) -> tuple[Te
 
 
 def _at_or_above(least: float, g: Tensor, gaps: Tensor, smoothness: float) -> Tensor:
-    """Return the cubic-regularised Newton step in the Hessian's eigenbasis, p_i = g_i / (gaps_i + t), by solving for t.
+    """Return the cubic-regularised Newton step p in the Hessian's eigenbasis, by solving the secular equation.
 
-    ``g`` is the gradient in that basis, ``least`` is max(0, -lowest eigenvalue), ``gaps`` are the eigenvalues plus ``least``,
-    and M is ``smoothness``. t >= 0 solves the secular equation ||p|| = 2 (least + t) / M, or is 0 if p is already shorter.
+    ``g`` is the gradient in that basis, and M is ``smoothness``. ``least`` is the smallest shift >= 0 that makes the Hessian
+    positive semidefinite, and ``gaps`` are the shifted eigenvalues. The step is p_i = g_i / (gaps_i + t), where the extra shift
+    t >= 0 solves ||p|| = 2 (least + t) / M, or is 0 if p is already shorter than that.
 
     1 / ||p|| - M / (2 (least + t)) is concave and increasing in t, so Newton's method converges from any point below the root.
-    It starts at the largest of the roots for single entries of g.
+    It starts at the largest t that solves the equation with only one entry of g kept.
     """
     pull = smoothness * g.abs()
     roots = (pull - 2 * gaps * least) / (((gaps - least).square() + 2 * pull).sqrt() + gaps + least)

@@ -35,7 +35,7 @@ _SENT_BEFORE = "robustcomp.estimate.sent-before"
 """Name of the ArrayRecord in `Context.state` with the node's second-to-last payload, in case the server applies it late."""
 
 _ROUND = ".round"
-"""Suffix for a state record's name: the record holds the round in which the compressed update of that name was sent."""
+"""Appended to the name of a stored compressed update, this names the state record with the round in which it was sent."""
 
 
 class _Sent(TypedRecord):
@@ -56,7 +56,7 @@ class KeptEstimate:
     name : Estimate
         The digest of g, for the reply.
     partly : sequence of sequence of (slice, float)
-        For each part, the slices in which a round corrects only a fraction a < 1 of g's error (`mended`), each with its a.
+        For each part, a (slice, a) pair per slice with an unbiased compressor; a < 1 is DASHA's momentum parameter (`mended`).
     last : sequence of Tensor, or None
         h, the node's previous update, in the same parts.
     formed : list of Tensor
@@ -69,8 +69,8 @@ class KeptEstimate:
     server sends. If none matches, as after restoring a backup, both sides restart from zero, which costs only accuracy for some
     rounds.
 
-    *Unbiased compressors.* The node sends Q(x - h - a (g - h)). For a = 1 that is Q(x - g), and h is not needed. A lost reply
-    adds one change of x to the error of g, which later rounds correct.
+    *Unbiased compressors.* For its update x the node compresses x - h - a (g - h), as in DASHA; a = 1 gives EF21's x - g, which
+    needs no h. If a reply is lost, g misses that round's change in x, and later rounds correct this.
 
     *Cost.* One dense vector and two payloads in `Context.state`, plus h if needed; at most three vectors are hashed per round.
     """

@@ -1,8 +1,8 @@
 """The state folder: large client state lives in memory-mapped files, and `Context.state` names them.
 
-The outermost mod opens and closes the state, so no other mod knows about files. File names derive from the run, node, record
-and version, so a state cannot point outside the folder. The previous version stays because Flower saves the state only after
-the reply. A CRC-32 detects stale or damaged files, not forgery.
+The outermost mod loads and saves the files, so no other mod knows about them. File names derive from the run, node, record and
+version, so a state cannot point outside the folder. A file's previous version is kept, because Flower saves `Context.state`
+only after the reply, and a crash leaves it naming that version. A CRC-32 detects stale or damaged files, not forgery.
 """
 
 from __future__ import annotations
@@ -135,7 +135,7 @@ SETTING = "robustcomp.state_folder"
 """The key in a SuperNode's ``--node-config`` that sets the state folder."""
 
 OPEN_FOLDER: ContextVar[Path | None] = ContextVar("state_folder", default=None)
-"""The node's configured folder for state files, if any, while a message is handled. Inner mods get no config key for it."""
+"""The node's configured state folder while a message is handled, else None. Inner mods read it here, not in the node config."""
 
 _INSIDE: ContextVar[bool] = ContextVar("inside_state_folder", default=False)
 
@@ -144,7 +144,7 @@ _FORMAT_FILE = "robustcomp.format-"
 """Prefix of an empty file's name, which ends in the format version of a node's state folder. No such file means version 1."""
 
 _FILED = ".file"
-"""Suffix added to a state record's name to name a second record, which describes the file that holds the first one's data."""
+"""Appended to the name of a state record whose data is in a file, this names the record with that file's metadata."""
 
 _OURS = re.compile(r"robustcomp\.([a-z.-]+)")
 """Matches the names of this package's records in a node's state; the group captures the part that is used in file names."""
@@ -317,7 +317,10 @@ class _Files:
                 (cast("Path", self.folder) / self.name(name, version)).unlink()
 
     def _clear(self, folder: Path, before: Mapping[str, Filed]) -> None:
-        """Delete this node's state files that ``before`` does not list; files of other runs only if its state is new."""
+        """Delete this node's state files in ``folder``, except the versions that ``before`` lists by record name.
+
+        Files of other runs are deleted only if the node's state holds nothing from this package yet.
+        """
         named = {self.name(name, filed.version) for name, filed in before.items()}
         for path in folder.glob(f"robustcomp-{self.node}-*" if self.begins else f"{self._prefix}*"):
             if path.name not in named:

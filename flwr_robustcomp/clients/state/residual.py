@@ -1,7 +1,7 @@
 """Error feedback: the residual that a node adds to its next update (Algorithm 3; Karimireddy et al. 2019).
 
 A failed training call leaves the residual unchanged. A frozen array's residual is held back until the array trains again. Nodes
-drop their residuals and momenta when ``start``, or a new run of a series, begins with a different model than the last.
+drop their residuals and momenta when the server restarts training from a different model, in the same run or a later one.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ RESIDUAL = NodeVector("robustcomp.residual", "e", "Residual")
 
 
 def feedback_helps(compressors: Iterable[Compressor]) -> bool:
-    """Return whether error feedback is known to help: every lossy compressor is a contraction, and none is unbiased.
+    """Return whether error feedback is known to help: there are lossy compressors, and all of them are biased contractions.
 
     An unbiased compressor loses nothing on average, and one that is no contraction can let the residual grow without bound
-    (Karimireddy et al. 2019, section 3). The compressor `Arraywise` does not shrink the update, and is ignored.
+    (Karimireddy et al. 2019, section 3). `Arraywise` compressors do not count as lossy here: they do not shrink the update.
 
     Examples
     --------

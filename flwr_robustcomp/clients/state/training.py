@@ -1,7 +1,7 @@
-"""Reset a node's training state (residual, momentum, estimates) when a new training starts, in the same run or a later one.
+"""Reset a node's residual, momentum and gradient estimates when training starts afresh, in the same run or a later one.
 
-Flower passes a node's state on to the next run of a series. That run continues the same training only if its server resumed
-from a checkpoint, or if it begins with the model that the node evaluated last.
+Flower passes a node's state on from one run to the next in a series of runs. The later run keeps that state only if its server
+resumed from a checkpoint, or if it begins with the model that the node evaluated last.
 """
 
 from __future__ import annotations
