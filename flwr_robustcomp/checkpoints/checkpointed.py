@@ -56,12 +56,12 @@ class Checkpointed(Strategy):
 
     Notes
     -----
-    A checkpoint holds the model, the round, the strategy's state, the node sampler and the metric histories. On this package's
-    grids it also holds the nodes' states; deployed nodes keep theirs (docs/operations.md#checkpoints). It is written after the
-    server's evaluation, so an earlier crash repeats the round.
+    A checkpoint holds the model, the round, the strategy's state, the node sampler and the metric histories. In this package's
+    simulations it also holds the nodes' states; deployed nodes store their own (docs/operations.md#checkpoints). It is written
+    after the server's evaluation, so a crash before then repeats the round.
 
-    Global generators are never saved, because privacy noise must not repeat. Python's is reseeded at every start, and NumPy's
-    and torch's on resuming.
+    The global random generators are never saved, because privacy noise must not repeat. Python's is reseeded at every start,
+    and NumPy's and torch's on resuming.
 
     Examples
     --------
@@ -107,8 +107,8 @@ class Checkpointed(Strategy):
     ) -> Result:
         """Run like Flower's `start`, and resume from the folder's checkpoint if there is one.
 
-        ``should_stop`` needs Flower 1.43; the round in which it stops is saved. The `Result` that it gets, and the one
-        returned, include the rounds before the checkpoint. Their ``arrays`` is the last model, even if no round changed it.
+        The returned `Result` includes the rounds before the checkpoint, and holds the latest model even if no round changed it.
+        ``should_stop`` (needs Flower 1.43) gets such a `Result` too. If it stops the run, a checkpoint is saved first.
 
         Raises
         ------

@@ -81,7 +81,7 @@ class Resumption:
     rounds: Sequence[Entry]
 
     def put_in_place(self, strategy: Strategy, grid: Grid, app_state: RecordDict) -> None:
-        """Restore the strategy, the nodes and ``app_state``, and reseed the global generators.
+        """Load the checkpoint's state into the strategy, the nodes and ``app_state``; reseed the global random generators.
 
         If the strategy refuses its state, raise `ConfigurationError` and change nothing.
         """

@@ -1,7 +1,7 @@
 """Compression of the model that the server sends to the nodes.
 
-`Downlink` is the configuration, `Replica` the copy of the model that both sides keep, and `records` the message format, which
-alone uses Flower's records. The server's logic is in `strategies.downlink`, and the node's in `clients.incoming`.
+`Downlink` is the configuration, `Replica` the copy of the model that both sides keep, and `records` the message format, built
+on Flower's records. The server's logic is in `strategies.downlink`, and the node's in `clients.incoming`.
 """
 
 from __future__ import annotations

@@ -107,16 +107,16 @@ class Downlink:
 
     Notes
     -----
-    The replica is primal error feedback (EF21-P, Gruntkowska, Tyurin and Richtarik 2023). The server sends C(w - v), and both
-    sides add it to v. Nodes train from v, and their updates are applied to w. The compression error stays in w - v and is sent
-    later, so any contraction works. `Compressor.exact_decode` keeps all copies of v bit-identical, and a digest of each version
-    detects a mismatch.
+    The replica is primal error feedback (EF21-P, Gruntkowska, Tyurin and Richtarik 2023). For global model w and replica v, the
+    server sends w - v compressed, and both sides add that to v. Nodes train from v, and their updates are applied to w. The
+    compression error stays in w - v and is sent later, so any contraction works. `Compressor.exact_decode` keeps all copies of
+    v bit-identical, and a hash of each version detects a mismatch.
 
     `Settings` defaults to ``Downlink(Arraywise(), model=None)``, which rounds a whole model to about ten bits per weight. It
-    sends the whole model instead of a change that would exceed ``lag``.
+    sends the whole model instead of a change that would leave an error above ``lag``.
 
-    Rotations derive from the version number in the payload. Compressors with private randomness are refused: they do not
-    contract for every draw, and a resumed run would draw differently.
+    Random rotations are seeded by the version number in the payload. Compressors with private randomness are refused: they do
+    not contract for every draw, and a resumed run would draw differently.
 
     Examples
     --------
@@ -163,7 +163,7 @@ class Downlink:
         require(_is_count(self.resends, 0), "downlink.resends", self.resends, "an integer from 0")
 
     def sparing(self, patterns: Sequence[str]) -> Downlink:
-        """Return a copy with ``patterns`` added to ``uncompressed``, the arrays sent exactly. If that is empty, it stays so."""
+        """Return a copy that also sends arrays matching ``patterns`` exactly. An empty ``uncompressed`` opts out of this."""
         added = [pattern for pattern in patterns if pattern not in self.uncompressed]
         return replace(self, uncompressed=(*self.uncompressed, *added)) if added and self.uncompressed else self
 

@@ -31,7 +31,7 @@ __all__ = ["Added", "Change", "Part", "Replaced", "Replica", "change_of", "chang
 
 
 def _kept(tensor: Tensor) -> Values:
-    """Convert a model tensor to a NumPy array in working precision."""
+    """Convert a model tensor to a NumPy array of the same dtype, except that half types become float32."""
     return tensor.detach().cpu().to(torch_dtype(working_name(dtype_name(tensor.dtype)))).numpy()
 
 
@@ -66,7 +66,7 @@ class Added:
         return dtype_name(self.payload.dtype)
 
     def onto(self, old: Values | None) -> Values:
-        """Return ``old`` plus the decompressed difference, in working precision; None counts as zeros."""
+        """Return ``old`` (None for zeros) plus the decompressed difference; float32 if the model uses a half type."""
         x = as_numpy(self.compressor.decompress(self.payload))
         if isinstance(self.compressor, Arraywise):
             return plus(old, x, self.dtype)
@@ -93,7 +93,7 @@ class Replaced:
         return self.values.shape
 
     def onto(self, old: Values | None) -> Values:
-        """Return the new values in working precision; ``old`` is ignored."""
+        """Return the array's new values, with half types widened to float32; its ``old`` values are ignored."""
         return self.values.astype(working_name(self.dtype), copy=False)
 
 

@@ -208,7 +208,7 @@ def _private_record(record: Any) -> Any:
 
 
 def allow_time_to_end(seconds: float) -> None:
-    """Set Flower's forced-exit timeout, to at least five seconds, so that a node's process has time to save its state."""
+    """Set Flower's forced-exit timeout to ``max(seconds, 5)``, so that a node's process has time to save its state."""
     try:
         ending = vars(importlib.import_module("flwr.supercore.exit.exit"))
     except ImportError:

@@ -1,8 +1,8 @@
 """The EF21 estimate g of a node's updates, which node and server both keep, and the digest that keeps them in sync.
 
-A node sends the compressed difference C(x - g), and both sides set g <- g + C(x - g). This needs the same g on both sides, but
-replies get lost or rejected and nodes restart. So the server sends the digest of its g. The node continues from that g, or from
-zero if it lacks it, and its reply repeats the digest and says which it did. No lost reply has to be detected.
+For update x and compressor C, a node sends C(x - g), and both sides set g <- g + C(x - g). This needs the same g on both sides,
+but replies get lost or rejected and nodes restart. So the server sends the digest (hash) of its g. The node continues from that
+g if it has it, and else from zero. Its reply repeats the digest and flags a restart from zero. Lost replies need no detection.
 
 A server may round estimates to bfloat16 (`halved`). Their digests then begin with "h", and the node rounds too. The rounding
 error becomes part of the next difference, so it does not accumulate.
@@ -44,7 +44,7 @@ class Estimate(TypedRecord):
     digest : str
         16 hexadecimal digits of the estimate's hash; "h" and 15 digits for bfloat16. Empty for no estimate, which means zeros.
     anew : bool
-        In a reply: whether the node lacks that estimate, and has sent its whole update.
+        In a reply: whether the node lacked the server's estimate, and so compressed its update instead of the difference.
 
     Examples
     --------
@@ -59,7 +59,7 @@ class Estimate(TypedRecord):
 
     @property
     def half(self) -> bool:
-        """Whether the EF21 estimate is rounded to bfloat16; a node too old to support this resets its estimate to zero."""
+        """Whether the EF21 estimate is rounded to bfloat16. Nodes of older releases cannot match its digest, and use zeros."""
         return self.digest.startswith("h")
 
     @classmethod
@@ -85,9 +85,10 @@ class Estimate(TypedRecord):
 def moved(estimate: Tensor | None, payloads: Sequence[Payload], spans: Sequence[Span], dtype: torch.dtype) -> Tensor:
     """Return the next EF21 estimate g + C(x - g), shape (d,), as a new vector with the same bits on node and server.
 
-    ``estimate`` is g, or None for zeros. ``payloads`` hold C(x - g), one for each separately compressed slice in ``spans``.
-    The addition is elementwise, and a compressor with `exact_decode` decodes identically on every machine. Entries are clamped
-    to the finite range, because a Byzantine client could otherwise drive them to infinity and break every later round.
+    ``estimate`` is g, or None for zeros. ``payloads`` hold C(x - g), the compressed difference between the update x and g, one
+    for each slice in ``spans``. The bits agree because the addition is elementwise, and a compressor with `exact_decode`
+    decodes identically on every machine. Entries are clamped to the finite range, because a Byzantine client could otherwise
+    drive them to infinity and break every later round.
     """
     sent = decompress_spans(payloads, spans, dtype)
     if estimate is None:
@@ -118,8 +119,8 @@ def halved(vector: Tensor) -> Tensor:
 def mended(compressor: Compressor, shape: Sequence[int]) -> float | None:
     """Return the fraction a in (0, 1] of the EF21 estimate's error that a node corrects per round, for an array of this shape.
 
-    It is 1 / (2 omega + 1) for an unbiased compressor, as in DASHA (Tyurin and Richtarik 2023), and 1 for a biased contraction,
-    as in EF21. It is None for all other compressors, under which the estimate can diverge.
+    It is 1 / (2 omega + 1) for an unbiased compressor of relative variance omega, as in DASHA (Tyurin and Richtarik 2023). It
+    is 1 for a biased contraction, as in EF21, and None for all other compressors, under which the estimate can diverge.
 
     Examples
     --------

@@ -1,11 +1,11 @@
-"""How a training reply marks arrays that it sends uncompressed ("exact") and tied weights, without changing the flat update.
+"""How a training reply marks its uncompressed ("exact") arrays and tied weights; the update vector keeps its layout.
 
 The ConfigRecord `RECORD` has up to two strings of comma-separated indices into the model's list of compressed arrays:
 
 ``exact``
-    Arrays whose new values travel dense, as the Arrays `array_name` (0), (1), ... Their compressed update is zero.
+    Arrays whose new values are sent dense, in extra Arrays named by `array_name`. Their part of the compressed update is zero.
 ``tied``
-    Pairs, flattened: an array, then the earlier array that it equals both in the model and in the reply.
+    Consecutive pairs of indices: a tied array, then the earlier array that it equals both in the model and in the reply.
 
 Both fields, and the record itself, are optional.
 """

@@ -145,7 +145,7 @@ def _readable(record: ArrayRecord) -> DenseModel:
 class VectorBuffer:
     """A writable float32 or float64 vector that can become a Flower Array without a copy.
 
-    An Array needs immutable bytes. `BytesIO` hands its own over without a copy once nothing views them, and copies otherwise.
+    An Array needs immutable bytes. So the vector lives in a `BytesIO`, which returns its bytes uncopied if no view remains.
     """
 
     def __init__(self, size: int, dtype: str) -> None:

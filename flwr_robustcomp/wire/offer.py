@@ -1,7 +1,7 @@
 """The offer: metadata in a server's message on the formats it decodes, whether training starts afresh, and what to cache.
 
-The keys are in the record `ROUND_RECORD`, which clients hide from the app even if they do not know the keys. Under the old API
-they are in the single config.
+The offer's keys are in the ConfigRecord `ROUND_RECORD`. Client mods hide that whole record from the app, unknown keys included.
+Flower's old API has only one config per message, so there the keys go into that config.
 """
 
 from __future__ import annotations

@@ -41,7 +41,7 @@ MODEL_ARRAY = "robustcomp.model"
 """Name of the reply's Array that holds the whole model's update when it is compressed as one vector."""
 
 NORM_RECORD = "robustcomp"
-"""Name of the ConfigRecord in which a client reports its update's norm before compression (the paper's Algorithm 1)."""
+"""Name of the ConfigRecord in which a client reports its update's norm before compression (Ghosh et al. 2020, Algorithm 1)."""
 
 IDENTITY = Identity()
 """The identity codec, which serialises dense bfloat16 arrays because NumPy lacks that dtype."""

@@ -53,7 +53,7 @@ def _quantised(arrays: ArrayRecord, compressor: Compressor, uncompressed: tuple[
 
 
 _MOST_FOR_A_REPLICA = 1.5
-"""Size limit of a dense model sent for a node to keep, as a multiple of the original; float16 widened to float32 is 2."""
+"""Nodes get no dense copy to keep if it is over this many times the model's size, as when float16 is widened to float32."""
 
 
 class Contents:
@@ -146,7 +146,10 @@ class Contents:
         return RecordDict({**content, self.key: arrays, HEADER: header.record()})
 
     def _dense(self, content: RecordDict, ring: Ring, node: Node) -> RecordDict:
-        """Return ``content`` with the shared model copy, dense, for the node to keep; unchanged if the copy is too large."""
+        """Return ``content`` with its model replaced by the dense shared copy, which the node keeps as the base for diffs.
+
+        If that copy exceeds `_MOST_FOR_A_REPLICA` times the model's size, return ``content`` unchanged.
+        """
         self._snapshot = self._snapshot or records.snapshot_record(ring.replica)
         if array_bytes(self._snapshot) > _MOST_FOR_A_REPLICA * self._dense_size:
             return content

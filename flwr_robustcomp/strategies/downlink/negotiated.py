@@ -1,7 +1,7 @@
 """The default downlink: nodes keep a rounded model (about ten bits per weight), then get diffs compressed by `Arraywise`.
 
-The diffs remove the rounding error, so the nodes' copy (the replica) no longer fits in ten bits. When a node joins and gets a
-rounded model, all others round their copies again, so that everyone holds the same bits. That costs one byte per array.
+All nodes must hold bit-identical copies (the replica), but the diffs gradually restore full precision. So when a new node gets
+a rounded model, the server tells all others to round their copies too. That instruction costs one byte per array.
 """
 
 from __future__ import annotations
@@ -177,7 +177,7 @@ def _is_roundable(values: Values, dtype: str) -> bool:
 class NegotiatedContents(Contents):
     """Puts the model into the default downlink's messages: as diffs, rounded to about ten bits per weight, or dense.
 
-    The rounded model takes the place of `Form.QUANTISED`. A node can read the dense one without the mod.
+    Here `Form.QUANTISED` means the rounded model. A node can read the dense model without this package's client mod.
     """
 
     ring_class = NegotiatedRing
@@ -230,8 +230,8 @@ class NegotiatedContents(Contents):
     def _with_model(self, content: RecordDict, header: Header, arrays: ArrayRecord, node: Node) -> RecordDict:
         """Return ``content`` with the encoded model ``arrays`` and its header.
 
-        If a rounded model equals the copy that the other nodes hold, the header gives it that copy's version, and the node
-        keeps it. After the first rounding, the header also carries the copy's CRC, except for nodes of older releases.
+        A rounded model that equals the other nodes' copy gets that copy's version number, which tells ``node`` to keep it. Once
+        the copy has been rounded, headers also carry its CRC, unless ``node`` runs an older release.
         """
         if header.form is Form.QUANTISED and not self.ring.age:
             header = header.model_copy(update=self.ring.held.model_dump())

@@ -39,10 +39,10 @@ class Handler:
         return packed and self.blind
 
     def answered(self, *, packed: bool, bundles: bool) -> None:
-        """Record a successful reply. If a node was thought to lack the compression mod but has it, retry compression once.
+        """Record a successful reply. If it shows the client mod on a node thought to lack it, give compression a second try.
 
-        ``packed``: the request was unreadable without the mod. ``bundles``: the node says that it can read many arrays joined
-        into one.
+        ``packed``: the request was unreadable without the mod. ``bundles``: the reply says that the node can read many arrays
+        joined into one, which only the mod can.
         """
         self.bundles = bundles
         if packed:
@@ -52,7 +52,10 @@ class Handler:
 
 
 _UNUSED = 3
-"""If a node fails to keep a dense model that it was sent, its wait for the next one is longer by this many normal waits."""
+"""Back-off factor for a node that was sent a dense model as a base for diffs, but did not keep it.
+
+Normally one is sent when diffs would have saved its extra bytes. This node's next needs ``1 + _UNUSED`` times those savings.
+"""
 
 
 @dataclass

@@ -1,7 +1,7 @@
-"""Compression of outgoing messages, with traffic accounting and resends.
+"""Compression of the server's outgoing messages, with traffic accounting and resends.
 
-This is not a Grid wrapper, because custom loops bring their own Grid. All nodes of a run execute the same app, so the first
-message to a node is already compressed. A node that cannot read it gets the dense model in the same round.
+The strategy does this itself, since a custom training loop would bypass a Grid wrapper. Even a node's first message is
+compressed, because all nodes run the same app. A node that cannot decode it gets the dense model in the same round.
 """
 
 from __future__ import annotations
@@ -179,7 +179,7 @@ class Outgoing:
     def bundle(self, messages: Sequence[Message]) -> list[Message]:
         """Join each message's arrays into a single Array, if its node can split that and it saves network requests.
 
-        ``messages`` come from `pack`. They also tell the nodes that the server accepts bundled replies.
+        ``messages`` come from `pack`. The returned messages also tell the nodes that they may join the arrays of their replies.
         """
         offered = {}
         for index, message in enumerate(messages):

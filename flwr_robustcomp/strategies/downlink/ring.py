@@ -114,7 +114,8 @@ class Ring:
     def _change(self, model: Mapping[str, Tensor], step: float | None) -> tuple[Change, Replica]:
         """Return a compressed diff that moves the shared model copy towards ``model``, and the copy after it.
 
-        It uses the coarsest compressor that leaves an error of at most ``downlink.lag * step``, or else the finest.
+        It uses the coarsest compressor that brings the copy within ``downlink.lag * step`` of ``model``, or else the finest.
+        ``step`` is the largest norm of recent model steps; None accepts the coarsest compressor.
         """
         version, buffers = self.replica.version + 1, self.downlink.uncompressed
         rungs = self.downlink.rungs if self.replica.version else (self.downlink.model,)

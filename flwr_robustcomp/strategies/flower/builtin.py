@@ -71,7 +71,7 @@ FLOWER_STRATEGIES: dict[str, type[FedAvg]] = {
 }
 """Flower's strategies by their name in a run config.
 
-Their means weight by reported examples. Krum, MultiKrum's selection, the median and the trimmed mean are unweighted.
+Averages are weighted by reported example counts; Krum, MultiKrum's selection, the median and the trimmed mean are not.
 """
 
 NEED_CLIENTS: dict[str, str] = {"fed-prox": "proximal_mu", "q-fed-avg": "client_learning_rate"}
@@ -121,7 +121,7 @@ def carried_by(strategy: Strategy) -> tuple[str, ...]:
 
 
 def is_finite_state(strategy: Strategy, model: Mapping[str, Tensor] | None = None) -> bool:
-    """Whether a Flower optimiser's state is finite, excusing arrays with the same non-finite positions as in ``model``."""
+    """Whether a Flower optimiser's state is finite. An array also passes if it is non-finite exactly where ``model`` is."""
     model = model or {}
     for name in carried_by(strategy):
         value = getattr(strategy, name)

@@ -97,9 +97,9 @@ def changed_arrays(model: Mapping[str, Tensor], before: Mapping[str, Tensor], kn
 def warn_of_updates(updates: Sequence[Update], expected: RoundRequest, wrapper: str | None = None) -> None:
     """Warn if most clients seem to reply with updates where weights are expected. The advice names the class ``wrapper``.
 
-    The mod compresses x = w_t - reply, for the global model w_t. If the reply is an update, x is about w_t, and the compression
-    error is as large as the model. The test is <x, w_t> > <w_t, w_t> / 2, since `Drive` keeps only 2 / pi of an inner product.
-    If the reply holds trained weights, <x, w_t> is near zero.
+    Clients compress x = w - reply, where w is the global model. For trained weights, <x, w> is near zero. For an update, x is
+    about w, and the compression error is as large as the model. So a reply counts as an update if <x, w> > <w, w> / 2. The
+    threshold is this low because the `Drive` compressor shrinks inner products to 2 / pi of their value.
     """
     updates = [update for update in updates if update.node_id not in expected.personal]
     w = expected.layout.flatten(expected.model).nan_to_num_(0.0, 0.0, 0.0)

@@ -39,7 +39,7 @@ __all__ = [
 
 _CLIPS = (DifferentialPrivacyServerSideFixedClipping, DifferentialPrivacyServerSideAdaptiveClipping)
 PRIVATE = (*_CLIPS, DifferentialPrivacyClientSideFixedClipping, DifferentialPrivacyClientSideAdaptiveClipping)
-"""Flower's differential privacy wrappers. All add noise to the model; the first two also clip replies on the server."""
+"""Flower's differential privacy wrappers, with server-side or client-side clipping. All add noise to the model."""
 
 _READ_REPLIES = (*_CLIPS, DifferentialPrivacyClientSideAdaptiveClipping)
 
@@ -98,8 +98,8 @@ def never_zero(w: Tensor, step: Tensor) -> Tensor:
 def leave_out(screened: Screened, strategy: Strategy, weight_key: str | None) -> None:
     """Reject, in place, accepted replies whose metrics would make a Flower strategy raise or compute NaN.
 
-    This checks the loss that q-FedAvg needs, and the "was clipped" flag of client-side adaptive clipping. A privacy accountant
-    needs equal weights. So if there is one, and ``weight_key`` is set, a reply must also have the majority's weight.
+    This checks the loss that q-FedAvg needs, and the "was clipped" flag of client-side adaptive clipping. If the strategy has a
+    privacy accountant, a reply's weight (the metric ``weight_key``, unless None) must also equal the majority's.
     """
     layers, accepted = layers_of(strategy), list(screened.accepted)
     weight = _usual_weight(accepted) if weight_key and any(getattr(layer, "accountant", None) for layer in layers) else None

@@ -19,7 +19,7 @@ from flwr_robustcomp.strategies.report import UNAVAILABLE, Reason, Rejection, Ro
 __all__ = ["Drops", "NodeWatch", "StepWatch", "common_fault", "standing_out", "uncovered_warning", "unlisted_warning"]
 
 Drops = tuple[frozenset[int], frozenset[int]]
-"""The ids of the nodes kept, and of those dropped, in one round."""
+"""One round's node ids: (those whose updates the Byzantine filters kept, those whose updates they dropped)."""
 
 _ROUNDS, _WITH_DROPS, _LEVEL = 10, 8, 0.05
 
@@ -33,15 +33,16 @@ _NEGLIGIBLE = 0.02
 """No warning is given about filtered nodes with less than this share of the data: tiny nodes are often honest outliers."""
 
 _MOST_ENTRIES = 20
-"""Maximum number of nodes, besides the filtered ones, for which a warning prints a ready-made ``roster`` setting."""
+"""A warning that advises trusting some nodes spells out the ``roster`` setting only if it lists at most this many others."""
 
 
 class NodeWatch(BaseModel):
-    """Warns once per run if the defence keeps some nodes' data out of the model. Reported sizes affect only the warning.
+    """Warns once per run if the Byzantine defence keeps some nodes' data out of the model, and suggests a setting.
 
-    A node is held back in a round if filters and clipping keep less than half as much of its update as of the median node's, or
-    if an array that it trains stays unchanged. If that persists, or much data is underweighted, the warning suggests a setting.
-    If the drops are spread evenly, a separate warning says that the filters seem to trim honest minorities.
+    It warns if a node is suppressed three times in a row: filters and clipping keep under half as much of its update as of the
+    median node's, or an array that it trains stays unchanged. It also warns if nodes get much less weight than their reported
+    share of the data; it changes no weights. If filters drop all nodes about equally often, a separate warning says that they
+    seem to trim honest minorities.
     """
 
     rounds: int = 0
@@ -61,7 +62,11 @@ class NodeWatch(BaseModel):
             raise ConfigurationError(f"the last drops must be as a checkpoint keeps them, got others: {why}") from error
 
     def judge(self, report: RoundReport, roster: Roster | None, *, believed: bool = False) -> RoundReport:
-        """Record a round; return its report with any warnings. ``believed``: nodes are weighted by their reported sizes."""
+        """Record a round; return its report with any warnings about nodes that the defence filters out or underweights.
+
+        ``roster`` is the operator's list of nodes; without one, only evenly spread drops are reported. ``believed`` says that
+        nodes are weighted by their reported example counts.
+        """
         held = rotating = None
         if roster is not None and not report.skipped and "roster" not in self.told:
             held = self._held_back(report, roster, believed)
@@ -116,7 +121,7 @@ class NodeWatch(BaseModel):
         )
 
     def _rotating(self, report: RoundReport) -> str | None:
-        """Return a warning if most rounds drop nodes but none stands out, which suggests they are honest; else None."""
+        """Return a warning of false positives if filters drop nodes in most rounds, but no node more often than by chance."""
         self.drops = [*self.drops, (frozenset(report.kept), frozenset(report.trimmed))][-_ROUNDS:]
         count = sum(bool(out) for _, out in self.drops)
         if len(self.drops) < _ROUNDS or count < _WITH_DROPS or _tested(self.drops) != (set(), True):
@@ -169,7 +174,7 @@ def _with_shares(nodes: Collection[int], shares: Mapping[int, float], roster: Ro
 
 
 def standing_out(rounds: Collection[Drops]) -> set[int]:
-    """Return the nodes that were dropped significantly more often than by chance.
+    """Return the nodes that filters dropped significantly more often than by chance, given each round's (kept, dropped) ids.
 
     Let r be the share of replies that were dropped and n the number of nodes. A node that took part in k rounds and was dropped
     in j of them stands out if n P(Binomial(k, r) >= j) < 0.05 (Bonferroni's bound).
@@ -184,9 +189,9 @@ def standing_out(rounds: Collection[Drops]) -> set[int]:
 
 
 def _tested(rounds: Collection[Drops]) -> tuple[set[int], bool]:
-    """Return the nodes dropped significantly more often than by chance, and whether that test was conclusive.
+    """Return (the nodes that filters dropped significantly more often than by chance, whether that test was conclusive).
 
-    Conclusive means that at least half of all drops hit nodes that took part in enough rounds to be able to stand out.
+    Conclusive means that at least half of all drops hit nodes that took part in enough rounds to reach significance.
     """
     took = Counter(node for kept, out in rounds for node in kept | out)
     dropped = Counter(node for _, out in rounds for node in out)
@@ -209,7 +214,7 @@ _TIMES = 1000.0
 class StepWatch:
     """Detects abnormal model steps: zero, or at least 1,000 times the median norm of the last ten non-zero steps.
 
-    A huge reply can freeze an adaptive optimiser or throw the model far away. Neither shows in the counts of trimmed replies.
+    A huge update that passes the filters can freeze an adaptive optimiser or derail the model; no rejection count shows that.
 
     Examples
     --------

@@ -79,8 +79,8 @@ class RunHistory:
     ) -> list[Message]:
         """Sample the round's nodes by calling ``sample`` on the Grid, with quarantined nodes hidden; return its messages.
 
-        Raises `QuorumError` after too many rounds without a quorum, and `ConfigurationError` if all nodes failed alike. The
-        first round also raises the latter if ``sampling`` can never give enough nodes for the strategy (``need``) or quorum.
+        Raises `QuorumError` after too many rounds without a quorum. Raises `ConfigurationError` if all nodes failed alike, or
+        if, in round 1, the options of ``sampling`` give too few nodes for the quorum or for the strategy's minimum ``need``.
         """
         self._check_patience()
         self._connected, self.resting = len(list(grid.get_node_ids())), 0
@@ -93,7 +93,7 @@ class RunHistory:
     def _available(self, server_round: int, sampling: FedAvg, need: Need, nodes: Iterable[int]) -> list[int]:
         """Return the nodes that may be sampled: normally those outside quarantine.
 
-        Quarantine is ignored if it leaves too few nodes to sample from, or too few to trim as many replies as without it.
+        All ``nodes`` are returned if too few would remain, or if the smaller sample would let the defence trim fewer updates.
         """
         connected = list(nodes)
         self._connected, self.resting = len(connected), 0  # nodes register while sampling waits

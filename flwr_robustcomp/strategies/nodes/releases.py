@@ -37,8 +37,9 @@ class Releases:
     def ask(self, messages: Sequence[Message], config_key: str, *, first: bool) -> None:
         """Edit a round's messages to ask which release of this package each node runs, if that is unknown for any of them.
 
-        The query goes into the plugin's own ConfigRecord if there is one, or else into the app's config. An older mod passes
-        that config on to the app, which may then fail. So it is not used in the ``first`` round, when failures can end the run.
+        The query goes into this package's own ConfigRecord if there is one, or else into the app's config, ``config_key``. An
+        older client mod leaves it in that config, which may crash the app. So the app's config is never used in the ``first``
+        round, when failures can end the run.
         """
         nodes = {message.metadata.dst_node_id for message in messages} - self._known
         wanted = any(self._tries[node] < _TRIES for node in nodes)

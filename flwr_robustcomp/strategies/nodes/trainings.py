@@ -23,7 +23,7 @@ class Training:
     """Whether the first round on this Grid was later than round 1, as after a checkpoint. If so, nodes keep their state."""
 
     def enter_round(self, server_round: int, model: ArrayRecord) -> int:
-        """Record a round; return the number of its training run. Round 1 begins a new run unless the model is unchanged."""
+        """Record a round; return its training run's number. Round 1 starts a new run if ``model`` is not the last round's."""
         self.resumed |= server_round > 1 and self.model is None
         if server_round == 1 and self.model is not None and not same_model(model, self.model):
             self.number += 1

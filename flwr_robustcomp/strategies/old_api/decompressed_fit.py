@@ -28,7 +28,8 @@ def _of_packed(name: str) -> Any:
 class DecompressedFit(HostedFit):
     """Screen and decompress replies for any strategy of ``flwr.server.strategy``; the old API's `Decompressed`.
 
-    The inner strategy gets ordinary ``FitRes``, w_t - gamma Q(x) for each client, and only those that passed screening.
+    For each valid reply, the inner strategy gets an ordinary ``FitRes``: the global model minus ``step_size`` times the
+    client's decompressed update.
 
     Parameters
     ----------

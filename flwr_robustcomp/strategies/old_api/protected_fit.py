@@ -66,7 +66,7 @@ class OldHost(Host):
     base: ClassVar[type] = OldFedAvg
 
     def sampling(self) -> dict[str, Any]:
-        """Return the wrapped strategy's sampling options. Under `DecompressedFit` all are zero, so the server adds no wait."""
+        """Return the strategy's sampling options; all zero under `DecompressedFit`, so that only the strategy awaits nodes."""
         return super().sampling() if self.wrapper is None else dict.fromkeys(SAMPLING, 0)
 
     def _configure_train(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> list[Message]:

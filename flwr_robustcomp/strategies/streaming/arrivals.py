@@ -28,10 +28,10 @@ class Arrivals:
     Parameters
     ----------
     straggler_factor : float or None
-        Once most nodes have replied, a round may take this many times as long, and at least a minute. A node that is late
-        three times in a row is no longer waited for. None waits until Flower's timeout.
+        Once most nodes have replied, a round may take this many times as long, and at least a minute. A node that misses
+        three requests in a row is no longer awaited. None waits until Flower's timeout.
     deadline : float or None
-        Seconds after which a round proceeds with the replies so far. If the first round has none by then, it restarts with
+        Seconds after which a round proceeds with the replies so far. If round 1 has none by then, the timer restarts at
         the first reply.
     surplus : int or float
         How many sampled nodes need not reply: a count, or a fraction in [0, 0.5), rounded down.
@@ -45,12 +45,12 @@ class Arrivals:
 
     Notes
     -----
-    Flower alone waits an hour for a hung SuperNode in every round. This package's simulations have no stragglers. A busy node
-    gets no further message until it has answered; it works in order, and would otherwise fall ever further behind.
+    Without this, Flower waits an hour for a hung SuperNode in every round. This package's simulations have stragglers only if
+    they simulate node times. A busy node gets no new message until it has answered, or its backlog would keep growing.
 
-    Byzantine clients may answer first: if s of m nodes are not waited for, the first m - s replies can include all of them. So
-    a fractional ``trim`` counts the late nodes too. A strategy that needs n replies allows a surplus of m - n, and the first
-    round refuses a larger one.
+    Byzantine clients may answer first: if a round skips the slowest s of m nodes, the m - s replies can include every attacker.
+    So a strategy's fractional ``trim`` counts the skipped nodes too. If the strategy needs n replies, a ``surplus`` above m - n
+    is refused in the first round.
 
     Examples
     --------

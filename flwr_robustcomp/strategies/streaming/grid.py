@@ -89,7 +89,7 @@ class Overdue:
             self.missed(request)
 
     def lost(self, node_id: int, kind: str = "train") -> bool:
-        """Whether a node has been late so often that rounds of this kind should not wait for it."""
+        """Whether to stop waiting for a node: it missed `_LOST` requests in a row, at least one of message type ``kind``."""
         return self._misses[node_id][kind] > 0 and self._misses[node_id].total() >= _LOST
 
     def busy(self, node_id: int, retry_after: float) -> bool:
@@ -228,7 +228,7 @@ def _drop(replies: dict[int, Announced]) -> None:
 
 
 _SHORTEST, _LONGEST, _SHARE = 0.05, 3.0, 0.05
-"""Polls for replies are ``_SHORTEST`` to ``_LONGEST`` seconds apart; within that, ``_SHARE`` of the round's time so far."""
+"""The pause between polls is ``_SHARE`` of the round's elapsed time, clamped to [``_SHORTEST``, ``_LONGEST``] seconds."""
 
 _IDLE = 0.5
 """Cap in seconds on the back-off after a poll that finds no reply. That back-off is 20 times the poll's duration."""
@@ -252,8 +252,8 @@ class StreamingGrid(PassingGrid):
     ``deliver`` post-processes the stream of replies, ``bundle`` pre-processes the messages, and ``largest`` returns the current
     size limit of a reply.
 
-    A Grid that overrides only `send_and_receive`, or sets ``whole_rounds``, is not streamed. Its method is called with the
-    deadline as the timeout.
+    There is no streaming if the wrapped Grid overrides `send_and_receive` but not `push_messages`, or has a true attribute
+    ``whole_rounds``. Its own `send_and_receive` is then called, with the deadline of ``arrivals`` as the timeout.
     """
 
     def __init__(
@@ -295,8 +295,8 @@ class StreamingGrid(PassingGrid):
 class GridStream(Stream):
     """A round's replies, pulled from a Grid as they arrive, until the deadline or ``timeout`` (None for no limit).
 
-    Nodes may start slowly, so the first round waits up to ``timeout`` for its first reply, which restarts an expired deadline.
-    A Grid with a ``wait_for_any`` method is not polled.
+    Nodes may start slowly, so round 1 waits up to ``timeout`` for its first reply. If that comes after the deadline, the
+    deadline is counted again from then. The Grid is polled, unless it has a ``wait_for_any`` method to block on.
 
     The wait for stragglers ends at `Arrivals.straggler_factor` times the time that a majority took. Any majority includes an
     honest node. So a Byzantine minority can neither prolong the round further, nor cut off a node that is within that factor of
