@@ -36,9 +36,9 @@ class Filter(ABC):
     name : str
         The name in the registry and in scenarios.
     honest_gain : float
-        Bounds the norm of an output that replaces an honest vector, as a multiple of the largest honest norm R.
+        The largest factor by which the filter can increase the largest honest norm R, for example by mixing vectors.
     spends : bool
-        Whether the number of vectors that it drops is subtracted from the ``trim`` of later filters that set ``shares``.
+        Whether its drops count as Byzantine vectors caught, which lowers the ``trim`` of later filters that set ``shares``.
     shares : bool
         Whether its ``trim`` is lowered by the number of vectors that earlier filters with ``spends`` have dropped.
     looks_at : tuple of str
@@ -109,7 +109,7 @@ class Filter(ABC):
 
     @property
     def most_relief(self) -> float:
-        """The largest factor by which a vector that this filter clipped is scaled back up after the last filter; 1 if never."""
+        """The largest factor by which this filter's clipping is undone after all filters have run; 1 if it is not undone."""
         return 1.0
 
     def relief(self, vectors: Vectors, trim: int) -> Matrix | None:
@@ -143,8 +143,8 @@ def kept_rows(kept: npt.NDArray[np.intp], m: int) -> Matrix:
 def all_but(vectors: Vectors, suspicion: Matrix | None, trim: int) -> Matrix:
     """Drop up to ``trim`` vectors, highest ``suspicion`` score first, and return the selection matrix of the others.
 
-    Only vectors with a positive score are dropped; None keeps all. A vector also stays if it is trusted, or if dropping it
-    would remove more weight in total than the Byzantine nodes can hold.
+    Only vectors with a positive score are dropped, and none if ``suspicion`` is None. A vector also stays if it is known to be
+    honest, or if the dropped vectors' total aggregation weight would exceed the share assumed Byzantine (`Weights`).
     """
     dropped: list[int] = []
     for index in [] if suspicion is None else np.argsort(-suspicion, kind="stable")[: (suspicion > 0).sum()].tolist():

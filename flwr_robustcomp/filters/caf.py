@@ -14,7 +14,7 @@ from flwr_robustcomp.filters.vectors import Matrix, Vectors, centred, is_roundin
 __all__ = ["CAF"]
 
 _ROUNDING = 1e-9
-"""The CAF filter shrinks each vector's weight by a factor per step. A factor below this is taken for rounding, and set to 0."""
+"""The CAF filter shrinks each vector's weight by a factor per step. A factor below this is rounding error, and is set to 0."""
 
 
 @dataclass(frozen=True)
@@ -28,28 +28,28 @@ class CAF(Filter):
 
     Notes
     -----
-    Allouah, Guerraoui and Stephan 2025 (CAF). It starts with weights c_i = 1 and repeats, while their sum C exceeds m - 2 t:
-    take the weighted mean mu, and lambda and v, the leading eigenvalue and eigenvector of the weighted covariance
-    sum_i c_i (x_i - mu) (x_i - mu)^T / C; with tau_i = <x_i - mu, v>^2 multiply c_i by 1 - tau_i / max_j tau_j. It returns the
-    mu of smallest lambda. Unlike the filters that it descends from (Diakonikolas et al. 2016) it needs no bound on the honest
-    covariance.
+    Allouah, Guerraoui and Stephan 2025 (CAF). Each of the m vectors x_i starts with weight c_i = 1. A step computes the
+    weighted mean mu, and the top eigenvalue lambda and eigenvector v of the weighted covariance. It scores each vector by
+    tau_i = <x_i - mu, v>^2, and multiplies c_i by 1 - tau_i / max_j tau_j. Steps repeat while the total weight C exceeds
+    m - 2 t, and the mu with the smallest lambda is returned. Unlike the filters that it descends from (Diakonikolas et al.
+    2016) it needs no bound on the honest covariance.
 
-    The covariance has the eigenvalues of S K S, K the Gram matrix of the x_i - mu and S = diag(sqrt(c_i / C)), and with u its
-    leading eigenvector, tau_i is the square of (K S u)_i / sqrt(lambda). The largest tau is taken among the vectors that still
-    have a weight. So each step takes all weight from one of them, and there are at most m steps. A vector with zero weight has
-    no further influence, whatever its norm.
+    Inner products suffice. Let K be the Gram matrix of the x_i - mu, and S = diag(sqrt(c_i / C)). Then S K S has the
+    covariance's eigenvalues, and its top eigenvector u gives tau_i = (K S u)_i^2 / lambda. The largest tau is taken among the
+    vectors that still have a weight. So each step takes all weight from one of them, and there are at most m steps. A vector
+    with zero weight has no further influence, whatever its norm.
 
     *Norm bound*, with h honest vectors of norm at most R and b <= t Byzantine ones, h > b. While the Byzantine vectors
     contribute more to sum_i c_i tau_i, the honest ones lose less weight. Then less than 2 t is lost in total, and the filter
     continues. So there is a first step s where they do not contribute more. Let C_h and C_b be the honest and Byzantine weights
-    at s: C_h - C_b >= h - b. Let Delta be the distance of their means along v. The honest tau, weighted, add up to at most
-    C_h R^2 + C_h C_b^2 Delta^2 / C^2, the others to at least C_b C_h^2 Delta^2 / C^2. That gives
+    at s: C_h - C_b >= h - b. Let Delta be the distance of their means along v. Then sum_i c_i tau_i over the honest vectors is
+    at most C_h R^2 + C_h C_b^2 Delta^2 / C^2, and over the Byzantine ones at least C_b C_h^2 Delta^2 / C^2. That gives
     Delta^2 <= R^2 C^2 / (C_b (C_h - C_b)). Hence lambda <= 2 C_h^2 R^2 / (C (C_h - C_b)) <= L R^2 at s, with L = 2 h / (h - b).
     The same bound holds for the returned mean.
 
-    Wherever lambda <= L R^2, mu is within R sqrt(L C_b / C_h) of the honest mean, and up to s C_b / C_h <= b / h. After s
-    weights only fall: the second moment about the mu of s stays at most m L R^2, and with C > m - 2 t the mean has moved by at
-    most R sqrt(L m / (m - 2 t)).
+    Wherever lambda <= L R^2, mu is within R sqrt(L C_b / C_h) of the honest mean, and C_b / C_h <= b / h until step s. After
+    that, weights only fall: the second moment about the mu of step s stays at most m L R^2, and with C > m - 2 t the mean has
+    moved by at most R sqrt(L m / (m - 2 t)).
 
     Examples
     --------

@@ -29,14 +29,14 @@ class CentredClipping(Filter):
 
     Notes
     -----
-    Karimireddy et al. 2021, section 4. They start from the last round's aggregate; filters are stateless, so this one starts
-    from zero. That works as well, because the first step moves the centre among the vectors. v stays a combination of the
-    vectors, so inner products are all it needs.
+    Karimireddy et al. 2021, section 4. The paper starts from the last round's aggregate; filters are stateless, so this one
+    starts from zero. That works as well, because the first step moves the centre among the vectors. v stays a combination of
+    the vectors, so inner products are all it needs.
 
-    *Norm bound* without a fixed radius, alpha = t/m: tau is at most the largest honest distance to v, at most R + ||v||. An
-    honest x_i is clipped to the segment between v and x_i, and any other to at most ||v|| + tau, so that ||v'|| <= (1 - alpha)
-    max(||v||, R) + alpha (2 ||v|| + R). From v = 0 the first step has ||v|| <= R, and after n of them
-    ||v|| + R <= 2 R (1 + alpha)^(n - 1). R is the largest honest norm.
+    *Norm bound*, without a fixed radius. Let R be the largest honest norm, and alpha = ``trim`` / m. Then tau is at most the
+    largest honest distance to v, so tau <= R + ||v||. Clipping moves an honest x_i towards v, and leaves any other with norm at
+    most ||v|| + tau. So the next centre has norm at most (1 - alpha) max(||v||, R) + alpha (2 ||v|| + R). The first step gives
+    ||v|| <= R, and n steps give ||v|| + R <= 2 R (1 + alpha)^(n - 1).
 
     Examples
     --------

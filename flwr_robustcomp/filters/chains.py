@@ -158,7 +158,7 @@ def fitted(filters: Sequence[Filter], m: int, shares: Sequence[bool] | None = No
 
 
 def own_budgets(filters: Sequence[Filter]) -> list[Filter]:
-    """Return those filters of a chain whose ``trim`` (Byzantine vectors to expect) is never lowered by earlier drops."""
+    """Return the chain's filters that keep their full ``trim`` (expected Byzantine vectors), whatever earlier filters drop."""
     spending = itertools.accumulate((stage.spends for stage in filters), operator.or_, initial=False)
     return [stage for stage, shared in zip(filters, spending, strict=False) if not (stage.shares and shared)]
 
@@ -172,10 +172,10 @@ def reach_of(filters: Sequence[Filter], m: int) -> float:
     Notes
     -----
     A filter never increases the number of Byzantine vectors, and scales the bound on honest norms by at most
-    `Filter.honest_gain`. Its coefficient rows sum to at most 1 unless it sets `Filter.lengthens`. So a bound on individual
-    vectors persists, and the last filter's bound applies to its inputs. A filter adds no bound on the mean if an earlier one
-    may have used up their shared ``trim`` on honest vectors. Bounds are multiplied by the rescaling of earlier filters
-    (`Filter.relief`).
+    `Filter.honest_gain`. Its coefficient rows sum to at most 1 unless it sets `Filter.lengthens`. So a bound on each vector's
+    norm still holds after later filters. The last filter's bound on the mean is scaled by the earlier gains. It is void if an
+    earlier filter's drops lower its ``trim``, because those drops may have been honest. If clipping is partly undone at the end
+    (`Filter.relief`), the bounds of later filters grow by that factor.
 
     Examples
     --------
@@ -200,7 +200,7 @@ class Bounds:
     mean : float
         The last filter's bound on the norm of the mean output.
     gain : float
-        The bound on the norm of an output that replaces an honest vector.
+        The largest factor by which the chain can increase the largest honest norm, for example by mixing vectors.
     count, most : int
         The minimum and maximum number of outputs.
 
@@ -222,7 +222,8 @@ class Bounds:
 def bounds_of(filters: Sequence[Filter], m: int, *, yielding: bool = False) -> Bounds:
     """Return the norm bounds and output counts that a filter chain guarantees for m vectors; see `reach_of`.
 
-    A filter may receive too few vectors for its ``trim`` of Byzantine ones. If ``yielding`` is set, it then adds no bound.
+    ``yielding`` matters if a filter may receive too few vectors for its ``trim`` (the number assumed Byzantine). If True, that
+    filter is taken to run with a lower trim, and adds no bound. If False, such rounds are ignored, because the chain raises.
     """
     bound, gain, outcome, count, spent, relief = math.inf, 1.0, math.inf, m, 0, 1.0
     for stage in filters:

@@ -30,8 +30,8 @@ class NormClipping(Filter):
 
     Notes
     -----
-    Sun et al. 2019, section 4 ("norm thresholding of updates"). Nothing is dropped. An attacker who stays just under the radius
-    gets no more than an honest norm.
+    Sun et al. 2019, section 4 ("norm thresholding of updates"). Nothing is dropped. An attacker just under the radius passes
+    unclipped, but with a norm no larger than an honest one.
 
     *Norm bound.* Any t + 1 vectors include an honest one. So the norm of rank m - t in ascending order, and every smaller one,
     is at most the largest honest norm R. A quantile has the rank ceil(q m), which is at most m - t for q <= 1 - t/m.
@@ -59,7 +59,7 @@ class NormClipping(Filter):
     def longest(self, m: int, trim: int) -> float:
         """Return the bound on output norms, as a multiple of the largest honest norm, if ``trim`` of m vectors are Byzantine.
 
-        It is 1, or inf if the clipping radius is fixed or is a quantile of the norms above 1 - trim/m.
+        The bound is 1. It is inf instead if ``radius`` is fixed, or if ``quantile`` exceeds 1 - trim/m.
         """
         return 1.0 if self.radius is None and self._rank(m, trim) <= m - trim else math.inf
 
@@ -78,7 +78,7 @@ class NormClipping(Filter):
 
 @dataclass(frozen=True)
 class LooseClipping(Filter):
-    """Clip all norms to a radius r while later filters choose; then let the kept vectors grow back to at most ``margin`` r.
+    """Clip all norms to a radius r for the later filters; in the final aggregate, restore kept norms up to ``margin`` * r.
 
     Parameters
     ----------
@@ -145,7 +145,7 @@ class LooseClipping(Filter):
 
 @dataclass(frozen=True)
 class AdaptiveClipping(Filter):
-    """Adaptive robust clipping (ARC): with t of m Byzantine, clip the k = floor(2 t (m - t) / m) largest norms to the next.
+    """Adaptive robust clipping (ARC): clip the k longest of m vectors to the (k + 1)-th largest norm.
 
     Parameters
     ----------
@@ -154,7 +154,7 @@ class AdaptiveClipping(Filter):
 
     Notes
     -----
-    Allouah et al. 2025 (ARC, adaptive robust clipping). `NormClipping` shortens the t longest; this one shortens almost twice
+    Allouah et al. 2025, with k = floor(2 t (m - t) / m). `NormClipping` shortens the t longest; this one shortens almost twice
     as many if t is much smaller than m. It drops nothing. Follow it with a robust rule: the paper shows that a
     (t, kappa)-robust rule is then (t, kappa + 2 t / (m - 2 t))-robust.
 

@@ -31,20 +31,21 @@ class DnC(Filter):
     Notes
     -----
     Shejwalkar and Houmansadr 2021, Algorithm 2. With v the leading right singular vector of the centred vectors, the score of
-    a vector is <x_i - mean, v>^2, which is lambda_1 u_i^2 for the leading eigenvector u of the centred Gram matrix.
+    a vector is <x_i - mean, v>^2, which is lambda_1 u_i^2 for the centred Gram matrix's top eigenpair (lambda_1, u).
 
-    *Differences from the paper.* It scores a random subset of coordinates, draws that subset n times, and keeps the vectors
-    that pass every draw. Here the m x m Gram matrix covers all coordinates (the sketch of `RobustCompressed` subsamples them),
-    so each pass works on the survivors of the previous one. DnC drops vectors in every round; `Spectral` adds a stopping rule.
+    *Differences from the paper.* The paper scores a random subset of coordinates, draws that subset n times, and keeps the
+    vectors that pass every draw. Here the m x m Gram matrix covers all coordinates (the sketch of `RobustCompressed` subsamples
+    them), so each pass works on the survivors of the previous one. DnC drops vectors in every round; `Spectral` adds a stopping
+    rule.
 
     *Norm bound.* One pass gives none for t > 1: it detects only one of two huge, orthogonal Byzantine vectors. Put a filter
     that bounds lengths before it, as in ``"norm-clipping+dnc"``. With n >= t passes there is a bound. Either every pass drops a
     Byzantine vector, and none is left; or some pass drops only honest ones. In that pass, let b <= t of the k vectors be
-    Byzantine, h = k - b, mu >= 0 the mean along v and D the largest distance from it of a Byzantine vector along v. A dropped
-    honest vector is farther, so D <= R + mu. The sum along v is k mu <= h R + b (mu + D), so that R + mu <= 2 h R / (h - b).
-    All other distances are at most R + mu, too, and lambda_1 <= k (2 h R / (h - b))^2. Dropping more does not raise it. Of the
-    l = m - n q vectors at the end at most t are Byzantine, and their mean is within sqrt(t lambda_1 / (l (l - t))) of that of
-    the honest ones, as for `Spectral`.
+    Byzantine and h = k - b honest, with norms at most R. Along v, let mu >= 0 be the mean, and D the largest distance of a
+    Byzantine vector from it. A dropped honest vector is farther, so D <= R + mu. The sum along v is k mu <= h R + b (mu + D),
+    so that R + mu <= 2 h R / (h - b). All other distances are at most R + mu, too, and lambda_1 <= k (2 h R / (h - b))^2.
+    Further drops do not raise lambda_1. Of the l = m - n q vectors at the end at most t are Byzantine, and their mean is within
+    sqrt(t lambda_1 / (l (l - t))) of that of the honest ones, as for `Spectral`.
 
     Examples
     --------

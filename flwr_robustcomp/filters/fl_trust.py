@@ -72,7 +72,7 @@ class FLTrust(Filter):
         return 1
 
     def longest(self, m: int, trim: int) -> float:
-        """Return 1, the bound on the output's norm over the largest honest norm. The server's own update counts as honest."""
+        """Return 1: the output is no longer than the longest honest update, counting the server's own update as honest."""
         return 1.0
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:

@@ -64,7 +64,7 @@ class Flame(Filter):
 
 
 def majority_cluster(distances: Matrix) -> npt.NDArray[np.intp]:
-    """Return the ascending indices of the first single-linkage cluster that contains more than half of the points.
+    """Merge points by single linkage until a cluster holds more than half of them; return its indices, ascending.
 
     Parameters
     ----------
@@ -73,13 +73,13 @@ def majority_cluster(distances: Matrix) -> npt.NDArray[np.intp]:
 
     Notes
     -----
-    This is what HDBSCAN (Campello et al. 2013) finds with clusters of at least floor(m/2) + 1 points and ``min_samples = 1``, a
-    single cluster allowed. With one neighbour its mutual reachability is the distance itself. Two clusters of that size are
-    never disjoint, so they are nested, and HDBSCAN selects the innermost.
+    HDBSCAN (Campello et al. 2013) finds the same, given a minimum cluster size of floor(m/2) + 1, ``min_samples = 1`` and a
+    single cluster allowed. Its mutual reachability is then the distance itself. Two clusters of that size are never disjoint,
+    so they are nested, and HDBSCAN selects the innermost.
 
-    Prim's algorithm visits all points of a cluster before it leaves it, whatever the radius. So clusters are runs in its
-    visiting order, cut at edges longer than the radius. The required radius is the smallest maximum over floor(m/2) consecutive
-    edges. Distances that differ by rounding alone count as equal.
+    For any linkage threshold, Prim's algorithm visits all of a cluster before it leaves. So clusters are runs in its visiting
+    order, cut at edges above the threshold. The threshold needed is the smallest maximum over floor(m/2) consecutive edges.
+    Distances that differ by rounding alone count as equal.
     """
     m = len(distances)
     order, joined = _prim(distances)

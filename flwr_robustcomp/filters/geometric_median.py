@@ -31,19 +31,19 @@ class GeometricMedian(Filter):
 
     Notes
     -----
-    Pillutla et al. 2022 (RFA), Algorithm 2. Every iterate z = sum_j w_j x_j has ||x_i - z||^2 = G_ii - 2 (G w)_i + w^T G w, so
-    inner products are all it needs; a step sets w_i to 1 / max(nu, ||x_i - z||), normalised. ``trim`` is not used: the median
-    withstands any minority.
+    Pillutla et al. 2022 (RFA), Algorithm 2. With G the Gram matrix, an iterate z = sum_j w_j x_j has ||x_i - z||^2 =
+    G_ii - 2 (G w)_i + w^T G w, so inner products suffice. A step sets w_i to 1 / max(nu, ||x_i - z||), normalised. ``trim`` is
+    not used: the median withstands any minority.
 
     *The start* z_0 is the mean of the vectors after each was clipped to the median norm. RFA starts at the plain mean, but then
     one long vector controls both the start and nu: all other distances count as nu, and the result stays near the mean.
 
     *Norm bound.* Let h of the m vectors be honest, b = m - h < h. The median norm is at most the largest honest norm R, so
-    ||z_0|| <= R, every honest vector is within 2 R of it, and nu <= 2 s R with s = ``smoothing``. A step never increases g(z) =
-    sum_i phi(||x_i - z||), phi(r) = r from nu on and r^2 / (2 nu) + nu / 2 below, because it minimises a majorant of g. With
-    Delta = ||z - z_0|| the honest terms have grown by at least h (Delta - 2 * 2 R - nu / 2), as r <= phi(r) <= r + nu / 2, and
-    the others have shrunk by at most b Delta, as phi has a slope of at most 1. So Delta <= (4 + s) R h / (h - b), after any
-    number of steps.
+    ||z_0|| <= R, every honest vector is within 2 R of it, and nu <= 2 s R with s = ``smoothing``. Let phi be the smoothed
+    distance: phi(r) = r for r >= nu, else r^2 / (2 nu) + nu / 2. A step never increases sum_i phi(||x_i - z||), because it
+    minimises a majorant. At Delta = ||z - z_0||, the honest terms have grown by at least h (Delta - 4 R - nu / 2), as
+    r <= phi(r) <= r + nu / 2. The others have shrunk by at most b Delta, as phi has slope at most 1. So
+    Delta <= (4 + s) R h / (h - b), after any number of steps.
 
     Examples
     --------

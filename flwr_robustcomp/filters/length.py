@@ -73,7 +73,7 @@ class Length(Filter):
 
 
 def overlong(norms: Matrix, trim: int, factor: float = FACTOR) -> npt.NDArray[np.bool_]:
-    """Return a mask of the finite l2 ``norms``, shape (m,), that exceed `length_limit`: ``factor`` times their median."""
+    """Flag the ``norms`` above ``factor`` times their median; if the median is 0, the (trim + 1)-th largest replaces it."""
     return norms > length_limit(norms, trim, factor) if norms.size else np.zeros(0, np.bool_)
 
 

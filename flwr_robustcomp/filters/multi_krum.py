@@ -24,8 +24,8 @@ class MultiKrum(Filter):
     products.
 
     *Norm bound*, with R the largest honest norm. An honest vector has at least m - f - 1 honest others within 2 R, so its score
-    is at most S = (m - f - 2) 4 R^2, and so are the m - f smallest scores. A Byzantine vector among these has at least m - 2 f
-    - 1 honest ones among its nearest m - f - 2, the nearest of them within sqrt(S / (m - 2 f - 1)).
+    is at most S = (m - f - 2) 4 R^2, and so are the m - f smallest scores. A kept Byzantine vector has at least m - 2 f - 1
+    honest vectors among its m - f - 2 nearest. So it lies within sqrt(S / (m - 2 f - 1)) of an honest vector.
 
     Examples
     --------

@@ -20,8 +20,8 @@ class NearestNeighborMixing(Filter):
     Notes
     -----
     Allouah et al. 2023, Algorithm 2 (NNM), with f = ``trim``. It makes the next filter robust to non-IID data. With R the
-    largest honest norm, an honest vector has m - f honest ones within 2 R, itself included, so its mixture has norm at most 3
-    R. A Byzantine vector remains in its mixture, so a robust filter must follow.
+    largest honest norm, an honest vector has m - f honest ones within 2 R, itself included, so the mean that replaces it has
+    norm at most 3 R. A Byzantine vector is still part of the mean that replaces it, so a robust filter must follow.
 
     Examples
     --------

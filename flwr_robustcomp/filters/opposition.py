@@ -16,28 +16,29 @@ __all__ = ["Opposition"]
 
 
 _MIRROR = 0.2
-"""A node is dropped only if its mean cosine with the majority of updates is below -0.2 |c|.
+"""The fraction of a typical node's agreement by which a node's agreement must be negative before it can be dropped.
 
-Here c is the same mean cosine for a typical (median) node. Honest non-IID nodes stay nearer to 0.
+Agreement is the mean cosine with the majority of updates, and typical is |median|. Honest non-IID nodes stay nearer to 0.
 """
 
 
 @dataclass(frozen=True)
 class Opposition(Filter):
-    """Drop the nodes whose mean cosine with the majority over recent rounds is negative and far below the others'.
+    """Drop the nodes whose updates have pointed away from most others' in recent rounds: an unusually negative mean cosine.
 
     Parameters
     ----------
     trim : int or float
         t, the number of Byzantine vectors to expect: the most that is dropped.
     deviations : float
-        How far below the median of the m - t most agreeing nodes, in their standard deviations.
+        How many standard deviations below the majority's median a cosine must lie.
 
     Notes
     -----
-    A node's agreement is its mean cosine with the majority, averaged over the last rounds (`Vectors.agreement`). In a deep
-    model honest cosines are small, so no eigenvalue reveals a single attacker. But they vary little, and gradient ascent flips
-    the sign. Zero vectors and trusted vectors are kept, and excluded from the statistics. The filter does not bound norms.
+    The majority is the m - t updates most aligned with the rest. A node's agreement is its mean cosine with them, averaged over
+    the last rounds (`Vectors.agreement`). In a deep model honest cosines are small, so no eigenvalue reveals a single attacker.
+    But those cosines vary little, and gradient ascent flips the sign. Zero vectors and trusted vectors are kept, and excluded
+    from the statistics. The filter does not bound norms.
 
     Examples
     --------

@@ -35,11 +35,11 @@ class OverTime(Filter):
     also stand out more.
 
     *Norm bound.* There is none, because a history does not bound the current vector. Put a norm-bounding filter first, as in
-    ``"norm-clipping+over-time:spectral"``. A mixing filter can put a Byzantine vector of any norm in place of an honest one;
-    then `reach_of` counts only the earlier filters.
+    ``"norm-clipping+over-time:spectral"``. If the wrapped filter mixes vectors, even an honest node's output can contain a
+    Byzantine vector of any norm; then `reach_of` counts only the earlier filters.
 
-    *The trim* is shared as the wrapped filter shares it: each vector that ``over-time:directions`` drops lowers the ``trim`` of
-    a later `Spectral` by one.
+    *The trim* is passed along a chain as for the wrapped filter alone. For example, each vector that ``over-time:directions``
+    drops lowers the ``trim`` of a later `Spectral` by one.
 
     Examples
     --------

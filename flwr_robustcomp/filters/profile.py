@@ -14,7 +14,7 @@ from flwr_robustcomp.filters.vectors import Matrix, Vectors
 __all__ = ["Profile", "excess"]
 
 _MARGIN = 2.0
-"""A layer of an update is too large if its norm exceeds this multiple of the (trim + 1)-th largest update's in that layer."""
+"""An update's norm in a layer is too large above this multiple of that layer's (trim + 1)-th largest norm over all updates."""
 
 
 def excess(array_norms: Matrix, trim: int) -> Matrix:
@@ -39,12 +39,14 @@ class Profile(Filter):
     trim : int or float
         t, the number of Byzantine vectors to expect: the most that is dropped.
     share : float
-        In (0, 1): how much of a vector's squared length may exceed twice the (t + 1)-th largest norm of its arrays.
+        In (0, 1): a vector is dropped if more than this fraction of its squared norm is excess; see Notes.
 
     Notes
     -----
     Honest updates are nearly orthogonal, but they have similar per-array norms. An attacker gains by moving norm to the
-    sensitive arrays. Only an excess counts, so a node may freeze layers that the others train. The filter does not bound norms.
+    sensitive arrays. An array's limit is twice its (t + 1)-th largest norm among the vectors, and the *excess* is the squared
+    norm above the squared limit. Small norms do not count, so a node may freeze layers that the others train. The filter does
+    not bound norms.
 
     Examples
     --------
@@ -71,5 +73,5 @@ class Profile(Filter):
         return m - trim
 
     def combine(self, vectors: Vectors, trim: int) -> Matrix:
-        """Drop up to ``trim`` vectors, worst first, if unusually large layers add more than ``share`` of their squared norm."""
+        """Drop up to ``trim`` vectors, worst first, that have over ``share`` of their squared norm above per-layer limits."""
         return all_but(vectors, excess(vectors.array_norms, trim).sum(axis=1) - self.share if trim else None, trim)

@@ -26,7 +26,7 @@ _LINE = 0.7
 """Normalised updates count as collinear if one axis holds more than this fraction of their total squared norm."""
 
 _STEPS = 8
-"""`Spectral` spreads its drops over about this many passes. One vector per pass is slower, and was no better in regression."""
+"""`Spectral` drops outliers in about this many batches. One at a time is slower, and was no better on a regression task."""
 
 
 @grown_method("is_quiet", "d")
@@ -39,38 +39,37 @@ class Spectral(Filter):
     trim : int or float
         t, the number of Byzantine vectors to expect: the most that is dropped, a few at a time.
     slack : float or None
-        kappa > 1: nothing is dropped where lambda_1 <= kappa lambda_{t+2}. None drops ``trim`` vectors in any case.
+        kappa > 1: drop only if the top eigenvalue exceeds kappa times the (t + 2)-th. None always drops t.
     resume_slack : float, optional
-        In (1, inf), 1.5 by default: once a direction stood out kappa-fold, vectors are dropped until
-        lambda_1 <= resume_slack lambda_{t+2}, or kappa lambda_{t+2} if that is less.
+        Above 1, and 1.5 by default: once dropping has begun, it goes on until that ratio of eigenvalues is at most
+        ``resume_slack``, or kappa if that is less.
     calm : float, optional
         The old name of ``resume_slack``. Deprecated.
 
     Notes
     -----
     Colluders move the mean only by adding variance in one direction, and honest noise, spread over d directions, has little
-    in any one (Diakonikolas et al. 2016; DnC, Shejwalkar and Houmansadr 2021; SMEA, Allouah et al. 2023). The scatter of k
-    vectors about their mean has the non-zero eigenvalues of their centred Gram matrix K = H G H, k x k whatever d.
+    in any one (Diakonikolas et al. 2016; DnC, Shejwalkar and Houmansadr 2021; SMEA, Allouah et al. 2023). The scatter matrix of
+    k vectors, sum_i (x_i - mean) (x_i - mean)^T, has the same non-zero eigenvalues lambda_1 >= lambda_2 >= ... as their centred
+    k x k Gram matrix. Below, m is the number of inputs, k the number still kept, and lambda_H the top eigenvalue of the honest
+    vectors' own scatter matrix.
 
-    *The stopping rule.* Let at most t of the k vectors be Byzantine and X_H, X_B the honest and the others, all minus the
-    mean of all k, as columns. Dropping the t columns of X_B moves singular values down by at most t places, and X_H = Y + o 1^T
-    differs from the honest vectors about their own mean, Y, by a matrix of rank one, so that Weyl's inequality gives
+    *The stopping rule.* If at most t vectors are Byzantine, lambda_{t+2} <= lambda_H by Weyl's inequality: removing them shifts
+    the eigenvalues by at most t places, and centring the rest on their own mean, a change of rank one, by one more. So
+    lambda_{t+2} is an estimate of the honest scatter that attackers cannot raise above lambda_H. Without an attack, nothing is
+    dropped unless one honest direction has over kappa times the variance of the (t + 2)-th. If honest coordinates are
+    independent with equal variance, lambda_1 / lambda_{t+2} is the edge of the Marchenko-Pastur law over its quantile at
+    1 - t / min(d, m). That is below 3 for t <= m/4 and d >= m, and worst at d = m. With far fewer dimensions than vectors it
+    grows. For d <= t + 1 there is no estimate at all, and t vectors are always dropped.
 
-        lambda_{t+2}(K) <= sigma_2(Y + o 1^T)^2 <= sigma_1(Y)^2 =: lambda_H,
+    *Three or four vectors* have too few eigenvalues for this rule. With t = 1, lambda_H is then estimated by the smallest
+    lambda_1 of the subsets that leave one vector out, which SMEA minimises. One subset is honest, so this too is at most
+    lambda_H. This estimate is tighter, and with so few vectors the eigenvalues differ little. So the threshold is lowered to
+    1 + (kappa - 1) / 4, 1.5 by default. In few dimensions honest eigenvalues differ by a factor of about (1 + sqrt(m / d))^4.
+    The threshold is multiplied by that, up to 2 kappa.
 
-    whatever the Byzantine vectors are: an estimate of the honest scatter that they can lower but not raise. Without attack
-    lambda_1 <= kappa lambda_{t+2} unless one honest direction stands out kappa-fold over t others, and then nothing is dropped.
-    For honest vectors with independent coordinates of equal variance the ratio is that of the edge of the Marchenko-Pastur law
-    to its quantile at 1 - t / min(d, m): below 3 for t <= m/4 and every d >= m, where d = m is worst. With far fewer dimensions
-    than vectors it grows, and for d <= t + 1 there is no estimate at all: the budget is always spent.
-
-    *Three or four vectors* have too few eigenvalues for that. With t = 1 the estimate is then the smallest lambda_1 of the
-    subsets that leave one vector out, which SMEA minimises. One subset is honest, so this too is at most lambda_H. It is the
-    tighter estimate, and so few vectors hardly spread their eigenvalues: the threshold is 1 + (kappa - 1) / 4, 1.5 by default.
-    In few dimensions honest eigenvalues do spread, by about (1 + sqrt(m / d))^4, and it grows by that factor, up to 2 kappa.
-
-    *Weights.* A vector that is trusted, or heavier than the remaining budget (`Weights`), is kept. The search continues among
-    the others. The two bounds below are for equal weights.
+    *Weights.* A vector is kept if it is trusted, or weighs more than filters may still drop (`Weights`). The search continues
+    among the others. The two bounds below are for equal weights.
 
     *Two thresholds.* ``slack`` must be high so that honest rounds pass, but then it would also pass the last few colluders.
     Once it is exceeded, an attack is likely, and an extra drop costs less than a kept colluder. So the filter continues down to
@@ -79,19 +78,19 @@ class Spectral(Filter):
     *Bias bound.* Let b <= t of the k vectors be Byzantine when the filter stops at either threshold, kappa, and let Delta be
     the distance between their mean and the honest mean. Along that line the scatter is at least b (1 - b/k) Delta^2 <= lambda_1
     <= kappa lambda_H, so the mean of all is off the honest one by b Delta / k <= sqrt(kappa b lambda_H / (k (k - b))): with
-    lambda_H = k sigma^2 that is about sigma sqrt(kappa alpha), the order that no rule can beat for honest vectors of covariance
-    at most sigma^2 I (Diakonikolas et al. 2016). Honest vectors that were dropped cost at most as much again. If the budget is
-    spent before the rule is met, only `norm_bound` holds.
+    lambda_H = k sigma^2 that is about sigma sqrt(kappa b / k), the order that no rule can beat for honest vectors of covariance
+    at most sigma^2 I (Diakonikolas et al. 2016). Honest vectors that were dropped cost at most as much again. If t vectors are
+    dropped before the stopping rule is met, only `norm_bound` holds.
 
-    *Norm bound*, with R the largest honest norm and h the number of honest vectors. Stopped by a threshold, the bias above is
-    at most R sqrt(kappa b / k), as lambda_H <= h R^2. With the budget spent on Byzantine vectors alone, none is left. Otherwise
-    look at the step that first drops an honest vector j. Let u be the leading direction, mu >= 0 the mean along it, a_i the
-    distance from mu of vector i along u, and D the largest. The filter drops the q = ceil(t / 8) largest, and none below D /
-    sqrt(2). So D <= sqrt(2) a_j <= sqrt(2) (R + mu), and at most n = q - 1 Byzantine vectors are farther from mu than j. The b'
-    Byzantine vectors that are left add up to at least k mu - h R along u, and to at most b' mu + B (R + mu) with B = b' +
-    (sqrt(2) - 1) n. Hence R + mu <= 2 h R / (h - B), and lambda_1 <= k D^2 is at most k (c R)^2 with c = 2 sqrt(2) h / (h - B).
-    Dropping more does not raise lambda_1, so that at the end the mean is within c R sqrt(t m / ((m - t) (m - 2 t))) of that of
-    the honest vectors left.
+    *Norm bound*, with R the largest honest norm and h the number of honest vectors. If a threshold stops the filter, the bias
+    above is at most R sqrt(kappa b / k), as lambda_H <= h R^2. If it drops t vectors and all are Byzantine, none is left.
+    Otherwise look at the step that first drops an honest vector j. Let u be the leading direction, mu >= 0 the mean along it,
+    a_i the distance from mu of vector i along u, and D the largest. The filter drops the q = ceil(t / 8) largest, and none
+    below D / sqrt(2). So D <= sqrt(2) a_j <= sqrt(2) (R + mu), and at most n = q - 1 Byzantine vectors are farther from mu than
+    j. The b' Byzantine vectors that are left add up to at least k mu - h R along u, and to at most b' mu + B (R + mu), where
+    B = b' + (sqrt(2) - 1) n. Hence R + mu <= 2 h R / (h - B), and lambda_1 <= k D^2 <= k (c R)^2 with
+    c = 2 sqrt(2) h / (h - B). Dropping more does not raise lambda_1. So the final mean is within
+    c R sqrt(t m / ((m - t) (m - 2 t))) of the kept honest vectors' mean.
 
     Examples
     --------
@@ -225,8 +224,8 @@ class Directions(Filter):
 
     Notes
     -----
-    The Gram matrix of the unit vectors x_i / ||x_i|| is G_ij / (||x_i|| ||x_j||); a zero vector stays zero. Everything else is
-    `Spectral`, its stopping rule and its guarantee included, with R = 1. The guarantee concerns only directions: the mean of
+    The Gram matrix of the unit vectors holds the pairwise cosines; a zero vector stays zero. The stopping rule and the
+    guarantee are those of `Spectral`, with 1 as the largest honest norm. The guarantee concerns only directions: the mean of
     the unit vectors that are kept is near that of the honest ones.
 
     *Use it before* `Spectral`. With non-IID data, honest norms differ, and a long honest update can dominate the scatter.
@@ -290,11 +289,11 @@ class Groups(Directions):
 
     Notes
     -----
-    Among 20 nodes with Dirichlet(0.5) labels, the honest ratio of eigenvalues lies between 3 and 6. Colluders do most harm by
-    sending the same vector, and honest nodes do not do that. Colluders who deliberately differ face only ``wide_slack``, so
-    they need another bound, such as per-array and per-coordinate clipping.
+    Among 20 nodes with Dirichlet(0.5) labels, the top eigenvalue is 3 to 6 times the (t + 2)-th even without an attack.
+    Colluders do most harm by sending the same vector, and honest nodes do not do that. Colluders who deliberately differ face
+    only ``wide_slack``, so they need another bound, such as per-array and per-coordinate clipping.
 
-    Nothing is dropped where the directions lie on one line, with more than t at each end: both ends then have an honest node.
+    Nothing is dropped if the vectors are nearly collinear and more than t point each way: both sides then hold an honest node.
     A linear model on raw features looks like that near its optimum, because the intercept is most of every update.
 
     Examples
@@ -352,8 +351,8 @@ class VectorSpread:
     Attributes
     ----------
     ratio : float or None
-        lambda_1 / lambda_{t+2} of the scatter matrix, for t expected Byzantine vectors; `Spectral` compares it with its
-        threshold. None with too few distinct vectors.
+        The scatter matrix's top eigenvalue over its (t + 2)-th, lambda_1 / lambda_{t+2}, for t expected Byzantine vectors;
+        `Spectral` compares it with its threshold. None with too few distinct vectors.
     direction_ratio : float or None
         The same ratio for the unit vectors, which `Directions` compares with its threshold.
     cosines : tuple of float, or None
@@ -362,9 +361,8 @@ class VectorSpread:
     Notes
     -----
     With at most t Byzantine vectors lambda_{t+2} is at most the largest eigenvalue of the honest scatter (`Spectral`), while
-    attackers can raise lambda_1. The ratio of an honest round is near the edge of the Marchenko-Pastur law over a quantile of
-    it, below 3; nodes with non-IID data, or colluders, raise it. Cosines near zero say that the nodes of a round have little in
-    common.
+    attackers can raise lambda_1. With honest IID nodes the ratio is below 3, as the Marchenko-Pastur law predicts. Non-IID data
+    or colluders raise it. Cosines near zero say that the nodes of a round have little in common.
 
     Examples
     --------

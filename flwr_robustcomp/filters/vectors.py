@@ -70,7 +70,7 @@ class Beside:
     root : callable or None
         Returns the norm of the server's own update on clean data, and its inner products with the vectors.
     losses : callable or None
-        Maps coefficients (k, m) to k float64 losses on the server's clean sample, of the model minus each combination.
+        Takes k combinations of the vectors, (k, m); returns the loss on the server's clean data after applying each, (k,).
     weights : Weights or None
         None where all vectors weigh the same and none is trusted.
     dimension : float
@@ -226,7 +226,8 @@ class Vectors:
     def honest_norm(self, trim: int) -> float:
         """Return the (trim + 1)-th largest norm, which is at most the largest honest one if at most ``trim`` are Byzantine.
 
-        If a bound on the Byzantine nodes' total weight is set, it replaces ``trim``: the longest vectors within it are skipped.
+        If the Byzantine nodes are limited by total weight instead (`Weights`), ``trim`` is ignored. The longest vectors are
+        skipped while their weights fit that limit, and the next norm is returned.
         """
         suspects = self.weights.longest_suspects(self.norms) if self.weights and not self.weights.by_count else trim
         return float(np.sort(self.norms)[len(self) - suspects - 1])

@@ -14,7 +14,7 @@ _Floats = npt.NDArray[np.float64]
 _Indices = npt.NDArray[np.intp]
 
 MOST_SHARE = 0.45
-"""The largest fraction of the total weight that Byzantine nodes may hold. Weights are capped to fit, never below the median."""
+"""Node weights are capped so that Byzantine nodes hold at most this fraction of the total; the cap is at least the median."""
 
 _ROUNDING = 1e-9
 _EXPONENTS = np.linspace(0, 1, 101)
@@ -64,9 +64,9 @@ class Weights:
         return not self.trusted[indices].any() and bool(self.shares[indices].sum() <= self.budget * (1 + _ROUNDING))
 
     def longest_suspects(self, norms: _Floats) -> int:
-        """Return how many of the longest vectors could all be Byzantine, judging by their total weight; at most (m - 1) // 2.
+        """Return the largest n such that the n longest vectors together fit in ``budget``, the weight that may be Byzantine.
 
-        Trusted vectors count as weightless. The next largest norm is then at most the largest honest norm.
+        Trusted vectors add no weight, and n <= (m - 1) // 2. The (n + 1)-th largest norm is at most the largest honest norm.
         """
         held = np.cumsum(np.where(self.trusted, 0.0, self.shares)[np.argsort(-norms, kind="stable")])
         return min(int((held <= self.budget * (1 + _ROUNDING)).sum()), (norms.size - 1) // 2)
@@ -138,9 +138,9 @@ def relative_sizes(sizes: _Floats) -> _Floats:
 def explained_lengths(norms: _Floats, sizes: _Floats) -> _Floats:
     """Return each update's expected norm given its node's data set size, relative to a median-sized node; shape (m,).
 
-    The model is size^p. The exponent is near 1 for local epochs of aligned steps, 1/2 for noisy steps, and 0 if all nodes take
-    the same number of steps. It changes during a run, so each round fits p in [0, 1] to bring the log norms closest to their
-    median. The fit uses the bounded Welsch loss, so an outlier cannot pull it, however large its node.
+    Norms are assumed proportional to size^p. p is near 1 for local epochs of aligned steps, 1/2 for noisy steps, and 0 if all
+    nodes take the same number of steps. It changes during a run, so each round fits the p in [0, 1] that makes norm / size^p
+    most alike across nodes. The fit uses the bounded Welsch loss on logs, so an outlier cannot pull it, however large its node.
 
     Examples
     --------

@@ -110,10 +110,10 @@ class Rule(ABC):
 
         ``bounds`` are the filters' guarantees for their k output vectors, of which ``trim`` may be Byzantine.
 
-        The default suits rules that trim b >= ``trim`` values from each end of every coordinate, and takes the smaller of two
-        bounds. Trimming only shortens vectors, so the mean is at most k / (k - 2b) times the longest. Every entry also lies in
-        the honest range, so the squared norm is at most the sum over the k - trim honest vectors. Since k depends on the data,
-        the result is the maximum over all possible k.
+        The default suits rules that trim b >= ``trim`` values from each end of every coordinate. It is the smaller of two
+        bounds. First, the result's norm is at most k / (k - 2b) times the largest input norm. Second, every entry lies in the
+        honest range, so the squared norm is at most the sum of the k - trim honest squared norms. As k depends on the data, the
+        maximum over all possible k is returned.
         """
         return max(self._norm_bound(k, bounds, trim) for k in range(bounds.count, bounds.most + 1))
 

@@ -1,13 +1,14 @@
 """The coordinate-wise trimmed mean of scaled sign vectors, computed with bit-sliced counters instead of sorting.
 
 At one coordinate, k vectors have the values s_i e_i, with signs e_i in {-1, 0, 1} and scales s_i >= 0. Number the vectors by
-decreasing scale. If vector i is the r-th positive, r - 1 values lie above it and k - r below. So with b values trimmed from
-each end, it survives if b < r <= k - b. The same rule holds among the negatives. Zeros add nothing, and ties are equal values,
-so their order does not affect the sum.
+decreasing scale. If vector i is the r-th with a positive value, r - 1 values lie above it and k - r below. So with b values
+trimmed from each end, it survives if b < r <= k - b. The same rule holds among the negatives. Zeros add nothing, and ties are
+equal values, so their order does not affect the sum.
 
-Counters can saturate at b + 1. That suffices to test r > b. For r > k - b, write r = i - q, where q counts the non-positive
-vectors up to i. The test becomes q < i - (k - b), which can hold only for the last b vectors, and compares q with at most b.
-The counters are bit-sliced: a word holds one binary digit of 64 counters, so an increment takes one XOR per digit.
+Each coordinate counts the positives and the negatives seen so far. These counters can saturate at b + 1, which suffices to test
+r > b. To test r > k - b, write r = i - q, where q counts the non-positive vectors up to i. The test becomes q < i - (k - b),
+which can hold only for the last b vectors, and compares q with at most b. The counters are bit-sliced: a word holds one binary
+digit of 64 counters, so an increment takes one XOR per digit.
 
 Once a coordinate has more than b positives and more than b negatives, all later values survive: r > b and q > b >= i - (k - b).
 """
@@ -57,7 +58,7 @@ def add_uncut_signs(out: Floats, signs: Signs, chosen: npt.NDArray[np.intp], fac
     Notes
     -----
     The result is bit-identical on every processor. Vectors are processed by rank, eight at a time. The scales of the surviving
-    positives and negatives are summed by table lookup, as in `sign_sums`, and their difference is added to ``out``.
+    positives and negatives are summed by table lookup, as in `accumulate_signs`, and their difference is added to ``out``.
     """
     scales = signs.scales[chosen] * factors[:, None]  # (k, n)
     order = np.ascontiguousarray(np.argsort(-scales, axis=0, kind="stable").T, np.int64)  # (n, k): by falling scale
@@ -191,7 +192,7 @@ def _uncut(positive: Words, negative: Words, cut: int, *, zeros: bool) -> tuple[
 
 
 def _add_scales(out: Floats, weights: Floats, positive: Words, negative: Words) -> None:
-    """Add k sign vectors, given as bitmaps, to ``out``, shape (blocks, size). ``weights``, shape (blocks, k), scales them."""
+    """Add sum_i weights[:, i] (positive[i] - negative[i]) to ``out``, shape (blocks, size); both signs are given as bitmaps."""
     count, size = out.shape
     for first in range(0, len(positive), GROUP):
         sums = subset_sums(weights[:, first : first + GROUP])  # (count, 256)

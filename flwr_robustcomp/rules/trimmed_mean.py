@@ -23,7 +23,7 @@ Floats = npt.NDArray[np.floating]
 
 
 def used_columns(compressor: Compressor, payloads: Sequence[Payload], coefficients: Matrix) -> tuple[Columns, Matrix]:
-    """Drop the payloads whose column of ``coefficients`` is all zero; return a reader of the rest, and their columns."""
+    """Drop the payloads whose coefficients are all zero; return a coordinate-wise view of the rest, and their coefficients."""
     used = np.flatnonzero(coefficients.any(axis=0)).tolist() or [0]
     return compressor.columns([payloads[i] for i in used]), coefficients[:, used]
 
@@ -92,13 +92,13 @@ class TrimmedMean(Rule):
     vectors of norm at most R, the result's norm is at most sqrt(h) R. It is also at most k / (k - 2b) times the largest input
     norm.
 
-    *Non-IID data.* Rare honest values are trimmed too: a weight that at most b nodes train does not move. Scaled signs suffer
-    least. Sparse updates are refused, because their trimmed mean is mostly zero, except under ``byz-ef21``, whose estimates
-    soon become dense, and under ``node-momentum`` with a shared mask.
+    *Non-IID data.* Rare honest values are trimmed too: a parameter that at most b nodes train does not move. Sign-compressed
+    updates suffer least. Sparse updates are refused, because their trimmed mean is mostly zero, except with the algorithms
+    ``byz-ef21``, whose estimates soon become dense, and ``node-momentum`` if all nodes send the same coordinates.
 
     *Basis.* Trimming uses the basis that the round's payloads share (`Columns`). With `Drive` that is the rotated basis, so one
-    node can still move a single weight. With `Arraywise`, `L1Sign` or `Identity` it is the model's basis. The rule is worth
-    trying with `L1Sign` without error feedback.
+    node can still move a single model parameter. With `Arraywise`, `L1Sign` or `Identity` it is the model's basis. The rule is
+    worth trying with `L1Sign` without error feedback.
 
     Examples
     --------

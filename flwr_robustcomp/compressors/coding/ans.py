@@ -20,7 +20,7 @@ _WORD = 32
 def cumulative_frequencies(counts: npt.NDArray[np.int64]) -> list[int]:
     """Turn k positive symbol counts c_i that sum to n into the k + 1 cumulative frequencies of an ANS model, 0 to 2^24.
 
-    Bound i is i + floor(C_i (2^24 - k) / n) with C_i = sum_{j<i} c_j, in double precision and with the quotient first.
+    Entry i is i + floor(q sum_{j<i} c_j), where q = (2^24 - k) / n. Both q and the product are rounded to float64.
     """
     scale = ((1 << _PRECISION) - counts.size) / int(counts.sum())
     starts = np.arange(counts.size) + ((np.cumsum(counts) - counts) * scale).astype(np.int64)

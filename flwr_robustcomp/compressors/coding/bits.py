@@ -73,7 +73,7 @@ def count_bits(body: bytes) -> int:
 
 
 def pack_uints(values: npt.NDArray[np.unsignedinteger], width: int) -> bytes:
-    """Pack integers below 2**width, width <= 32, shape (n,), least significant bit first, into ceil(n * width / 8) bytes."""
+    """Pack n integers of ``width`` <= 32 bits each into ceil(n * width / 8) bytes, least significant bit first."""
     pack = kernels.kernel("pack_uints")
     if pack is not None:
         wide, packed = np.ascontiguousarray(values, np.uint32), np.empty(packed_size(values.size, width), np.uint8)

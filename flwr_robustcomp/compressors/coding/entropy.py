@@ -1,8 +1,8 @@
 """Entropy coding with an asymmetric numeral system (ANS), using the symbols' empirical counts as the model.
 
 The coder is ``AnsCoder`` of the ``constriction`` library (Bamler 2022): 32-bit words, a 64-bit state and 24-bit probabilities.
-`ans` is the fallback, and docs/wire-format.md specifies the format. ANS is a bijection, so an empty state after n symbols
-proves that the encoding is canonical.
+The `ans` module is the fallback, and docs/wire-format.md specifies the format. ANS is a bijection: if decoding all symbols
+leaves the coder empty, the bytes were their only valid (canonical) encoding.
 """
 
 from __future__ import annotations

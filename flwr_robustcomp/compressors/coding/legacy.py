@@ -1,15 +1,15 @@
 """Decoders for the quantisation levels, sparse indices and signs of earlier wire formats.
 
-These formats are read but never sent. A nested codec uses its format of the same release. Below, the number after a codec is
-its wire version, and a *form* is one of several encodings, named by a leading byte.
+These formats are read but never sent. A codec nested in an old payload is in the format of that payload's release. Below, the
+number after a codec is its wire version, and a *form* is one of several encodings, named by a leading byte.
 
 - ``qsgd`` 2, ``tern-grad`` 1: with entropy coding, form 1 (`encode_symbols`) is used if shorter than form 0 (fixed width).
-  They are also read with the defaults of release 0.1.0: no buckets, scaled to be contractive, and 16 levels where 32 are
-  configured (inside ``top-k``, in any version).
-- ``low-rank+<codec>`` 1: a fifth header byte is 1 before a matrix's factors, or 0 before a vector in the oldest version of
-  ``<codec>``.
+  Both codecs also accept the defaults of release 0.1.0: no buckets, scaled to be contractive, and 16 levels where 32 are
+  configured. Inside ``top-k``, they accept these defaults in any version.
+- ``low-rank+<codec>`` 1: the header has a fifth byte. It is 1 if a matrix's factors follow, and 0 if a vector follows, encoded
+  in the oldest version of ``<codec>``.
 - ``sparse-ternary`` 1: signs are a bitmap or, if shorter, ANS-coded with counts (negative, positive).
-- ``random-k`` 1: the k smallest ``mix(seed, i + 1)`` are kept, with ties to the lower position i.
+- ``random-k`` 1: the k smallest ``mix(seed, i + 1)`` hashes select the positions i, with ties to the lower position.
 
 In ``top-k`` 2, ``sparse-ternary`` 1 and ``non-zeros`` 1, a byte before the positions names the shortest of three forms. Ties
 go to the first:

@@ -231,7 +231,7 @@ class CodedLevels:
         return replace(self, d=stop - start, segments=self.segments[offset : ends[-1]], ends=ends - offset).levels()
 
     def measured(self, s: int, bucket: int | None) -> Magnitudes:
-        """Return per-bucket counts, sums and maxima of |level| <= s; raises `WireError` if the rANS code is not canonical."""
+        """Return per-bucket statistics of |level|, for levels in [-s, s]; raises `WireError` if the rANS code is invalid."""
         measure = kernels.kernel("measure_words")
         if measure is None:
             levels = self.levels()
@@ -333,7 +333,7 @@ class LevelEntries:
         return levels
 
     def measured(self, s: int, bucket: int | None) -> Magnitudes:
-        """Return per-bucket counts, sums and maxima of |level|, for quantisation levels in [-s, s]."""
+        """Return per-bucket statistics of |level|, for levels in [-s, s]; ``bucket`` is the bucket size, or None for one."""
         size = bucket or self.d
         numbers = np.zeros((-(-self.d // size), 5), np.int64)
         buckets, starts = np.unique(self.index // size, return_index=True)
@@ -350,7 +350,7 @@ class LevelEntries:
 _FIXED, _WORDS, _ENTRIES, _WIDE = range(4)
 
 _SPARSE = 32
-"""Quantisation levels are sent sparsely if at most 1 in this many is non-zero, because one rANS symbol holds only 8 zeros."""
+"""Quantisation levels are sent sparsely if at most 1 in this many is non-zero; rANS would need a symbol per 8 zeros."""
 
 _SIZES = struct.Struct("<II")
 
@@ -424,9 +424,9 @@ class LevelForm:
         raise WireError("the form of the levels must be 0, 1, 2 or 3")
 
     def measured(self, body: bytes, start: int, d: int, bucket: int | None) -> Magnitudes:
-        """Validate the d quantisation levels at ``body[start:]``, and return per-bucket counts, sums and maxima of |level|.
+        """Validate the d quantisation levels at ``body[start:]``, and return per-bucket statistics of their magnitudes.
 
-        Every byte is checked: raises `WireError` unless the encoding is canonical.
+        ``bucket`` is the bucket size, or None for one bucket. Raises `WireError` unless the whole encoding is canonical.
         """
         packed = self.read(body, start, d)
         if self.coding == "fixed":

@@ -1,4 +1,4 @@
-"""Masks of the non-zero segments of a flat update, and their encoding. A segment is an array's row, or a piece of one."""
+"""Masks that mark which rows of a model's arrays are non-zero in an update, and their encoding. Long rows are split up."""
 
 from __future__ import annotations
 
@@ -63,14 +63,14 @@ class Runs:
 
 @dataclass(frozen=True)
 class Segments:
-    """A partition of a flat update into n segments: cut at the end of every array row, and every `MAX_BLOCK` coordinates.
+    """A flat update, cut into n segments at the end of every array row and of every chunk of `MAX_BLOCK` coordinates.
 
     Attributes
     ----------
     edges : numpy.ndarray, shape (n + 1,), int64
         The start of each segment, followed by the vector's length d.
     lengths, chunks : numpy.ndarray, shape (n,), int64
-        The length of each segment, and the index of its chunk.
+        The length of each segment, and the index of the chunk that contains it.
     firsts : numpy.ndarray, shape (chunks,), int64
         The first segment of each chunk.
     """
@@ -92,13 +92,14 @@ class Segments:
         return touched
 
     def occupancy(self, mask: Mask) -> Integers:
-        """Count the selected coordinates in each chunk of `MAX_BLOCK`. ``mask`` selects whole segments (index ranges)."""
+        """Count the selected coordinates per chunk of `MAX_BLOCK` coordinates; ``mask`` has a flag per index range."""
         return np.asarray(np.add.reduceat(self.lengths * mask, self.firsts))
 
     def runs(self, mask: Mask, part: slice | None = None) -> Runs:
         """Convert ``mask``, one flag per segment of a vector, to the coordinate ranges it selects; adjacent ones merge.
 
-        ``part`` restricts them to a slice whose bounds are multiples of `MAX_BLOCK` (or d); offsets then count from its start.
+        If ``part`` is given, only the ranges in that slice of the vector are returned, with offsets from the slice's start. Its
+        bounds must be multiples of `MAX_BLOCK`, or the vector's length.
         """
         first, last = (0, len(self)) if part is None else np.searchsorted(self.edges, [part.start, part.stop])
         changes = np.flatnonzero(np.diff(mask[first:last], prepend=False, append=False))
@@ -108,7 +109,8 @@ class Segments:
     def runs_in(self, mask: Mask, chunks: Integers) -> Runs:
         """Convert ``mask``, one flag per segment of a vector, to the coordinate ranges it selects in the given ``chunks``.
 
-        ``chunks`` holds ascending indices of full chunks of `MAX_BLOCK` coordinates. Offsets refer to their concatenation.
+        A chunk is `MAX_BLOCK` consecutive coordinates, and ``chunks`` holds ascending indices of complete ones. The ranges
+        index the array that results from concatenating those chunks.
         """
         firsts = self.firsts[chunks]
         counts = np.searchsorted(self.chunks, chunks, side="right") - firsts

@@ -44,10 +44,10 @@ def unnest(body: bytes, compressor: Compressor, shape: tuple[int, ...], dtype: t
 
 
 def upgraded_with(payload: Payload, compressor: Compressor) -> Payload:
-    """Convert a payload of the inner ``compressor``, found inside an older composed payload, to its current wire format.
+    """Convert a payload of ``compressor``, which was nested in an old-format payload, to the current wire format.
 
-    The wire carries only the outer codec's version, which is raised whenever an inner format changes. So the inner payload is
-    in the inner codec's previous format.
+    Only the outer codec's version is sent, and it is incremented whenever an inner format changes. So the nested payload is
+    taken to be in the previous format of ``compressor``.
     """
     return compressor.upgraded(payload, compressor.older_versions[-1]) if compressor.older_versions else payload
 

@@ -74,9 +74,9 @@ class Words:
     Attributes
     ----------
     entries : numpy.ndarray, shape (256, 10), uint8
-        Decoding table, by byte: the offsets of the word's 1 bits (zero-padded to eight), their count, and the word's length.
+        Decoding table. Row b holds word b's offsets of 1 bits (zero-padded to eight), its number of 1 bits, and its length.
     codes : numpy.ndarray, shape (2**longest,), uint16
-        Encoding table, by the next ``longest`` bits: the byte of the word that they begin with, plus 256 times its length.
+        Encoding table, indexed by the next ``longest`` input bits: the matching word's byte + 256 * the word's length.
     shortest, longest : int
         Bits of the shortest and of the longest word.
     """
@@ -91,9 +91,9 @@ class Words:
 def words_of(a: int) -> Words:
     """Build the Tunstall code for bits that are 1 with probability a / 16, 5 <= a <= 8.
 
-    Words have up to 14 bits and up to eight ones. Byte 0 starts as the empty word. Each step splits the most probable word,
-    with ties to the smallest byte. Its 0-extension keeps the byte, and its 1-extension gets the next free byte. Probabilities
-    are integers, so every machine builds the same code.
+    The code maps 256 bit strings (words), of up to 14 bits and eight ones, to bytes. It starts with the empty word as byte 0.
+    Each step replaces the most probable word w (on ties, the lowest byte) by w0, which keeps the byte, and w1, which gets the
+    next free byte. Probabilities are integers, so every machine builds the same code.
     """
     words = [(0, 0)]
     heap = [(-(SIXTEENTHS ** (4 * _ONES)), 0)]  # (minus the probability, byte); scaled so that every division is exact

@@ -1,9 +1,9 @@
 """An interleaved rANS entropy coder for quantisation levels. Its symbols, called words, are runs of up to eight levels.
 
-The state x lies in [2^16, 2^32). To encode a word of frequency f whose slots begin at c, the lower 16 bits of x are emitted if
-x >= 2^20 f; then x becomes (x div f) 2^12 + x mod f + c. Decoding undoes both (Duda 2013). A single state would serialise the
-steps, so the words of a segment go round-robin to up to four states (*lanes*). All lanes emit into one stream, in the order in
-which the decoder needs the bits (Giesen 2014).
+The state x lies in [2^16, 2^32). To encode a word of frequency f and cumulative frequency c, the lower 16 bits of x are emitted
+if x >= 2^20 f; then x becomes (x div f) 2^12 + x mod f + c. Decoding undoes both (Duda 2013). With one state, each step would
+wait for the previous one, so words go round-robin to up to four states (*lanes*). All lanes emit into one stream, in the order
+in which the decoder needs the bits (Giesen 2014).
 
 Each segment of 16,384 levels is coded independently. So threads can decode segments in parallel, and a sum of many vectors
 decodes only one segment of each at a time.
@@ -258,7 +258,7 @@ def _write_group(levels: npt.NDArray[np.int16], words: Words) -> list[bytes]:
 
 
 def _cut(levels: Levels, words: Words) -> npt.NDArray[np.int64]:
-    """Split quantisation levels into the short runs that are rANS symbols, padding with the least level; return the symbols."""
+    """Parse quantisation levels into rANS symbols, each a short run of levels; the smallest level pads out the last run."""
     n = levels.size
     symbols = np.zeros(n + 8, np.int64)
     symbols[:n] = levels.astype(np.int64) - words.low

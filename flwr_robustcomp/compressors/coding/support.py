@@ -1,10 +1,10 @@
 """A compact encoding of an update's support (its non-zero entries) that exploits structured zeros.
 
 A frozen array is all zeros, an embedding has a zero row for each unseen token, an input that is always zero gives a zero
-column, and a rarely active unit has many zeros in its row. So each array is viewed as a matrix, its first dimension by all
-others; a vector is one row. Its form says whether *all*, *none* or *some* of its entries are non-zero. *Some* is described by
-the all-zero rows and columns, and by the *exceptions*: the zeros outside them. A row is *holed* if more than one entry in
-sixteen is an exception. The layout is:
+column, and a rarely active unit has many zeros in its row. So each array is viewed as a matrix with one row per index of its
+first axis; a vector is one row. An array's *form* says whether *all*, *none* or *some* of its entries are non-zero. For the
+form *some*, the all-zero rows and columns are listed, and so are the remaining zeros, called *exceptions*. Rows in which more
+than one entry in sixteen is an exception are called *holed*, and their exceptions are listed separately. The layout is:
 
     forms, 2 bits per array | all-zero rows and columns | holed rows | exceptions in other rows | exceptions in holed rows
 
@@ -240,7 +240,7 @@ def _holed(left: Mask, lengths: npt.NDArray[np.intp]) -> Mask:
 
 
 def _flags(some: Sequence[Mask], sides: Sequence[tuple[Mask, Mask]]) -> Mask:
-    """Concatenate the (row mask, column mask) pairs ``sides``, one per matrix in ``some``, skipping single-row matrices."""
+    """Concatenate ``sides``, the masks of non-zero rows and columns of each matrix in ``some``; skip single-row matrices."""
     masks = [flags for part, side in zip(some, sides, strict=True) if len(part) > 1 for flags in side]
     return np.concatenate(masks) if masks else np.zeros(0, np.bool_)
 

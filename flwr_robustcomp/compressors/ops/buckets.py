@@ -140,7 +140,7 @@ def spread(values: Numbers, bucket: int | None, start: int, stop: int) -> Number
 
 
 def values_size(d: int, bucket: int | None, dtype: torch.dtype) -> int:
-    """Return the bytes that a payload's body needs for one scale per bucket of d coordinates; the first is in the header."""
+    """Return the bytes that the per-bucket scales of a length-d vector take in a payload's body; the header holds the first."""
     return (-(-d // (bucket or d)) - 1) * dtype.itemsize
 
 
@@ -160,7 +160,7 @@ def bucket_values(payload: Payload, bucket: int | None, dtype: torch.dtype) -> n
 
 
 _PART = 1 << 16
-"""Quantisation levels are processed in cache-sized chunks of this many. Every smaller bucket lies within one chunk."""
+"""Quantisation levels are processed in cache-sized chunks of this many. A power of two, so no smaller bucket spans chunks."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -177,7 +177,7 @@ class Magnitudes:
 
     @classmethod
     def of_cells(cls, numbers: Counts, cells: int) -> Magnitudes:
-        """Build per-bucket statistics by merging every ``cells`` consecutive rows of ``numbers``, each a part of a bucket."""
+        """Build per-bucket statistics from ``numbers``, whose rows describe parts of buckets; ``cells`` rows make a bucket."""
         if cells == 1:
             return cls(numbers)
         starts = np.arange(0, len(numbers), cells)
@@ -211,7 +211,7 @@ class Magnitudes:
 
 
 def magnitudes_of(levels: npt.NDArray[np.signedinteger], s: int, bucket: int | None) -> Magnitudes:
-    """Return per-bucket counts, sums and maxima of |level|, for levels in [-s, s]; ``bucket`` is a power of two, or None."""
+    """Return statistics of |level| for each run of ``bucket`` levels (a power of two; None for all); levels lie in [-s, s]."""
     cell = min(bucket or _PART, _PART)
     cells = []
     for start in range(0, levels.size, _PART):
@@ -335,8 +335,8 @@ def _signed(levels: npt.NDArray[np.generic], x: Floats) -> Levels:
 def _round(x: Floats, factors: Floats, s: int, bucket: int | None, rng: np.random.Generator) -> Levels | None:
     """Scale x by its per-bucket ``factors``, and round it stochastically to integers in [-s, s] with the C kernel.
 
-    The result equals that of the NumPy fallback; None if the kernel cannot be used. s = 0 selects rounding to {-1, 0, 1}, for
-    which the factors must map a bucket's largest magnitude to 2^16.
+    Returns the same as the NumPy fallback, or None if the kernel cannot be used. As a special case, s = 0 means TernGrad's
+    rounding to {-1, 0, 1}; ``factors`` must then scale each bucket's largest magnitude to 2^16.
     """
     round_levels = kernels.kernel("round_levels")
     if round_levels is None or not x.flags.c_contiguous:

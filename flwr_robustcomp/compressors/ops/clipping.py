@@ -17,15 +17,15 @@ _TILE, _GROUP = 16, 16
 class ClippedSum:
     """Compute a coordinate-wise clipped, weighted sum of m vectors, one window of coordinates at a time.
 
-    It also records how much each vector was clipped. At each coordinate, the range runs from the (trim + 1)-th smallest value
-    to the (trim + 1)-th largest. It is widened on both sides by ``margin`` - 1 times the larger of their magnitudes, and
-    extended to include zero, so no entry grows. Coordinates where at least half of the vectors are zero are not clipped, so
-    rare features still train.
+    It also records how much each vector was clipped. At each coordinate, let low and high be the (trim + 1)-th smallest and
+    largest values. Values are clipped to [low - w, high + w] with w = (``margin`` - 1) max(|low|, |high|), extended to include
+    zero so that no entry grows. Coordinates where at least half of the vectors are zero are not clipped, so rare features still
+    train.
 
     Parameters
     ----------
     weights : numpy.ndarray, shape (m,)
-        In the dtype of the vectors. They are added in their order, so the sum has the same bits on every processor.
+        Each vector's weight, in the vectors' dtype. Vectors are added in order, so every processor gives the same bits.
     spared : numpy.ndarray of bool, shape (m,)
         The vectors that are not clipped.
     trim : int
@@ -33,7 +33,7 @@ class ClippedSum:
     margin : float
         At least 1.
     floor : float
-        A range that lies within +-``floor`` is replaced by that interval before it is widened.
+        Where |low| and |high| are both below ``floor``, low and high are replaced by -``floor`` and ``floor``.
 
     Examples
     --------

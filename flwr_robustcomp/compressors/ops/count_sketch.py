@@ -26,7 +26,7 @@ class CountSketch:
     d : int
         The input dimension, at least 1.
     size : int
-        The maximum sketch length, from 1 to 2^31.
+        From 1 to 2^31; the sketch length k is min(size, d).
     seed : int
         Non-negative. Equal seeds give equal buckets and signs on every machine.
 
@@ -42,13 +42,13 @@ class CountSketch:
     So Var <S x, S y> = (1/k) sum_{i != j} (x_i^2 y_j^2 + x_i x_j y_i y_j) <= (||x||^2 ||y||^2 + <x, y>^2) / k. With k = 4,096
     the standard error of a cosine near zero is at most 1/64.
 
-    Both assume vectors that are independent of h and s. An attacker who knows the seed can choose a vector with any sketch,
-    including zero.
+    Both results assume vectors that are independent of h and s. An attacker who knows the seed can choose a vector with any
+    sketch, including zero.
 
     *Exact* if ``size`` >= d: S is then the identity.
 
-    *Cost:* one addition per coordinate, and the map: 2 bytes per coordinate up to a size of 2^15, 4 above. The last two maps
-    are cached.
+    *Cost:* one addition per coordinate. The table of buckets and signs takes 2 bytes per coordinate if ``size`` <= 2^15, and 4
+    otherwise. The last two tables are cached.
 
     Examples
     --------

@@ -1,11 +1,11 @@
 """The randomised Hadamard rotation of R^d, which is orthogonal for every d and depends only on (seed, round).
 
-The vector is split into power-of-two blocks, largest first and at most `MAX_BLOCK`. A block x of B coordinates is rotated to R
-x = H (s * x) / sqrt(B), with random signs s (`randomness.random_signs`) and the Sylvester-Hadamard matrix H_ij =
-(-1)^popcount(i & j). Blocks are never padded, so no bits are wasted.
+The vector is split into power-of-two blocks, largest first and at most `MAX_BLOCK`. A block x of B coordinates is rotated to
+R x = H (s * x) / sqrt(B), with random signs s (`randomness.random_signs`) and the Sylvester-Hadamard matrix
+H_ij = (-1)^popcount(i & j). Blocks are never padded, so no bits are wasted.
 
 The order of operations is fixed, so the C kernels and NumPy give the same bits on every processor: scale x by a power of two,
-apply butterflies at distances 1, 2, 4, ..., B / 2, then multiply by any remaining sqrt(2). Both work in cache-sized blocks.
+apply butterflies at distances 1, 2, 4, ..., B / 2, then multiply by any remaining sqrt(2). Work is done in cache-sized parts.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ def runs_of_blocks(sizes: Sequence[int], most: int = TOGETHER) -> Iterator[tuple
 def rotate(x: Floats, seed: int, round_: int, *, first: int = 0) -> Floats:
     """Apply the randomised Hadamard rotation R of (seed, round) to x, shape (d,), float32 or float64, keeping its dtype.
 
-    x may be a slice of a longer vector that ends at a block boundary. ``first`` is then its offset, a multiple of `MAX_BLOCK`.
+    x may be whole Hadamard blocks cut from a longer vector. ``first`` is then its offset there, a multiple of `MAX_BLOCK`.
     """
     x, y = np.ascontiguousarray(x), np.empty(x.size, x.dtype)
     if (kernel := kernels.kernel(f"rotate_f{8 * x.itemsize}")) is not None:
@@ -129,8 +129,8 @@ def unrotate(
 def hadamard(rows: Floats) -> Floats:
     """Return the normalised Walsh-Hadamard transform H x / sqrt(B) of each row, shape (n, B), B a power of two.
 
-    Only elementwise operations are used. The index is split as j = h b + l with b = 2^floor(log2(B) / 2). The butterfly stages
-    over l run first, with l as the slowest axis, then those over h. So every NumPy addition runs over long rows.
+    Only elementwise operations are used. Each row is viewed as a nearly square matrix, and transformed along one axis, then the
+    other. That axis is first transposed to the front, so that every NumPy addition runs over long contiguous arrays.
     """
     n, size = rows.shape
     low = 1 << (size.bit_length() - 1) // 2
@@ -152,7 +152,7 @@ def call_by_blocks(kernel: kernels.Kernel, d: int, own: int, first: int, *arrays
     kernel : callable
         Takes the array pointers, the number of coordinates, their offset, and the seed of the random signs.
     own, first : int
-        The seed from `signs_seed`, and the offset of the first coordinate, as for `rotate`.
+        ``own`` is the random signs' seed (`signs_seed`); ``first`` is the offset of the d coordinates in the whole vector.
     *arrays : tuple of numpy.ndarray and int
         Each contiguous array (or None for a null pointer), with its number of entries per full block.
     """

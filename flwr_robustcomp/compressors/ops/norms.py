@@ -38,7 +38,7 @@ _ENTRIES = 1 << 18
 """Short rows are summed in batches of about this many entries, as each NumPy call costs a few hundred additions."""
 
 _SHORT = 64
-"""A float32 norm is summed in groups of this many entries, and only the group totals in float64. Rounding is unbiased."""
+"""A norm's terms are summed in float32 in groups of this many, then in float64. The rounding errors have no bias."""
 
 _FEW = 512
 """Rows up to this length are summed directly in float64, because float32 would be no faster."""

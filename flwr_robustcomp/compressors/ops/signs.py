@@ -3,9 +3,9 @@
 For vectors over {-1, 1}, the inner product over B coordinates is B minus twice the number of differing bits. Over {-1, 0, 1},
 it is the number of coordinates where both are non-zero, minus twice the number of those with opposite signs.
 
-The order of operations is fixed. Coordinates are split into `Pieces`. Each piece's integer product is multiplied by the first
-vector's scale, then by the second's, and the pieces are added in order. With one scale per vector, the integers are summed
-first.
+Each vector has one scale per block of coordinates. For reproducible rounding, an inner product is computed over short index
+ranges (`Pieces`). On each range, the integer inner product of the signs is multiplied by the first vector's scale, then by the
+second's, and the results are added in order. With one scale per vector, the integers are summed first.
 """
 
 from __future__ import annotations
@@ -57,14 +57,14 @@ Bytes = npt.NDArray[np.uint8]
 
 @dataclass(frozen=True)
 class Pieces:
-    """A vector's coordinates, cut into p ranges (pieces) of at most `PIECE` for summing. Each lies in a block with one scale.
+    """The p index ranges (pieces) in which a sign vector is summed: at most `PIECE` long, and each within one block.
 
     Attributes
     ----------
     starts : numpy.ndarray, shape (p + 1,), int64
         The start of each piece, followed by the end of the last.
     blocks : numpy.ndarray, shape (p,), int64
-        The index of the block that contains each piece.
+        The index of each piece's block, which is a run of coordinates that share a scale.
 
     Examples
     --------
@@ -351,7 +351,7 @@ def sign_products(signs: Signs, chosen: npt.NDArray[np.intp] | None = None, *, r
     Parameters
     ----------
     chosen : numpy.ndarray of int, optional
-        Estimate the matrix from these runs of `products.RUN` coordinates.
+        The indices of sampled runs of 64 coordinates, from which the matrix is estimated. By default it is exact.
     rows : int, optional
         Compute only the first ``rows`` rows and columns; the other entries are undefined.
 

@@ -41,7 +41,7 @@ class _Group:
         return self.starts.size - 1
 
     def cuts(self, edges: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
-        """For each of m sparse vectors and n coordinates ``edges``, return the CSR offset of the first entry from there on."""
+        """Return the CSR offset of each sparse vector's first entry at or after each coordinate in ``edges``, shape (m, n)."""
         bounds = zip(self.starts, self.starts[1:], strict=False)
         return np.stack([a + np.searchsorted(self.positions[a:b], edges) for a, b in bounds])
 
@@ -72,7 +72,7 @@ def sparse_products(
     counts : sequence of int, m of them
         The number of stored entries in each payload.
     chosen : numpy.ndarray of int, optional
-        Estimate the matrix from these runs of `RUN` coordinates.
+        The indices of sampled runs of 64 coordinates, from which the matrix is estimated; None for the exact matrix.
     dense : float
         The density above which a block of columns is multiplied as a dense matrix.
 
