@@ -75,7 +75,7 @@ test-site: docs ## Test the built site in Chromium
 
 test-exhaustive: $(READY) ## Run the tests with every combination of their parameters and longer searches, and a deployment whose processes are not forked
 	@EXHAUSTIVE=1 $(BIN)/python -m pytest $(SPREAD) -m "not deployment"
-	@EXHAUSTIVE=1 $(BIN)/python -m pytest tests/deployment/test_deployment.py
+	@EXHAUSTIVE=1 $(BIN)/python -m pytest tests/deployment/test_deployment.py tests/deployment/test_slow_deployment.py
 
 test-flower: $(READY) ## Try another Flower, VERSION=1.38 or nightly (default: the lowest declared versions): fast tests and flwr run; TOUCHES=1 for CI's part
 	@$(BIN)/python -m scripts.flower_version $(VERSION) --out $(OUT)/flower $(if $(TOUCHES),--touches) $(if $(PREPARE),--prepare)

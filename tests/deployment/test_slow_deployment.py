@@ -64,3 +64,55 @@ def test_a_round_goes_on_at_the_deadline(tmp_path: Path) -> None:
     assert re.search(rf"replies to earlier rounds, after these had gone on: {ids['slow']} \(\d", played.log)
     rejected = re.findall(r"rejected node (\d+) \(error-reply\): .*the reply cannot be downloaded: (\w+)", played.log)
     assert rejected == [(str(ids["unreadable"]), "DecodeError")] * 2
+
+
+PAUSES = """
+def pause(server_round, arrays):
+    import pathlib, time
+
+    folder = pathlib.Path(FOLDER)
+    (folder / f"after-{server_round}").touch()
+    while server_round in (1, 2) and not (folder / f"go-{server_round}").exists():
+        time.sleep(0.1)
+    return global_evaluate(server_round, arrays)
+"""
+"""An evaluation that holds the server after rounds 1 and 2, so that it does not poll the SuperLink."""
+
+
+@pytest.mark.exhaustive
+def test_a_busy_node_that_restarts_between_two_polls_trains_in_the_next_round(tmp_path):
+    app, always, gate = tmp_path / "app", tmp_path / "always", tmp_path / "gate"
+    shutil.copytree(ROBUST, app)
+    shutil.copy(Path(__file__).with_name("slow.py"), app / "quickstart")
+    always.touch()
+    gate.touch()
+    project, server = app / "pyproject.toml", app / "quickstart" / "server_app.py"
+    text = project.read_text(encoding="utf-8").replace("quickstart.client_app:app", "quickstart.slow:app")
+    project.write_text(text + "robustcomp.arrivals.asynchronous = true\n", encoding="utf-8")
+    text = server.read_text(encoding="utf-8").replace("=global_evaluate", "=pause")
+    server.write_text(text + PAUSES.replace("FOLDER", repr(str(tmp_path))), encoding="utf-8")
+    names = ("first", "second", "slow")
+
+    with nothing_left_running(tmp_path), Deployment(tmp_path / "deployment", warm=True) as deployment:
+
+        def start(name, home):
+            config = {"partition-id": names.index(name), "num-partitions": len(names), "role": name}
+            return deployment.supernode(name, config | {"gate": str(gate if name == "slow" else always)}, home=home)
+
+        deployment.register(*names)
+        *_, slow = nodes = [start(name, name) for name in names]
+        wait_for(lambda: all(node.connected for node in nodes), "the SuperNodes")
+        run = deployment.run(app, {"num-server-rounds": 4, "min-nodes": len(names), "fraction-evaluate": 0.0})
+        wait_for(lambda: run.has_made(tmp_path / "after-1"), "the first round")
+        gate.unlink()
+        (tmp_path / "go-1").touch()
+        wait_for(lambda: run.has_made(tmp_path / "after-2"), "the second round")
+        wait_for(lambda: slow.log.count("Receiving: train") == 2, "the message that is lost")
+        slow.stop()
+        gate.touch()
+        restarted = start("slow", "restarted")
+        wait_for(lambda: restarted.connected, "the restarted node")
+        (tmp_path / "go-2").touch()
+        run.finish()
+        assert deployment.status() == "finished:completed", run.log
+        assert "Receiving: train" in restarted.log, run.log
