@@ -95,7 +95,7 @@ def _check_options(strategy: type, options: Iterable[str]) -> None:
 def _tracking(configure: Callable[..., Iterable[Message]], *, training: bool) -> Callable[..., Iterable[Message]]:
     """Wrap a subclass's ``configure_train`` or ``configure_evaluate`` so that the server knows which replies to expect.
 
-    The subclass may edit or replace the messages of ``super()``, so the model in them is compressed only afterwards.
+    ``training`` is true for the former. The model is compressed after the method returns, as it may edit the messages.
     """
 
     @functools.wraps(configure)
@@ -137,7 +137,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
     compressor, granularity, uncompressed
         As for `Packing`; they must match the clients'. ``compressor`` may also be a `Packing`.
     radius : float, optional
-        Project new models onto the l2 ball of this radius about the origin, the paper's W.
+        Project models onto the l2 ball of this radius about zero (W in Ghosh et al.).
     on_round : callable, optional
         Called with the `RoundReport` of each training round. An `Observer` also receives the evaluation metrics.
     policy : Policy, optional
@@ -240,7 +240,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         """
 
     def summary(self) -> None:
-        """Log the sampling options and record keys, unless the app has its own strategy, which logs them itself."""
+        """Log the sampling options and record keys. Does nothing if this strategy is the defence for an app's own strategy."""
         if self._server.host is None:
             super().summary()
 
@@ -276,7 +276,10 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         return metrics
 
     def _skip(self, report: RoundReport, screened: Screened, why: str, *, quorum: bool = True) -> tuple[None, MetricRecord]:
-        """Log and store the report of a round skipped because of ``why``; return no model, and the report's metrics."""
+        """Log and store the report of a round skipped because of ``why``; return no model, and the report's metrics.
+
+        ``quorum`` is false if the round counts towards the limit of consecutive failures that aborts the run.
+        """
         if (skip := own_ending(self, "skip")) is not None:
             return skip(report, screened, why, quorum=quorum)
         return None, self.history.publish(replace(report, kept=(), skipped=why, quorum=quorum), screened)
@@ -329,7 +332,7 @@ class CompressedStrategy(PackedStrategy, FedAvg):
         return messages
 
     def _need(self) -> Need:
-        """Return a check that raises if a node count, with or without slow nodes, is too low for the expected attackers."""
+        """Return a check that a node count suffices for the expected attackers, even if the slowest are not waited for."""
 
         def check(strategy: CompressedStrategy, nodes: int) -> None:
             strategy.check_nodes(nodes)

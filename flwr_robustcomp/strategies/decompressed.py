@@ -39,8 +39,8 @@ __all__ = ["Decompressed"]
 class Decompressed(StandsFor, PackedStrategy):
     """Wrap a Flower strategy so that it works with compressed updates, which are validated and decompressed for it.
 
-    The inner strategy receives an ordinary dense reply, w_t - gamma Q(x), for each valid compressed update Q(x). It may build
-    its own messages; w_t, otherwise the global model, is then the model that it sent to that client.
+    The inner strategy receives an ordinary dense reply, w_t - gamma Q(x), for each valid compressed update Q(x). Here w_t is
+    the model that the inner strategy sent to that client, normally the global model.
 
     Parameters
     ----------
@@ -74,8 +74,8 @@ class Decompressed(StandsFor, PackedStrategy):
     -----
     A reply is decoded when it is read, so memory use depends on the inner strategy. That strategy weights clients as usual, by
     their reported example counts. Metrics are aggregated by `medians`, unless it has a custom metrics function or overrides
-    ``aggregate_evaluate``. Additional records in a reply reach it unchanged. If it raises, the replies whose records differ
-    from the majority's are rejected, and it is called again (`Host.combine`).
+    ``aggregate_evaluate``. Additional records in a reply reach it unchanged. If the inner strategy raises, the replies whose
+    records differ from the majority's are rejected, and it is called again (`Host.combine`).
 
     Unknown attributes are delegated to the inner strategy. If it overrides `start`, that runs with this class's round methods.
 

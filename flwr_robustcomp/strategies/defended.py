@@ -33,7 +33,7 @@ _NO_SUM = (
 
 
 def sizes_of(updates: Sequence[Update], counted: Mapping[int, float]) -> dict[int, int]:
-    """Return each node's example count for weighting: its entry in ``counted`` if any, else the median of those reported."""
+    """Return each node's example count: the one that the defence used (``counted``), or else the median reported count."""
     median = statistics.median_low(update.weight for update in updates)
     return {update.node_id: max(1, round(counted.get(update.node_id, median))) for update in updates}
 
@@ -93,9 +93,9 @@ class Decoded:
 class Defended(Decoded):
     """The updates that the Byzantine defence kept, clipped and decoded on demand. `mean` weights them by example count.
 
-    Every decoded reply gets the aggregated ``buffers`` (uncompressed arrays, such as BatchNorm statistics), and the tied
-    weights that most nodes report. Under differential privacy each node keeps its own buffers, because a median's sensitivity
-    differs from the mean's; they then count towards its update's norm.
+    All decoded replies share the aggregated ``buffers`` (uncompressed arrays, such as BatchNorm statistics), and tie the arrays
+    that most nodes report as tied. Under differential privacy each node keeps its own buffers, which count towards its update's
+    norm: the shared ones are medians, and the noise is calibrated for a mean.
     """
 
     outcome: Outcome
@@ -113,7 +113,7 @@ class Defended(Decoded):
 
     @property
     def is_whole(self) -> bool:
-        """Whether no update that passed the Byzantine filters was later rejected for crashing the app's strategy."""
+        """Whether all updates that passed the filters remain; false once one is rejected for crashing the app's strategy."""
         return self._kept <= {update.node_id for update in self.screened.accepted}
 
     def mean(self) -> NextModel:

@@ -132,9 +132,9 @@ class Handed:
     def as_sent(self, contents: Sequence[RecordDict] | None = None, *, bare: bool = False) -> list[RecordDict]:
         """Return the replies' contents as the nodes sent them, as input for the app's metrics aggregation function.
 
-        ``contents`` are the decompressed replies that the app's strategy passed on. If it passed all, the nodes that the
-        defence dropped are included too; otherwise only those passed are. Nodes with zero examples are always added. If the
-        strategy edited any metrics, its ``contents`` are used instead. ``bare`` omits the models.
+        ``contents`` are the decompressed replies that the app's strategy gave to that function. If they are a subset, only
+        those nodes are returned; otherwise all are, even those that the defence dropped. If the strategy edited any metrics,
+        ``contents`` are returned as they are. Nodes with zero examples are always added. ``bare`` omits the models.
         """
         screened, expected = self.decoded.screened, self.decoded.expected
         updates: Sequence[Update] = screened.accepted

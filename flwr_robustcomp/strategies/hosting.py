@@ -85,7 +85,7 @@ class Host:
     Attributes
     ----------
     wrapper : str or None
-        The name of the wrapper class if the strategy runs without a defence; otherwise None.
+        The name of the class that decompresses for an undefended strategy, such as `Decompressed`; None with a defence.
     differences : bool
         Whether the nodes reply with updates instead of weights.
     replaced : bool
@@ -163,7 +163,10 @@ class Host:
         return list(self._run(self.strategy, "configure_evaluate", server_round, arrays, config, grid))
 
     def screen(self, screened: Screened, expected: RoundRequest, trim: int, *, warn: bool) -> None:
-        """Reject replies whose metrics would break the app's strategy, and clip outlying non-model arrays, in place."""
+        """Reject replies whose metrics would break the app's strategy, and clip outlying non-model arrays, in place.
+
+        Clipping assumes ``trim`` attackers. With ``warn``, log if clients seem to send updates where weights are expected.
+        """
         leave_out(screened, self.strategy, None if self.wrapper is None else expected.weight_key)
         if warn and not self.differences and (self.wrapper or self.has_own_code):
             warn_of_updates(screened.accepted, expected, self.wrapper)
@@ -211,9 +214,9 @@ class Host:
     def _attempt(self, decoded: Decoded, trim: int, *, labels: bool) -> _Attempt:
         """Call the app's ``aggregate_train`` once; restore the strategy's attributes if it fails or must be retried.
 
-        Outlying metrics are clipped first, because the app's code may weight by them. Small integers, which may be ids or
-        flags, are exempt. So are all metrics if the strategy's last result was Flower's own aggregate, as it then presumably
-        only logs them. With ``labels`` true, a last resort, nothing is exempt.
+        The app's code may weight updates by a metric, so extreme values are clipped first, assuming ``trim`` attackers. Small
+        integers are spared, as they may be ids or flags. Nothing is clipped if the strategy last returned Flower's own
+        aggregate, as it then presumably only logs metrics. ``labels``, a last resort, removes both exemptions.
         """
         before = [(layer, _attributes(layer)) for layer in layers_of(self.strategy)]
         handed, all_outliers = Handed(decoded), self._outliers(decoded, trim)
@@ -315,7 +318,10 @@ class Host:
         return result
 
     def _twin(self, attributes: Mapping[str, Any], inherited: Inherited) -> Any:
-        """Return a proxy of the app's strategy with these attributes and methods overridden. A non-FedAvg is unchanged."""
+        """Return a proxy of the app's strategy that overrides ``attributes`` and the Flower methods in ``inherited``.
+
+        A strategy that does not derive from FedAvg is returned as it is.
+        """
         *wrappers, core = layers_of(self.strategy)
         if not isinstance(core, self.base):
             return self.strategy
@@ -372,7 +378,7 @@ class Host:
     def _finish(self, handed: Handed, arrays: ArrayRecord, buffers: Mapping[str, Any] | None = None) -> NextModel | None:
         """Post-process the app's model (projection, dtypes, frozen and tied arrays); return None if it is not finite.
 
-        If the app's strategy changed the names or shapes of the arrays, they are left as they are.
+        ``buffers`` replace the arrays of the same names. A model whose array names or shapes changed is returned as it is.
         """
         decoded, tensors = handed.decoded, {name: wire.view_dense(array) for name, array in arrays.items()}
         start, layout = decoded.finish.start, decoded.expected.layout

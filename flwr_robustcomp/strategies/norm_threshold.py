@@ -33,7 +33,7 @@ __all__ = ["NormSource", "NormThreshold", "Weighting"]
 
 
 NormSource = Literal["compressed", "reported"]
-"""What ranks updates in Ghosh et al.: the norm after compression (Algorithm 2), or the reported one if larger (Algorithm 1)."""
+"""Rank updates by compressed norm (Ghosh et al., Algorithm 2), or by max(that, the client's reported norm) (Algorithm 1)."""
 
 
 class NormThreshold(CompressedStrategy):

@@ -31,16 +31,16 @@ class Policy:
         A node is left out of sampling after so many malformed replies in a row; errors and late replies never count. None, or 0
         in TOML, leaves nobody out, so a node counts again as soon as it recovers.
     quarantine_rounds : int
-        For how many rounds it is left out. Each further time without an accepted reply in between doubles it, 16-fold at most.
+        Rounds that a quarantine lasts. This doubles with each repeat, up to 16-fold, until the node sends an accepted reply.
     rejected_spend_trim : bool
         Whether each malformed reply lowers an integer ``trim`` by one.
 
     Notes
     -----
-    If r of b Byzantine nodes send malformed replies, at most b - r accepted replies are Byzantine; ``rejected_spend_trim`` uses
-    this. Error replies never lower the trim, because honest nodes fail too, and a fractional trim is never lowered. If the
-    filters of `RobustCompressed` would have too few replies, malformed replies lower the trim regardless of the setting, so
-    that their senders cannot stall the run.
+    The trim is the number b of Byzantine nodes to expect. If r of them send malformed replies, at most b - r accepted replies
+    are Byzantine, hence ``rejected_spend_trim``. Error replies never lower the trim, because honest nodes fail too, and a
+    fractional trim is never lowered. If the filters of `RobustCompressed` would have too few replies, malformed replies lower
+    the trim regardless of the setting, so that their senders cannot stall the run.
 
     Quarantine is suspended in a round that would otherwise have too few nodes for sampling or for the full trim.
 

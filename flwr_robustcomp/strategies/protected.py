@@ -30,7 +30,7 @@ class Facade(StandsFor):
     def _stand_for(self, host: Host, defence: CompressedStrategy) -> None:
         """Make this object a proxy for the app's strategy (``host.strategy``), with ``defence`` filtering its replies.
 
-        Evaluation replies must then report example counts, unless the app overrides ``aggregate_evaluate`` or takes medians.
+        Evaluation replies then need example counts, unless the app overrides ``aggregate_evaluate`` or uses `median_metrics`.
         """
         function = getattr(host.core, "evaluate_metrics_aggr_fn", None)
         custom_evaluation = any(is_overridden(layer, "aggregate_evaluate") for layer in layers_of(host.strategy))

@@ -97,9 +97,9 @@ def build_strategy(
     field : str
         The key or field that holds the component, for error messages.
     component : Component
-        One of `STRATEGIES`, or the import path of a `CompressedStrategy` or of a subclass of Flower's `FedAvg`, with its own
-        parameters; for Flower's also ``step_size``, which is `Decompressed`'s. ``fed-prox`` needs ``proximal_mu``, and
-        ``q-fed-avg`` needs ``client_learning_rate`` and a training loss from the clients.
+        One of `STRATEGIES`, or the import path of a `CompressedStrategy` or of a subclass of Flower's `FedAvg`, with its
+        parameters. Flower's strategies also take ``step_size``, which goes to `Decompressed`. ``fed-prox`` needs
+        ``proximal_mu``, and ``q-fed-avg`` needs ``client_learning_rate`` and a training loss from the clients.
     packing : Packing
         Must match the clients'.
     on_round, policy, downlink, arrivals

@@ -203,12 +203,12 @@ class RoundReport:
         Which filters assumed fewer attackers than configured, because too few replies came.
     survived : dict of int to float
         The fraction of each accepted update that entered the step, by l1 norm: 0 if dropped, below 1 if clipped or partly
-        trimmed. If filters mix updates, 1 is an equal share (`surviving_shares`), and above 1 is upweighted or scaled up. Empty
-        if the strategy does not report it.
+        trimmed. If filters average updates, 1 means an equal share (`surviving_shares`), and more means upweighted or scaled
+        up. Empty if the strategy does not report it.
     spread : VectorSpread or None
         How far the accepted updates differ from each other; None if no filter used inner products.
     minority_warning : str or None
-        A warning, once per run, that the filters drop nodes but none more often than by chance.
+        A warning, once per run, that the filters seem to drop honest nodes: no node is dropped more often than by chance.
     bytes_sent : int
         Bytes of Array data in all messages of the round, including resent ones.
     bytes_sent_ahead : int
@@ -222,7 +222,7 @@ class RoundReport:
     dropped_metrics : dict of str to int
         For each metric removed as non-finite, the number of accepted replies affected.
     waited : float or None
-        Seconds that the round waited after its last message; None if `Arrivals` has neither a deadline nor a surplus.
+        Seconds that the round waited after its last message; None if `Arrivals` sets no ``deadline`` or ``surplus``.
     late : tuple of int
         The nodes that had not replied when the round stopped waiting.
     stand_ins : tuple of int

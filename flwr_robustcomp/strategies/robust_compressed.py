@@ -119,12 +119,11 @@ class RobustCompressed(CompressedStrategy):
     ----------
     trim : int or float
         Byzantine nodes to expect: a count, or a fraction in [0, 0.5) of the sampled nodes, rounded up. The default stages round
-        down if that would reach a third. With declared sizes, t of m replies stand for t/m of the connected nodes' weight.
+        down if that would reach a third. With roster sizes, t attackers of m mean t/m of all connected nodes' weight.
     roster : mapping or str or Path, optional
-        ``{node: {"name": ..., "examples": ..., "trusted": ...}}``, each field optional; that as a TOML table in a string;
-        or the path of a TOML or CSV file. A node is its id, its public key, ``@account/name`` or ``partition-N``.
-        Updates are weighted by ``examples``; a node without gets the smallest declared size. Trusted nodes are never dropped
-        or clipped.
+        ``{node: {"name": ..., "examples": ..., "trusted": ...}}``, each field optional; the same as a TOML string; or the path
+        of a TOML or CSV file. A node is its id, its public key, ``@account/name`` or ``partition-N``. Updates are weighted by
+        ``examples``; a node with none gets the smallest declared size. Trusted nodes are never dropped or clipped.
     weighting : {"vouched", "equal", "examples"}, optional
         How reported example counts are used, unless the roster declares sizes. "vouched" caps them at the (t + 1)-th largest.
         It is the default with the stage "length-clipping"; otherwise "equal" is. "examples" uses them in full, even beside
@@ -171,13 +170,13 @@ class RobustCompressed(CompressedStrategy):
     reduced only if enough replies came but a filter such as `SignGuard` left too few for the next. With a fractional ``trim``,
     two nodes train with the length screen alone.
 
-    *Screens.* The length screen, and the sketch's norm check (`sketch.misleading`), drop updates before the filters and lower
-    their trim. A sketch that misrepresents the median update is not used in that round.
+    *Screens.* The length screen, and the sketch's norm check (`sketch.misleading`), drop updates before the filters, which then
+    expect that many fewer attackers. A sketch that misrepresents the median update is not used in that round.
 
     *Norm bound.* If fewer than half of the accepted replies are Byzantine, the aggregate's norm is at most ``length_screen``
     times the largest honest norm, with any filters. If the screen drops no honest update, the factor is `norm_bound`. If a
-    filter trusts the root, there is no length screen, the root supplies the uncompressed arrays, and that filter's guarantee
-    applies, with the root counted as honest.
+    filter trusts the server's own update (``root``), there is no length screen, the root supplies the uncompressed arrays, and
+    that filter's guarantee applies, with the root counted as honest.
 
     Examples
     --------

@@ -34,9 +34,9 @@ class Defence:
     name : str
         The strategy's class name.
     aggregate : callable or None
-        Runs the defence stages. If None, the app's strategy gets every accepted update, times ``step_size``.
+        Runs the defence stages. If None, the app's strategy gets all accepted updates, scaled by ``step_size``.
     trim, trims
-        The count or fraction of Byzantine nodes that the strategy expects, and the non-zero ones of its stages.
+        The count or fraction of Byzantine nodes that the strategy expects, and the same for each stage that expects any.
     radius : float or None
         The radius of the l2 ball that the model is projected onto.
     believes_sizes : bool

@@ -239,13 +239,13 @@ class DampedNewton(ServerStep):
     step_size : float
         gamma, 1 for the guarantee.
     smoothness : float
-        M, how fast the Hessian can change: the largest ||a||_2 among examples of logistic regression, near 0 for quadratics.
+        M, how fast the Hessian can change: the largest feature norm in logistic regression, near 0 for quadratics.
 
     Notes
     -----
-    *Guarantee.* Where |D^3 f(w)[u, u, v]| <= M <u, H(w) u> ||v||_2 and p is the Newton direction, the loss falls in every round
-    from any start (Sun and Tran-Dinh 2019, Theorem 2 with nu = 2). It follows from f(w - s p) <= f(w) + <g, p> (-s + (e^(s r) -
-    s r - 1) / r^2), which is least at this s. A plain Newton step can diverge.
+    *Guarantee.* Let the loss f have gradient g and Hessian H, with |D^3 f(w)[u, u, v]| <= M <u, H(w) u> ||v||_2. If p is the
+    Newton direction, f falls in every round from any start (Sun and Tran-Dinh 2019, Theorem 2 with nu = 2). The factor s of p
+    minimises the bound f(w - s p) <= f(w) + <g, p> (-s + (e^(s r) - s r - 1) / r^2). A plain Newton step can diverge.
 
     *Robustness.* A client could stall a backtracking search by reporting false losses. This step uses only the aggregate, which
     a norm filter bounds by the longest honest direction. So it is damped no more than that direction would be.

@@ -179,7 +179,10 @@ class Transport:
         sample: Callable[[Grid], Iterable[Message]],
         need: Need,
     ) -> list[Message]:
-        """Return the messages that ``sample`` builds, with the model compressed; record the model and the sampled nodes."""
+        """Return the messages that ``sample`` builds, with the model compressed; record the model and the sampled nodes.
+
+        The first round raises if the options of the strategy ``sampling`` give fewer nodes than ``need`` requires.
+        """
         asked = self.history.ask(server_round, grid, sampling, sample, need)
         if self.packing.may_be_unbiased:
             mark_rare_sampling(asked, len(list(grid.get_node_ids())), sampling.configrecord_key)
@@ -221,10 +224,10 @@ class Transport:
         return screened
 
     def rebase(self, screened: Screened) -> None:
-        """Rewrite the updates in place as if nodes had received zeros in the arrays that most overwrite (as in SCAFFOLD).
+        """Handle arrays that most clients overwrite instead of training, such as SCAFFOLD's control variates.
 
-        This needs the model that each node received. So once such arrays appear, the server stops substituting
-        earlier updates for late nodes.
+        Each update is rewritten in place as if its node had received zeros in those arrays. That needs the model that the node
+        received, so once such arrays appear, the server stops substituting earlier updates for late nodes.
         """
         if self.receiver.rebase(screened, self.outgoing.model_of) and self._stand_ins is not None:
             self._stand_ins.suspend("the nodes replace some of the model's arrays")
@@ -238,7 +241,7 @@ class Transport:
         return accepted
 
     def _collect(self, replies: Iterable[Message]) -> Iterable[Message]:
-        """Return the replies, resending the model to nodes that ask for it, unless that was done when they were received."""
+        """Return the replies. If they are still a stream, resend the model to any node that asks for it while they are read."""
         return replies if self._listed else self.outgoing.collect(replies)
 
     def close_stream(self) -> dict[int, float]:

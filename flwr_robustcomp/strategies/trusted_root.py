@@ -28,7 +28,7 @@ RootFunction = Callable[[int, ArrayRecord], ArrayRecord | Mapping[str, Any]]
 
 
 _HALVINGS = 4
-"""The most times that a step is halved for raising the (noisy) loss on the server's clean data. It is then applied anyway."""
+"""A step that raises the server's (noisy) loss on clean data is halved at most this many times, and then applied anyway."""
 
 
 @dataclass(frozen=True)

@@ -54,8 +54,9 @@ class Budget:
     def counted(self, trim: int | float) -> int | float:
         """Return how many updates may be Byzantine, given the configured count or fraction ``trim``.
 
-        A fraction stays a fraction unless some nodes sent no update. Then it is applied to all nodes, as all attackers may have
-        replied. Late nodes always count; other missing nodes raise the result only while it stays below half of the updates.
+        If every node sent an update, a fraction is returned as a fraction. Otherwise it becomes a count out of all nodes, since
+        every attacker may have replied. Late nodes count in full. Nodes that are absent for other reasons raise the count only
+        while it stays below half of the updates.
         """
         trim = self._rounded(trim)
         if not self.missing and not self.absent:

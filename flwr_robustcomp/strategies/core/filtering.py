@@ -65,7 +65,7 @@ def stopped_by_length(norms: dict[int, float], trim: int, factor: float | None, 
 
 
 def longest_left(norms: Mapping[int, float], stopped: Collection[int]) -> float | None:
-    """Return the largest norm among the kept nodes, given the ids of the dropped ones, ``stopped``; None if that is empty.
+    """Return the largest norm among the nodes that were not dropped (``stopped``); None if none or all were dropped.
 
     Examples
     --------
@@ -145,13 +145,14 @@ class WeightedUpdates:
 def run_filters(filters: Sequence[Filter], vectors: Vectors, budget: Budget, asked: int) -> tuple[Walk, str | None]:
     """Apply the filters in order; return their result, and a description of any that ran with a reduced trim, or None.
 
-    A filter's trim is the count or fraction of attackers that it expects. With too few updates it is reduced, first by the
-    number of malformed replies. A fraction is reduced further as long as some filter keeps a non-zero trim (its full trim, if
-    nodes are late). A count is reduced further only if enough updates came and an earlier filter left too few; otherwise an
-    attacker could stall the run through that filter. A round of at most three nodes has no reply to spare, and continues
-    undefended.
+    A filter's trim is the count or fraction of attackers that it expects. With too few updates, malformed replies are deducted
+    from it first. If that is not enough:
 
-    ``asked`` counts the sampled nodes that did not abstain. Raises `ConfigurationError` if the filters need more updates.
+    - A fraction is lowered, provided that some filter keeps a non-zero trim. If nodes are late, one must keep its full trim.
+    - A count is lowered only if enough updates came but an earlier filter left too few, which an attacker could provoke.
+
+    Otherwise `ConfigurationError` is raised. With fractions, a round may instead continue undefended if ``asked``, the number
+    of sampled nodes that did not abstain, is at most three.
     """
     full, charged = ([replace(stage, trim=budget.left(stage.trim, scarce=s)) for stage in filters] for s in (False, True))
     wanted = full if full == charged or _are_enough(len(vectors), full) else charged
@@ -173,7 +174,7 @@ def _are_enough(m: int, filters: Sequence[Filter]) -> bool:
 
 
 def distances(vectors: Vectors, survived: Matrix) -> Matrix | None:
-    """Return each update's distance from the kept updates' mean, relative to the median distance; None if not computable."""
+    """Return each update's distance from the mean of those that ``survived``, over the median distance; None if undefined."""
     if not vectors.has_gram or not survived.any():
         return None
     apart = np.sqrt(np.maximum(np.diag(centred(vectors.gram, survived / np.count_nonzero(survived))), 0.0))

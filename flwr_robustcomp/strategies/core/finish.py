@@ -102,9 +102,10 @@ class Finish:
     def _in_range(self, name: str, number: int | None, after: Tensor, trim: int, *, strict: bool) -> Tensor:
         """Keep a non-negative array, such as a variance, from turning negative through rounding, an optimiser or an attack.
 
-        This applies if all but ``trim`` of the nodes that changed the array sent it exactly and kept it non-negative. An entry
-        that fell to zero or below becomes the smaller of its old value and those nodes' median, so the step never grows. With
-        ``strict``, zeros are kept, because a strategy that aggregates the replies itself may prune.
+        Of the nodes that changed the array, all but ``trim`` must have sent it losslessly and non-negative. An entry of
+        ``after`` that fell to zero or below then becomes the smaller of its old value and those nodes' median, so the step
+        never grows. ``strict`` leaves zeros alone, as the app's strategy may prune. ``number`` is the array's index among the
+        compressed arrays, or None.
         """
         if not is_non_negative(before := as_numpy(self.start[name]).ravel()):
             return after

@@ -49,8 +49,9 @@ class Agreement(BaseModel, frozen=True):
     def after(self, round_: int, nodes: Sequence[int], vectors: Vectors, trim: int, dimension: int) -> Self:
         """Return a copy in which each node's moving average includes this round's cosine with the majority's updates.
 
-        The majority is all but ``trim`` of the updates. If a node used to agree and suddenly opposes, its average is reset, so
-        that its past cannot mask the attack. All averages restart unless ``round_`` is later than the last one seen.
+        The majority excludes the ``trim`` updates least aligned with the rest. If a node used to agree and suddenly opposes, by
+        more than chance allows in the model's ``dimension``, its average is reset, so that its past cannot mask the attack. All
+        averages restart unless ``round_`` is later than the last one seen.
         """
         past = self.nodes if round_ > self.last_round else {}
         faded = {node: (mean, _KEEP * weight, agreed) for node, (mean, weight, agreed) in past.items() if weight > _NEGLIGIBLE}
@@ -68,9 +69,9 @@ class Agreement(BaseModel, frozen=True):
     def of(self, nodes: Sequence[int]) -> Matrix:
         """Return each node's average cosine with the majority's updates, shape (m,), corrected in favour of honest nodes.
 
-        When updates cancel, all honest nodes score below zero, and long updates most. So if the median is negative, all scores
-        are raised by twice its magnitude. A score that is still negative is then shrunk if the node's average was ever
-        positive.
+        Near the optimum honest updates sum to about zero, so their cosines are negative, most of all for long updates. If the
+        median score is negative, all scores are therefore raised by twice its magnitude. A score that is still negative is then
+        shrunk if the node's average was ever positive.
         """
         means, _, agreed = np.array([self.nodes[node] for node in nodes]).T
         means -= 2 * min(0.0, float(np.median(means)))

@@ -35,8 +35,8 @@ class ArrayClipping(Stage):
     honest spread: it is (that norm / the median norm)^2, limited to the range ``margins``. If at most t updates are non-zero,
     the previous round's radii are reused.
 
-    A small model uses ``small_model_margin``. It is often linear, with coefficients of raw features that an intercept must
-    cancel, and clipping either one breaks that balance.
+    For a small model (`is_small_model`) the multiple is the much looser ``small_model_margin``. Such a model is often linear,
+    with an intercept that offsets the weights of unscaled features; clipping only one of the two breaks that balance.
     """
 
     margins: tuple[float, float] = (1.1, 2.0)
@@ -109,7 +109,7 @@ class Excess(Stage):
     name: ClassVar[str] = "excess"
 
     def __call__(self, survivors: Survivors, state: Any) -> tuple[Survivors, Any]:
-        """Drop the updates that lose far more to clipping than the others do. If none does, their sum stays cached."""
+        """Drop the updates that lose far more to clipping than the others. If none is dropped, the cached sum stays valid."""
         kept, trim = np.flatnonzero(survivors.weights), survivors.attackers(self.trim)
         if (left := trim - (len(survivors.round_) - kept.size)) <= 0 or not survivors.is_clipped:
             return survivors, state
@@ -129,10 +129,10 @@ def _is_small(survivors: Survivors) -> bool:
 
 
 def _widening(cosines: Matrix, trim: int) -> float:
-    """Return how much to widen the clipping range for heterogeneity: 0 for IID nodes, 3 or more for very non-IID ones.
+    """Return w such that the clipping range widens by the factor 1 + w: 0 for IID nodes, 3 or more for very non-IID ones.
 
-    It grows with the spread of the pairwise cosines (0.3 for non-IID against 0.01 for IID), and with the cancellation of the
-    updates, which occurs when nodes hold disjoint classes.
+    It grows with the spread of the pairwise cosines (0.3 for non-IID, 0.01 for IID). It also grows as the updates cancel, as
+    they do when nodes hold disjoint classes; the ``trim`` least aligned ones are ignored for that.
     """
     pairs = cosines[np.triu_indices(len(cosines), 1)]
     deviation = 1.48 * float(np.median(abs(pairs - np.median(pairs))))  # as a standard deviation
@@ -141,9 +141,10 @@ def _widening(cosines: Matrix, trim: int) -> float:
 
 
 def _unmasked(survivors: Survivors) -> Matrix:
-    """Return each update's per-array norms, shape (m, arrays), including `MaskedDrive`'s quantisation noise in all-zero rows.
+    """Return the per-array norms, shape (m, arrays), that `MaskedDrive` updates have if decoded without their row masks.
 
-    The norms include the scaling by the filters and by norm clipping. They are zero for other compressors.
+    These include the quantisation noise in untouched rows, and the scaling by the filters and by norm clipping. Updates from
+    any other compressor give zeros.
     """
     round_ = survivors.round_
     by_span = [

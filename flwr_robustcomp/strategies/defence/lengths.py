@@ -67,17 +67,17 @@ class LengthScreen(Stage):
 class LengthClipping(Stage):
     """Clip updates to ``margin`` times the (t + 1)-th largest norm, and limit the joint influence of t expected attackers.
 
-    An update's influence, or pull, is its weight times its norm. The largest pulls are `capped`, and the others are scaled up
-    to preserve their sum. Later stages see each update clipped to the median norm, so they judge a large node by its direction.
+    An update's influence is its weight times its norm. The t largest are `capped` at 45 % of the total; the rest are scaled up
+    to preserve it. Later stages see each update clipped to the median norm, so they judge a large node by its direction.
 
     Nodes may follow different learning-rate schedules. So an update within an earlier round's radius is not clipped; this
     allowance decays by ``fading`` per round. If at most t updates are non-zero, the previous radius is reused.
 
     The stage adapts to the lowest recent coherence, ||sum x_i||^2 / sum ||x_i||^2, which is 1 for orthogonal updates. Near the
-    optimum the updates cancel, the model settles where the pulls balance, and attackers are hard to tell from honest nodes. So
-    as coherence falls through the range ``cancelling``, reported sizes give way to equal weights, and clipped updates lose the
-    margin. Above that range the updates agree, and the step is scaled up to restore what the largest nodes lost. The range
-    extends beyond 1, because updates also agree slightly when they only undo an attacker's overshoot.
+    optimum the updates cancel, the model settles where the influences balance, and attackers are hard to tell from honest
+    nodes. So as coherence falls through the range ``cancelling``, reported sizes give way to equal weights, and clipped updates
+    shrink further, by up to the factor ``margin``. Above that range the updates agree, and the step is scaled up to restore
+    what the largest nodes lost. The range extends beyond 1, as updates that only undo an attacker's overshoot agree slightly.
     """
 
     margin: float = 1.5

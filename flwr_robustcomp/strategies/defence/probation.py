@@ -28,8 +28,9 @@ class Probation(Agreement, frozen=True):
     average is therefore reset if it opposes the majority strongly within `_RECENT` rounds of agreeing with it.
 
     Once attackers are dropped, the honest updates soon cancel, and all scores fade into compression noise. Readmitted attackers
-    would quickly undo many rounds. So a node that opposed in two rounds keeps its lowest score, which decays slowly, until its
-    average is equally far above zero. Reaching the median is not enough: among cancelling updates, an outsider scores best.
+    would quickly undo much training. So a node that opposed the majority in two rounds keeps its lowest score -s, which decays
+    slowly, until its average reaches +s. Beating the median is not enough: when honest updates cancel, they score below zero,
+    and an unrelated update scores best.
 
     Attributes
     ----------

@@ -24,9 +24,9 @@ class Sizes(Stage):
     """Weight the updates by example counts: those that the operator declares in the ``roster``, or else those reported.
 
     Let t be the expected number of attackers. With the ``weighting`` "vouched", a reported count is limited to the (t + 1)-th
-    largest, which is at most an honest count, and the joint weight of any t nodes is `capped`. With "examples" it is used in
-    full, but above that limit it may grow only by the factor ``growth`` per reply. In both modes t counts nodes, so a large
-    count gives no protection from the filters. A trusted node's count is never limited.
+    largest, which is at most an honest count, and any t nodes' joint weight is `capped` at 45 %. With "examples" it is used in
+    full, but above that limit it may grow only by the factor ``growth`` per reply. In both modes the filters may drop any t
+    nodes, however large their counts. A trusted node's count is never limited.
 
     With declared sizes, t attackers among m updates mean t/m of the weight of all ``connected`` nodes, not of the round's.
     Under sampling, or while a large node is late, one Byzantine node can hold most of a round's weight.

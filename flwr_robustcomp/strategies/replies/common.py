@@ -286,7 +286,7 @@ def size_of(message: Message, limits: Limits) -> Size:
 
 
 def check_size(size: Size, limits: Limits) -> None:
-    """Raise `Rejected` if a reply has too many records or bytes, or joins its arrays into one without being invited to."""
+    """Raise `Rejected` if a reply has too many records or bytes, or a bundle (arrays merged into one) that is not allowed."""
     if size.records > _MAX_RECORDS:
         raise Rejected(Reason.RECORDS, f"a reply holds at most {_MAX_RECORDS} records, got {size.records}")
     if not size.within(limits):

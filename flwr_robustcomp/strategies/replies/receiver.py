@@ -182,8 +182,8 @@ class UpdateReceiver:
         """Handle arrays that most clients overwrite, such as SCAFFOLD's control variates; return whether there are any.
 
         Each update is rewritten in place as if its node had received zeros in those arrays; ``model_of`` gives the model that
-        it did receive. Otherwise clipping and the downlink's compression error would mix the old values into the result. Such
-        arrays mirror the weights' shapes, so nothing is done unless one of the model's largest arrays is overwritten.
+        it did receive. Otherwise clipping and the downlink's compression error would mix the old values into the result.
+        Control variates are as large as the weights, so nothing is done unless one of the largest arrays is overwritten.
         """
         expected, updates, layout = self.expected, screened.accepted, self.expected.layout
         if expected.personal or self.packing.granularity != "model" or self.norm_order is not None:

@@ -39,8 +39,8 @@ class ByzEF21(NodeVectors):
 
     Notes
     -----
-    As updates converge, the differences vanish, and so does the compression error. Filters then see only the true
-    heterogeneity, however few bits nodes send. Any contraction factor delta > 0 works (`theory.ByzEF21BC`). With
+    C is the compressor. As the updates x_i converge, x_i - g_i vanishes, and so does the compression error. Filters then see
+    only the true heterogeneity, however few bits nodes send. Any contraction factor delta > 0 works (`theory.ByzEF21BC`). With
     ``ClientMomentum(beta, double=True)`` on the nodes this is Byz-DM21, designed for small batches.
 
     *Unbiased compressors* need not contract: a node then corrects only a fraction of the error in g_i per round (`mended`).
@@ -50,9 +50,9 @@ class ByzEF21(NodeVectors):
     without this support sends its whole update. So do clients that clip for differential privacy, whose bound does not cover a
     difference.
 
-    *Synchronisation.* Messages identify an estimate by its digest (`Estimate`). A reply is added to the server's estimate if
-    the digests match, replaces it if the node lacks it, and is ignored otherwise. So lost, late or rejected replies and
-    restarts on either side are safe. A false digest corrupts only its sender's estimate.
+    *Synchronisation.* Messages carry a digest of the estimate (`Estimate`). If the digests match, the server adds the reply to
+    its g_i. A node that lacks that g_i starts from zero, and its reply replaces g_i. Any other reply is ignored. So lost, late
+    or rejected replies and restarts on either side are safe. A false digest corrupts only its sender's estimate.
 
     *Cost.* The server keeps m d numbers in working precision, in memory and in checkpoints, for m = the round's nodes +
     ``most_absent``. A round briefly needs up to twice that. Beyond ``memory_limit`` they move to temporary files. Nodes keep

@@ -29,7 +29,7 @@ HESSIAN = "hessian"
 
 
 class FedNL(ByzEF21):
-    """Federated Newton method: Byz-EF21 on gradients and Hessians, then w_{t+1} = w_t - gamma [H + l I]^-1 g.
+    """Federated Newton method: Byz-EF21 estimates the gradient g and Hessian H; the step is gamma [H + l I]^-1 g.
 
     Parameters
     ----------
@@ -44,7 +44,7 @@ class FedNL(ByzEF21):
     Raises
     ------
     ConfigurationError
-        For a value out of range, or one of the three options.
+        For a value out of range, or if ``step``, ``root`` or ``memory`` is given.
 
     Notes
     -----

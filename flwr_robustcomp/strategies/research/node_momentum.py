@@ -25,7 +25,7 @@ class NodeMomentum(NodeVectors):
     beta : float
         In [0, 1). With 0 a momentum is the node's last update; without ``most_absent`` that is `RobustCompressed`.
     most_absent : int
-        How many absent nodes vote with their last momentum.
+        How many absent nodes still add their last momentum.
     **options
         Those of `RobustCompressed`, which does the rest.
 
@@ -41,13 +41,13 @@ class NodeMomentum(NodeVectors):
     about 1/256 / (1 - beta): 4 % with ``beta=0.9``, and too much with 0.99.
 
     *Absent nodes.* By default a node that missed the last round restarts from zero, so memory is bounded by one round's nodes.
-    But a small sample can be largely Byzantine by chance (`theory.sampling_failure`). With ``most_absent``, absent nodes still
-    vote, and a fractional ``trim`` applies to all voters. That is delayed momentum aggregation (Otsuka, Takezawa and Yamada
-    2026); its step size scales with the participation rate (`theory.DeMoA`). It is off by default, because stale votes can cost
-    accuracy. If you turn it on:
+    But a small sample can be largely Byzantine by chance (`theory.sampling_failure`). With ``most_absent``, the last momenta of
+    absent nodes are aggregated too, and a fractional ``trim`` applies to all momenta. That is delayed momentum aggregation
+    (Otsuka, Takezawa and Yamada 2026); its step size scales with the participation rate (`theory.DeMoA`). It is off by default,
+    because stale momenta can cost accuracy. If you turn it on:
 
     - Use a small ``beta``, or 0: a momentum averages about 1 / (1 - beta) of its node's rare participations.
-    - Votes have no age limit. The oldest is dropped only when more than ``most_absent`` nodes are absent.
+    - Momenta have no age limit. The oldest is dropped only when more than ``most_absent`` nodes are absent.
 
     Examples
     --------

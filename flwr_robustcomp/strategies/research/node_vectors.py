@@ -95,7 +95,7 @@ class NodeVectors(RobustCompressed):
     Notes
     -----
     During a round the server holds the old and the new dense vectors; the first round logs their size and location
-    (`VectorMemory`). Filters multiply a few at a time. Checkpoints are built in memory.
+    (`VectorMemory`). The Gram matrix for the filters is computed a few vectors at a time. Checkpoints are built in memory.
     """
 
     sees_dense: ClassVar[bool] = True
