@@ -137,7 +137,8 @@ def serve(
     checkpoint_every : int
         Rounds between checkpoints. The last round is always saved.
     run : str, optional
-        The scenario's original hash, which identifies its checkpoint. Needed if `as_checkpointed` restored older defaults.
+        The id of the run in the checkpoint; by default the scenario's hash. If `as_checkpointed` changed the scenario, pass the
+        hash from before that change.
 
     Returns
     -------

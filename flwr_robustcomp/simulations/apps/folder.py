@@ -191,7 +191,7 @@ def remove_workspaces() -> None:
 def _mirror(origin: Path, root: Path) -> Path:
     """Recreate the absolute path ``origin`` under ``root``, and return the new, empty folder.
 
-    Each recreated parent folder gets symlinks to the real one's other entries, so that a path such as ``../data`` works.
+    The siblings of ``origin`` and of its ancestors are symlinked into the new tree, so that a path such as ``../data`` works.
     """
     real, mirrored = Path(origin.anchor), root
     for part in origin.parts[1:]:

@@ -59,7 +59,7 @@ def better_of(key: str) -> str | None:
 
 
 def mean_metrics(replies: Sequence[Mapping[str, Any]], weight_key: str) -> dict[str, float]:
-    """Average the replies' metrics, weighted by ``weight_key``. Keep only names that imply if higher or lower is better."""
+    """Average the replies' metrics, weighted by ``weight_key``. Skip a metric unless its name shows which way is better."""
     means = {}
     for name in filter(better_of, sorted({name for metrics in replies for name in metrics})):
         pairs = [

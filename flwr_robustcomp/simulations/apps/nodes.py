@@ -24,8 +24,8 @@ __all__ = ["Call", "MeteredApp", "MissingNodeConfig", "by_kind", "usage"]
 class Call:
     """Measurements of one message to a node and its reply.
 
-    ``down``, ``up`` and ``state`` are the bytes of array data in the message, the reply and the node's state. ``objects``
-    counts the network requests that transfer the arrays both ways. Times are in seconds; ``cpu`` includes app and mods.
+    ``down`` and ``up`` are the array bytes in the message and in the reply, and ``state`` those in the node's state. Flower
+    needs ``objects`` network requests to transfer message and reply. Times are in seconds; ``cpu`` includes app and mods.
     """
 
     kind: str
@@ -108,11 +108,10 @@ def by_kind(calls: Sequence[Call]) -> dict[str, list[Call]]:
 
 
 def usage(calls: Sequence[Call], server_cpu: float) -> RoundRecord:
-    """Return a round's traffic and CPU time as fields of its record.
+    """Return a round's traffic and CPU time as fields of its record, from the measurements of its messages (``calls``).
 
-    ``bytes`` (up) and ``bytes_sent`` (down) are totals over all nodes. Other sizes and the ClientApp's CPU time assume that
-    nodes work in parallel: each is the maximum over nodes in training, plus that in evaluation. The CPU time of the client mods
-    uses means instead of maxima.
+    ``bytes`` (up) and ``bytes_sent`` (down) are totals over all nodes. Nodes work in parallel, so link traffic, state size and
+    ClientApp time are maxima over the nodes; the client mods' time is a mean. Each is summed over training and evaluation.
     """
     phases = by_kind(calls).values()
     return {

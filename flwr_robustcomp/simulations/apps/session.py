@@ -153,7 +153,10 @@ class Session:
         return [frame for frame in frames if Path(frame.filename).is_relative_to(self.workspace.folder)]
 
     def failure(self, error: BaseException, where: str = "") -> AppError:
-        """Return an `AppError` that describes an exception in one line, with its innermost location in the app's code."""
+        """Return an `AppError` that describes an exception in one line, with its innermost location in the app's code.
+
+        ``where`` is a phrase to include, such as " on every node in round 3".
+        """
         folder = self.workspace.folder
         if frames := self.frames_of(error):
             where += f" at {Path(frames[-1].filename).relative_to(folder)}:{frames[-1].lineno}"

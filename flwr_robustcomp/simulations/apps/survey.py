@@ -71,9 +71,10 @@ class Survey:
 
 
 def resolve(base: Mapping[str, Any], suite_file: Path | None = None) -> dict[str, Any]:
-    """Return the scenario fields ``base``. If they name a Flower app, add its source hash, rounds, metric and model size.
+    """Return a copy of the scenario settings ``base``, completed with facts about the Flower app that they name, if any.
 
-    To learn these, it runs the app's first round. The app's path is relative to the folder of ``suite_file``.
+    This runs the app's first round, and adds its source hash, number of rounds, main metric and model size. The app's path is
+    relative to the folder of ``suite_file``.
     """
     if "app" not in base:
         return dict(base)

@@ -109,7 +109,7 @@ def _finding(name: str, suite: Suite, cells: Sequence[SuiteCell], curves: Curves
 
 
 def _panels(cells: Sequence[SuiteCell], curves: Curves) -> list[Panel]:
-    """Return one panel of curves for each pair of Byzantine count and attack."""
+    """Return a subplot per pair of Byzantine count and attack. ``cells`` are the runs, and ``curves`` their round records."""
     panels: dict[tuple[int, str], list[Line]] = {}
     compressors = {cell.group.compressor for cell in cells if cell.group.strategy == cells[0].group.strategy}
     for group, runs in curves_of(cells, curves).items():

@@ -27,7 +27,7 @@ _SECONDS, _REPETITIONS = 0.15, 9
 
 @dataclass(frozen=True)
 class Measured:
-    """The benchmark results of one compressor. Sizes and times refer to the Gaussian vector.
+    """The benchmark results of one compressor. Sizes and times are measured on a standard normal vector.
 
     Attributes
     ----------

@@ -54,7 +54,7 @@ def draw(
     first_round : int
         The round of the first value.
     styles : mapping of str to (int, int), optional
-        Each label's indices of colour (and marker) and of line style; by default in order of appearance.
+        Maps a line's label to (index of colour and marker, index of dash pattern); by default in order of appearance.
     """
     try:
         from matplotlib.figure import Figure  # noqa: PLC0415 (an extra)

@@ -23,10 +23,10 @@ class Row:
     Attributes
     ----------
     final, spread : float
-        The mean and the range of the metric after the last round; infinite if a run diverged.
+        The final metric's mean over seeds, and its maximum minus minimum; infinite if a run diverged.
     found : float or None
-        The mean fraction of the Byzantine nodes trimmed per round in the run's second half, ignoring rounds that trimmed
-        no node. None without attackers or trimming, and under client sampling.
+        Recall: the fraction of the Byzantine nodes that were filtered out. It is averaged over the rounds in the run's second
+        half that filtered out any node. None if there are no such rounds or no attackers, or clients are sampled.
     bytes_per_update : float
         The mean size of the array data in a client's reply.
     megabytes : float or None
@@ -46,7 +46,10 @@ class Row:
 
 
 def curves_of(cells: Sequence[SuiteCell], curves: Curves) -> dict[Group, list[list[float]]]:
-    """Return each seed's metric by round, per combination of attack, compressor and strategy. Missing values become inf."""
+    """Return the metric as ``[seed][round]`` for each combination of attack, compressor and strategy.
+
+    ``cells`` are the runs, and ``curves`` their round records. Missing values become inf.
+    """
     result: dict[Group, list[list[float]]] = {}
     for cell in cells:
         metric = metric_of(cell.scenario)
@@ -123,7 +126,7 @@ def or_infinite(value: float | None) -> float:
 
 
 def _found(cell: SuiteCell, record: RoundRecord) -> float | None:
-    """Return the fraction of the Byzantine nodes whose updates were filtered out in a round.
+    """Return the fraction of the Byzantine nodes whose updates were filtered out in one round of the run ``cell``.
 
     None in the run's first half, under client sampling, without attackers, and if no update was filtered out.
     """

@@ -2,8 +2,8 @@
 
 A small problem's gradient takes microseconds, and passing a message through a ClientApp takes ten times as long. A network's
 gradients are also cheaper in batches. For nodes in one process that received the same model, `train_batch` compresses all
-updates as the rows of one matrix. The replies equal the unbatched ones byte for byte, or up to rounding if the problem stacks
-its gradients.
+updates as the rows of one matrix. The replies equal the unbatched ones byte for byte, or up to rounding if the nodes' gradients
+are also computed in one call.
 """
 
 from __future__ import annotations
@@ -62,11 +62,14 @@ class BatchClientApp(ClientApp):
 
 
 def train_batch(messages: Sequence[Message], contexts: Sequence[Context]) -> list[Message] | None:
-    """Return the training replies of many nodes, or None if the messages must be handled one by one.
+    """Return the training replies of many nodes, computed in one batch; None if the messages must be handled one by one.
 
-    Batching does not support evaluation, replies of weights, attacks after compression, uncompressed buffers, non-finite
-    updates, a compressed model that a node cannot decode, EF21 estimates on the server, or a second training or run on the same
-    nodes. Nor does it support the compressor `Arraywise`, where each node chooses which arrays to send exactly.
+    Batching does not support:
+
+    - evaluation, replies of weights, attacks after compression, or EF21 estimates on the server;
+    - uncompressed buffers, non-finite updates, or a compressed global model that a node cannot decode;
+    - nodes that hold state from an earlier run, or a run that has restarted training with another model;
+    - the compressor `Arraywise`, where each node chooses which arrays to send exactly.
     """
     setup = setup_of(contexts[0].run_config)
     mods = _mods(setup)
@@ -108,10 +111,10 @@ _States = dict[str, ArrayRecord | ConfigRecord]
 
 
 def _received(content: RecordDict, contexts: Sequence[Context]) -> list[Received | None] | None:
-    """Decode the compressed global model in ``content`` for each node; every entry is None if the model is not compressed.
+    """Decode the compressed global model in ``content``, and return a list with each node's result.
 
-    Return None instead of a list if a node cannot decode it, or the nodes end up with different models. Decoding starts from a
-    node's copy of the previous model, so nodes that hold the same copy are decoded only once.
+    An uncompressed model gives a list of Nones. A bare None rules out batching: a node cannot decode the model, or the nodes
+    end up with different models. Nodes that hold the same copy of the previous model share one decoding.
     """
     if not has_downlink(content):
         return [None] * len(contexts)

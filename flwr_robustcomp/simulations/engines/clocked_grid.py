@@ -17,8 +17,8 @@ __all__ = ["ClockedGrid"]
 class ClockedGrid(PassingGrid):
     """Wrap a Grid to delay replies on a virtual clock, so that timing does not depend on the machine or the engine.
 
-    Each reply is computed at once and withheld until it is due. ``seconds`` maps a partition id and the bytes of a message plus
-    its reply to the delay. The clock advances only while the server waits.
+    Each reply is computed at once and withheld until it is due. Its delay is ``seconds(partition_id, size)``, where the size is
+    the bytes of message and reply together. The clock advances only while the server waits.
     """
 
     whole_rounds = False  # regardless of the wrapped Grid

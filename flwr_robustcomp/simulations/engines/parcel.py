@@ -17,7 +17,10 @@ _APART_BYTES = 65536
 """Arrays of at least this many bytes are sent outside the pickle. Only messages with such Arrays use Ray's object store."""
 
 Parcel = tuple[bytes, list[int], list[npt.NDArray[np.uint8]]]
-"""A value serialised for Ray: (pickle without its large Arrays, each such Array's buffer index, the distinct buffers)."""
+"""A value serialised for Ray, as (pickle, indices, buffers).
+
+The pickle omits the bytes of large Arrays. Those of the i-th are in ``buffers[indices[i]]``, so shared bytes are sent once.
+"""
 
 
 def seal(value: Any) -> Parcel:

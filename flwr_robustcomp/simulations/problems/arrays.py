@@ -26,9 +26,9 @@ def images_from_arrays(
     Parameters
     ----------
     x_train, x_test : numpy.ndarray
-        Shape (n, height, width), optionally with a channel axis first or last, or flat rows. Rows of square length become grey
-        images. Bytes are divided by 255. Floats within [0, 1] or with negative values count as normalised. Anything else is
-        divided by the largest training magnitude.
+        Shape (n, height, width), optionally with a channel axis first or last, or (n, features). A row of k^2 features becomes
+        a grey k x k image. uint8 is divided by 255. Floats that lie in [0, 1] or include negative values are not rescaled.
+        Anything else is divided by the largest absolute value in ``x_train``.
     y_train, y_test : numpy.ndarray
         Whole numbers, strings or one-hot rows. Classes are numbered from 0 in sorted order.
     data_format : {"channels_first", "channels_last"}, optional

@@ -144,10 +144,10 @@ class RootedProblem(Protocol):
 
 
 def root_sample(seed: int, samples: int, examples: int) -> Tensor:
-    """Draw ``samples`` distinct indices below ``examples``, int64: the training examples that form the server's clean data.
+    """Draw the server's clean data set from a training set of size ``examples``; return ``samples`` distinct int64 indices.
 
-    The server gets a copy with the true labels, and the nodes keep theirs. Cao et al. 2021, section V-A, also draw from the
-    training data. Raises `ConfigurationError` if ``samples`` exceeds ``examples``.
+    The examples are copied with their true labels, not taken away from the nodes. Cao et al. 2021, section V-A, also draw from
+    the training data. Raises `ConfigurationError` if ``samples`` exceeds ``examples``.
     """
     require(samples <= examples, "root_samples", samples, f"at most {examples}, the number of training examples")
     return torch.from_numpy(generator(seed, "root sample").permutation(examples)[:samples].copy())

@@ -73,7 +73,7 @@ class Classification:
     Notes
     -----
     Metrics: ``accuracy`` on the test images and ``loss``, the mean cross-entropy on the training images with their true
-    labels. Buffers that are compressed are sent as differences, like weights; batch statistics are sent as values.
+    labels. Nodes send batch-norm statistics as they are. For a buffer that gets compressed, they send its change instead.
     """
 
     metric = "accuracy"
@@ -175,7 +175,8 @@ class Classification:
     def gradient(self, partition: int, model: dict[str, Tensor], relabel: Relabel) -> dict[str, Tensor]:
         """Return the gradient of the node's mean cross-entropy by array name. ``relabel`` may poison the labels.
 
-        For buffers, which have no gradient, the entry is old minus new value if sent compressed, and otherwise the new value.
+        Buffers have no gradient. A buffer's entry is its value after the forward pass or, if the buffer is to be compressed,
+        its old value minus that value.
         """
         with seeded_torch(self._seed, "gradient", partition=partition):
             return self._gradient(model, *self._own(partition, relabel))
@@ -312,7 +313,7 @@ def _shares(labels: Tensor, nodes: int, seed: int, spec: PartitionSpec, samples:
 def _sites(
     data: str, path: str | None, seed: int, label: str | None, site: str | None, features: Sequence[str]
 ) -> Sites | None:
-    """Load the CSV data at ``path``, split by site (data owner), if ``data`` is "csv"; return None for image data sets."""
+    """Load CSV data by site (data owner); None unless ``data`` is "csv". ``label``, ``site`` and ``features`` name columns."""
     require_one_of(sorted([*SOURCES, "csv"]), "problem.data", data)
     if data != "csv":
         for field, value in (("label", label), ("site", site), ("features", features)):

@@ -19,7 +19,9 @@ __all__ = ["IllConditioned"]
 
 
 class IllConditioned(SecondOrder):
-    """Ill-conditioned least squares in float64: node i minimises (1/2n) ||A_i (w - w*)||^2, with n rows from N(0, S).
+    """Least squares in float64 with an ill-conditioned feature covariance S.
+
+    Node i minimises (1/2n) ||A_i (w - w*)||^2, where w* is the true solution, and the n rows of A_i are drawn from N(0, S).
 
     Parameters
     ----------
@@ -34,8 +36,8 @@ class IllConditioned(SecondOrder):
 
     Notes
     -----
-    The metric is ``gradient_norm`` = ||S (w_t - w*)||_2, for the expected loss; w_0 = 0. A node with fewer rows than columns
-    has a singular Hessian, and needs ``damping`` to take the minimum-norm step.
+    Training starts at w = 0. The metric is ``gradient_norm`` = ||S (w - w*)||_2, the gradient norm of the expected loss. A node
+    with fewer rows than columns has a singular Hessian, and needs ``damping`` to take the minimum-norm step.
     """
 
     metric = "gradient_norm"

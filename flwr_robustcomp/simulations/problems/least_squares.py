@@ -27,7 +27,8 @@ class LeastSquares(FullBatch):
 
     Notes
     -----
-    The metric is ``error`` = ||w_t - w*||_2; w_0 = 0. The server's clean data are separate rows, drawn like a node's.
+    The targets are b_i = A_i w* for a true solution w*. Training starts at w = 0, and the metric is ``error`` = ||w - w*||_2.
+    The server's clean data are separate rows, drawn like a node's.
     """
 
     metric = "error"

@@ -31,10 +31,10 @@ class PhaseRetrieval(SecondOrder):
 
     Notes
     -----
-    The metric is ``error``, the distance from w_t to the nearer of the two solutions w* and -w*.
+    The metric is ``error``, the distance from the model w to the nearer of the two true solutions, w* and -w*.
 
-    At w_0 = 0 every gradient is zero and every Hessian is negative, so gradient and Newton steps never leave it. Near w*, the
-    Hessian of the expected loss has a Lipschitz constant of up to 18, which is the default ``smoothness`` for "cubic".
+    Training starts at w = 0, a local maximum with zero gradient, where gradient descent and Newton's method are stuck. Near w*,
+    the Hessian of the expected loss has a Lipschitz constant of up to 18, which is the default ``smoothness`` for "cubic".
     """
 
     metric = "error"

@@ -39,9 +39,9 @@ class SecondOrder(ABC):
 
     Notes
     -----
-    Replies of weights need no special strategy: `CompressionMod` compresses x = w_t - w_local, which is the step direction.
-    With `NormThreshold`, "newton" is COMRADE (Ghosh, Maity and Mazumdar 2020), and "cubic" is the method of Ghosh, Maity,
-    Mazumdar and Ramchandran (2021). The strategy's ``step_size`` is then 1.
+    Newton and cubic replies need no special strategy: `CompressionMod` compresses global minus local weights, which is the step
+    direction. With `NormThreshold`, "newton" is COMRADE (Ghosh, Maity and Mazumdar 2020), and "cubic" is the method of Ghosh,
+    Maity, Mazumdar and Ramchandran (2021). The strategy's ``step_size`` is then 1.
     """
 
     labelled = False

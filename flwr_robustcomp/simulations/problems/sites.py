@@ -142,7 +142,10 @@ def _read(file: Path, modified: int, label: str) -> Table:
 
 
 def _header_is_data(table: Table, label: str) -> bool:
-    """Guess if a CSV file has no header: the first row's label, or at least half of its values, recur in the same column."""
+    """Guess whether a CSV file's first row is data rather than a header.
+
+    It is data if its value recurs further down in the column ``label``, or if that happens in at least half of the columns.
+    """
     again = {name: table.rows[0][index] in table.texts(index)[1:] for index, name in enumerate(table.columns)}
     return again.get(label, False) or 2 * sum(again.values()) >= len(again)
 
@@ -194,7 +197,7 @@ def _filled(table: Table, column: str) -> list[str]:
 def _is_numeric(cells: Sequence[str]) -> bool:
     """Return whether a column is numeric: at least half of its cells are numbers, and the others look like typos.
 
-    If every non-numeric value occurs often, as "5more" does among door counts, the column is categorical instead.
+    If every non-numeric value occurs often, like "5more" in a column of 2, 3, 4 and "5more", the column is categorical instead.
     """
     counts = Counter({cell: count for cell, count in Counter(cells).items() if not is_missing(cell)})
     text = [count for cell, count in counts.items() if not is_number(cell)]

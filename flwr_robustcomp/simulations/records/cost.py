@@ -42,7 +42,7 @@ class Meter:
 
 
 def _peak_memory() -> int | None:
-    """Return the largest resident set of this process in bytes."""
+    """Return the peak resident memory of this process in bytes; None on systems other than Unix."""
     try:
         import resource  # noqa: PLC0415 (Unix only)
     except ImportError:

@@ -24,10 +24,10 @@ def known_settings(scenario: Scenario) -> dict[str, Any]:
 
 
 def as_scenarios(lines: Mapping[str, CellLine], curves: Curves) -> tuple[dict[str, CellLine], Curves]:
-    """Return copies of a folder's run index and round records, in which each real deployment looks like a simulated run.
+    """Return copies of a folder's run index (``lines``) and round records (``curves``), with deployments as simulated runs.
 
-    A deployment gets a placeholder scenario and that scenario's key. The scenario counts the rounds so far, and every node
-    whose update was ever kept, filtered out or late. A deployment with fewer than two records is dropped.
+    Each real deployment gets a placeholder scenario, and is keyed by its hash. That scenario has the rounds recorded so far,
+    and as many nodes as ever had an update kept, filtered out or late. A deployment with fewer than two records is dropped.
     """
     index, rounds = dict(lines), dict(curves)
     for name, line in lines.items():

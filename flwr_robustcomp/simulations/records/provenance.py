@@ -17,7 +17,7 @@ from flwr_robustcomp.simulations.scenario.suite import Suite
 __all__ = ["RUNS_FILE", "VERSIONS_OF", "note_start"]
 
 RUNS_FILE = "runs.jsonl"
-"""The file that logs each command that wrote to a results folder, a line each, so that resuming loses no provenance."""
+"""The log of a results folder, with one line per command that wrote to it, so that resuming loses no provenance."""
 
 VERSIONS_OF = ("flwr-robustcomp", "flwr", "numpy", "ray", "torch")
 """The packages whose versions can change a result."""

@@ -59,7 +59,7 @@ def resolved(scenario: Scenario) -> Tables:
 
 
 def _default_filters(tables: Tables) -> str:
-    """Return the default update filters for a scenario's strategy and compressor. A custom compressor counts as dense."""
+    """Return the default filters' names, joined by "+", for a run's settings. A custom compressor is assumed not sparse."""
     strategy = tables["strategy"]
     if strategy["name"] != "robust-compressed" or strategy.get("rule") != "mean":
         return RECIPE
@@ -146,7 +146,10 @@ def _pair(fields: Mapping[str, Any]) -> tuple[str, str, bool]:
 
 
 def as_checkpointed(scenario: Scenario, folder: str | Path | None, *, log: bool = False) -> Scenario:
-    """Return the scenario with the default settings that its checkpoint in ``folder`` was made with; unchanged without one."""
+    """Return the scenario with the default settings that were in force when its checkpoint in ``folder`` was made.
+
+    If there is no checkpoint, it is returned unchanged. With ``log``, defaults that have changed since are logged.
+    """
     stored = None if folder is None else read_settings(user_path(folder) / CHECKPOINT_FILE, scenario.key)
     if folder is None or stored is None:
         return scenario

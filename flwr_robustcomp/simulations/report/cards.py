@@ -43,7 +43,10 @@ def cards(section: Section, verdicts: Verdicts) -> list[Card]:
 
 
 def _most_robust(section: Section, verdicts: Verdicts, attacks: list[Setting]) -> Defence | None:
-    """Return the defence that withstands the most attacks, or None if none ran them all. The best worst case breaks ties."""
+    """Return the defence that withstands the most ``attacks``; None if no defence has a result under all of them.
+
+    Ties go to the defence whose worst result is best.
+    """
     complete = [
         defence
         for defence in dict.fromkeys(defence for defence, _ in verdicts.finals)
@@ -117,7 +120,7 @@ def _sentence(words: str) -> str:
 
 
 def _saving(runs: list[Run], dimension: int | None) -> tuple[float, str]:
-    """Return uncompressed / actual traffic (NaN if unknown), and the directions counted: "both ways" or "to the server"."""
+    """Return the ratio of uncompressed to actual traffic (NaN if unknown), and its scope: "both ways" or "to the server"."""
     volumes = [volume(run.records) for run in runs]
     both = [sent.dense / sent.total for sent in volumes if sent.dense and sent.down is not None and sent.total]
     if both:

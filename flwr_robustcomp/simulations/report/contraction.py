@@ -19,8 +19,8 @@ __all__ = ["contraction"]
 def contraction(section: Section) -> list[Block[Chart]]:
     """Chart the measured contraction factor by round, for each defence: a panel per attack, and a line per compressor.
 
-    A reference line shows the factor that Theorem 2 of Ghosh et al. requires, given the Byzantine fraction and the fraction of
-    nodes excluded in the last round. Orthogonal projections need a smaller factor, so a panel may have several such lines.
+    A horizontal line marks the factor that Theorem 2 of Ghosh et al. needs for convergence, given the fractions of Byzantine
+    and of excluded nodes (in the last round). Compressors that are orthogonal projections need less, and get their own line.
     """
     blocks, looks = [], {name: look for look, name in enumerate(section.compressors)}
     for strategy in section.strategies:
@@ -57,7 +57,10 @@ def contraction(section: Section) -> list[Block[Chart]]:
 
 
 def _asked(run: Run) -> float:
-    """Return the contraction factor that Theorem 2 of Ghosh et al. needs; inf if none suffices, NaN if it does not apply."""
+    """Return the contraction factor that a run's compressor needs for convergence, by Theorem 2 of Ghosh et al.
+
+    The result is inf if no factor suffices, and NaN if the theorem does not apply to the run.
+    """
     scenario = run.cell.scenario
     alpha, beta = scenario.byzantine / scenario.nodes, len(filtered(run.records[-1])) / scenario.asked
     if not alpha <= beta < 0.5:  # the theorems trim at least the Byzantine share

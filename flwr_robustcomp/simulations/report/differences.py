@@ -41,7 +41,7 @@ class Difference:
 
 @dataclass(frozen=True)
 class Pair:
-    """The results of the same comparison of defences in two folders, matched up. ``title`` is that of the second folder.
+    """One comparison of defences as recorded in two result folders, matched row by row. ``title`` is from the second folder.
 
     Attributes
     ----------

@@ -197,7 +197,10 @@ _Read = Callable[[RoundRecord], float | None]
 
 
 def unlikeness(section: Section) -> list[Block[Chart]]:
-    """Chart by round how much the nodes' updates differ, for each defence: a panel per attack, and a line per compressor."""
+    """Chart the heterogeneity of the updates by round, for each defence: a panel per attack, and a line per compressor.
+
+    The measure is the largest eigenvalue of the normalised updates' scatter matrix over the (t+2)-th, for t expected attackers.
+    """
     blocks, looks = [], {name: look for look, name in enumerate(section.compressors)}
     for strategy in section.strategies:
         charts, rows = [], []

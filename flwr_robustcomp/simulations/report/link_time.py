@@ -1,7 +1,7 @@
 """The time that compression saves on a link of a given speed.
 
-Every node has its own link, equally fast both ways, and nodes work in parallel. Training, and Flower's fixed cost per
-message, are the same with and without the plugin, and cancel. Flower transfers a message in many network requests.
+It assumes that nodes work in parallel, each on its own link, equally fast both ways. Latency counts per network request, of
+which a Flower message needs many. Training time and Flower's fixed cost per message are ignored: the plugin changes neither.
 """
 
 from __future__ import annotations

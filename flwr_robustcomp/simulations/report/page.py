@@ -266,7 +266,10 @@ def render_page(study: Study, parts: Sequence[Chapter], trial: Verdict | None) -
 
 
 def render_pairs(found: Sequence[Pair], names: tuple[str, str]) -> str:
-    """Return the HTML page that compares two result folders; `ConfigurationError` without the extra ``simulation``."""
+    """Return the HTML page that compares two result folders, labelled ``names``; ``found`` holds their matched comparisons.
+
+    Raises `ConfigurationError` if the ``simulation`` extra is not installed.
+    """
     rows = [row for pair in found for row in pair.rows]
     filters = {name: dict.fromkeys(getattr(row, name) for row in rows) for name in ("compressor", "attack")}
     classes = {"better": "holds", "worse": "beaten", "alike": "none"}

@@ -116,7 +116,7 @@ class Section:
 
     @cached_property
     def reference(self) -> str | None:
-        """The compressor label of the uncompressed baseline run, or None. Filtering the page by compressor never hides it."""
+        """The compressor label of the uncompressed baseline, which the page's filter never hides; None without such a run."""
         return next((run.cell.group.compressor for run in self.runs if run.is_dense_average), None)
 
     def of(self, **group: Any) -> list[Run]:

@@ -111,7 +111,7 @@ def _tamed(value: Any) -> Any:
 
 
 def _facts(cells: Sequence[SuiteCell], found: _Found) -> ProblemFacts:
-    """Return the runs' metric and model size as recorded. Older records lack both, so the metric is then inferred."""
+    """Return the metric and model size of the runs ``cells`` from the records ``found``. For old records, infer the metric."""
     for cell in cells:
         line = found.lines.get(cell.scenario.key)
         if line is not None and line.problem is not None:
@@ -125,7 +125,10 @@ def _facts(cells: Sequence[SuiteCell], found: _Found) -> ProblemFacts:
 
 
 def _suites(folder: Path, starts: Sequence[Mapping[str, Any]], skip: Callable[[SkippedLine], None]) -> dict[str, Suite]:
-    """Return the folder's suites (grids of scenarios) by name, from ``runs.jsonl`` or, in older folders, their JSON files."""
+    """Return the folder's suites (grids of scenarios) by name. Each unreadable one is reported to the callback ``skip``.
+
+    They are read from ``starts``, the parsed lines of ``runs.jsonl``, or in older folders from a JSON file per suite.
+    """
     dumps: dict[str, tuple[str, Any]] = {}
     for start in starts:
         dumps |= {name: (RUNS_FILE, suite) for name, suite in start.get("suites", {}).items()}
@@ -175,9 +178,9 @@ def _check_nodes(scenario: Scenario) -> None:
 
 
 def _loose(lines: Iterable[CellLine], known: set[str]) -> tuple[dict[str, list[SuiteCell]], int]:
-    """Group recorded runs into comparisons that share problem, node count and rounds. Runs keyed in ``known`` are skipped.
+    """Group the runs in a folder's index (``lines``) into comparisons that share problem, node count and rounds.
 
-    Return the groups by title, and the number of runs whose scenario cannot be parsed.
+    Runs whose hash is in ``known`` are skipped. Return the groups by title, and the number of runs that cannot be parsed.
     """
     loose: dict[str, dict[tuple[Group, int], SuiteCell]] = {}
     unreadable: set[str] = set()

@@ -29,7 +29,7 @@ _NOTICED = 0.3
 
 
 class Notes(BaseModel):
-    """What `robustcomp trial` stores in ``app.json``: the plugin's import time, and each configuration's diff and caveat."""
+    """The ``app.json`` of `robustcomp trial`: the plugin's import time, and a source patch and warning per configuration."""
 
     format: int = Field(default=1, ge=1, le=1)
     import_seconds: float = Field(ge=0, le=1e6)

@@ -53,7 +53,7 @@ class Metric:
 
     @property
     def allowance(self) -> float:
-        """How much the metric may worsen under attack. This is more than without attack, as the attackers' data are lost."""
+        """How much the metric may worsen under attack. It exceeds the usual tolerance, since the attackers' data are lost."""
         return max(2 * self.margin, self.progress / 10, 1e-300)
 
 
@@ -83,8 +83,9 @@ class Gap:
     def finding(self) -> Literal["level", "worse", "unclear"]:
         """Whether the plugin makes the metric worse than in the unchanged app.
 
-        If the mean over seeds worsens beyond the metric's tolerance, it is "worse" if every seed is worse, and else "unclear".
-        Otherwise it is "level", unless some seed worsens by over three times the tolerance, which is also "unclear".
+        - "worse": the mean over seeds worsens by more than the metric's tolerance, and every seed is worse or a run diverged.
+        - "level": the mean worsens by at most the tolerance, and no seed by more than three times the tolerance.
+        - "unclear": anything else.
         """
         gains, margin = self.gains, self.metric.margin
         if self.mean < -margin:
@@ -230,9 +231,9 @@ class Results:
     def best(self, *, hoping: bool = False) -> Recipe:
         """Return the plugin configuration to recommend: the default, unless another is clearly better.
 
-        Without attack, a rival must do as well as the unchanged app. It then wins if the default does worse than that app, or
-        if it clearly beats the default's worst case under attack. ``hoping`` also admits rivals that have not run all seeds;
-        they need match only the app's main metric, since one seed is noisy.
+        Another configuration qualifies if, without attack, it does as well as the unchanged app. It replaces the default if its
+        worst result under attack is clearly better, or if the default trains worse than the unchanged app. With ``hoping``,
+        configurations that have not run all seeds can qualify too, on the main metric alone, since one seed is noisy.
         """
         default, *others = self.recipes
         worst = {recipe.name: self.damage(recipe, self.worst_attack(recipe)) for recipe in self.recipes}

@@ -25,7 +25,7 @@ ACCURACY_MARGIN = 0.05
 """The accuracy that a defence may lose under attack and still count as withstanding it."""
 
 ERROR_SHARE = 0.5
-"""A defence withstands an attack if its log error falls by at least this fraction of the fall without attack.
+"""The fraction of the unattacked decrease in log error that a defence must still achieve to withstand an attack.
 
 At 0.5, an attack may halve the rate of convergence. The ratio of final errors would be a poor test: errors fall geometrically,
 so that ratio grows with the rounds.
@@ -100,7 +100,10 @@ class Verdicts:
         return results
 
     def grade(self, defence: Defence, setting: Setting) -> Grade:
-        """Return the grade of a defence under an attack: "holds", "weak", "beaten", or "none" if it cannot be judged."""
+        """Grade a defence under an attack; "none" if it cannot be judged.
+
+        It is "beaten" if the attack breaks it, else "holds" if it ends near the best unattacked result, and else "weak".
+        """
         if self.trial is not None:
             return self.trial.get((defence, setting), "none")
         if self.beaten(defence, setting):

@@ -17,8 +17,9 @@ __all__ = ["beaten_in_words", "cost_in_words", "incomparable", "join", "name_of"
 def summary(section: Section, verdicts: Verdicts) -> list[str]:
     """Return the summary of a comparison, in lines of one or two sentences.
 
-    It gives the number of runs, the verdicts on the first defence and on norm thresholding, the best and worst defence under
-    each attack, and the traffic. For a deployment, it gives the final metric and the node that was excluded most often.
+    It gives the number of runs, the best and worst defence under each attack, and the traffic. It also says which attacks beat
+    the first-listed strategy, and which beat norm thresholding. For a deployment, it gives the final metric and the node that
+    was excluded most often.
     """
     if section.deployed and section.runs:
         return [_deployment_in_words(section, run) for run in section.runs] + _roster_warning(section)

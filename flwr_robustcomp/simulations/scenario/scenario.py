@@ -117,13 +117,14 @@ class Scenario(BaseModel):
     Notes
     -----
     A scenario has at most 10^6 nodes. A built-in model has at most 10^9 parameters and 1,000 ResNet ``blocks``, and a Hessian
-    10^9 entries. LIBSVM and synthetic data have at most 10^8 features, and 10^10 examples times features.
+    at most 10^9 entries. LIBSVM and synthetic data have at most 10^8 features, and 10^10 values (examples times features).
 
-    IDX, LIBSVM and CSV files may be compressed with gzip, bzip2 or xz, or be a zip of one file, and ``~`` works in paths. A
-    compressed file may unpack to 32 MiB, or to 100 times its size. NaN is an error in arrays and LIBSVM files, and a missing
-    value in a CSV feature. Sites are numbered by their sorted names.
+    IDX, LIBSVM and CSV files may be compressed with gzip, bzip2 or xz, or be a zip of one file, and ``~`` works in paths. The
+    unpacked size is limited to 32 MiB or 100 times the file's size, whichever is larger. NaN is an error in arrays and LIBSVM
+    files, but counts as missing in a CSV feature. The sites (data owners) in CSV data are numbered in order of their names.
 
-    Text files may be in UTF-8, UTF-16, UTF-32 or Windows-1252. Unicode variants of a space or accent give the same category.
+    Text files may be in UTF-8, UTF-16, UTF-32 or Windows-1252. CSV values that differ only in the Unicode form of a space or
+    accent count as the same category.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True)
@@ -282,7 +283,7 @@ class Scenario(BaseModel):
 
 
 def check_keys(data: Mapping[str, Any], known: Collection[str], what: str) -> None:
-    """Raise `UnknownKeyError` for the first unknown key, suggesting the closest known key."""
+    """Raise `UnknownKeyError` for the first unknown key, suggesting the closest match. ``what`` names ``data`` in errors."""
     for name in data:
         if name not in known:
             hint = did_you_mean(name, known) or f", allowed: {', '.join(known)}"

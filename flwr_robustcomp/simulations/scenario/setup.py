@@ -86,7 +86,7 @@ def privacy_mods(scenario: Scenario, reply: Reply) -> list[Mod]:
 
 
 def inner_mods(scenario: Scenario, reply: Reply) -> list[Mod]:
-    """Return the innermost client mods, which see an update first: momentum, PAGE and privacy, listed outermost first.
+    """Return the scenario's momentum, PAGE and privacy mods, outermost first. They process an update before all other mods.
 
     Raises `ConfigurationError` if their settings are incompatible.
     """
@@ -106,7 +106,7 @@ def scenario_root(problem: Problem, name: str, samples: int, epochs: int) -> Tru
     """Return the server's source of trusted reference updates, which trains like an honest node on ``samples`` clean examples.
 
     ``epochs`` multiplies the local epochs. Training runs on the server, so results are the same on every engine. Raises
-    `ConfigurationError`, with the problem's ``name``, if it offers the server no data, or too few examples.
+    `ConfigurationError` if the problem, called ``name`` in the message, has no clean data for the server or too few examples.
     """
     if not isinstance(problem, RootedProblem):
         raise ConfigurationError(f"root_samples must be 0 for the problem {name!r}, which has none for a server, got {samples}")
@@ -181,7 +181,10 @@ def app_settings(scenario: Scenario) -> RunConfig:
 
 
 def knowledge_of(strategy: CompressedStrategy | Decompressed, nodes: int) -> dict[str, Any]:
-    """Return `ColludingGrid` arguments: what attackers know of the server, such as how many of ``nodes`` replies it trims."""
+    """Return what colluding attackers know about the server's strategy, as keyword arguments for `ColludingGrid`.
+
+    That includes how many replies the server trims by norm when ``nodes`` nodes reply.
+    """
     trim, norm_order = strategy.trimmed_by_norm(nodes) or (None, 2)
     return {
         "trim": trim,
@@ -235,9 +238,9 @@ def make_strategy(scenario: Scenario) -> CompressedStrategy | Decompressed:
 
 
 def _with_roster(scenario: Scenario, strategy: Component) -> tuple[Component, dict[str, Any]]:
-    """Return the strategy's settings without ``roster`` and ``trusted``, and the keyword arguments that replace these two.
+    """Turn the strategy's settings ``roster`` and ``trusted`` into keyword arguments; return (other settings, arguments).
 
-    If ``roster`` is true, the one argument is a table of each node's true data size, name and trust flag. Else there is none.
+    The arguments are {} unless ``roster`` is true. Then they hold a table of each node's true data size, name and trust flag.
     """
     params = strategy.params
     if params.get("roster") is False:

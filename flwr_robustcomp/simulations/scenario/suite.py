@@ -118,8 +118,8 @@ class Suite(BaseModel):
 
     Notes
     -----
-    A suite has at most 100,000 runs. A varied field under ``base`` must not contradict its list. Tables in TOML and in
-    ``--set`` nest at most 32 deep.
+    A suite has at most 100,000 runs. If ``base`` sets ``attack`` and the list ``attacks`` is also given, the list must contain
+    that value; likewise for the other lists. Tables in TOML and in ``--set`` nest at most 32 deep.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True)

@@ -99,9 +99,9 @@ def _is_given(argument: ast.expr | None) -> bool:
 
 
 def _calls(node: ast.AST, run_config: str) -> Iterator[tuple[ast.Call, str]]:
-    """Yield every call under ``node``, with a source expression that gives the run config at that place.
+    """Yield every call under an AST node, with source code that evaluates to Flower's run config at that place.
 
-    Inside a function that takes a Context, the expression is like ``context.run_config``. Elsewhere it is ``run_config``.
+    Inside a function that takes a Context, that code is like ``context.run_config``. Elsewhere it is the given ``run_config``.
     """
     if isinstance(node, ast.FunctionDef):
         for argument in node.args.args:
@@ -118,7 +118,10 @@ def _around(node: ast.expr | ast.keyword, before: str, after: str) -> list[_Inse
 
 
 def _add_mod(call: ast.Call, mods: ast.expr | None) -> list[_Insertion]:
-    """Return source edits that put the plugin's mod first in a ``ClientApp(...)`` call, so later mods see dense weights."""
+    """Return source edits that put the plugin's mod first in a ``ClientApp(...)`` call, so later mods see dense weights.
+
+    ``mods`` is the call's existing argument of that name, or None if it has none.
+    """
     if isinstance(mods, ast.List):
         return _around(mods.elts[0], f"{_MOD}, ", "") if mods.elts else [(mods.lineno, mods.col_offset + 1, _MOD)]
     if mods is not None:

@@ -29,8 +29,8 @@ _ATTACKS: list[dict[str, Any]] = [
 ]
 """The attacks that `robustcomp trial` runs, from crude to subtle.
 
-The first reverses and lengthens the update, but passes the norm check. The second is gradient ascent, scaled to the norm of an
-honest update. The third also mimics the inner products of honest updates.
+The first sends -4 times the update, just within the server's default limit of 5 times the median norm. The second is gradient
+ascent, scaled to the norm of an honest update. The third also mimics the inner products of honest updates.
 """
 
 _EVEN = 1.25
