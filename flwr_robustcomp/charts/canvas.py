@@ -22,7 +22,7 @@ HEIGHT = 260
 """The height of a chart's plotting area, in pixels."""
 
 _LONGEST = 2000
-"""The most characters kept of a chart's text once its control characters are escaped, which can lengthen it sixfold."""
+"""A chart's text with control characters is cut to this length before they are escaped, which can lengthen it sixfold."""
 
 CONFIG: Spec = {
     "background": None,

@@ -21,7 +21,7 @@ def compressors_command(
     markdown: Annotated[Path | None, typer.Option(help="Also write the table there, as Markdown.")] = None,
     quiet: Annotated[bool, QUIET] = False,
 ) -> None:
-    """Measure every compressor: bits, entropy, delta on three vectors, and speed relative to a memory copy."""
+    """Measure every compressor: bits, entropy, contraction factor, and speed relative to a memory copy."""
     from flwr_robustcomp.simulations.comparison.compressor_table import COLUMNS, as_markdown, cells, measure
     from flwr_robustcomp.theory import CATALOGUE
 

@@ -38,7 +38,7 @@ _ALSO = {"strategies": "defences"}
 def list_command(
     kind: Annotated[str, typer.Argument(help=f"One of {', '.join(KINDS)}.")],
 ) -> None:
-    """List the attacks, compressors, defences, filters or problems that a scenario can name, a line each."""
+    """List the attacks, compressors, defences, filters or problems that a simulation file can use."""
     kind = _ALSO.get(kind, kind)
     require_one_of(KINDS, "kind", kind)
     table = Table(box=box.SIMPLE, show_header=False, padding=(0, 2, 0, 0))

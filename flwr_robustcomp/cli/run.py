@@ -39,7 +39,7 @@ def run(
     quiet: Annotated[bool, QUIET] = False,
     verbose: Annotated[bool, typer.Option("-v", "--verbose", help="Also print a line for every round.")] = False,
 ) -> None:
-    """Run one scenario."""
+    """Run a simulation."""
     from flwr_robustcomp.records.curves import ROUNDS_FILE, read_curves
     from flwr_robustcomp.records.record import Recorder
     from flwr_robustcomp.records.tensorboard import tensorboard

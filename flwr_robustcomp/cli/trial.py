@@ -107,7 +107,8 @@ def trial_command(
 def _repeat(trial: Trial, out: Path, run_seconds: float, jobs: int | None, ray_address: str | None) -> None:
     """Rerun the most promising plugin configurations with more seeds, to compare them reliably on the user's app.
 
-    It reruns the default and the best configuration, and repeats this until the current best has been rerun.
+    The default and the best configuration go first. If another one then ranks best, it is rerun too, and so on. ``run_seconds``
+    is the estimated time of a run, which decides on parallel runs if ``jobs`` is None.
     """
     from flwr_robustcomp.simulations.records.provenance import note_start
     from flwr_robustcomp.simulations.report.study import read_study

@@ -65,9 +65,10 @@ class Advice:
     coverages : tuple of Coverage
         Whether the paper's Theorems 1 and 2 apply, and the delta that each requires.
     most_byzantine : tuple of (int or None, int or None)
-        The most Byzantine nodes that the guaranteed and the typical delta tolerate, with an equal trim and no error feedback.
+        For the guaranteed and the typical delta: the most Byzantine nodes tolerated if as many nodes are trimmed, without error
+        feedback. None if the theorem fails even without any.
     trims : tuple of (range, range)
-        The numbers of trimmed nodes that these two deltas allow against ``byzantine`` nodes, without error feedback.
+        For the same two deltas: the trim counts at which convergence is proved for this configuration, without error feedback.
     remedy : {"error feedback", "unbiased compressor"} or None
         The change needed for more nodes to lower the error; None if they already do.
     alternatives : tuple of (Compressor, bool, bool)
@@ -175,9 +176,9 @@ def advise(
 def _remedy(compressor: Compressor, deltas: tuple[float | None, float], nodes: int, byzantine: int, trim: int) -> Remedy | None:
     """Return the recommended cure for a compressor's bias; None if the compressor is unbiased or lossless.
 
-    Bias leaves an error that more nodes do not lower: (1 - delta)/n in the paper's equation (5). The cure is error feedback if
-    that provably converges at either of ``deltas``, the guaranteed and the typical contraction factor. Otherwise it is an
-    unbiased compressor, which needs no state.
+    Bias leaves an error that more nodes do not lower (the paper's equation 5). The cure is error feedback if that provably
+    converges for these node counts at either of ``deltas``, the guaranteed and the typical contraction factor. Otherwise it is
+    an unbiased compressor, which needs no state.
     """
     if compressor.unbiased or deltas[0] == 1:
         return None

@@ -29,8 +29,9 @@ Form = Literal["stated", "exact", "sharp", "drawn", "projection", "drawn-project
 """The variant of a convergence theorem's condition on the compressor's contraction factor delta.
 
 "stated" is the printed condition, and "exact" is the one that the paper's proof needs. "sharp" tightens that proof for a delta
-that holds for every random draw, and "drawn" for a delta that holds in expectation. "projection" and "drawn-projection" are
-their weaker counterparts for compressors that are orthogonal projections, such as top-k (`projection.progress`).
+that holds for every random draw, and "drawn" for a delta that holds in expectation. "projection" (every draw) and
+"drawn-projection" (in expectation) allow a smaller delta if the compressor is an orthogonal projection, such as top-k
+(`projection.progress`).
 """
 
 
@@ -46,13 +47,14 @@ def contraction(delta: float, alpha: float, beta: float, *, theorem: Theorem = 2
     theorem : {1, 2}
         The paper's theorem to apply.
     form : {"exact", "sharp", "drawn"}
-        "exact" follows Lemmas 1 and 4 of the paper's appendix. The Notes derive "sharp" and "drawn".
+        "exact" is the paper's bound. Our tighter "sharp" needs delta for every random draw, and "drawn" only in expectation.
 
     Notes
     -----
-    With s = sqrt(1 - delta), G = ||grad F|| and epsilon_1, epsilon_2 as in (2), (3), the paper bounds the kept nodes' errors by
-    sums over all honest nodes and divides by (1 - beta) m: kappa = (s + 2 alpha) / (1 - beta) in Lemma 1, and
-    ((1 + beta) s + 2 alpha) / (1 - beta) in Lemma 4.
+    Node i of m compresses its gradient x_i to Q(x_i). epsilon_1 and epsilon_2 bound the error of an honest x_i and of the
+    honest mean (equations 2 and 3). With s = sqrt(1 - delta) and G = ||grad F||, the paper's appendix bounds the kept nodes'
+    errors by sums over all honest nodes and divides by (1 - beta) m: kappa = (s + 2 alpha) / (1 - beta) in Lemma 1, and ((1 +
+    beta) s + 2 alpha) / (1 - beta) in Lemma 4.
 
     *Sharp.* The sum need not include the compression errors of trimmed nodes. Let U, T, M and B be the kept, trimmed, honest
     and Byzantine nodes. Each x_i, i in M, has ||x_i|| <= G + epsilon_1. Where a Byzantine node is kept, beta >= alpha leaves an
@@ -121,7 +123,7 @@ def needed_delta(alpha: float, beta: float, *, theorem: Theorem = 2, form: Form 
     theorem : {1, 2}
         The paper's theorem to apply.
     form : {"stated", "exact", "sharp", "drawn", "projection", "drawn-projection"}
-        The condition as printed ("stated"), as the paper's proof needs it ("exact"), or one of our weaker ones (`Form`).
+        The condition as printed ("stated"), as the paper's proof needs it ("exact"), or as we relax it (`Form`).
     lambda0 : float
         The paper's lambda_0 >= 0, from Young's inequality. 0 gives the infimum: a delta above it meets the condition for some
         lambda_0 > 0, at the price of a factor 1 + 1/lambda_0 in the error floor. The projection forms ignore it.
@@ -133,9 +135,10 @@ def needed_delta(alpha: float, beta: float, *, theorem: Theorem = 2, form: Form 
 
     Notes
     -----
-    The recursion of both proofs, (gamma/2 - gamma^2 L_F) ||grad F||^2 <= F(w_t) - F(w_{t+1}) + (gamma/2 + gamma^2 L_F)
-    ||Delta||^2, gives descent for some gamma > 0 if and only if (1 + lambda_0) kappa^2 < 1, kappa as in `contraction`. With
-    r = 1 / sqrt(1 + lambda_0), and only where the base of the square is positive, that is
+    Let gamma be the step size, L_F the smoothness of the loss F, and Delta the aggregate's error. The recursion of both proofs,
+    (gamma/2 - gamma^2 L_F) ||grad F||^2 <= F(w_t) - F(w_{t+1}) + (gamma/2 + gamma^2 L_F) ||Delta||^2, gives descent for some
+    gamma > 0 if and only if (1 + lambda_0) kappa^2 < 1, kappa being the aggregate's relative error (`contraction`). With r = 1
+    / sqrt(1 + lambda_0), and only where the base of the square is positive, that is
 
         exact 1:  delta > 1 - (r (1 - beta) - 2 alpha)^2
         exact 2:  delta > 1 - ((r (1 - beta) - 2 alpha) / (1 + beta))^2
@@ -192,10 +195,11 @@ def largest_alpha(delta: float, *, theorem: Theorem = 2, form: Form = "sharp", l
 
     Notes
     -----
-    From kappa = r at beta = alpha, with s and r as in `needed_delta`: (r - s) / (2 + r - s) for "sharp" and "drawn", (r - s) /
-    (2 + r) for "exact" 1 and (r - s) / (2 + r + s) for "exact" 2; delta / (1 + 2 delta) for "projection" and delta / (2 +
-    delta) for "drawn-projection". Without compression all are 1/3, not the 1/2 that the theorems mention: kappa reaches 1 when
-    a third of the nodes send the negated honest gradient.
+    Let s = sqrt(1 - delta) and r = 1 / sqrt(1 + lambda_0). The aggregate's relative error kappa (`contraction`) must stay below
+    r. At beta = alpha that gives (r - s) / (2 + r - s) for "sharp" and "drawn", (r - s) / (2 + r) for "exact" 1 and (r - s) /
+    (2 + r + s) for "exact" 2; delta / (1 + 2 delta) for "projection" and delta / (2 + delta) for "drawn-projection". Without
+    compression all are 1/3, not the 1/2 that the theorems mention: kappa reaches 1 when a third of the nodes send the negated
+    honest gradient.
     """
     require(0 < delta <= 1, "delta", delta, "in (0, 1]")
     if not is_covered(delta, 0.0, 0.0, theorem=theorem, form=form, lambda0=lambda0):

@@ -27,11 +27,11 @@ class Coverage:
     theorem : {1, 2}
         The paper's theorem that was checked.
     needed : dict of str to float
-        The required delta by three conditions, in the limit lambda_0 = 0 of the paper's free constant: as printed ("stated"),
-        as the paper's proof needs it ("exact"), and our weakest proved one (its key is `deciding_form`). With error feedback
-        the first two are infinite, and the third key is "feedback".
+        Three thresholds for delta: the printed one ("stated"), the one that the paper's proof needs ("exact"), and the lowest
+        that we prove (under the key `deciding_form`). All take the paper's free constant lambda_0 to 0. With error feedback the
+        first two are infinite, and the third key is "feedback".
     measured : float
-        The required delta if it is measured on every update of a run, after any random draws.
+        The threshold that applies instead if delta is measured on every compressed update of a run.
     guaranteed : float or None
         The compressor's delta for every x; in expectation if it is randomised.
     covered : bool
@@ -92,7 +92,7 @@ def cover(
     -----
     If any replies are trimmed, three cases are not covered, whatever delta is:
 
-    - Theorem 2 with a compressor whose output does not embed the norm (C_normless, section 5);
+    - Theorem 2 with a compressor whose output loses the magnitude of x, such as the plain sign (C_normless, section 5);
     - Theorem 1 with such a compressor and the arbitrary adversary: the server has only the reported norm, which may be false.
       With any other compressor the two adversaries are equivalent, because the server sorts by the larger of the reported norm
       and ||Q(x)|| (`conditions.contraction`);
@@ -100,7 +100,7 @@ def cover(
       sqrt(d) ||x_j||_2 only, and so does the maximum norm. The exception is a compressor whose norms all give the same ranking,
       such as the scaled sign.
 
-    Both theorems cover randomised compressors through the "drawn" forms of the condition, whose bounds hold in expectation.
+    Both theorems cover randomised compressors, with bounds that hold in expectation (the "drawn" forms of the condition).
     """
     require(adversary in get_args(Adversary), "adversary", adversary, f"one of {', '.join(get_args(Adversary))}")
     obstacles = []
@@ -144,8 +144,8 @@ def delta_to_measure(
 def deciding_form(compressor: Compressor, *, measured: bool = False) -> Form:
     """Return the name of the weakest condition on the contraction factor delta that is proved for this kind of compressor.
 
-    That is "projection" for an orthogonal projection such as top-k, and otherwise "sharp". If delta holds only in expectation
-    and is not ``measured`` on every update, it is "drawn-projection" or "drawn".
+    An orthogonal projection such as top-k gets "projection", and any other compressor "sharp". If delta holds only in
+    expectation, they become "drawn-projection" and "drawn", unless ``measured`` says that delta is measured on every update.
     """
     pointwise = measured or compressor.pointwise
     if compressor.projects:

@@ -32,19 +32,20 @@ class ErrorFeedback:
 
     Notes
     -----
-    With x = gamma L_F in (0, 1) the bound is A / (x (1 - x)) + B x^2 / (1 - x), A = 2 L_F gap / (T + 1). Stated, B = 8 L^2 (1 -
-    delta) / delta^2. The proof's gamma L_F^2 / 2 ||e||^2 with its Lemma 5 gives half of that: the 1/2 is dropped on the way.
-    Lemma 5 is loose too: ||e_{t+1}|| <= s (||e_t|| + gamma L), s = sqrt(1 - delta), sums to s / (1 - s) gamma L, and (s / (1 -
-    s))^2 = (1 - delta) (1 + s)^2 / delta^2 <= 4 (1 - delta) / delta^2. "exact" takes both: B = L^2 (1 - delta) (1 + s)^2 /
-    delta^2. The same holds for the root of the mean square where delta holds in expectation.
+    For the step size gamma and x = gamma L_F in (0, 1), the bound on the smallest squared gradient norm is A / (x (1 - x)) + B
+    x^2 / (1 - x), A = 2 L_F gap / (T + 1). The theorem states B = 8 L^2 (1 - delta) / delta^2. Its proof gives half of that: it
+    drops the 1/2 of gamma L_F^2 / 2 ||e||^2 when Lemma 5 bounds the residual e. Lemma 5 is loose too. With s = sqrt(1 - delta),
+    ||e_{t+1}|| <= s (||e_t|| + gamma L) sums to s / (1 - s) gamma L, and (s / (1 - s))^2 = (1 - delta) (1 + s)^2 / delta^2 <= 4
+    (1 - delta) / delta^2. "exact" makes both corrections: B = L^2 (1 - delta) (1 + s)^2 / delta^2. The same holds for the root
+    mean square where delta holds in expectation.
 
-    Remark 10's gamma: the derivative of the bound vanishes where B x^3 (2 - x) = A (1 - 2 x), whose left side grows from 0 and
-    whose right side falls to 0 at x = 1/2: one root, in (0, 1/2], found by bisection. For B >> A it is (A / (2 B))^(1/3), that
-    is gamma = (gap delta^2 / (8 L_F^2 L^2 (1 - delta) (T + 1)))^(1/3) with the stated B, and the bound 6 (gap L_F L)^(2/3) ((1
-    - delta) / delta^2)^(1/3) / (T + 1)^(2/3): the paper's rate. It is not the rate for delta near 1, where it would tend to 0:
-    the step may not exceed 1 / (2 L_F), and the bound never falls below 8 L_F gap / (T + 1), which it reaches at delta = 1.
-    For delta near 0 it says less than ||grad F||^2 <= L^2 until T is about 6^(3/2) L_F gap / (L^2 delta): rounds grow like
-    1/delta, that is like d for a compressor that guarantees 1/d.
+    The best step size (remark 10): the derivative of the bound vanishes where B x^3 (2 - x) = A (1 - 2 x), whose left side
+    grows from 0 and whose right side falls to 0 at x = 1/2: one root, in (0, 1/2], found by bisection. For B >> A it is (A / (2
+    B))^(1/3), that is gamma = (gap delta^2 / (8 L_F^2 L^2 (1 - delta) (T + 1)))^(1/3) with the stated B, and the bound 6 (gap
+    L_F L)^(2/3) ((1 - delta) / delta^2)^(1/3) / (T + 1)^(2/3): the paper's rate. It is not the rate for delta near 1, where it
+    would tend to 0: the step may not exceed 1 / (2 L_F), and the bound never falls below 8 L_F gap / (T + 1), which it reaches
+    at delta = 1. For delta near 0 the bound is weaker than the trivial ||grad F||^2 <= L^2 until T is about 6^(3/2) L_F gap /
+    (L^2 delta): rounds grow like 1/delta, that is like d for a compressor that guarantees 1/d.
     """
 
     gap: float

@@ -18,11 +18,12 @@ def epsilon_1(
     Parameters
     ----------
     nu : float
-        v: the partial derivatives of the loss are v-sub-exponential (Assumption 2), v > 0.
+        The sub-exponential scale v > 0 of the loss's partial derivatives (Assumption 2).
     dimension, samples : int
         The number of coordinates d, and the number n of data points per node.
     lipschitz : float
-        L^ = sqrt(sum_k L_k^2), L_k the Lipschitz constant of the k-th partial derivative (Assumption 1).
+        The paper's L-hat, L^ = sqrt(sum_k L_k^2), where L_k is the Lipschitz constant of the k-th partial derivative
+        (Assumption 1).
     diameter : float, optional
         Diameter D of the parameter space W (section 2). It selects the corrected form below instead of equation (2) as printed.
     directional : bool
@@ -30,14 +31,14 @@ def epsilon_1(
 
     Notes
     -----
-    As printed: v sqrt(d) max(a, sqrt(a)) + 1/n, a = (d/n) log(1 + 2 n L^ d). The probability claimed for it, 1 - 2 (1 - alpha)
-    m d / (1 + n L^ D)^d, does not follow: a 1/(2 n L^)-cover of W has up to (1 + 2 n L^ D)^d points, each fails with
-    probability 2 d exp(-n a) = 2 d (1 + 2 n L^ d)^(-d), and the union over the cover is 2 d ((1 + 2 n L^ D) / (1 + 2 n L^
-    d))^d: at least 2 d, no bound at all, unless D < d. Moreover Definition 1 gives exp(-(n/2) min(t/v, t^2/v^2)) by Chernoff's
-    argument (lambda = t/v^2 up to t = v, 1/v beyond), not exp(-n min(...)).
+    For m nodes with a Byzantine share alpha, the paper prints the bound v sqrt(d) max(a, sqrt(a)) + 1/n, a = (d/n) log(1 + 2 n
+    L^ d). The probability claimed for it, 1 - 2 (1 - alpha) m d / (1 + n L^ D)^d, does not follow: a 1/(2 n L^)-cover of W has
+    up to (1 + 2 n L^ D)^d points, each fails with probability 2 d exp(-n a) = 2 d (1 + 2 n L^ d)^(-d), and the union over the
+    cover is 2 d ((1 + 2 n L^ D) / (1 + 2 n L^ d))^d: at least 2 d, no bound at all, unless D < d. Moreover Definition 1 gives
+    exp(-(n/2) min(t/v, t^2/v^2)) by Chernoff's argument (lambda = t/v^2 up to t = v, 1/v beyond), not exp(-n min(...)).
 
     With ``diameter``, a = (4 d/n) log(1 + 2 n L^ D): each point fails with probability 2 d (1 + 2 n L^ D)^(-2d) and the union
-    with `failure_probability`, which is below what the paper claims. Same order, other constants.
+    bound gives `failure_probability`, which is below what the paper claims. Only the bound's constants change.
 
     *Directional*: (10/9) v max(a, sqrt(a)) + 1/n, a = (4 d/n) log(1 + 2 n L^ D) + (2 d/n) log 21. So v sqrt(d log(n) / n) takes
     the place of v d sqrt(log(n) / n). The sphere has a 1/10-net of at most 21^d points, and ||e|| <= (10/9) max <e, u> over
@@ -71,10 +72,11 @@ def epsilon_2(
     diameter: float | None = None,
     directional: bool = False,
 ) -> float:
-    """Return epsilon_2, which bounds the error of the honest nodes' mean gradient over (1 - alpha) m n data points (Lemma 3).
+    """Return epsilon_2 (the paper's Lemma 3), a bound on the sampling error of the honest nodes' mean gradient.
 
-    ``nodes`` is m, and ``alpha`` is the Byzantine share, in [0, 1/2). The other parameters are as in `epsilon_1`. Equation (3)
-    as printed lacks the discretisation error 1/((1 - alpha) m n) that (2) has; passing ``diameter`` adds it.
+    That mean is over N = (1 - alpha) * nodes * samples data points, for a Byzantine share ``alpha`` in [0, 1/2). The paper's
+    equation (3) omits the discretisation error 1/N; passing the parameter space's ``diameter`` adds it. ``nu`` is the
+    gradients' sub-exponential scale; see `epsilon_1` for the rest.
     """
     _check(nu, dimension, samples, lipschitz, diameter)
     require(nodes >= 1, "nodes", nodes, "at least 1")
@@ -87,9 +89,9 @@ def epsilon_2(
 def failure_probability(dimension: int, samples: int, lipschitz: float, diameter: float, *, nodes: int, alpha: float) -> float:
     """Return the probability, capped at 1, that the bounds on honest gradients' sampling error (`epsilon_1`, `epsilon_2`) fail.
 
-    It is (1 - alpha) m 2 d (1 + 2 n L^ D)^(-d) for the nodes plus 2 d (1 + 2 N L^ D)^(-d), N = (1 - alpha) m n, for their mean.
-    Here m is ``nodes``, n ``samples`` per node, L^ ``lipschitz`` and alpha the Byzantine share. D is the diameter of the
-    parameter space (section 2), which the paper leaves open; the two bounds must be computed with it.
+    A gradient over n samples violates its bound with probability at most p(n) = 2 d (1 + 2 n L D)^(-d). Here d is
+    ``dimension``, L the gradient's ``lipschitz`` constant and D the parameter space's ``diameter``, which both bounds must be
+    given too. For h = (1 - alpha) * nodes honest nodes with n ``samples`` each, the result is h p(n) + p(h n).
     """
     _check(1.0, dimension, samples, lipschitz, diameter)
     honest = (1 - alpha) * nodes
@@ -111,7 +113,7 @@ def error_floor(
     theorem: Theorem = 2,
     form: Form = "exact",
 ) -> float:
-    """Return the error floor of the squared gradient norm: epsilon of Theorem 1 (equation 4), or epsilon~ of Theorem 2 (6).
+    """Return the error floor of the squared gradient norm: epsilon of Theorem 1 (equation 4), or of Theorem 2 (equation 6).
 
     Parameters
     ----------
@@ -120,18 +122,18 @@ def error_floor(
     delta, alpha, beta : float
         The compressor's contraction factor, and the shares of Byzantine and of trimmed nodes.
     lambda0 : float
-        The constant of Young's inequality: positive, and small enough that (1 + lambda_0) kappa^2 < 1 (`contraction`).
+        The positive constant of Young's inequality; (1 + lambda_0) kappa^2 < 1 for the relative error kappa (`contraction`).
     theorem : {1, 2}
         The paper's theorem to apply.
     form : {"exact", "sharp", "drawn"}
-        The paper's coefficient of epsilon_1, or that of `conditions.contraction`.
+        The paper's bound ("exact"), or our tighter one for a delta that holds always ("sharp") or in expectation ("drawn").
 
     Notes
     -----
-    2 (1 + 1/lambda_0) (((1 - alpha) / (1 - beta))^2 epsilon_2^2 + c^2 epsilon_1^2): Young's inequality splits kappa G from
-    the rest, and (a + b)^2 <= 2 a^2 + 2 b^2 splits the rest. c = (s + alpha + beta) / (1 - beta) in (4), ((1 + beta) s +
-    alpha + beta) / (1 - beta) in (6), s + (alpha + beta) / (1 - beta) where sharp, and ((1 - alpha) s + alpha + beta) / (1 -
-    beta) where drawn.
+    The floor is 2 (1 + 1/lambda_0) (((1 - alpha) / (1 - beta))^2 epsilon_2^2 + c^2 epsilon_1^2): Young's inequality splits
+    kappa ||grad F|| from the rest, and (a + b)^2 <= 2 a^2 + 2 b^2 splits the rest. With s = sqrt(1 - delta), c is (s + alpha +
+    beta) / (1 - beta) in (4), ((1 + beta) s + alpha + beta) / (1 - beta) in (6), s + (alpha + beta) / (1 - beta) where sharp,
+    and ((1 - alpha) s + alpha + beta) / (1 - beta) where drawn.
     """
     require(lambda0 > 0, "lambda0", lambda0, "positive: the floor grows like 1/lambda0")
     require(0 < delta <= 1, "delta", delta, "in (0, 1]")
@@ -158,12 +160,13 @@ def convergence_bound(
     floor, kappa, lambda0 : float
         The `error_floor`, the aggregate's relative error (`conditions.contraction`), and the lambda_0 used for the floor.
     step : float, optional
-        Relative step size c = gamma L_F, below (1 - K) / (2 (1 + K)), K = (1 + lambda_0) kappa^2; by default half of that.
+        The step size times L_F, called c. It must be below (1 - K) / (2 (1 + K)), where K = (1 + lambda_0) kappa^2. The default
+        is half of that limit.
 
     Notes
     -----
-    The bound is L_F gap / (c a (T + 1)) + (1/2 + c) floor / a, with a = (1 - K)/2 - c (1 + K). It follows from the recursion in
-    `conditions.needed_delta`.
+    The bound is L_F gap / (c a (T + 1)) + (1/2 + c) floor / a, with a = (1 - K)/2 - c (1 + K). It follows from the descent
+    inequality in `conditions.needed_delta`.
     """
     big = (1 + lambda0) * kappa**2
     require(big < 1, "kappa", kappa, f"below {1 / math.sqrt(1 + lambda0):.4g}, or nothing converges")
@@ -177,9 +180,9 @@ def convergence_bound(
 def _deviation(dimension: int, points: float, lipschitz: float, diameter: float | None, directional: bool) -> float:
     """Return a high-probability bound on the sampling error (l2 norm) of a gradient averaged over ``points`` samples.
 
-    The result is in units of v, the gradients' sub-exponential scale, and holds on a finite cover of the parameter space. It
-    allows the error t = v max(a, sqrt(a)) per coordinate (per direction if ``directional``), which solves min(t / v, t^2 / v^2)
-    = a in the tail bound. See `epsilon_1` for the exponent a and the other parameters.
+    The result is in units of v, the gradients' sub-exponential scale, and holds on a finite cover of the parameter space.
+    ``diameter`` is that space's; None selects the paper's printed formula. ``directional`` assumes the scale v in every
+    direction, not only along the axes. `epsilon_1` has the derivation.
     """
     if directional:
         require(diameter is not None, "diameter", diameter, "a number where directional: the paper prints no such form")

@@ -26,14 +26,14 @@ def gain(longest: float, typical: float, *, rule: SortRule, embeds_norm: bool = 
     Parameters
     ----------
     longest : float
-        The largest ||Q'||_2 of a payload Q' whose reported ||x||_2 is 1; infinite if unbounded. The sender of Q' chooses its
-        bytes, and so x, the draws and the report.
+        The largest decoded norm of a payload Q' that reports the uncompressed norm 1; infinite if unbounded. An attacker may
+        choose all bytes of Q', and so the input, the random draws and the reported norm.
     typical : float
         ||Q(x)||_2 of an honest x with ||x||_2 = 1, as `typical_length` measures it.
     rule : {"reported", "larger", "compressed"}
-        The norm that replies are sorted by.
+        The norm that replies are sorted by: the reported ||x||, the larger of it and ||Q(x)||, or ||Q(x)||.
     embeds_norm : bool
-        Whether Q's output embeds the norm. If not, every rule sorts by the report (`strategies.replies.sort_norm.sort_norm`).
+        Whether Q(x) carries the magnitude of x. If not, every rule sorts by the reported norm (`strategies.replies.sort_norm`).
 
     Notes
     -----

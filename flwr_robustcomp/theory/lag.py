@@ -30,15 +30,15 @@ def replica_lag(delta: float, step: float, *, initial: float = 0.0, rounds: int 
     step : float
         A bound S >= 0 on every model step ||w_{t+1} - w_t||.
     initial : float
-        ||w_0 - v_0||, at least 0; sqrt(1 - delta') ||w_0|| where v_0 is w_0 itself, compressed with delta'.
+        The initial lag ||w_0 - v_0|| >= 0. If nodes get w_0 compressed with a factor delta', use sqrt(1 - delta') ||w_0||.
     rounds : int, optional
         The round t; by default the bound holds for every t.
 
     Returns
     -------
     float
-        A bound for every random draw, if delta is. If delta holds in expectation, the bound, ``step`` and ``initial`` are root
-        mean squares.
+        A bound for every random draw if delta holds for every draw. If delta holds only in expectation, the bound, ``step`` and
+        ``initial`` are root mean squares.
 
     Notes
     -----
@@ -46,9 +46,10 @@ def replica_lag(delta: float, step: float, *, initial: float = 0.0, rounds: int 
 
         ||e_{t+1}|| <= s ||z|| <= s (||e_t|| + ||w_{t+1} - w_t||),  s = sqrt(1 - delta),
 
-    and by induction ||e_t|| <= s^t ||e_0|| + (s + ... + s^t) S = s^t ||e_0|| + (1 - s^t) theta S. That is a weighted mean of
-    ||e_0|| and theta S, so no round exceeds the larger. In root mean squares the second inequality is Minkowski's. It is
-    attained: C(z) = (1 - s) z is such a compressor, and equal steps along e_0 give equality in both.
+    and by induction ||e_t|| <= s^t ||e_0|| + (s + ... + s^t) S = s^t ||e_0|| + (1 - s^t) theta S, with theta = s / (1 - s).
+    This bound is a weighted mean of ||e_0|| and theta S, so no round exceeds the larger. In root mean squares the second
+    inequality is Minkowski's. It is attained: C(z) = (1 - s) z is such a compressor, and equal steps along e_0 give equality in
+    both.
 
     Sampled, late or Byzantine nodes affect only ``step``, provided that each training node has received every payload.
     """
@@ -74,19 +75,19 @@ def memoryless_floor(delta: float, smoothness: float, norm: float, *, kappa: flo
     norm : float
         An upper bound on every ||w_t||.
     kappa, error : float
-        ||g_t - grad F(Q(w_t))|| <= kappa ||grad F(Q(w_t))|| + error, kappa in [0, 1).
+        Aggregate's relative and absolute error: ||g_t - grad F(Q(w_t))|| <= kappa ||grad F(Q(w_t))|| + error; 0 <= kappa < 1.
 
     Returns
     -------
     float
-        The limit for many rounds and gamma <= 1/L_F. Smaller steps do not lower it, unlike that of `PrimalErrorFeedback`.
+        The limit for many rounds and a step size gamma <= 1/L_F. Smaller steps do not lower it (unlike `PrimalErrorFeedback`).
 
     Notes
     -----
-    ||grad F(w) - grad F(Q(w))|| <= L_F s ||w||, so R_t = ||grad F(w_t) - g_t|| <= kappa ||grad F(w_t)|| + (1 + kappa) L_F s W +
-    error, W the norm. The descent lemma with gamma <= 1/L_F gives sum ||grad F(w_t)||^2 <= 2 gap / gamma + sum R_t^2. With D
-    and c the roots of the means of ||grad F(w_t)||^2 and of ((1 + kappa) L_F s W + error)^2, D^2 - (kappa D + c)^2 <= 2 gap /
-    (gamma T), and so D tends to c / (1 - kappa) at most.
+    With s = sqrt(1 - delta), ||grad F(w) - grad F(Q(w))|| <= L_F s ||w||, so R_t = ||grad F(w_t) - g_t|| <= kappa ||grad
+    F(w_t)|| + (1 + kappa) L_F s W + error, W being ``norm``. The descent lemma with gamma <= 1/L_F gives sum ||grad F(w_t)||^2
+    <= 2 gap / gamma + sum R_t^2. With D and c the roots of the means of ||grad F(w_t)||^2 and of ((1 + kappa) L_F s W +
+    error)^2, D^2 - (kappa D + c)^2 <= 2 gap / (gamma T), and so D tends to c / (1 - kappa) at most.
 
     Noise of mean zero in g_t, as of a sample of nodes, adds gamma L_F sigma^2 on the right, which smaller steps do lower.
 

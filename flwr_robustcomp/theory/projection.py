@@ -78,8 +78,8 @@ class ProjectedDescent:
     smoothness : float
         Smoothness constant L_F of the loss F, positive.
     delta, alpha, beta, drawn
-        The contraction factor, the Byzantine and trimmed shares, and whether delta holds only in expectation. Their
-        `progress` must be positive.
+        The contraction factor, the Byzantine and trimmed shares, and whether delta holds only in expectation. They must give a
+        positive descent coefficient eta (`progress`).
     rounds : int
         Number of rounds T; gradients are taken at w_0 to w_{T-1}.
     epsilon1, epsilon2 : float
@@ -87,12 +87,12 @@ class ProjectedDescent:
 
     Notes
     -----
-    *Theorem.* For gamma < 2 eta / L_F, and W = R^d or iterates that stay inside,
+    *Theorem.* For a step size gamma < 2 eta / L_F, and iterates that stay inside the parameter space,
 
         mean_{t<T} ||grad F(w_t)||^2 <= ((b + sqrt(b^2 + 4 a e)) / (2 a))^2,
 
     a = eta - x / 2, b = E + x epsilon_1, e = c s (1 + s) epsilon_1^2 + x epsilon_1^2 / 2 + gap / (gamma T), x = gamma L_F, and
-    eta, E and c of `progress`. Drawn, the left side is an expectation.
+    E and c as in `progress`. If ``drawn``, the left side is an expectation.
 
     *Proof.* F(w_{t+1}) <= F(w_t) - gamma <grad F, g> + gamma^2 L_F / 2 ||g||^2 by smoothness. Put in the two bounds of
     `progress`, add up, and let D^2 be the left side: the mean of ||grad F(w_t)|| is at most D, so a D^2 - b D - e <= 0.

@@ -16,11 +16,12 @@ def stopped_bias(slack: float, byzantine: int, kept: int, scatter: float) -> flo
     Parameters
     ----------
     slack : float
-        kappa in the filter's stopping rule on the scatter's eigenvalues, lambda_1 <= kappa lambda_{t+2}; t is the trim count.
+        kappa: a filter that may drop t vectors stops once the scatter matrix's eigenvalues have lambda_1 <= kappa lambda_{t+2}.
     byzantine, kept : int
         The counts b and k, with 0 <= b <= t and k > b.
     scatter : float
-        Largest eigenvalue of the kept honest vectors' scatter about their mean, not divided by their number.
+        The largest eigenvalue lambda_H of the kept honest vectors' scatter matrix about their mean, not divided by their
+        number.
 
     Returns
     -------
@@ -29,9 +30,9 @@ def stopped_bias(slack: float, byzantine: int, kept: int, scatter: float) -> flo
 
     Notes
     -----
-    Let Delta be the distance between honest and Byzantine mean, u the direction. The scatter of all k along u is at least that
-    of two heavy points, b (k - b) / k Delta^2, and at most lambda_1 <= kappa lambda_{t+2} <= kappa lambda_H (`filters.Spectral`
-    has the last step, Weyl's). The mean moves by b Delta / k.
+    Let Delta be the distance between honest and Byzantine mean, u the direction. The scatter of all k along u is at least the
+    between-group scatter b (k - b) / k Delta^2. It is at most lambda_1 <= kappa lambda_{t+2} <= kappa lambda_H, by Weyl's
+    inequality (`filters.Spectral`). The mean moves by b Delta / k.
     """
     require(0 <= byzantine < kept, "byzantine", byzantine, f"in [0, kept = {kept})")
     return math.sqrt(slack * byzantine * scatter / (kept * (kept - byzantine)))
@@ -40,8 +41,8 @@ def stopped_bias(slack: float, byzantine: int, kept: int, scatter: float) -> flo
 def honest_loss(lost: int, honest: int, scatter: float) -> float:
     """Return the largest shift of the mean of h = ``honest`` vectors when any r = ``lost`` of them are dropped.
 
-    ``scatter`` is lambda_H, the largest eigenvalue of their scatter matrix. As in `stopped_bias`, r (h - r) / h Delta^2 <=
-    lambda_H for the distance Delta between the two groups' means, and the mean moves by r Delta / h.
+    ``scatter`` is the largest eigenvalue of the h vectors' scatter matrix. If the means of the dropped and the kept vectors are
+    Delta apart, the mean moves by r Delta / h, and r (h - r) / h Delta^2 <= ``scatter``.
     """
     require(0 <= lost < honest, "lost", lost, f"in [0, honest = {honest})")
     return math.sqrt(lost * scatter / (honest * (honest - lost)))
@@ -53,17 +54,17 @@ def payload_scatter(scatter: float, squares: float, delta: float) -> float:
     Parameters
     ----------
     scatter : float
-        Largest eigenvalue of the scatter of the x_i about their mean.
+        Largest eigenvalue of the scatter matrix of the uncompressed vectors x_i about their mean.
     squares : float
         sum_i ||x_i||^2.
     delta : float
-        ||Q(x_i) - x_i||^2 <= (1 - delta) ||x_i||^2 for each i.
+        The contraction factor of the compressor Q: each error e_i = Q(x_i) - x_i has ||e_i||^2 <= (1 - delta) ||x_i||^2.
 
     Notes
     -----
-    By Minkowski's inequality along any u, sqrt(sum_i <q_i - q, u>^2) is at most that of the x_i plus sqrt(sum_i <e_i, u>^2),
-    and the latter at most sqrt((1 - delta) sum_i ||x_i||^2). It is attained where all compression errors lie along one
-    direction. Where they are independent, `rounding_scatter` gives a larger effective delta.
+    By Minkowski's inequality, compression raises the square root of the scatter along a unit vector u by at most sqrt(sum_i
+    <e_i, u>^2) <= sqrt((1 - delta) sum_i ||x_i||^2). The bound is attained if all compression errors lie along one direction.
+    If they are independent, `rounding_scatter` gives a larger effective delta.
     """
     require(0 < delta <= 1, "delta", delta, "in (0, 1]")
     return (math.sqrt(scatter) + math.sqrt((1 - delta) * squares)) ** 2
@@ -75,7 +76,7 @@ def rounding_scatter(steps: Sequence[float], dimension: int, *, failure: float =
     Parameters
     ----------
     steps : sequence of float, shape (m,)
-        Delta_i: the largest distance between neighbouring levels of vector i.
+        For each of the m vectors x_i, the largest distance Delta_i between neighbouring quantisation levels.
     dimension : int
         The number of coordinates d.
     failure : float
@@ -89,8 +90,8 @@ def rounding_scatter(steps: Sequence[float], dimension: int, *, failure: float =
     Notes
     -----
     *Scope.* Each coordinate, of the vector or of a rotation of it, is rounded to one of two levels independently and without
-    bias, as in `RotatedQuantizer` and in `QSGD` with ``contraction=False``. `Drive` and `Eden` draw nothing but the rotation,
-    which all nodes share: equal vectors have equal errors, with the unbiased scale, too. For them only `payload_scatter` is
+    bias, as in `RotatedQuantizer` and in `QSGD` with ``contraction=False``. In `Drive` and `Eden` only the rotation is random,
+    and all nodes share it: equal vectors have equal errors, with the unbiased scale, too. For them only `payload_scatter` is
     proved.
 
     *The bound* is pi/8 (D (sqrt(d) + sqrt(2 log(1/p))) + sqrt(sum_i Delta_i^2))^2, D the largest step. With equal steps that is
@@ -141,21 +142,23 @@ def filtered_contraction(
     lost : float
         rho, share of all nodes that are honest and dropped; alpha + rho < 1.
     dissimilarity : float
-        B: the honest gradients have (1/h) sum ||g_i - grad F||^2 <= G^2 + B^2 ||grad F||^2, grad F being their mean
-        (Allouah et al. 2023, "Robust distributed learning: tight error bounds and breakdown point under data heterogeneity").
+        Heterogeneity B: for some constant G, the h honest gradients have (1/h) sum ||g_i - grad F||^2 <= G^2 + B^2 ||grad
+        F||^2, grad F being their mean (Allouah et al. 2023, "Robust distributed learning: tight error bounds and breakdown
+        point under data heterogeneity").
 
     Notes
     -----
-    Three parts, s = sqrt(1 - delta) and R^2 = (1/h) sum ||g_i||^2 <= G^2 + (1 + B^2) ||grad F||^2: the mean compression error,
-    at most s R, which no filter sees; the colluders, `stopped_bias`; honest nodes lost, `honest_loss`. The scatter of the
-    payloads is at most h (sqrt(G^2 + B^2 ||grad F||^2) + s R)^2 (`payload_scatter`; the largest eigenvalue is at most the
-    trace). With k = (1 - rho) m and square roots of sums split into sums,
+    Let s = sqrt(1 - delta) and R^2 = (1/h) sum ||g_i||^2 <= G^2 + (1 + B^2) ||grad F||^2. The error has three parts: the mean
+    compression error, at most s R, which no filter sees; the shift by kept Byzantine nodes (`stopped_bias`); and that by
+    dropped honest nodes (`honest_loss`). The scatter of the payloads is at most h (sqrt(G^2 + B^2 ||grad F||^2) + s R)^2
+    (`payload_scatter`; the largest eigenvalue is at most the trace). With (1 - rho) m of m nodes kept, and sqrt(x + y) <=
+    sqrt(x) + sqrt(y), the aggregate g has
 
         ||g - grad F|| <= c ||grad F|| + c_0 G,   c = s sqrt(1 + B^2) + a (B + s sqrt(1 + B^2)),   c_0 = s + a (1 + s),
         a = sqrt(kappa alpha (1 - alpha) / ((1 - rho) (1 - rho - alpha))) + sqrt(rho / (1 - alpha - rho)).
 
-    c_0 is `filtered_floor`. Without loss a = sqrt(kappa alpha). Both terms of compression are worst cases in which all errors
-    point the same way; for IID nodes without compression c = 0, which norm thresholding does not have.
+    The result is c, and c_0 is `filtered_floor`. For rho = 0, a = sqrt(kappa alpha). Both terms of compression are worst cases
+    in which all errors point the same way; for IID nodes without compression c = 0, which norm thresholding does not have.
     """
     a = _amplification(alpha, slack, lost)
     s = _residual(delta)

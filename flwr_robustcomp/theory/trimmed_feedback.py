@@ -22,13 +22,14 @@ def feedback_contraction(delta: float, alpha: float, beta: float, *, projects: b
     alpha, beta : float
         Shares of Byzantine and of trimmed nodes, 0 <= alpha <= beta < 1/2.
     projects : bool
-        Whether <x, Q(x)> = ||Q(x)||^2 for every draw, `Compressor.projects`.
+        Whether the compressor Q is an orthogonal projection, <x, Q(x)> = ||Q(x)||^2, for every random draw.
     drawn : bool
         Whether delta holds in expectation over the draws, not for every draw.
 
     Notes
     -----
-    z / (1 - s), s = sqrt(1 - delta), with z of `TrimmedErrorFeedback`. It is 0 where nobody is trimmed, whatever delta is.
+    With s = sqrt(1 - delta), kappa is z / (1 - s) if Q projects, and otherwise (1 + s) times that. z bounds the relative shift
+    of the mean by trimming and attack (`TrimmedErrorFeedback`). kappa is 0 if no node is trimmed, whatever delta is.
     """
     require(0 < delta <= 1, "delta", delta, "in (0, 1]")
     z, s = _diverted(alpha, beta, drawn), math.sqrt(1 - delta)
@@ -39,8 +40,8 @@ def delta_for_feedback(alpha: float, beta: float, *, projects: bool = False, dra
     """Return the contraction factor above which error feedback with norm trimming provably converges; infinite if impossible.
 
     ``alpha`` and ``beta`` are the Byzantine and trimmed shares, and ``drawn`` means that the factor holds only in expectation.
-    The result is 1 - (1 - z)^2 if the compressor ``projects`` orthogonally, else 4 z / (1 + z)^2. Here z < 1 bounds the
-    relative shift of the mean by trimming and attack (`TrimmedErrorFeedback`).
+    Let z < 1 bound the relative shift of the mean by trimming and attack (`TrimmedErrorFeedback`). The result is 1 - (1 - z)^2
+    if the compressor is an orthogonal projection (``projects``), and otherwise 4 z / (1 + z)^2.
     """
     z = _diverted(alpha, beta, drawn)
     if z >= 1:
@@ -58,9 +59,10 @@ class TrimmedErrorFeedback:
         Initial optimality gap F(w_0) - inf F, positive.
     smoothness : float
         Smoothness constant L_F of the loss F, positive.
-    delta, alpha, beta, projects, drawn
-        The contraction factor, the Byzantine and trimmed shares, whether the compressor is an orthogonal projection, and
-        whether delta holds only in expectation. Their `feedback_contraction` must be below 1.
+    delta, alpha, beta
+        The contraction factor, and the Byzantine and trimmed shares. They must give a `feedback_contraction` below 1.
+    projects, drawn
+        Whether the compressor Q is an orthogonal projection, and whether delta holds only in expectation.
     rounds : int
         Number of rounds T; gradients are taken at w_0 to w_{T-1}.
     epsilon1, epsilon2 : float
@@ -68,9 +70,9 @@ class TrimmedErrorFeedback:
 
     Notes
     -----
-    Node i sends Q(p_i), p_i = gamma grad F_i(w_t) + e_i, and keeps e_i' = p_i - Q(p_i), whether the server keeps its reply or
-    not. The server sorts by ||Q(p_i)||, or by the larger of it and the reported ||p_i||, leaves out the beta m longest, and
-    subtracts the mean of the others. At most alpha m nodes send arbitrary vectors.
+    With the step size gamma, node i of m sends Q(p_i), p_i = gamma grad F_i(w_t) + e_i, and keeps the residual e_i' = p_i -
+    Q(p_i), whether the server keeps its reply or not. The server sorts by ||Q(p_i)||, or by the larger of it and the reported
+    ||p_i||, leaves out the beta m longest, and subtracts the mean of the others. At most alpha m nodes send arbitrary vectors.
 
     The paper has the algorithm in its experiments (Figure 3) and no theorem; the journal version has one: Ghosh, Maity, Kadhe,
     Mazumdar and Ramchandran, "... with Error Feedback" (IEEE JSAIT 2021, arXiv 1911.09721v5). The first general theory of error

@@ -108,8 +108,8 @@ class Account:
 def accounts_of(records: Sequence[RoundRecord], partitions: int = 0, byzantine: Collection[int] = ()) -> list[Account]:
     """Return statistics for each node with an excluded update in the last `WINDOW` rounds, the most suspicious first.
 
-    ``records`` are one run's, in order. If they do not list the kept nodes, nodes 0 to ``partitions`` - 1 are assumed to take
-    part in every round. ``byzantine`` holds the known attackers.
+    ``records`` are one run's, in order. ``partitions`` is a simulation's node count: if a record does not list the kept nodes,
+    all that it does not exclude count as kept. ``byzantine`` holds the known attackers.
 
     Examples
     --------

@@ -17,7 +17,7 @@ from flwr_robustcomp.watch.watched import WatchedRun
 __all__ = ["Answer", "View", "view_of"]
 
 _MOST_NODES = 1_000_000
-"""Above this many nodes, a simulation's Byzantine nodes are not recomputed from its seed, since that takes memory per node."""
+"""Above this many simulated nodes, the view does not label the Byzantine ones: working them out takes memory per node."""
 
 _MOST_NAMES = 3
 """The most nodes that one status line of `robustcomp watch` names; its table of nodes lists the rest."""

@@ -23,9 +23,10 @@ __all__ = ["Watched", "WatchedRun"]
 
 @dataclass
 class WatchedRun:
-    """The records of one run so far, with its ``key`` and its ``line`` in the folder's index, if any.
+    """The records of one run so far.
 
-    ``rounds`` maps each round's number to its most recently written record.
+    ``key`` is the run's id, and ``line`` its entry in ``cells.jsonl``, the folder's list of runs and their settings; None if it
+    has no entry. ``rounds`` maps each round's number to its most recently written record.
     """
 
     key: str

@@ -37,10 +37,10 @@ class UnderThreshold(Collusion):
 
     Notes
     -----
-    The paper's filter keeps the m - k smallest of m norms. All b colluders survive if their norm is strictly below the k-th
-    largest honest norm; a tie could go either way. Sending -c mean then shifts the aggregate by c b / (m - k) honest means, and
-    the k longest honest updates are trimmed instead. For k = 0 the colluders still stay below the largest honest norm. Section
-    5 of the paper bounds the harm of such an adversary; the attack itself is original to this project.
+    The paper's filter drops the k longest of m updates. All b colluders survive if their norm is strictly below the k-th
+    largest honest norm; a tie could go either way. If they send -c times the honest mean, the aggregate then loses c b / (m -
+    k) times that mean, and the k longest honest updates are trimmed instead. For k = 0 the colluders still stay below the
+    largest honest norm. The paper's section 5 bounds such harm; the attack is original to this project.
 
     With ``noise``, colluder j sends c_j (-mean / ||mean|| + noise g_j), g_j ~ N(0, I / d), scaled to the threshold. This costs
     1 - 1 / sqrt(1 + noise^2) of the bias, and evades rules that look for near-identical updates.
@@ -113,7 +113,7 @@ _TURNED = 2.0**20
 
 @dataclass(frozen=True)
 class ClipAware(Unseen):
-    """Send the longest updates that escape clipping, tilted against the honest mean as far as the filters allow.
+    """Send the longest updates that escape clipping, turned away from the honest mean's direction as far as filters allow.
 
     Parameters
     ----------
@@ -124,10 +124,10 @@ class ClipAware(Unseen):
 
     Notes
     -----
-    The clipping radius is the (t+1)-th largest norm. If b <= t colluders all send the (t+1-b)-th largest honest norm R, then R
-    is the radius: they are not clipped, and anything longer would be cut to R. With b > t they control the radius, and use the
-    largest honest norm. `LooseClipping` allows c R, where c is its margin; otherwise c = 1. With its honest update x_j and the
-    honest mean mu, colluder j sends a vector that decodes to
+    The server's clipping radius is the (t+1)-th largest norm. If b <= t colluders all send the (t+1-b)-th largest honest norm
+    R, then R is the radius: they are not clipped, and anything longer would be cut to R. With b > t they control the radius,
+    and use the largest honest norm. `LooseClipping` allows c R, where c is its margin; otherwise c = 1. With its honest update
+    x_j and the honest mean mu, colluder j sends a vector that decodes to
 
         c R (x_j / ||x_j|| + s u) / ||x_j / ||x_j|| + s u||,    u = -mu / ||mu||,
 
@@ -138,7 +138,7 @@ class ClipAware(Unseen):
     name: ClassVar[str] = "clip-aware"
 
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
-        """Return the colluders' updates, shape (b, d), tilted against the honest mean and just short enough to escape clipping.
+        """Return the colluders' updates, (b, d), with a bias opposite to the honest mean and the largest unclipped norm.
 
         Also return the next state: the largest bias scale that passed the server's filters, where the next search starts.
         """

@@ -40,20 +40,21 @@ __all__ = [
 
 @dataclass(frozen=True)
 class UnderEigenvalue(Collusion):
-    """Add the largest bias against the honest mean that keeps the top eigenvalue below the spectral filter's threshold.
+    """Add the largest bias opposite to the honest mean that keeps the top eigenvalue below the spectral filter's threshold.
 
     Parameters
     ----------
     slack : float
-        The slack kappa of the server's `Spectral` filter, above 1.
+        The eigenvalue ratio kappa > 1 that `Spectral` tolerates.
     trim : int, optional
-        Its budget t of updates to drop; by default the strategy's, else the colluder count.
+        The most updates t it may drop; by default the strategy's, else the colluder count.
 
     Notes
     -----
-    Each of b colluders adds the bias to its honest update, so only the bias is common to them. A bias of norm c adds about b (1
-    - b/m) c^2 to the scatter of all m updates in its direction. The filter accepts lambda_1 <= kappa lambda_{t+2}. With the top
-    honest eigenvalue lambda_H, c is therefore about sqrt((kappa - 1) lambda_H / (b (1 - b/m))), and the mean moves by
+    Each of b colluders adds the bias to its honest update, so only the bias is common to them. In its direction, a bias of norm
+    c adds about b (1 - b/m) c^2 to the scatter of all m updates. The filter drops nothing while the scatter's eigenvalues have
+    lambda_1 <= kappa lambda_{t+2}. With the top honest eigenvalue lambda_H, c is therefore about sqrt((kappa - 1) lambda_H / (b
+    (1 - b/m))), and the mean moves by
 
         b c / m  =  sqrt((kappa - 1) b lambda_H / (m (m - b))).
 
@@ -90,9 +91,9 @@ def largest_quiet(
 ) -> tuple[Tensor, float]:
     """Find the largest attack scale at which a spectral filter drops no update; return the crafted updates and that scale.
 
-    ``make`` maps a scale to the colluders' updates, shape (b, d). The filter is tried on the honest updates plus the crafted
-    rows ``looked_at``. The search begins at ``start``, or 1, and gives 0 if nothing passes. Passing need not be monotonic: the
-    result passes, and the next doubling failed. `largest_unseen` is less strict: it lets honest updates be dropped.
+    ``make`` maps a scale to the colluders' updates, shape (b, d). The filter sees the honest updates and those crafted rows
+    that ``looked_at`` selects. The search begins at ``start``, or 1, and gives 0 if nothing passes. It may stop at a local
+    maximum, since a much larger scale can pass again. `largest_unseen` is less strict: it lets honest updates be dropped.
     """
     honest = seen.honest
     honest_gram = (honest @ honest.T).double().numpy()  # (h, h)
@@ -113,16 +114,17 @@ class Spread(Collusion):
     Parameters
     ----------
     directions : int
-        The number g of groups, from 1, capped at the b colluders. Coordinate i is in group i mod g, and colluder j in j mod g.
+        The number g >= 1 of groups, capped at the number b of colluders.
     slack, trim
         As for `UnderEigenvalue`.
 
     Notes
     -----
-    The g biases are orthogonal, and one of norm c adds about (b/g) c^2 of scatter. So c can be sqrt(g) times as large as with
-    one group. The mean of m updates moves by (b/g) c / m per group, and sqrt(g) times that in total. At equal eigenvalues, the
-    total bias is thus the same for every g. Spreading gains only because the filter spends its budget on one direction at a
-    time, and because it may suit the compressor better. Original to this project.
+    Coordinate i belongs to group i mod g, and colluder j to group j mod g. The g biases are thus orthogonal, and one of norm c
+    adds about (b/g) c^2 to an eigenvalue of the scatter matrix. So c can be sqrt(g) times as large as with one group. The mean
+    of m updates moves by (b/g) c / m per group, and sqrt(g) times that in total. At equal eigenvalues, the total bias is thus
+    the same for every g. Spreading gains only because the filter spends its budget on one direction at a time, and because it
+    may suit the compressor better. Original to this project.
     """
 
     directions: int = 5
@@ -150,7 +152,7 @@ class Spread(Collusion):
 
 @dataclass(frozen=True)
 class Decoys(Collusion):
-    """Let half of the colluders copy honest nodes so that a spectral filter drops those, while the rest add a hidden bias.
+    """Half of the colluders copy honest updates, so that a spectral filter drops the originals too; the rest add a bias.
 
     Parameters
     ----------
@@ -165,8 +167,8 @@ class Decoys(Collusion):
     its ``trim`` drops on them, one on an honest node. Few honest nodes can be lost this way (see the bound in `Spectral`).
 
     The other colluders add the largest bias that would pass without decoys; being half as many, they move the mean 1/sqrt(2) as
-    far. Once the filter starts dropping, it uses the stricter ``resume_slack`` and catches many of them. So the attack works
-    best if ``resume_slack`` is no stricter than ``slack``. It is original to this project.
+    far. Once the filter starts dropping, it uses a stricter threshold, its ``resume_slack``, and catches many of them. So the
+    attack works best if ``resume_slack`` is no stricter than ``slack``. It is original to this project.
     """
 
     groups: int = 2
@@ -182,7 +184,7 @@ class Decoys(Collusion):
     def craft(self, seen: Seen, state: Any) -> tuple[Tensor, Any]:
         """Return the colluders' updates, shape (b, d), and the scale of their bias as the next state.
 
-        Half are copies of honest updates, to distract a spectral filter. The others carry a bias against the honest mean.
+        Half are copies of honest updates, to distract a spectral filter. The others carry a bias that opposes the honest mean.
         """
         decoys = seen.byzantine // 2
         groups = max(1, min(self.groups, decoys, len(seen.honest)))
@@ -199,7 +201,7 @@ class Decoys(Collusion):
 
 @dataclass(frozen=True)
 class Cliques(Unseen):
-    """Mask a common bias against the honest mean by giving each small clique of colluders a random direction.
+    """Add a common bias opposite to the honest mean, and mask it with a random offset for each small clique of colluders.
 
     Parameters
     ----------
@@ -212,8 +214,9 @@ class Cliques(Unseen):
 
     Notes
     -----
-    Let N be the median honest norm and u the unit vector opposite to the honest mean. The a_k are orthonormal, orthogonal to u
-    and redrawn each round. With m nodes in all, colluder j of clique k changes its honest update x_j to
+    Let N be the median honest norm and u the unit vector opposite to the honest mean. The cliques' directions a_k are
+    orthonormal, orthogonal to u and redrawn each round. With m nodes in all, colluder j of clique k changes its honest update
+    x_j to
 
         x_j + s N (a_k + beta u),    beta^2 = q (m - q) / (b (m - b)),    q = size,
 
@@ -245,9 +248,9 @@ class Cliques(Unseen):
 
 
 def shared_bias(m: int, byzantine: int, size: int) -> float:
-    """Return the norm of a bias on ``byzantine`` of m updates that adds as much variance as a unit bias on ``size`` of them.
+    """Return the norm that a bias shared by all ``byzantine`` colluders can have and stand out no more than a clique's offset.
 
-    A spectral filter then finds the two biases equally suspicious.
+    The offset has norm 1 and is shared by ``size`` colluders. Both then add the same variance to the m updates.
     """
     return math.sqrt(size * (m - size) / (byzantine * (m - byzantine)))
 

@@ -31,7 +31,7 @@ __all__ = ["Adversary", "ColludingGrid", "KnownRound"]
 
 @dataclass
 class KnownRound:
-    """The replies that the adversary has read so far in one round. They are kept in case more arrive, as after a resent model.
+    """The replies that the adversary has read so far in one round, kept so that it can also attack replies that come later.
 
     Attributes
     ----------
@@ -42,7 +42,7 @@ class KnownRound:
     state : object
         The attack's state before the round.
     read : dict of int to (Sent, Form)
-        By node id: each reply so far, decoded before any was overwritten, and the model and settings that decode it.
+        By node id: (the decoded reply as it arrived, the model and settings that decode it).
     liars : dict of int to int
         The partition id of each Byzantine node, by node id.
     """
@@ -81,7 +81,7 @@ class ColludingGrid(PassingGrid):
     attack : Collusion
         Crafts the updates of the Byzantine nodes, whose replies `Accomplice` has marked.
     adversary : {"restricted", "arbitrary"}
-        The norm that a Byzantine reply reports: the true one before compression (restricted), or the least accepted one.
+        Whether attackers report their true uncompressed norm (restricted), or the smallest that the server accepts.
     trim : int, optional
         The number of replies that the server trims by norm, for adaptive attacks.
     norm_order : float
@@ -94,7 +94,7 @@ class ColludingGrid(PassingGrid):
         The run's seed.
     model_of : callable, optional
         Maps a message to the dense model that its node trains from, or to None if unknown. The default takes the message's only
-        ArrayRecord. If that is compressed, the replies are left unchanged.
+        ArrayRecord. With a compressed model, replies are left unchanged.
     estimate_of : callable, optional
         Maps a node id to the server's EF21 estimate of its update, shape (d,), or to None.
     roster : Roster, optional
@@ -165,7 +165,7 @@ class ColludingGrid(PassingGrid):
     def pull_messages(  # type: ignore[override]  # the form of Flower 1.43; calls in the older form fit it too
         self, reply_to_message_ids: Iterable[str] | None = None, *, message_ids: Iterable[str] | None = None
     ) -> Iterable[Message]:
-        """Return the replies that have arrived for the ids in either parameter, or for all messages; each reply once.
+        """Return the new replies to the given message ids, or to all messages if None. The two parameters are aliases.
 
         Byzantine replies are withheld until all messages pushed with theirs are answered, and are then overwritten.
         """

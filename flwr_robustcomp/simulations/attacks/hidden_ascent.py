@@ -22,13 +22,14 @@ class HiddenAscent(Collusion):
     Parameters
     ----------
     per : {"array", "coordinate"}
-        With "coordinate", the ascent part also follows the honest magnitude per coordinate, to evade coordinate-wise rules.
+        With "coordinate", the updates also mimic the honest magnitude in each coordinate, to evade coordinate-wise rules.
     agreement : float
-        In [-1, 1]: the inner product with each honest update, relative to that update's mean inner product with the others.
+        In [-1, 1]: scales the inner products with honest updates. At 1, they match those among the honest updates.
 
     Notes
     -----
-    The ascent direction is the Byzantine node's gradient, projected off the span of the honest updates.
+    The ascent direction is the Byzantine node's gradient, projected off the span of the honest updates. The part within that
+    span has, with each honest update, ``agreement`` times that update's mean inner product with the other honest ones.
 
     Examples
     --------

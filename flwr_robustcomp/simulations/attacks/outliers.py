@@ -18,7 +18,7 @@ __all__ = ["CancellingPairs", "Rod", "RodWithResiduals", "Swamp"]
 
 @dataclass(frozen=True)
 class Rod(Collusion):
-    """Send one enormous update (the rod) to inflate a filter's tolerance, while the other colluders oppose the honest mean.
+    """Inflate a filter's rounding tolerance with one enormous update (the rod), while other colluders oppose the honest mean.
 
     Parameters
     ----------
@@ -30,11 +30,11 @@ class Rod(Collusion):
     Notes
     -----
     Let N be the median honest norm and u the unit vector opposite to the honest mean. One colluder sends length N u, and the
-    others send u scaled to the decoded norm push N. Every filter drops or clips the rod. But a tolerance computed from all m
-    updates, such as eps max |G_ij| of the Gram matrix, grows to (length N)^2 eps and makes the other updates look equal. With
-    eps = 2^-52, b colluders stay below it if push^2 b < eps m length^2, so a length of 1e15 hides any push up to 1e7. Rules
-    without such a tolerance detect a push of 10 at once. In float32 the default rod is shortened if N exceeds 18. Original to
-    this project.
+    others send u scaled to the decoded norm push N. Every filter drops or clips the rod. But a rounding tolerance computed from
+    all m updates, such as eps max |G_ij| of the Gram matrix, grows to (length N)^2 eps and makes the other updates look equal.
+    With eps = 2^-52, b colluders stay below it if push^2 b < eps m length^2, so a length of 1e15 hides any push up to 1e7.
+    Rules without such a tolerance detect a push of 10 at once. In float32 the default rod is shortened if N exceeds 18.
+    Original to this project.
     """
 
     length: float = 1e15
@@ -56,7 +56,7 @@ class Rod(Collusion):
 
 @dataclass(frozen=True)
 class RodWithResiduals(Collusion):
-    """Bias the colluders' updates against the honest mean, and mask this with a few enormous updates (rods) of various norms.
+    """Add a bias opposite to the honest mean, and mask it with a few enormous updates (rods) of various norms.
 
     Parameters
     ----------
@@ -74,9 +74,10 @@ class RodWithResiduals(Collusion):
 
         x_j + length^(1 - j/k) push^(j/k) N u  for j = 0, ..., k - 1,     x_j + push N u  for all others.
 
-    Every rod longer than push sqrt(b / (eps m)) hides the bias as in `Rod`. So a rule that recomputes its tolerance only after
-    the first drop is fooled by the next rod, and a rule that always recomputes it spends k of its budget on the rods. The
-    default bias is no longer than an honest update, so norms and single cosines reveal little. Original to this project.
+    As in `Rod`, a rod inflates a filter's rounding tolerance. With b colluders among m nodes and machine precision eps, every
+    rod longer than push sqrt(b / (eps m)) hides the bias. So a rule that recomputes its tolerance only after the first drop is
+    fooled by the next rod, and a rule that always recomputes it spends k of its budget on the rods. The default bias is no
+    longer than an honest update, so norms and single cosines reveal little. Original to this project.
     """
 
     length: float = 1e15
@@ -141,7 +142,7 @@ class CancellingPairs(Collusion):
 
 @dataclass(frozen=True)
 class Swamp(Collusion):
-    """Make a filter waste its drops on long, mutually orthogonal updates, while the other colluders oppose the honest mean.
+    """Use up a filter's trim budget with long, mutually orthogonal updates, while the other colluders oppose the honest mean.
 
     Parameters
     ----------
@@ -159,8 +160,8 @@ class Swamp(Collusion):
 
     Each of these s + 1 directions has the scatter (length N)^2, so the bias stands out no more than the noise. A filter that
     removes one direction at a time spends s of its budget on noise, which moves the mean of m updates by at most length N
-    sqrt(s) / m. `Spectral` estimates the honest scatter by lambda_{t+2}, which t colluders cannot raise; they can raise a mean
-    or median of all eigenvalues. Original to this project.
+    sqrt(s) / m. `Spectral` estimates the honest scatter by the (t+2)-th largest eigenvalue, which t colluders cannot raise;
+    they can raise a mean or median of all eigenvalues. Original to this project.
     """
 
     length: float = 2.0

@@ -123,7 +123,7 @@ class SlowDrift(Collusion):
 
 @dataclass(frozen=True)
 class Bounce(Collusion):
-    """Push back and forth along one fixed axis, with the norm of the longest honest update.
+    """Make the model oscillate: send updates along a fixed axis, of the largest honest norm and with alternating sign.
 
     Parameters
     ----------
@@ -136,8 +136,8 @@ class Bounce(Collusion):
     points along (-1)^floor(t / period) Q(u) and has the norm L = max_i ||Q(x_i)||. The pushes cancel over two periods, but the
     model oscillates. With b colluders among m nodes, honest gradients swing by b L / m times curvature and step size.
 
-    The attack targets error feedback. A residual stems from a gradient that has since reversed, its bound grows with the
-    gradients, and longer honest updates allow a longer push in turn. Original to this project.
+    The attack targets error feedback. Honest residuals then stem from gradients that have since reversed, and can grow with the
+    gradients. Longer honest updates in turn allow a longer push. Original to this project.
     """
 
     period: int = 1
@@ -220,7 +220,7 @@ class WarmUp(Unseen):
 
 @dataclass(frozen=True)
 class ResidualPumping(Unseen):
-    """Send honest updates while accumulating a bias, then release as much of it as passes the filters in one round.
+    """Send honest updates while saving up a bias; every ``wait`` rounds, send as much of that bias as passes the filters.
 
     Parameters
     ----------
@@ -240,10 +240,11 @@ class ResidualPumping(Unseen):
         e_t = e_(t-1) - push mu_t - r_t,
 
     where mu_t is the honest mean and each colluder adds r_t to its honest update. r_t is zero except in every ``wait``-th
-    round. It is then the longer of s e and s e', each with the largest s <= 1 at which no colluder is dropped. e' is e without
-    its component along the honest updates' first principal direction, which has the least room below a spectral threshold. No
-    bias is lost, a release undoes the honest progress since the last one, and most of a node's history is honest.
-    `RodWithResiduals` instead uses the residuals of honest training, and attacks in every round. Original to this project.
+    round. Then two candidates are each shrunk until no colluder is dropped, and the longer is r_t. One is the residual e. The
+    other is e without its component along the honest updates' first principal direction, which has the least room below a
+    spectral threshold. No bias is lost, a release undoes the honest progress since the last one, and most of a node's history
+    is honest. `RodWithResiduals` instead uses the residuals of honest training, and attacks in every round. Original to this
+    project.
     """
 
     wait: int = 3

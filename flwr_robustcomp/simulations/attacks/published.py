@@ -124,14 +124,14 @@ class _Perturbed(Collusion):
 
 @dataclass(frozen=True)
 class MinMax(_Perturbed):
-    """Perturb the honest mean as far as possible, staying no farther from any honest update than two of them are apart.
+    """Perturb the honest mean until its distance to some honest update reaches the largest distance between honest updates.
 
     Notes
     -----
-    Let D be that distance, p the perturbation and c_i = x_i - mean. Each honest update gives a quadratic inequality, gamma^2
-    ||p||^2 - 2 gamma <c_i, p> + ||c_i||^2 <= D^2. The largest gamma is the least of their upper roots, which Shejwalkar and
-    Houmansadr (2021) approximate by bisection. The mean lies in the convex hull, so ||c_i|| <= D and these roots are real and
-    non-negative.
+    The attack sends mean + gamma p. Let D be that largest distance, and c_i = x_i - mean for the honest updates x_i. Each
+    honest update gives a quadratic inequality, gamma^2 ||p||^2 - 2 gamma <c_i, p> + ||c_i||^2 <= D^2. The largest gamma is the
+    least of their upper roots, which Shejwalkar and Houmansadr (2021) approximate by bisection. The mean lies in the convex
+    hull, so ||c_i|| <= D and these roots are real and non-negative.
     """
 
     name: ClassVar[str] = "min-max"
@@ -143,12 +143,12 @@ class MinMax(_Perturbed):
 
 @dataclass(frozen=True)
 class MinSum(_Perturbed):
-    """Perturb the honest mean until its sum of squared distances to the honest updates equals the worst honest update's sum.
+    """Perturb the honest mean until its sum of squared distances to the honest updates equals the largest such sum among them.
 
     Notes
     -----
-    For h honest updates, the perturbation p and c_i = x_i - mean, that sum is h gamma^2 ||p||^2 + sum_i ||c_i||^2. So gamma is
-    a square root, which is real because the mean minimises the sum.
+    The attack sends mean + gamma p. For h honest updates x_i and c_i = x_i - mean, its sum is h gamma^2 ||p||^2 + sum_i
+    ||c_i||^2. So gamma is a square root, which is real because the mean minimises the sum.
     """
 
     name: ClassVar[str] = "min-sum"

@@ -144,11 +144,11 @@ def largest_unseen(
     """Find the largest attack scale at which the server's filters drop no colluder; return the crafted updates and that scale.
 
     ``make`` maps a scale to the colluders' updates before compression, shape (b, d); scale 0 gives honest ones. ``filters`` run
-    in order on the decoded honest updates plus the crafted rows ``looked_at``. The search begins at ``start``, or 1, and never
-    exceeds ``most``. The scale is 0 if nothing passes, or if the filters have too few updates to run.
+    in order on the decoded honest updates and those crafted rows that ``looked_at`` selects. The search begins at ``start``, or
+    1, and never exceeds ``most``. The scale is 0 if nothing passes, or if the filters have too few updates to run.
 
-    Being clipped counts as passing: a colluder fails only if its aggregation weight is below what clipping alone leaves it (1 /
-    m for m updates without clipping). The maximum may be local: twice the scale failed or exceeded ``most``.
+    A clipped colluder still passes. It counts as dropped if the filters give it less aggregation weight than clipping alone
+    would. The maximum may be local: the search stops once doubling the scale fails or exceeds ``most``.
     """
     honest = seen.honest
     honest_gram = (honest @ honest.T).double().numpy()  # (h, h)

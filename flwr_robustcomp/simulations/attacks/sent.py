@@ -49,7 +49,10 @@ class Form:
     liar: bool
 
     def sorted_by(self, x: Tensor, sent: Sent, payloads: Sequence[Payload]) -> float:
-        """Return the norm that the server would use for trimming if the reply ``sent`` held x, compressed to ``payloads``."""
+        """Return the norm by which the server would rank a crafted update x for trimming.
+
+        ``payloads`` is x after compression, or empty without it. ``sent`` is the reply whose update x would replace.
+        """
         if not payloads:
             return vector_norm(x, self.norm_order)
         if sent.base is not None:
@@ -106,8 +109,9 @@ class Sent:
     def on_estimate(self, base: Tensor | None, named: Estimate | None, order: float) -> Self:
         """Return a copy of this reply that holds the node's full update, rather than its EF21 difference.
 
-        Under EF21 a node sends its update minus the server's estimate ``base``, shape (d,). That is added back if the reply
-        cites the estimate's id, ``named``. The ``order``-norm is recomputed. If ``base`` or ``named`` is None, return self.
+        Under EF21 a node sends its update minus the server's estimate ``base``, shape (d,). ``named`` is that estimate's id;
+        ``base`` is added back only if the reply carries the same id. The norm is recomputed as the lp norm with p = ``order``.
+        If ``base`` or ``named`` is None, return self.
         """
         if base is None or named is None:
             return self

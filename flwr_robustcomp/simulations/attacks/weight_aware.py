@@ -37,8 +37,9 @@ class WeightAware(Unseen):
     -----
     Let u be the unit vector opposite to the weighted honest mean. Colluder j tilts its honest update to x_j / ||x_j|| + s u,
     and scales that to c times the norm expected for its declared data size. Each pair (s, c) goes through the compressor, the
-    server's fit of norms to sizes, the filters and the weighted mean. The pair that moves the aggregate farthest along u is
-    sent. So the attack also gains by skewing the fit, or by getting a heavy honest node clipped. Original to this project.
+    server's rescaling of norms by data size, the filters and the weighted mean. The pair that moves the aggregate farthest
+    along u is sent. So the attack also gains by skewing that rescaling, or by getting an honest node of large weight clipped.
+    Original to this project.
     """
 
     name: ClassVar[str] = "weight-aware"

@@ -216,7 +216,10 @@ def _verdict(
     records: dict[NetworkCurve, list[list[RoundRecord]]],
     cells: dict[tuple[NetworkCurve, int], Scenario],
 ) -> str:
-    """Summarise a panel's last attack setting: final loss and accuracy, and the round from which all attackers are trimmed."""
+    """Summarise a panel in a sentence: final loss and accuracy, and the round from which all attackers are trimmed.
+
+    Only the last Byzantine count in ``curves`` is covered. ``cells`` holds each run's settings by (curve, seed).
+    """
     clean, robust, vanilla = curves[0], curves[-2], curves[-1]
     shown = [curve for curve in curves if curve.byzantine in (0, robust.byzantine)]
     loss, accuracy = (

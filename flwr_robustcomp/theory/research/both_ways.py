@@ -38,19 +38,19 @@ class FeedbackBothWays:
 
     Notes
     -----
-    Node i sends Q(p_i), p_i = gamma grad F_i(v_t) + r_i, and keeps r_i' = p_i - Q(p_i); w_{t+1} = w_t - mean Q(p_i), v_{t+1} =
-    v_t + C(w_{t+1} - v_t); r_i = 0 and v_0 = w_0 at the start.
+    With the step size gamma, node i sends Q(p_i), p_i = gamma grad F_i(v_t) + r_i, and keeps the residual r_i' = p_i - Q(p_i);
+    w_{t+1} = w_t - mean Q(p_i), v_{t+1} = v_t + C(w_{t+1} - v_t); r_i = 0 and v_0 = w_0 at the start.
 
-    *Theorem (ours).* Let x = gamma L_F, theta as in `lag_factor`, U = theta_up (1 + 2 theta_down), Theta = U + theta_down = up
-    + down + 2 up down, and b = Theta x / sqrt(1 - x) < 1. Then, with A = 2 gap / (gamma T) and c = x U zeta,
+    *Theorem (ours).* Let theta_up and theta_down be the two compressors' lags (`lag_factor`), x = gamma L_F, U = theta_up (1 +
+    2 theta_down), Theta = U + theta_down, and b = Theta x / sqrt(1 - x) < 1. Then, with A = 2 gap / (gamma T) and c = x U zeta,
 
         mean_{t<T} E||grad F(v_t)||^2 <= ((b c + sqrt(c^2 + (1 - b^2) A)) / (1 - b^2))^2 / (1 - x).
 
     It applies to the nodes' replica v_t. Unlike Theorem 3 it needs no Lipschitz losses. With IID nodes, zeta = 0,
     the rate is 1/T; else c^2 = O(gamma^2), and gamma of the order T^(-1/3) gives T^(-2/3), the rate of Theorem 3.
 
-    The lags multiply, and no proof can avoid that: F(w) = L_F/2 w^2 with Q(z) = (1 + s_up) z and C(z) = (1 + s_down) z
-    does not converge from x = 2 / (1 + 2 Theta) on, which `largest_step` tends to for small deltas.
+    Theta contains the product of the two lags, and no proof can avoid that: F(w) = L_F/2 w^2 with Q(z) = (1 + s_up) z and C(z)
+    = (1 + s_down) z does not converge from x = 2 / (1 + 2 Theta) on, which `largest_step` tends to for small deltas.
 
     The theorem holds for gamma below `largest_step` = 2 / (1 + sqrt(1 + 4 Theta^2)) / L_F.
 
@@ -117,8 +117,9 @@ class ByzEF21BC:
     rounds : int
         Number of rounds T; gradients are taken at the replicas (the nodes' copies of the model) v_0 to v_{T-1}.
     robustness : float
-        rho: under any attack, the aggregate g has ||g - mean_i g_i||^2 <= rho^2 mean_i ||g_i - mean_j g_j||^2 (honest i). rho^2
-        is kappa of Allouah et al. (2023), and 2 c delta G / (G - 1) for a (delta, c)-robust aggregator of G honest nodes.
+        rho: under any attack, the aggregate g has ||g - mean_i g_i||^2 <= rho^2 mean_i ||g_i - mean_j g_j||^2 over the honest
+        nodes' gradient estimates g_i. rho^2 is kappa of Allouah et al. (2023), and 2 c delta G / (G - 1) for a (delta,
+        c)-robust aggregator of G honest nodes.
     mean_smoothness : float
         L' >= L_F with mean_i ||grad F_i(v) - grad F_i(w)||^2 <= L'^2 ||v - w||^2 over honest i.
     dissimilarity, growth : float
@@ -129,14 +130,14 @@ class ByzEF21BC:
     The algorithm is by Rammal, Gruntkowska, Fedin, Gorbunov and Richtarik (AISTATS 2024), who have rates for smooth losses,
     also under the Polyak-Lojasiewicz inequality. Their theorem is not restated: the one below, its constants and its proof are
     ours. `strategies.ByzEF21` with a downlink replica is this algorithm; `ByzDM21` has its uplink with noise and momenta.
-    `contraction` needs no memory, but bounds delta from below. Here any delta > 0 will do, against whatever number of Byzantine
-    nodes the aggregator withstands.
+    Norm thresholding (`contraction`) keeps no state, but needs a large delta. Here any delta > 0 will do, against whatever
+    number of Byzantine nodes the aggregator withstands.
 
-    w_{t+1} = w_t - gamma g_t, v_{t+1} = v_t + C(w_{t+1} - v_t), and g_i += Q(grad F_i(v_{t+1}) - g_i) on node and server; g_i =
-    grad F_i(v_0) and v_0 = w_0 at the start.
+    With the step size gamma, w_{t+1} = w_t - gamma g_t, v_{t+1} = v_t + C(w_{t+1} - v_t), and g_i += Q(grad F_i(v_{t+1}) - g_i)
+    on node and server; g_i = grad F_i(v_0) and v_0 = w_0 at the start.
 
-    *Theorem.* Let x = gamma L_F, theta as in `lag_factor`, kappa = rho sqrt(B), Theta = (1 + kappa) theta_down + (1 + rho) (L'
-    / L_F) theta_up (1 + 2 theta_down), n = sqrt(1 - Theta^2 x^2 / (1 - x)) and q = kappa / n < 1. Then
+    *Theorem.* Let x = gamma L_F, theta each compressor's `lag_factor`, kappa = rho sqrt(B), Theta = (1 + kappa) theta_down + (1
+    + rho) (L' / L_F) theta_up (1 + 2 theta_down), n = sqrt(1 - Theta^2 x^2 / (1 - x)) and q = kappa / n < 1. Then
 
         mean_{t<T} E||grad F(w_t)||^2 <= ((q c + sqrt(c^2 + (1 - q^2) A)) / (1 - q^2))^2,
 
@@ -145,9 +146,9 @@ class ByzEF21BC:
 
     The theorem holds for gamma below `largest_step` = 2 / (1 + sqrt(1 + 4 Theta^2 / (1 - kappa^2))) / L_F.
 
-    *Proof.* Let h_i = grad F_i(v_t), d_i = h_i - g_i, and let a capital be the root of an expected square, summed over t and
-    averaged over honest i. (i) of `PrimalErrorFeedback`'s proof holds with g_t itself: D^2 + (1 - x) G^2 - R^2 <= T A, R^2 =
-    sum E||grad F(w_t) - g_t||^2. The lag has E <= theta_down gamma G. The replica moves by e_t - gamma g_t - e_{t+1}, whose
+    *Proof.* Let h_i = grad F_i(v_t), d_i = h_i - g_i, and let a capital letter be the root of an expected square, summed over t
+    and averaged over honest i. (i) of `PrimalErrorFeedback`'s proof holds with g_t itself: D^2 + (1 - x) G^2 - R^2 <= T A, R^2
+    = sum E||grad F(w_t) - g_t||^2. The lag has E <= theta_down gamma G. The replica moves by e_t - gamma g_t - e_{t+1}, whose
     root V is at most (1 + 2 theta_down) gamma G. The compression error is d_i' = z - Q(z), z = d_i + grad F_i(v_{t+1}) - grad
     F_i(v_t), hence U <= theta_up L' V for the root U of the d_i. The aggregate: ||g - mean g_i|| <= rho (sqrt(zeta^2 + B ||grad
     F(v)||^2) + U_t) and ||mean g_i - grad F(v)|| <= U_t. Together R <= kappa D + rho zeta sqrt(T) + Theta x G, and the rest is

@@ -78,16 +78,16 @@ class DeMoA:
     honest : int
         Number n of honest nodes, over which the noise averages out.
     start : float
-        The root mean square of grad F_i(w_0) - m_i over honest i at the start; that of the gradients where m_i = 0.
+        The momenta's initial error: the root mean square of grad F_i(w_0) - m_i over honest i. The m_i may start at zero.
 
     Notes
     -----
     The algorithm is by Otsuka, Takezawa and Yamada (2026). Their theorem is not restated: the one below, its constants and its
-    proof are ours. w_{t+1} = w_t - gamma g_t.
+    proof are ours. The model steps by w_{t+1} = w_t - gamma g_t, where gamma is the step size.
 
-    *Theorem.* Let x = gamma L_F, V = (1 - beta) / (1 + beta), delta = p (1 - beta^2), s = sqrt(1 - delta), theta as in
-    `lag_factor`, kappa = (1 + rho) sqrt(omega V), Theta = (1 + rho) theta L' / L_F, n_x = sqrt(1 - Theta^2 x^2 / (1 - x)) and k
-    = kappa / n_x < 1. Then
+    *Theorem.* Let x = gamma L_F, V = (1 - beta) / (1 + beta), delta = p (1 - beta^2), s = sqrt(1 - delta), theta = s / (1 - s),
+    kappa = (1 + rho) sqrt(omega V), Theta = (1 + rho) theta L' / L_F, n_x = sqrt(1 - Theta^2 x^2 / (1 - x)) and k = kappa / n_x
+    < 1. Then
 
         mean_{t<T} E||grad F(w_t)||^2 <= ((k c + sqrt(c^2 + (1 - k^2) A)) / (1 - k^2))^2,    A = 2 gap / (gamma T),
 
@@ -104,9 +104,9 @@ class DeMoA:
     Absent nodes used the masks of earlier rounds, so shared masks do not help as in `RoSDHB`: compression must be light, or
     beta near 1.
 
-    *Proof.* A capital is the root of an expected square, summed over t < T and averaged over honest i. m_i is a sum of past
-    replies, and its weights depend only on when i replied. Let d_i be grad F_i(w_t) less the same sum of exact
-    gradients. Let b_i be 1 if i replies, else 0. Then
+    *Proof.* A capital letter is the root of an expected square, summed over t < T and averaged over honest i. m_i is a sum of
+    past replies, and its weights depend only on when i replied. Let d_i be grad F_i(w_t) less the same sum of exact gradients.
+    Let b_i be 1 if i replies, else 0. Then
 
         d_i' = (1 - b_i (1 - beta)) (d_i + grad F_i(w_{t+1}) - grad F_i(w_t)),    E(1 - b_i (1 - beta))^2 = s^2,
 

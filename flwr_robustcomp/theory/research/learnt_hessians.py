@@ -31,11 +31,12 @@ class LearntHessians:
 
     Notes
     -----
-    The theorems of FedNL (Safaryan, Islamov, Qian and Richtarik, ICML 2022) give the same for the published step: locally a
-    linear and a superlinear rate, for every contraction, without the condition number. The bound here is ours, for the shift of
-    `strategies.FedNL`.
+    Safaryan, Islamov, Qian and Richtarik (ICML 2022) prove local linear and superlinear rates for the published FedNL, for
+    every delta and whatever the condition number. Our bound gives the same for `strategies.FedNL`, which adds l to the
+    Hessian's eigenvalues: l is c times the median norm of the estimates' changes.
 
-    *Theorem.* Let s = sqrt(1 - delta), eta = s + c (1 + s), r_t = ||w_t - w*||, and D_t as D_0 before round t + 1. Then
+    *Theorem.* Let s = sqrt(1 - delta), eta = s + c (1 + s), r_t = ||w_t - w*||, and D_t the estimates' error before round t +
+    1. Then
 
         r_{t+1} <= (eta D_t + M r_t / 2) r_t / lambda,    D_{t+1} <= s D_t + M (r_t + r_{t+1}).
 
@@ -53,8 +54,8 @@ class LearntHessians:
 
     *Not proved:* anything with Byzantine nodes, or far from the minimum.
 
-    *Departure from the publication.* The step uses this round's Hessians, and an eigenvalue shift instead of initial ones.
-    Filters see estimates, not changes.
+    *Departure from the publication.* The step uses this round's Hessian estimates. An eigenvalue shift replaces the initial
+    Hessians. Robust filters are applied to the estimates, not to their changes.
 
     Examples
     --------

@@ -33,7 +33,7 @@ class ByzDM21:
     beta : float
         Momentum coefficient, in [0, 1); 0 for none, which is Byz-EF21.
     double : bool
-        Whether u_i is the momentum of a momentum.
+        Whether momentum is applied twice in a row to give u_i.
     noise : float
         sigma: the stochastic gradients a_i are independent, unbiased given the past, and E||a_i - grad F_i||^2 <= sigma^2.
     dissimilarity : float
@@ -46,13 +46,13 @@ class ByzDM21:
     Notes
     -----
     The algorithms are by Rammal et al. (AISTATS 2024) and by Li, Liu and Yi (AISTATS 2026). Their theorems are not restated:
-    the one below, its constants and its proof are ours. `ByzEF21BC` has a downlink, and nodes whose dissimilarity may grow.
+    the one below, its constants and its proof are ours. `ByzEF21BC` adds a downlink and gradient-dependent heterogeneity.
 
-    w_{t+1} = w_t - gamma g_t; m_i = beta m_i + (1 - beta) a_i; u_i = m_i, or u_i = beta u_i + (1 - beta) m_i; then g_i += Q(u_i
-    - g_i). At the start m_i = u_i = a_i and g_i = 0.
+    With the step size gamma, w_{t+1} = w_t - gamma g_t; m_i = beta m_i + (1 - beta) a_i; u_i = m_i, or u_i = beta u_i + (1 -
+    beta) m_i; then g_i += Q(u_i - g_i). At the start m_i = u_i = a_i and g_i = 0.
 
-    *Theorem.* Let q = beta, h = 1 - q, p the number of momenta, x = gamma L_F, theta as in `lag_factor`, Theta = p q / h + (1 +
-    rho) theta L' / L_F with Theta^2 x^2 < 1 - x. Then
+    *Theorem.* Let q = beta, h = 1 - q, p the number of momenta, x = gamma L_F, s = sqrt(1 - delta), theta = s / (1 - s), Theta
+    = p q / h + (1 + rho) theta L' / L_F with Theta^2 x^2 < 1 - x. Then
 
         mean_{t<T} E||grad F(w_t)||^2 <= c^2 / n_x^2 + 2 gap / (gamma T),   n_x^2 = 1 - Theta^2 x^2 / (1 - x),
 
@@ -70,9 +70,9 @@ class ByzDM21:
     neither momentum the noise stays as it is, however small the step. With h and gamma / h falling like T^(-1/2) and T^(-1/4)
     or slower, all but rho zeta vanishes.
 
-    *Proof.* A capital is the root of an expected square, summed over t < T and averaged over honest i. (i) in the proof of
-    `PrimalErrorFeedback` holds with g_t itself: D^2 + (1 - x) G^2 - R^2 <= 2 gap / gamma, R that of grad F(w_t) - g_t. Let N_i
-    be the noise in u_i, and d_i = u_i - g_i. The weights of a momentum are positive with sum 1, and count the first
+    *Proof.* A capital letter is the root of an expected square, summed over t < T and averaged over honest i. (i) in the proof
+    of `PrimalErrorFeedback` holds with g_t itself: D^2 + (1 - x) G^2 - R^2 <= 2 gap / gamma, R that of grad F(w_t) - g_t. Let
+    N_i be the noise in u_i, and d_i = u_i - g_i. The weights of a momentum are positive with sum 1, and count the first
     gradient as if it had always been there. So the exact gradients in the u_i scatter by at most zeta, and their mean lags
     behind grad F(w_t) by a filter of the steps whose weights have the sum p q / h: at most (p q / h) x G. Noise of different
     rounds and nodes is orthogonal: N^2 <= sigma^2 (V T + V_0), its mean over nodes has 1/n of that, and its changes have at

@@ -22,7 +22,7 @@ __all__ = [
 class PrimalErrorFeedback:
     """Convergence bound for a compressed downlink (EF21-P): nodes take gradients at their copy (replica) v of the model w.
 
-    The server aggregates them into g_t. Then w_{t+1} = w_t - gamma g_t and v_{t+1} = v_t + C(w_{t+1} - v_t).
+    For their aggregate g_t and the step size gamma, w_{t+1} = w_t - gamma g_t and v_{t+1} = v_t + C(w_{t+1} - v_t).
 
     Parameters
     ----------
@@ -35,10 +35,10 @@ class PrimalErrorFeedback:
     rounds : int
         Number of rounds T; gradients are taken at the replicas v_0 to v_{T-1}.
     kappa, error : float
-        With h_t = E[g_t | v_t], ||h_t - grad F(v_t)|| <= kappa ||grad F(v_t)|| + error; kappa in [0, 1), error at least 0. For
-        Algorithms 1 and 2 of the paper, `contraction` is kappa, and the error is its statistical term.
+        The aggregate's relative bias, in [0, 1), and absolute bias: ||h_t - grad F(v_t)|| <= kappa ||grad F(v_t)|| + error for
+        h_t = E[g_t | v_t]. For the paper's Algorithms 1 and 2, they are `contraction` and its statistical error.
     noise : float
-        sigma, E ||g_t - h_t||^2 <= sigma^2 given v_t, at least 0; for sampled nodes, `sampling_noise`.
+        The aggregate's standard deviation sigma >= 0: E ||g_t - h_t||^2 <= sigma^2 given v_t; see `sampling_noise`.
     initial_lag : float
         ||w_0 - v_0||, at least 0.
 
@@ -131,17 +131,18 @@ class PrimalErrorFeedback:
         Parameters
         ----------
         step_size : float
-            gamma, with gamma mu < 1 - s and x^2 s^2 / ((1 - s) (1 - s - gamma mu)) <= 1 - x.
+            The step size gamma. With s = sqrt(1 - delta) and x = gamma L_F for the smoothness L_F, it must satisfy
+            gamma mu < 1 - s and x^2 s^2 / ((1 - s) (1 - s - gamma mu)) <= 1 - x.
         mu : float
             The constant in (0, L_F] with ||grad F(w)||^2 >= 2 mu (F(w) - inf F); strong convexity implies this inequality.
 
         Notes
         -----
-        Let Psi_t = F(w_t) - inf F + a ||e_t||^2, a = gamma L_F^2 / (2 (1 - s - gamma mu)). By the descent lemma and the third
-        step of the class's proof, Psi_{t+1} <= (1 - gamma mu) (F(w_t) - inf F) + (gamma L_F^2 / 2 + a s) ||e_t||^2 + (a s theta
-        gamma^2 - gamma (1 - x) / 2) ||h_t||^2. The choice of a makes the second bracket (1 - gamma mu) a, and the condition
-        makes the third at most 0. So Psi_T <= (1 - gamma mu)^T Psi_0: of the order L_F / (delta mu) log(1/eps) rounds, which is
-        the paper's.
+        With the lag e_t of the nodes' model copy, let Psi_t = F(w_t) - inf F + a ||e_t||^2, a = gamma L_F^2 / (2 (1 - s - gamma
+        mu)). By the descent lemma and the third step of the class's proof, Psi_{t+1} <= (1 - gamma mu) (F(w_t) - inf F) +
+        (gamma L_F^2 / 2 + a s) ||e_t||^2 + (a s theta gamma^2 - gamma (1 - x) / 2) ||h_t||^2. The choice of a makes the second
+        bracket (1 - gamma mu) a, and the condition makes the third at most 0. So Psi_T <= (1 - gamma mu)^T Psi_0: of the order
+        L_F / (delta mu) log(1/eps) rounds, which is the paper's.
         """
         given = (self.kappa, self.error, self.noise)
         require(not any(given), "kappa, error, noise", given, "0: the linear rate is for exact gradients")
@@ -167,8 +168,9 @@ def sampling_noise(nodes: int, sampled: int, dissimilarity: float) -> float:
     Notes
     -----
     The variance of a mean of draws without replacement, zeta^2 (m - m') / (m' (m - 1)). It is for honest nodes that are sampled
-    uniformly and averaged. The mean of a trimmed sample is biased. In that case Theorems 1 and 2 hold for the nodes of a round,
-    if no more of them are Byzantine than are trimmed, with epsilon_1 in the place of epsilon_2, as `PrimalErrorFeedback.error`.
+    uniformly and averaged. The mean of a trimmed sample is biased. The paper's Theorems 1 and 2 bound that bias, if a round
+    samples no more Byzantine nodes than it trims. Use the single node's error epsilon_1 there in place of the mean's epsilon_2,
+    and pass the resulting statistical error as `PrimalErrorFeedback.error`.
     """
     require(nodes >= 1, "nodes", nodes, "at least 1")
     require(1 <= sampled <= nodes, "sampled", sampled, f"in [1, nodes = {nodes}]")
@@ -183,7 +185,7 @@ def check_mean_smoothness(smoothness: float, mean_smoothness: float) -> None:
 
 
 def largest_fraction(lag: float, kappa: float) -> float:
-    """Return the step size limit x of a convergence bound, times the smoothness. It solves kappa^2 + (lag x)^2 / (1 - x) = 1.
+    """Return the limit on x = step size * smoothness for a convergence bound: the root of kappa^2 + (lag x)^2 / (1 - x) = 1.
 
     ``lag`` is the gradients' staleness in model steps, and ``kappa`` the aggregate's error relative to the true gradient.
     """

@@ -24,15 +24,15 @@ class TrimmedCubic:
     alpha, beta : float
         Shares of Byzantine and of trimmed nodes, 0 <= alpha <= beta < 1/2.
     smoothness : float
-        L, positive: no eigenvalue of a Hessian H(w_t) of F is above L.
+        An upper bound L > 0 on the eigenvalues of the Hessians H(w_t) of the global loss F.
     roughness : float
         Lipschitz constant M > 0 of the Hessian: ||H(v) - H(w)|| <= M ||v - w||.
     regularization : float
-        Cubic regularisation N > 0: the ``smoothness`` that nodes pass to `clients.cubic_direction`.
+        The weight N > 0 of the cubic term in the nodes' steps. `clients.cubic_direction` calls it ``smoothness``.
     projects : bool
-        Whether ||Q(x)|| <= ||x||, as is so for `Compressor.projects`.
+        Whether Q never lengthens a vector, as for an orthogonal projection (`Compressor.projects`).
     spread : float
-        theta, at least 0: ||p_i - p_t|| <= theta ||p_t|| for every honest i and every t, p_t being the cubic step of F itself.
+        Heterogeneity bound theta >= 0: in every round, honest steps have ||p_i - p_t|| <= theta ||p_t|| for F's own step p_t.
 
     Notes
     -----
@@ -60,7 +60,8 @@ class TrimmedCubic:
     whatever N is.
 
     *Limits.* Non-IID nodes can leave a saddle point in opposite directions, so that their steps cancel. That can
-    happen however little their gradients differ. So the theorem needs theta, which `step_spread` bounds where mu > 0.
+    happen however little their gradients differ. So the theorem needs theta, which `step_spread` bounds away from saddle
+    points.
 
     *Not proved:* anything with a delta that holds in expectation only, with error feedback, or with another step size.
 
@@ -156,18 +157,18 @@ def step_spread(dissimilarity: float, hessian_dissimilarity: float = 0.0, *, len
     Parameters
     ----------
     dissimilarity : float
-        zeta, at least 0: ||grad F_i(w_t) - grad F(w_t)|| <= zeta.
+        Gradient heterogeneity zeta >= 0: ||grad F_i(w_t) - grad F(w_t)|| <= zeta.
     hessian_dissimilarity : float
-        eta, at least 0: ||H_i(w_t) - H(w_t)|| <= eta.
+        Hessian heterogeneity eta >= 0: ||H_i(w_t) - H(w_t)|| <= eta for a node's Hessian H_i and the global one H.
     length : float
-        r = ||p_t||, the length of the exact cubic step, or a positive lower bound on it.
+        r = ||p_t||, the length of the global loss's cubic step p_t, or a positive lower bound on it.
     curvature : float
-        mu, at least 0: a lower bound on the eigenvalues of H(w_t) + (N r / 2) I.
+        A lower bound mu >= 0 on the eigenvalues of A = H(w_t) + (N r / 2) I, where N is the weight of the cubic term.
 
     Returns
     -------
     float
-        theta with ||p_i - p_t|| <= theta ||p_t||; infinite where mu <= eta.
+        theta with ||p_i - p_t|| <= theta ||p_t|| for the node's step p_i; infinite where mu <= eta.
 
     Notes
     -----

@@ -14,7 +14,8 @@ __all__ = ["TrimmedNewton"]
 class TrimmedNewton:
     """Convergence bound for COMRADE: compressed local Newton directions with norm thresholding.
 
-    Node i sends Q((H_i + mu I)^-1 grad F_i). The server drops the beta m longest and steps by gamma times the mean of the rest.
+    Node i sends Q((H_i + mu I)^-1 grad F_i). The server drops the fraction beta with the largest norms, and steps by gamma
+    times the mean of the rest.
 
     Parameters
     ----------
@@ -23,17 +24,17 @@ class TrimmedNewton:
     alpha, beta : float
         Shares of Byzantine and of trimmed nodes, 0 <= alpha <= beta < 1/2.
     curvature : float
-        lambda, positive: every Hessian H_i(w) of an honest F_i is at least lambda I.
+        Strong convexity lambda > 0: every Hessian H_i(w) of an honest F_i is at least lambda I.
     projects : bool
-        Whether <x, Q(x)> = ||Q(x)||^2, `Compressor.projects`.
+        Whether Q is an orthogonal projection, <x, Q(x)> = ||Q(x)||^2 (`Compressor.projects`).
     step_size : float
         gamma, in (0, 1].
     damping : float
-        mu, at least 0.
+        The mu >= 0 that nodes add to their Hessian's eigenvalues.
     dissimilarity : float
-        zeta, at least 0: ||grad F_i(w*)|| <= zeta for every honest i, w* being the minimum of F, the mean of the honest F_i.
+        Heterogeneity zeta >= 0: ||grad F_i(w*)|| <= zeta for every honest i, at the minimum w* of the honest mean loss F.
     hessian_dissimilarity : float
-        eta, at least 0: ||H_i(w) - H(w)|| <= eta for every honest i, H being the Hessian of F. By default nothing is known.
+        eta, at least 0: ||H_i(w) - H(w)|| <= eta for every honest i, H being the Hessian of F. By default unbounded.
     roughness : float
         Lipschitz constant M >= 0 of the Hessians: ||H_i(v) - H_i(w)|| <= M ||v - w|| for every honest i; 0 for least squares.
 
@@ -73,7 +74,7 @@ class TrimmedNewton:
 
     *Not proved:* anything with a delta that holds in expectation only, or with the step `strategies.DampedNewton`.
 
-    *Departure from the publication.* The optional damping goes by the aggregate's norm, since reported losses can be forged.
+    *Departure from the publication.* The optional damping depends on the aggregate's norm, since reported losses can be forged.
 
     Examples
     --------

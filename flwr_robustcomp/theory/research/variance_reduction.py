@@ -30,8 +30,9 @@ class ByzDashaPage:
     probability : float
         The probability p in (0, 1] that `PAGE` computes full gradients in a round; p = 1 is Byz-DASHA.
     batch_smoothness : float
-        l, at least 0. The root mean square over honest i and minibatches B of ||(grad F_iB(v) - grad F_iB(w)) - (grad F_i(v) -
-        grad F_i(w))|| is at most l ||v - w||. It falls with the root of the size of a minibatch.
+        The minibatch noise l >= 0 in gradient differences: the root mean square over honest i and minibatches B of ||(grad
+        F_iB(v) - grad F_iB(w)) - (grad F_i(v) - grad F_i(w))|| is at most l ||v - w||. It falls with the root of the size of a
+        minibatch.
     dissimilarity : float
         Heterogeneity bound zeta: mean_i ||grad F_i(w) - grad F(w)||^2 <= zeta^2 over honest i for every w.
     honest : int
@@ -44,9 +45,10 @@ class ByzDashaPage:
     The algorithm is by Rammal et al. (AISTATS 2024), from DASHA (Tyurin and Richtarik 2023) and PAGE (Li et al. 2021). Their
     theorem is not restated: the one below, its constants and its proof are ours.
 
-    w_{t+1} = w_t - gamma g_t. In each round all nodes share one coin flip. With probability p, h_i' = grad F_i(w_{t+1}), else
-    h_i' = h_i + grad F_iB(w_{t+1}) - grad F_iB(w_t). Then g_i' = g_i + Q(h_i' - h_i - a (g_i - h_i)), a = 1 / (2 omega + 1).
-    At the start h_i = grad F_i(w_0), and the first message takes g_i from zero.
+    Node i has a variance-reduced gradient h_i, which the server tracks with the estimate g_i. With the step size gamma, w_{t+1}
+    = w_t - gamma g_t. In each round all nodes share one coin flip. With probability p, h_i' = grad F_i(w_{t+1}), else h_i' =
+    h_i + grad F_iB(w_{t+1}) - grad F_iB(w_t). Then g_i' = g_i + Q(h_i' - h_i - a (g_i - h_i)), a = 1 / (2 omega + 1). At the
+    start h_i = grad F_i(w_0), and the first message takes g_i from zero.
 
     *Theorem.* Let x = gamma L_F, r = sqrt(a (2 - a)), mu = 1 / (r - a sqrt(omega)), lambda = sqrt(omega) mu, and
 
@@ -67,9 +69,9 @@ class ByzDashaPage:
 
     *Limits.* Coin flips, minibatches and draws of Q must be unpredictable. Byzantine clients who know the seed predict them.
 
-    *Proof.* A capital is the root of an expected square, summed over t < T and averaged over honest i; G is that of g_t. (i)
-    in the proof of `PrimalErrorFeedback` holds with g_t itself: D^2 + (1 - x) G^2 - R^2 <= 2 gap / gamma, R that of grad F(w_t)
-    - g_t.
+    *Proof.* A capital letter is the root of an expected square, summed over t < T and averaged over honest i; G is that of g_t.
+    (i) in the proof of `PrimalErrorFeedback` holds with g_t itself: D^2 + (1 - x) G^2 - R^2 <= 2 gap / gamma, R that of grad
+    F(w_t) - g_t.
 
     Let v_i = h_i - grad F_i(w_t). It is zero after heads, and grows by noise of mean zero after tails. So V^2 <= (1 - p) (V^2 +
     l^2 gamma^2 G^2), hence V <= l sqrt((1 - p) / p) gamma G. Minibatches are independent: the mean of the v_i has V / sqrt(n).
