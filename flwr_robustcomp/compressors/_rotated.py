@@ -88,7 +88,7 @@ class Rotated(Compressor):
     def inner_products(
         self, payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None = None
     ) -> npt.NDArray[np.float64]:
-        """Return the Gram matrix, computed in the rotated basis; with ``chosen``, an estimate from sampled coordinates.
+        """Return the Gram matrix, computed in the rotated basis. ``chosen`` picks runs of 64 entries for an estimate.
 
         All payloads must share one rotation, which `check` enforces.
         """
@@ -129,7 +129,7 @@ class Rotated(Compressor):
             yield slice(start, stop), slice(first, first + len(block_sizes(stop - start)))
 
     def _rotate_in(self, flat: Tensor, first: int = 0) -> Floats:
-        """Rotate ``flat``; return it in float32, or in float64 if it already is or if float32 could over- or underflow.
+        """Return ``flat`` rotated: in float64 for float64 input or if float32 could over- or underflow, else in float32.
 
         ``first`` is the offset of ``flat`` in the whole vector. Raises ValueError if ``flat`` is not finite.
         """
@@ -231,7 +231,7 @@ class ScaledBlocks(Rotated):
                 row[part].sub_(decoded)
 
     def _decoded_parts(self, payload: Payload) -> Iterator[tuple[slice, Tensor]]:
-        """Decode a payload in slices, yielding (coordinates, values) unless all zero. Each yield may overwrite the last."""
+        """Yield (coordinates, decoded values) slice by slice, skipping all-zero slices. Each may overwrite the last."""
         parts = list(self._parts(payload.size))
         buffer = torch.empty(parts[0][0].stop, dtype=working_dtype(payload.dtype))
         factors = self._scales(payload).astype(buffer.numpy().dtype)

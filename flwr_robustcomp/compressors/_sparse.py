@@ -136,7 +136,7 @@ class Sparsified(Compressor):
     def inner_products(
         self, payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None = None
     ) -> npt.NDArray[np.float64]:
-        """Return the Gram matrix, computed from the kept entries by `sparse_products`."""
+        """Return the Gram matrix, computed from the kept entries. ``chosen`` picks runs of 64 entries for an estimate."""
         return sparse_products(self.entries, payloads, [self.kept(p.size) for p in payloads], chosen)
 
     def dot(self, payloads: Sequence[Payload], x: Tensor) -> npt.NDArray[np.float64]:

@@ -207,12 +207,12 @@ class Compressor(ABC):
     def check(self, payload: Payload) -> None:
         """Validate a received payload: raise `WireError` unless it is the canonical encoding of Q(x) for some x.
 
-        The caller has already checked its length. For a deterministic compressor, validation makes an arbitrary adversary
-        (section 5) no stronger than a restricted one (section 4), because an honest compressor could have written the bytes.
+        The caller has already checked its length. With a deterministic compressor, an attacker who forges payloads (the paper's
+        section 5) is then no stronger than one who only picks the compressor's input (section 4).
 
-        For a randomised compressor it does not: the adversary also chooses the random draws, and can send a payload that an
-        honest client sends with probability zero. Nor does `check` see the reported norm. Both gaps are bounded by the norm
-        that ranks the replies, `strategies.replies.sort_norm.sort_norm`.
+        With a randomised compressor, a forger also picks the draws, even ones of probability zero. Nor is the client's reported
+        norm validated. The norm that ranks replies for trimming (`strategies.replies.sort_norm.sort_norm`) limits the harm of
+        both.
         """
 
     def encode_array(self, array: Tensor, rng: np.random.Generator | None) -> tuple[Scalars, bytes]:
@@ -347,7 +347,7 @@ class Compressor(ABC):
         return cls()
 
     def writer_of(self, scalars: Scalars) -> Compressor:
-        """Return the compressor that decodes a payload with this header: ``self``, or a copy with an old release's defaults."""
+        """Return the decoder for this header: ``self``, or a copy with older defaults if an old release wrote the header."""
         return self
 
     def upgraded(self, payload: Payload, version: int) -> Payload:
@@ -372,7 +372,7 @@ class Compressor(ABC):
         return payload
 
     def sent_as(self, payload: Payload) -> tuple[Compressor, Payload]:
-        """Return the (compressor, payload) to transmit: unchanged by default, but a wrapper may return its inner ones."""
+        """Return the (compressor, payload) to transmit: by default unchanged, but a wrapper may unwrap both."""
         return self, payload
 
     def _with(self, name: str, value: object) -> Self:

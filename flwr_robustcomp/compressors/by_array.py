@@ -1,6 +1,6 @@
 """Per-array norms, weighted sums and coordinate-clipped sums of compressed updates, for any compressor.
 
-Norms and sums need not decode `Arraywise` payloads, and decode others one at a time. Clipping decodes all, a slice at a time.
+For norms and sums, only payloads not in the `Arraywise` format are decoded, one by one. Clipping decodes all, slice by slice.
 """
 
 from __future__ import annotations
@@ -42,9 +42,9 @@ It is about the rounding error of 2-bit quantisation.
 """
 
 _SAMPLED_FROM = 2.0
-"""Smallest `Clipping.margin` (range-widening factor) at which clipping ranges are first tried on a sample, to save time.
+"""Smallest `Clipping.margin` (range-widening factor) at which a sample of coordinates first tests if clipping cuts too much.
 
-Narrower ranges, as among IID nodes, are tested in full: attackers know the sample and could use it to force a wider range.
+That saves time. Smaller margins, as for IID data, skip it: attackers know the sample and could use it to force a wider range.
 """
 
 Shapes = tuple[tuple[int, ...], ...]
@@ -86,11 +86,13 @@ class Clipping:
     """Settings for clipping each coordinate to the range of the updates' values, less the ``trim`` highest and lowest.
 
     ``margin`` is the initial factor that widens this range (`ClippedSum`). At 1, clipping removes up to a third of an honest
-    array as noise, and at 2 far less. If more than ``trim`` updates lose over ``tolerance`` / margin^2 of an array, its
-    extremes are honest signal, such as rare classes. That array is summed again with twice the margin, up to `DOUBLINGS` times.
+    array's l1 norm, and at 2 far less. If more than ``trim`` updates lose over ``tolerance`` / margin^2 of that norm, the
+    extremes are taken for honest signal, such as rare classes. The array is then clipped anew with twice the margin, up to
+    `DOUBLINGS` times.
 
     A margin cannot widen a range of almost zero width, as in a row that most nodes change only by weight decay. So ranges have
-    a minimum width (`FLOOR`). An unquantised array, whose tiny entries may matter, gets it only after its first margin fails.
+    a minimum width (`FLOOR`). In an unquantised array, tiny entries may matter, so this minimum applies only after the first
+    margin has cut too much.
     """
 
     trim: int

@@ -43,13 +43,14 @@ class CrossPolytope(Compressor):
 
         E||Q(x) - x||^2 = (||x||_1^2 - ||x||_2^2) / R <= omega ||x||^2,  omega = (d - 1) / R,
 
-    with equality for flat x and no error at all for a single spike. delta = 1 - omega where that is positive, or, divided by
-    1 + omega, 1 / (1 + omega) = R / (R + d - 1), as for `QSGD`.
+    with equality if all |x_i| are equal, and no error for a single spike. The unbiased form has delta = 1 - omega, if that is
+    positive. ``contraction`` divides Q(x) by 1 + omega, as in `QSGD`, which gives delta = 1 / (1 + omega) = R / (R + d - 1).
 
     Wire: R and ``contraction`` in one word, ||x||_1 in double precision, then R codes 2 i + (x_i < 0) of ceil(log2 2d) bits,
-    ascending: R log2(2d) bits, the o(d) of section 3.1. C_norm. The decoder enforces the configured parameters, a finite
-    non-negative norm, codes below 2 d in ascending order without both signs of one coordinate, zero codes for a zero norm, and
-    entries that do not overflow. Any such payload is one draw of the x that it decodes to in the unbiased form.
+    ascending: R log2(2d) bits, the o(d) of Ghosh et al., section 3.1. Q(x) embeds the norm of x. The decoder enforces the
+    configured parameters, a finite non-negative norm, codes below 2 d in ascending order without both signs of one coordinate,
+    zero codes for a zero norm, and entries that do not overflow. An honest client could send any such payload: take for x its
+    unbiased decoding.
 
     Examples
     --------

@@ -57,24 +57,23 @@ class Drive(ScaledBlocks):
     For a block x of B coordinates with y = R x, Q(x) = R^T (c sign(y)), and ||Q(x) - x||^2 = ||x||^2 - 2 c ||y||_1 + c^2 B.
 
     *Least error:* c = ||y||_1 / B leaves ||x||^2 - ||y||_1^2 / B, so delta = ||y||_1^2 / (B ||x||^2), and over the blocks the
-    errors add up. For every x that is at least 1/2 in expectation over the signs: y_j = sum_i +-s_i x_i / sqrt(B) is a
+    errors add up. For every x, delta >= 1/2 in expectation over R's random signs s_i: y_j = sum_i +-s_i x_i / sqrt(B) is a
     Rademacher sum, so E|y_j| >= ||x|| / sqrt(2 B) (Khintchine's inequality with Szarek's constant, 1976), E||y||_1 >= sqrt(B/2)
     ||x||, and by Jensen E||y||_1^2 >= B ||x||^2 / 2. For large B and no dominant entry, y is near Gaussian and delta near 2/pi.
     A scaled sign without rotation guarantees only 1/d.
 
     *Unbiased scale:* c = ||x||^2 / ||y||_1 makes <Q(x), x> = ||x||^2, and with a uniformly random rotation E Q(x) = x
-    (Vargaftik et al. 2021, Theorem 3). That is not so with a Hadamard rotation: for B = 2 and x = (2, 1), y = (+-2 +- 1, +-2
-    -+ 1) / sqrt(2) always has the signs of the entry 2, and Q(x) never has a second coordinate. `unbiased` is therefore
-    False, and ||Q(x) - x||^2 = (B ||x||^2 / ||y||_1^2 - 1) ||x||^2 has no useful bound for every x: no delta. Two equal entries
-    leave an error as long as x.
+    (Vargaftik et al. 2021, Theorem 3). That is not so with a Hadamard rotation: for B = 2 and x = (2, 1), the first entry alone
+    decides the signs of y, so the second coordinate of Q(x) is always zero. `unbiased` is therefore False, and ||Q(x) - x||^2 =
+    (B ||x||^2 / ||y||_1^2 - 1) ||x||^2 gives no delta: for two equal entries, the error is as long as x.
 
     *With error feedback,* the least-error scale sends about 2/pi of an update at once and the rest later. The unbiased scale
     sends all of it, with more noise. It needs fewer rounds early in training, but the noise weakens the defences.
 
-    Wire: seed, round and both flags; then one scale per block in the model's dtype, then d bits, 1 for y >= 0. C_norm: the
-    scale embeds ||y||_1 or ||x||^2 / ||y||_1. The decoder enforces the configured seed, the current round, the flags, zero
-    padding, scales that are finite and non-negative, bits that are all set in a block of scale zero, and entries that do not
-    overflow. Every such payload is Q of what it decodes to: y = c sign(y) has ||y||_1 / B = ||y||^2 / ||y||_1 = c.
+    Wire: seed, round and both flags; then one scale per block in the model's dtype, then d bits, 1 for y >= 0. The scale embeds
+    ||y||_1 or ||x||^2 / ||y||_1. The decoder enforces the configured seed, the current round, the flags, zero padding, scales
+    that are finite and non-negative, bits that are all set in a block of scale zero, and entries that do not overflow. An
+    honest client could send any such payload, since y = c sign(y) has ||y||_1 / B = ||y||^2 / ||y||_1 = c.
 
     The unbiased scale is more vulnerable to label attacks on non-IID data. On a model whose all-zero rows are left out, the
     guaranteed delta is 1/4 (`MaskedDrive`).
@@ -188,7 +187,10 @@ class Drive(ScaledBlocks):
     def inner_products(
         self, payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None = None
     ) -> npt.NDArray[np.float64]:
-        """Return the Gram matrix from the sign bits: per block, both scales times (size - 2 * Hamming distance)."""
+        """Return the Gram matrix from the sign bits: per block, both scales times (size - 2 * Hamming distance).
+
+        ``chosen``, if given, indexes runs of 64 coordinates, from which the matrix is estimated.
+        """
         return sign_products(self._signs(payloads), chosen) if payloads else np.zeros((0, 0))
 
     def columns(self, payloads: Sequence[Payload]) -> Columns:

@@ -193,10 +193,10 @@ class Cells:
 
         Notes
         -----
-        With z = sqrt(B) y / ||x||, c = <y, q> / ||q||^2 says ||x|| / c = sqrt(B) ||q||^2 / <z, q>, and <z, q> is not small:
-        |z_j| lies between the edges l_j and u_j of its cell, so that |z_j| >= (z_j^2 + l_j u_j) / (l_j + u_j), and so
-        <z, q> >= sum_j l_j |q_j| + w (B - sum_j l_j^2), with w the least |q_j| / (l_j + u_j). The outermost edge is sqrt(B),
-        which no |z_j| exceeds.
+        Let y be the rotated block of B entries, q its levels, and z = sqrt(B) y / ||x||. As c = <y, q> / ||q||^2, the ratio is
+        sqrt(B) ||q||^2 / <z, q>. Each |z_j| lies between its level's thresholds l_j and u_j, where u_j <= sqrt(B). So
+        |z_j| >= (z_j^2 + l_j u_j) / (l_j + u_j), and <z, q> >= sum_j l_j |q_j| + w (B - sum_j l_j^2), with w the least
+        |q_j| / (l_j + u_j).
         """
         size = counts.sum(axis=1)
         q, low, high = np.abs(self.levels), np.sqrt(self._inner) / (2 * UNIT), np.sqrt(self._outer) / (2 * UNIT)
@@ -236,11 +236,11 @@ class Eden(ScaledBlocks):
     Q(x) = R^T (c q), with c = <y, q> / ||q||^2, the scale of least error: ||Q(x) - x||^2 = ||x||^2 - <y, q>^2 / ||q||^2, at
     most sum_j (z_j - q_j)^2 ||x||^2 / B.
 
-    *Delta, for every x, in expectation over the signs.* z_j = sum_i +-s_i x_i / ||x|| is a Rademacher sum of variance 1, so
-    E exp(t z_j^2) <= 1 / sqrt(1 - 2 t) for 0 < t < 1/2: with g standard normal, exp(t z^2) = E_g exp(sqrt(2 t) g z), the
-    product of the cosh(a g) is at most exp(t g^2), and E_g exp(t g^2) is the right side. Let A(t) be the largest (z - q(z))^2
-    exp(-t z^2) over all z, the unbounded cells included. Then E||Q(x) - x||^2 <= ||x||^2 A(t) / sqrt(1 - 2 t), for every t, B
-    and x. With one bit 1/2 holds as for `Drive`, whose payload is the same.
+    *Delta, for every x, in expectation over R's random signs s_i.* z_j = sum_i +-s_i x_i / ||x|| is a Rademacher sum of
+    variance 1, so E exp(t z_j^2) <= 1 / sqrt(1 - 2 t) for 0 < t < 1/2: for a standard normal g, exp(t z^2) = E_g exp(sqrt(2 t)
+    g z), whose mean over the signs is at most E_g exp(t g^2), as cosh(a) <= exp(a^2 / 2). Let A(t) be the largest (z - q(z))^2
+    exp(-t z^2) over all z, however large. Then E||Q(x) - x||^2 <= ||x||^2 A(t) / sqrt(1 - 2 t), for every t, B and x. With one
+    bit delta = 1/2, as for `Drive`, whose payload is the same.
 
     ==== =============== ==========================
     b    1 - delta       error of a normal vector
@@ -254,11 +254,11 @@ class Eden(ScaledBlocks):
     In half precision, rounding Q(x) to the dtype adds further error.
 
     Wire: seed, round and b; then one scale per block in the model's dtype, then d codes of b bits, which number the levels in
-    ascending order; z = 0 takes the smallest positive level. C_norm. The decoder enforces the configured seed and b, the
-    current round, zero padding, scales that are finite and non-negative, the code of z = 0 throughout a block of scale zero,
-    and entries that do not overflow. In any other block it requires that some z of mean square 1 has these codes: the squares
-    of the cells' inner edges add up to at most B, and those of the outer edges to at least B. Both sums are whole multiples of
-    2^-20 and the encoder's z, in double precision, is off by less: rounding never invalidates an honest payload.
+    ascending order; z = 0 takes the smallest positive level. Q(x) embeds the norm of x. The decoder enforces the configured
+    seed and b, the current round, zero padding, scales that are finite and non-negative, the code of z = 0 throughout a block
+    of scale zero, and entries that do not overflow. In any other block it requires that some z of mean square 1 has these
+    codes: the squared thresholds below the |z_j| add up to at most B, and those above to at least B. Both sums are whole
+    multiples of 2^-20, which exceeds the encoder's float64 error, so rounding never invalidates an honest payload.
 
     The errors match those of the authors' code within 1 % (tests/trajectories). Our levels are multiples of 1/512, and our
     scale minimises the error.

@@ -26,7 +26,7 @@ class Identity(Compressor):
 
     Notes
     -----
-    delta = 1 for every x (the paper, section 3). The decoder enforces finite entries; every finite vector is in the image.
+    delta = 1 for every x (the paper, section 3). A received payload is valid if all its entries are finite.
 
     Examples
     --------

@@ -23,7 +23,7 @@ def keeping_zeros(compressor: Compressor, shapes: Sequence[Sequence[int]] = (), 
         The shapes of the model's arrays, if they are compressed as one vector.
     reading : bool
         Build a decoder. It accepts zero-preserving payloads even if the configured compressor never sends them, as with
-        ``L1Sign(plus_zero=True)``, and the unbiased scale of `Drive`, which a server requests if it samples few nodes.
+        ``L1Sign(plus_zero=True)``. It also accepts `Drive`'s unbiased scale, which a server requests if it samples few nodes.
     """
     if is_instance(compressor, "Drive"):
         from flwr_robustcomp.compressors.masked_drive import MaskedDrive  # noqa: PLC0415 - no other compressor needs it

@@ -61,14 +61,13 @@ def live_factors(x: Tensor, rank: int, factor: Callable[[Tensor, int], tuple[Ten
 def atomic_sample(x: Tensor, rank: int, rng: np.random.Generator) -> tuple[Tensor, Tensor]:
     """Return unbiased low-rank factors P and Q by importance sampling of ``rank`` singular directions (Wang et al. 2018).
 
-    Direction i is kept with probability p_i and divided by it. The errors s_i (kept_i / p_i - 1) u_i v_i^T are orthogonal, so
+    Singular value s_i of the n x c matrix is kept with probability p_i, as s_i / p_i. The directions are orthogonal, so
 
         E||P Q^T - X||^2 = sum_i s_i^2 (1 / p_i - 1) <= (min(n, c) / r - 1) ||X||^2
 
-    depends on the marginal probabilities alone, and those of `atomic_probabilities` minimise it; the bound is what p_i = r /
-    min(n, c) would give. Because only the marginals matter, the directions need not be drawn independently, as they are in
-    the paper: systematic sampling (one uniform number u, directions at which the running sum of p passes an integer plus u)
-    keeps exactly r.
+    for r = ``rank``. The p_i of `atomic_probabilities` minimise this, and uniform p_i attain the bound. Only the marginals
+    matter, so the draws need not be independent, as Wang et al.'s are. Systematic sampling keeps exactly r directions: those at
+    which the running sum of p passes an integer plus u, for one uniform random u.
     """
     u, s, vt = torch.linalg.svd(x, full_matrices=False)
     p = atomic_probabilities(s.double().numpy(), rank)
@@ -104,9 +103,9 @@ def subspace_iteration(x: Tensor, rank: int, iterations: int, rng: np.random.Gen
 
     Notes
     -----
-    Let c <= n (else X^T is factored, and the factors change places), A = X^T X, Omega of shape (c, r) orthonormal
-    and uniformly distributed (a Gaussian matrix, orthonormalised), P an orthonormal basis of the range of X Omega, Q = X^T P.
-    Then ||X - P Q^T||^2 = ||X||^2 - ||P^T X||^2, and the captured energy is
+    Let X be n x c with c <= n (else transpose it), r the rank, and A = X^T X. The start Omega is an orthonormalised Gaussian
+    c x r matrix, so uniformly distributed. P is an orthonormal basis of the range of X Omega, and Q = X^T P. Then
+    ||X - P Q^T||^2 = ||X||^2 - ||P^T X||^2, and the captured energy is
 
         ||P^T X||^2 = tr((Omega^T A Omega)^-1 Omega^T A^2 Omega) >= tr(Omega^T A Omega),
 
@@ -160,17 +159,17 @@ class LowRank(ShapeAware):
     arrays uncompressed, unless `ByShape` names a compressor for them. With q = min(n, c),
 
     - svd: delta = r/q for every X (`truncated_svd`);
-    - power: delta = r/q in expectation over the start, which each client draws for itself (`subspace_iteration`). The factors
-      that Vogels et al. average between the two half-steps would let a Byzantine client in before any norm is checked, so
-      nothing is averaged but the products of accepted clients, and nothing is kept between rounds;
+    - power: delta = r/q in expectation over the start, which each client draws for itself (`subspace_iteration`). Vogels et al.
+      average the factors within an iteration, where a Byzantine client could poison them before any norm is checked. Here only
+      the products P Q^T of accepted clients are averaged, and nothing is kept between rounds;
     - atomo: unbiased, omega = q/r - 1, delta = 2 - q/r where positive, in expectation (`atomic_sample`).
 
     All-zero rows and columns are excluded from the factorisation and stay exactly zero. Other zeros are not preserved.
 
     Wire: r, the method and the iterations; then P (n x r) and Q (c x r), row by row, in the model's dtype: (n + c) r entries.
-    C_norm. The decoder enforces the configured parameters, finite factors, P with orthonormal columns to the dtype's rounding,
-    and entries that do not overflow; every matrix of rank r or less is in the image of all three methods. Norms come from the
-    r x r Gram matrices of both factors, so no choice of P can make the computed norm differ from that of the aggregated matrix.
+    Q(x) embeds the norm of x. The decoder enforces the configured parameters, finite factors, P with orthonormal columns to the
+    dtype's rounding, and entries that do not overflow. Each method can output any matrix of rank r or less. Norms come from the
+    Gram matrices of both factors, so no P can falsify them.
 
     Examples
     --------
@@ -323,8 +322,8 @@ class LowRank(ShapeAware):
 
         - svd: the dropped singular values are at most the smallest transmitted one.
         - power: only ||X|| >= ||P^T X|| is known.
-        - atomo: the transmitted values sum to the nuclear norm of X for every draw, because those with probability below one
-          are sent as their sum over their number of draws. ||X|| lies between that norm and 1 / sqrt(min(n, c)) of it.
+        - atomo: the transmitted singular values always sum to X's nuclear norm N, because the total of those with sampling
+          probability below one is split equally among the ones drawn. ||X|| lies between N / sqrt(X's shorter side) and N.
         """
         smaller, root = min(_sides(payload.shape)), math.sqrt(payload.size)
         low, high = self.norm(payload, 2), math.inf

@@ -166,8 +166,8 @@ class MaskedForm:
     def _tables(self, body: Bytes, sent: Mask) -> list[tuple[Bytes, Mask]]:
         """Return a `Drive` body as four (byte table, mask of table rows to send) pairs. ``sent`` marks the blocks to send.
 
-        The tables are views of the full blocks' scales, the remainder's scales, the full blocks' signs and the remainder's
-        signs. A table row covers one full rotation block, or the shorter remainder of the vector.
+        The tables are views, in order: the scales of the full rotation blocks, those of the vector's shorter remainder, and the
+        signs of the same two parts. A table row covers one full block, or the whole remainder.
         """
         full, width = self._d // MAX_BLOCK, self.dtype.itemsize
         first_sign = len(block_sizes(self._d)) * width
@@ -245,14 +245,14 @@ class MaskedDrive(AsValues):
 
     A rotation spreads its rounding error over a whole block, also over rows of zeros. Therefore a reply has a mask M of the
     rows that it touches. Alone it decodes to Q(x) = M u, and an aggregate is masked by the union of its replies' masks: a
-    frozen array, and a row that none of them touched, get exact zeros. A zero inside a touched row is an ordinary value.
+    frozen array, and a row that no reply touched, get exact zeros. A zero inside a touched row is an ordinary value.
 
-    *Guarantee.* M x = x, so ||M u - x|| <= ||u - x||: the mask loses nothing (`delta_of`). Filters see the same u that are
-    summed. The union is an orthogonal projection, so no mask, true or false, lengthens an aggregate.
+    *Guarantee.* M x = x, so ||M u - x|| <= ||u - x||: the mask loses nothing (`delta_of`). Filters judge the unmasked vectors
+    u, which are also what is summed. Masking the sum is an orthogonal projection, so not even a forged mask can lengthen it.
 
-    *Wire.* An update that touches every segment is sent as a plain `Drive` payload, and any other in the masked format. Earlier
-    clients send ``NonZeros(Drive())``, whose basis depends on their zeros. Such a reply is decoded by itself, and counts
-    exactly in sums and inner products. For a sketch or a coordinate-wise rule it is quantised again in the shared basis.
+    *Wire.* An update that touches every row in every block is sent as a plain `Drive` payload, and any other in the masked
+    format. Older clients send ``NonZeros(Drive())``, whose basis depends on their zeros. Such a reply is decoded separately for
+    exact sums and inner products. For a sketch or a coordinate-wise rule it is quantised again in the shared basis.
 
     Examples
     --------
@@ -278,10 +278,10 @@ class MaskedDrive(AsValues):
         return self.delta_of((d,))
 
     def delta_of(self, shape: Sequence[int]) -> float | None:
-        """Return the contraction factor: `Drive`'s, or 1/4 if this shape allows mostly zero blocks, which are rounded twice.
+        """Return the contraction factor: `Drive`'s, or 1/4 if this shape allows mostly zero blocks, which are quantised twice.
 
-        The first rounding is a projection that loses a share e <= 0.0285 (`Eden`), and `Drive` loses half of the rest at most.
-        By the triangle inequality both lose at most (sqrt(e) + sqrt((1 - e) / 2))^2 < 3/4, in expectation.
+        First 4-bit `Eden`, a projection, loses a share e <= 0.0285 of the squared norm. Then `Drive` loses at most half of the
+        rest. By the triangle inequality, the expected total loss is at most (sqrt(e) + sqrt((1 - e) / 2))^2 < 3/4.
         """
         delta, segments = self.values.delta_of(shape), self._segments(tuple(shape))
         divided = (segments.lengths[segments.chunks < math.prod(shape) // MAX_BLOCK] < MAX_BLOCK).any()
@@ -401,6 +401,7 @@ class MaskedDrive(AsValues):
         """Return the Gram matrix, computed from the sign bits. It includes the quantisation noise in an update's all-zero rows.
 
         `decode` clears that noise, so decoded vectors give other products. Old clients' `NonZeros` payloads are decoded first.
+        ``chosen``, if given, indexes runs of 64 coordinates, from which the matrix is estimated.
         """
         current, earlier = _by_form(payloads)
         if chosen is not None or not earlier:

@@ -172,13 +172,13 @@ class NonZeros(AsValues):
 
     Notes
     -----
-    *Guarantee.* ||Q(x) - x|| is that of ``values`` on the n <= d entries. So delta(d) is the smallest delta of ``values`` up to
-    d, which for every compressor here is its delta(d).
+    *Guarantee.* ||Q(x) - x|| is that of ``values`` on the n <= d entries. So delta is the worst that ``values`` has for any
+    length up to d. For every compressor here, that is its delta at length d.
 
     *Trust.* A client chooses its support, but gains no influence by it: its zeros count in the mean with its usual weight, as
     in a dense update. It can concentrate its norm in a few entries, as with top-k, and filters see that norm.
 
-    *Wire.* The length of the support, then the header of ``values``; the support (`support`), then the body of ``values``. A
+    *Wire.* The header is the support's byte length, then the inner header. The body is the support, then the inner body. A
     vector without zeros is sent as a plain payload of ``values``. The codec is ``non-zeros+`` and that of ``values``. The
     decoder enforces a canonical support, and applies the checks of ``values`` to the n entries.
 
@@ -309,7 +309,10 @@ class NonZeros(AsValues):
     def inner_products(
         self, payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None = None
     ) -> npt.NDArray[np.float64]:
-        """Return the Gram matrix. It avoids decoding where it can, mainly if most payloads share their non-zero positions."""
+        """Return the Gram matrix; with ``chosen``, an estimate from those runs of 64 coordinates.
+
+        Decoding is avoided where possible, mainly if most payloads share their non-zero positions.
+        """
         if not payloads:
             return np.zeros((0, 0))
         support, usual = max(self._by_support(payloads).items(), key=lambda group: len(group[1]))

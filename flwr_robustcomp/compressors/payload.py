@@ -13,7 +13,7 @@ from flwr_robustcomp._internal.lazy import torch
 __all__ = ["DTYPES", "DTYPE_NAMES", "Adversary", "Payload", "dtype_name", "torch_dtype", "working_dtype", "working_name"]
 
 Adversary = Literal["restricted", "arbitrary"]
-"""Threat model: an attacker picks only the compressor's input (paper, section 4), or the payload and norm (section 5)."""
+"""A restricted attacker picks the compressor's input, an arbitrary one the payload and norm (paper, sections 4 and 5)."""
 
 DTYPE_NAMES = ("float16", "bfloat16", "float32", "float64")
 """Names of the dtypes that can be compressed, as written on the wire."""

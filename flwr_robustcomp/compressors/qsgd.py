@@ -66,19 +66,19 @@ class QSGD(Compressor):
     whatever d. Hence delta = 1 - omega in expectation for the unbiased form, of use only where omega < 1 (the paper's section 3
     states it without that condition).
 
-    An unbiased Q that is divided by c has E||Q/c - x||^2 <= ((c - 1)^2 + omega) / c^2 ||x||^2, a contraction for c > (1 +
-    omega) / 2, and best at 1 + omega. Here c = 1 + min(n/s^2, sqrt(n)/s) in each bucket, up to four times as far from 1 as
-    necessary. It is part of the wire format, so it cannot change.
+    ``contraction`` divides Q by c, so E||Q/c - x||^2 <= ((c - 1)^2 + omega) / c^2 ||x||^2. Any c > (1 + omega) / 2 contracts,
+    and 1 + omega is best. Here c = 1 + min(n/s^2, sqrt(n)/s) in each bucket, which is up to 1 + 4 omega. This larger divisor is
+    part of the wire format, so it cannot change.
 
-    Without buckets omega is about sqrt(d)/s, 12 for a small network and 16 levels: too much noise, or too short a step.
+    Without buckets omega is about sqrt(d)/s. That is 12 for a small network and s = 16: too noisy or, if divided, too short.
 
     Wire: s, the flags and log2 B in one word and the norm of the first bucket in double precision; then the norms of the other
-    buckets, and the symbols level + s: ceil(log2(2s + 1)) bits each, or entropy-coded where that is shorter. With buckets,
-    norms are float32 (float64 for float64 models), rounded up, so that no entry exceeds its norm and nothing is biased. The
-    decoder enforces the configured word, levels within [-s, s], finite non-negative norms, zero levels for a zero norm, and in
-    each bucket levels that some x of that norm rounds to: sum_i max(|l_i| - 1, 0)^2 < s^2 <= sum_i min(|l_i| + 1, s)^2, up to
-    the rounding of the norm. Without that last test a client could announce a small norm and send n levels of s, a vector
-    sqrt(n) times as long.
+    buckets, and each signed level l_i, plus s: ceil(log2(2s + 1)) bits each, or entropy-coded where that is shorter. With
+    buckets, norms are float32 (float64 for float64 models), rounded up, so that no entry exceeds its norm and nothing is
+    biased. The decoder enforces the configured settings, levels within [-s, s], finite non-negative norms, zero levels for a
+    zero norm, and in each bucket levels that some x of that norm rounds to: sum_i max(|l_i| - 1, 0)^2 < s^2 <=
+    sum_i min(|l_i| + 1, s)^2, up to the rounding of the norm. Without that last test a client could announce a small norm and
+    send n levels of s, a vector sqrt(n) times as long.
 
     Examples
     --------

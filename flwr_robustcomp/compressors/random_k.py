@@ -55,11 +55,11 @@ class RandomK(Sparsified):
     Notes
     -----
     delta = k/d in expectation (Stich et al. 2018, Lemma A.1). With ``unbiased``, E||Q(x) - x||^2 = (d/k - 1) ||x||^2, hence
-    delta = 2 - d/k where that is positive. E||Q(x)||^2 is proportional to ||x||^2, which is why it counts as C_norm.
+    delta = 2 - d/k where that is positive. E||Q(x)||^2 is proportional to ||x||^2, so Q counts as embedding the norm.
 
     Wire: k, the flags, a 64-bit seed (`drawn_positions`), and the k entries of x by ascending position, unscaled. The decoder
-    enforces the configured k and finite values; any seed and values are in the image. With ``shared`` it enforces the seed of
-    the round too: a sender then chooses values and nothing else, and payloads differ only as the updates do.
+    enforces the configured k and finite values, as an honest client could send any seed and values. With ``shared`` it enforces
+    the seed of the round too: a sender then chooses values and nothing else, and payloads differ only as the updates do.
 
     Examples
     --------

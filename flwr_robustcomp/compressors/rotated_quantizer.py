@@ -51,15 +51,15 @@ class RotatedQuantizer(Rotated):
       (2 ||x||^2)))), the negative part of the minimum likewise, E s^2 <= (8 ||x||^2 / B) (ln B + 1), hence omega <= 2 (ln B +
       1) / (k - 1)^2.
 
-    `omega` is the smaller bound; a block of one coordinate is exact. So rotation takes a factor of about B / (4 ln B) off the
-    variance, and omega no longer grows with d at all. delta = 1 - omega where that is positive, or 1 / (1 + omega) for the
-    contraction, as for `QSGD`.
+    The variance factor `omega`, which bounds E||Q(x) - x||^2 / ||x||^2, is the smaller of the two; a block of one coordinate is
+    exact. So rotation takes a factor of about B / (4 ln B) off the variance, and omega no longer grows with d at all.
+    delta = 1 - omega where that is positive, or 1 / (1 + omega) with ``contraction``, as for `QSGD`.
 
-    Wire: seed, round, k and the variant in one word; then each block's extremes in working precision (float64 for float64,
-    float32 otherwise), then d codes of ceil(log2 k) bits. C_norm. The decoder enforces the configured seed, variant and k, the
-    current round, zero padding, finite ordered extremes, codes below k that are zero in a constant block and reach both 0 and
-    k - 1 in any other (its extremes are attained), and entries that do not overflow. Every such payload is Q of the vector of
-    its levels, which rounding does not change.
+    Wire: seed, round, k and ``contraction`` in one word; then each block's extremes in working precision (float64 for float64,
+    float32 otherwise), then d codes of ceil(log2 k) bits. Q(x) embeds the norm of x. The decoder enforces the configured
+    settings, the current round, zero padding, finite ordered extremes, codes below k that are zero in a constant block and
+    reach both 0 and k - 1 in any other (its extremes are attained), and entries that do not overflow. An honest client could
+    send any such payload, as rounding keeps a vector of levels unchanged.
 
     Examples
     --------

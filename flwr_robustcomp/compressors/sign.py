@@ -73,7 +73,10 @@ class _ScaledSigns(Compressor):
     def inner_products(
         self, payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None = None
     ) -> npt.NDArray[np.float64]:
-        """Return the Gram matrix from the sign bits: s_i s_j (d - 2 Hamming distance) for scales s."""
+        """Return the Gram matrix from the sign bits: s_i s_j (d - 2 Hamming distance) for scales s.
+
+        ``chosen``, if given, indexes runs of 64 coordinates, from which the matrix is estimated.
+        """
         return sign_products(self._signs(payloads), chosen) if payloads else np.zeros((0, 0))
 
     def columns(self, payloads: Sequence[Payload]) -> Columns:
@@ -144,9 +147,9 @@ class Sign(_ScaledSigns):
 
     Notes
     -----
-    C_normless: the magnitude of x is lost, ||Q(x)||_2 = sqrt(d) for every x, so Algorithm 2 cannot use it. No delta holds for
-    every x (take x small): it is not a contraction on its own. Source: Bernstein et al. 2018. The decoder enforces exact
-    length and zero padding; every bitmap is in the image.
+    The magnitude of x is lost (the paper's class C_normless): ||Q(x)||_2 = sqrt(d) for every x. So Algorithm 2, which trims by
+    that norm, cannot use it. It is no contraction, as the relative error is unbounded for small x. Source: Bernstein et al.
+    2018. Every bitmap of the exact length and with zero padding is a valid payload.
 
     Examples
     --------
@@ -191,8 +194,8 @@ class L1Sign(_ScaledSigns):
     delta(x) = ||x||_1^2 / (d ||x||_2^2) (Karimireddy et al. 2019, Lemma 8), at least 1/d for every x and equal to it for a
     single spike; about 2/pi = 0.64 for Gaussian x.
 
-    C_norm: the scale s embeds ||x||_1 = s d. The decoder enforces exact length, zero padding, a scale that is finite,
-    non-negative and exact in the dtype, and all bits set when the scale is zero. Any such payload is Q of itself.
+    The scale s embeds the norm: ||x||_1 = s d. The decoder enforces exact length, zero padding, a scale that is finite,
+    non-negative and exact in the dtype, and all bits set when the scale is zero. An honest client could send any such payload.
 
     Examples
     --------

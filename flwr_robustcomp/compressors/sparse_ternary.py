@@ -48,13 +48,13 @@ class SparseTernary(Sparsified):
     -----
     ||Q(x) - x||^2 = ||x||^2 - S^2 / k with S the summed magnitude of the kept entries, so delta(x) = S^2 / (k ||x||^2), at
     least min(k/d, 1/k) for every x: let m be the smallest kept magnitude and Y = S - k m. Then ||x||^2 <= d m^2 + 2 m Y + Y^2,
-    as the kept excess y_i >= 0 has sum_i y_i^2 <= Y^2 and no other entry exceeds m, while S^2 = k^2 m^2 + 2 k m Y + Y^2: term
-    by term, S^2 / (k ||x||^2) >= min(k/d, 1, 1/k). C_norm: mu embeds the l1 norm of what is kept.
+    as the kept magnitudes exceed m by Y in total and no other entry exceeds m, while S^2 = k^2 m^2 + 2 k m Y + Y^2: term by
+    term, S^2 / (k ||x||^2) >= min(k/d, 1, 1/k). The mean mu embeds the l1 norm of what is kept.
 
     Wire: k, the coding and mu (rounded to the dtype); the signs; the positions. Entropy-coded signs are the indices of the
     positive entries among the k, preceded by their count and byte length. Fixed signs are a bitmap. The decoder enforces the
-    configured k and coding, canonical codes, and a mu that is finite, non-negative and exact in the dtype. Any such payload
-    with mu > 0 is Q of itself; mu = 0 comes with the first k positions and positive signs.
+    configured k and coding, canonical codes, and a mu that is finite, non-negative and exact in the dtype. An honest client
+    could send any such payload with mu > 0. With mu = 0, the positions must be the first k and the signs positive.
 
     Examples
     --------
@@ -143,7 +143,7 @@ class SparseTernary(Sparsified):
     def inner_products(
         self, payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None = None
     ) -> npt.NDArray[np.float64]:
-        """Return the Gram matrix. The signs' inner products are integers, so it does not depend on the summation order."""
+        """Return the Gram matrix, from exact sums of sign products. ``chosen`` picks runs of 64 entries for an estimate."""
         scales = np.array([float(p.scalars[2]) for p in payloads])
         signs = sparse_products(self._signed, payloads, [self.kept(p.size) for p in payloads], chosen)
         return np.outer(scales, scales) * signs

@@ -57,34 +57,32 @@ class SphericalNet(Compressor):
 
     Notes
     -----
-    *The paper's construction.* Section 3.1 takes an eps-net of the whole sphere of R^d with eps = sqrt(1 - delta), at most (1 +
-    2/eps)^d points, and concludes O(d log(1 - delta)) bits, o(d) for suitable delta. The logarithm is negative: what is meant
-    is d log2(1 + 2 / sqrt(1 - delta)), which is never below d log2(3), since eps <= 1; small delta does not make it sublinear.
-    It can be: a cap of angle arccos(sqrt(delta)) covers a share of about (1 - delta)^(d/2) of the sphere, so about (d/2) log2(1
-    / (1 - delta)) bits are enough and necessary, about d delta / (2 ln 2) for small delta, and sqrt(d) for delta = 1/sqrt(d) as
-    the paper says. (The nearest multiple of a point is at 1 - cos^2, not at the distance to the point itself; that is the
-    difference.) But a search over 2^sqrt(d) points is infeasible. A net per block needs only 2^(bits - 1) inner products of b
-    terms.
+    *The paper's construction.* Section 3.1 uses as codebook an eps-net of the unit sphere of R^d, with eps = sqrt(1 - delta)
+    and at most (1 + 2/eps)^d points. It states O(d log(1 - delta)) bits, which is negative. The net really takes
+    d log2(1 + 2/eps) >= d log2(3) bits, so never o(d). Rescaling the chosen point does allow o(d), because the relative squared
+    error is then 1 - cos^2 of its angle to x. A point then covers about (1 - delta)^(d/2) of the sphere, so about
+    (d/2) log2(1 / (1 - delta)) bits are enough and necessary. That is about d delta / (2 ln 2) for small delta, and of order
+    sqrt(d) for delta = 1/sqrt(d), as the paper says. But searching 2^sqrt(d) points is infeasible. A net per block needs only
+    2^(bits - 1) inner products of b terms.
 
-    *Guarantee.* With v_b the net's point of largest inner product with the block x_b, n blocks, S = sum_b <x_b, v_b> and a
-    scale c for all, ||x - Q(x)||^2 = ||x||^2 - 2 c S + n c^2, least for c = S/n, so delta(x) = S^2 / (n ||x||^2): far above the
-    guarantee for vectors that are spread out (by default over 0.35 for Gaussian x). The net holds +-e_i, so <x_b, v_b> >=
-    ||x_b||_inf >= ||x_b|| / sqrt(b), and S >= ||x|| / sqrt(b) with equality for one flat block at worst: delta >= 1 / (n b) for
-    every x, which is `L1Sign`'s 1/d; `SphericalNet(1, 1)` is `L1Sign`.
+    *Guarantee.* Let v_j be the point nearest to x_j, one of n blocks, and S = sum_j <x_j, v_j>. With scale c, the squared error
+    is ||x||^2 - 2 c S + n c^2, least for c = S/n, so delta(x) = S^2 / (n ||x||^2): by default over 0.35 for Gaussian x. The net
+    holds +-e_i, so <x_j, v_j> >= ||x_j||_inf >= ||x_j|| / sqrt(b), and S >= ||x|| / sqrt(b), with equality at worst for one
+    block of equal magnitudes. So delta >= 1 / (n b) for every x, which is `L1Sign`'s 1/d; `SphericalNet(1, 1)` is `L1Sign`.
 
-    *Why c and not ||x||.* The vector ||x|| / sqrt(n) (v_1, ..., v_n) has the norm of x and twice the error where delta(x) is
-    small: 2 - 2 sqrt(delta) of ||x||^2 in place of 1 - delta, no contraction below delta = 1/4. ||Q(x)|| = c sqrt(n) still
-    embeds the norm (C_norm), times sqrt(delta(x)).
+    *Why c and not ||x||.* Scaling Q(x) to the norm of x would raise the relative squared error from 1 - delta to
+    2 - 2 sqrt(delta). That is twice as much for small delta, and no contraction below delta = 1/4. Q(x) still embeds the norm:
+    ||Q(x)|| = c sqrt(n) = sqrt(delta(x)) ||x||.
 
-    *Sublinear.* bits / block falls as blocks grow, down to log2(2 b) / b at b = 2^(bits - 1), where the net is {+-e_i} alone:
-    with b = sqrt(d), o(d).
+    *Sublinear.* The bits per coordinate fall as blocks grow, down to log2(2 b) / b at b = 2^(bits - 1), where the net is
+    {+-e_i} alone. With b = sqrt(d), the payload has o(d) bits.
 
     The last block of r < b coordinates uses a net of R^r without padding, at the same number of bits. There is no rotation: it
     helps sparse vectors, changes nothing for Gaussian ones, and harms heavy-tailed ones, whose blocks lie near the net's axes.
 
     Wire: block, bits and seed, the scale c, then n codes 2 i + (inner product < 0) of ``bits`` bits. The decoder enforces the
     configured parameters, zero padding, a scale that is finite, non-negative and exact in the dtype, an index of zero in a last
-    block of one coordinate, and zero codes for a zero scale. Any such payload is Q of itself.
+    block of one coordinate, and zero codes for a zero scale. An honest client could send any such payload.
 
     Examples
     --------
@@ -150,10 +148,10 @@ class SphericalNet(Compressor):
         return scale * float(np.linalg.norm(self._point_norms(payload, order), ord=order))
 
     def norm_bounds(self, payload: Payload, order: float = 2) -> tuple[float, float]:
-        """Return bounds on the original vector's norm from S = sum_b <x_b, v_b>, the scale times the number of blocks.
+        """Return lower and upper bounds on the norm of the uncompressed vector x, from S = scale * number of blocks.
 
-        Block x_b has the codebook point v_b. From above, <x_b, v_b> >= ||x_b||_inf: ||x||_inf <= S, ||x||_2 <= S sqrt(b),
-        ||x||_1 <= S b. From below by Hoelder's inequality, S <= ||x||_q ||(v_1, ..., v_n)||_p with 1/p + 1/q = 1.
+        S = sum_j <x_j, v_j> over blocks x_j of b entries and their codebook points v_j. As <x_j, v_j> >= ||x_j||_inf,
+        ||x||_q <= S b^(1/q). Hoelder's inequality gives the lower bound: S <= ||x||_q ||(v_1, v_2, ...)||_p, 1/p + 1/q = 1.
         """
         total = float(payload.scalars[3]) * self._blocks(payload.size)
         largest = min(self.block, payload.size)

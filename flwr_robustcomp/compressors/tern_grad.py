@@ -65,24 +65,24 @@ class TernGrad(Compressor):
     Notes
     -----
     The bounds below hold in each bucket of n <= B coordinates. They hold for the whole vector with n = min(d, B), because they
-    grow with n and the buckets' squared errors add up. The contraction divides each bucket by its 1 + omega.
+    grow with n and the buckets' squared errors add up. Let omega = (sqrt(n) - 1)/2.
 
-    Without clipping E[Q(x)] = x and E||Q(x)||^2 = s ||x||_1. With a = s and b = sum_{i > 1} |x_i| for the largest entry first,
-    s ||x||_1 / ||x||^2 <= (a^2 + a b) / (a^2 + b^2 / (n - 1)), largest at b = a (sqrt(n) - 1), where it is (1 + sqrt(n))/2 =
-    1 + omega. So E||Q(x) - x||^2 <= omega ||x||^2, and dividing by 1 + omega gives a contraction with delta = 2 / (1 + sqrt(n))
-    in expectation, as for `QSGD`. One trit leaves omega above 1 for every n > 9: the unbiased form, the default, guarantees no
-    contraction, and error feedback on it has no theorem. Use ``contraction=True`` for the guarantee.
+    Without clipping E[Q(x)] = x and E||Q(x)||^2 = s ||x||_1. With a the largest |x_i| and b the sum of the others,
+    s ||x||_1 / ||x||^2 <= (a^2 + a b) / (a^2 + b^2 / (n - 1)), largest at b = a (sqrt(n) - 1), where it is 1 + omega. So
+    E||Q(x) - x||^2 <= omega ||x||^2, and ``contraction`` divides each bucket by 1 + omega for delta = 2 / (1 + sqrt(n)) in
+    expectation, as for `QSGD`. As omega > 1 for n > 9, the unbiased form, the default, guarantees no contraction, and error
+    feedback on it has no theorem. Use ``contraction=True`` for the guarantee.
 
     *Clipping.* Wen et al. clip at c standard deviations. For a mean near zero, as gradients have, that is the root mean square;
-    for a constant vector, or an array of one entry, the deviation is zero and would clip everything away. Let u be the
-    clipped x. Then Q(u) / (1 + omega) is off x by at most E||.||^2 = s ||u||_1 / (1 + omega)^2 - 2 <u, x> / (1 + omega) +
-    ||x||^2 <= ||x||^2 - <u, x> / (1 + omega), as ||u||^2 <= <u, x>. And <u, x> = sum_i min(|x_i|, c r) |x_i| is at least min(1,
-    c / sqrt(n)) ||x||^2, since no |x_i| exceeds sqrt(n) r. Hence delta = min(1, c / sqrt(n)) 2 / (1 + sqrt(n)) in expectation.
+    for a constant vector, or an array of one entry, the deviation is zero and would clip everything away. Let u be the clipped
+    x. Then E||Q(u) / (1 + omega) - x||^2 = s ||u||_1 / (1 + omega)^2 - 2 <u, x> / (1 + omega) + ||x||^2 <= ||x||^2 - <u, x> /
+    (1 + omega), as ||u||^2 <= <u, x>. And <u, x> = sum_i min(|x_i|, c r) |x_i| is at least min(1, c / sqrt(n)) ||x||^2, since
+    no |x_i| exceeds sqrt(n) r. Hence delta = min(1, c / sqrt(n)) 2 / (1 + sqrt(n)) in expectation.
 
-    Wire: the flags with log2 B, c, and the scale of the first bucket (divided, rounded to the dtype); then the scales of the
-    other buckets, in the dtype, and the ternary symbols. C_norm: the scales embed ||x||_inf. The decoder enforces the
+    Wire: the flags with log2 B, c, and the scale of the first bucket (after any division, rounded to the dtype); then the
+    scales of the other buckets, in the dtype, and the ternary symbols. The scales embed ||x||_inf. The decoder enforces the
     configured flags and c, canonical symbols, scales that are finite, non-negative and exact in the dtype, and that a scale is
-    zero exactly where all symbols of its bucket are. Any such payload is Q of what it decodes to, times 1 + omega.
+    zero exactly where all symbols of its bucket are. An honest client could send any such payload.
 
     Examples
     --------
@@ -213,7 +213,7 @@ class TernGrad(Compressor):
     def inner_products(
         self, payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None = None
     ) -> npt.NDArray[np.float64]:
-        """Return the Gram matrix, computed from the ternary bitmaps and the scales by `sign_products`."""
+        """Return the Gram matrix from ternary bitmaps and scales. ``chosen`` picks runs of 64 entries for an estimate."""
         return sign_products(self._signs(payloads), chosen) if payloads else np.zeros((0, 0))
 
     def columns(self, payloads: Sequence[Payload]) -> Columns:

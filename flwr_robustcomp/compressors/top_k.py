@@ -52,12 +52,12 @@ class TopK(Composed, Sparsified):
     -----
     delta = k/d for every x (Stich et al. 2018, Lemma A.1), times the delta of ``values`` on k entries: with x_S the kept part,
     Q(x) lies in the same k places and ||Q(x) - x||^2 = ||x - x_S||^2 + ||Q(x_S) - x_S||^2 <= ||x||^2 - delta_values ||x_S||^2.
-    C_norm if ``values`` is: the kept entries carry the norm implicitly (section 3).
+    The kept entries carry the norm of x implicitly (the paper's section 3), unless ``values`` discards it.
 
-    Wire: k and the coding; the length of the positions, only if composed; the positions; the header and body of ``values`` on
-    the k entries by ascending position. The codec is ``top-k``, or ``top-k+`` and that of ``values``. The
-    decoder enforces the configured k and coding, canonical positions, and what ``values`` enforces; such a vector has at most k
-    entries and is therefore Q of itself.
+    Wire: k and the coding; the positions' byte length, only if ``values`` compresses; the positions; the header and body of
+    ``values`` on the k entries by ascending position. The codec is ``top-k``, or ``top-k+`` and that of ``values``. The decoder
+    enforces the configured k and coding, canonical positions, and what ``values`` enforces. An honest client could send any
+    such payload, as it has at most k non-zeros.
 
     Examples
     --------

@@ -51,8 +51,8 @@ class Packing:
     granularity : {"model", "array"}
         Compress all floating arrays as one vector, in the model's order, or each array separately. A choice needs "array".
     uncompressed : sequence of str
-        Shell patterns of floating arrays to send uncompressed; by default batch statistics. Integer and boolean arrays are
-        never compressed. Unless it is empty, nor are the statistics of Keras, Flax and nameless lists (`buffers`).
+        Shell patterns of floating arrays to send uncompressed; by default batch statistics. If any is given, statistics
+        detected in Keras, Flax and nameless lists also go uncompressed (`buffers`). Integer and boolean arrays always do.
 
     Raises
     ------
@@ -128,7 +128,7 @@ class Packing:
 
     @property
     def may_be_unbiased(self) -> bool:
-        """Whether clients can switch to unbiased `Drive`: true if the compressor is rotated, biased `Drive` or `Arraywise`."""
+        """Whether clients can switch to unbiased `Drive`: true for `Arraywise`, and for a biased `Drive` that rotates."""
         return isinstance(self.compressor, Arraywise) or self.unbiased is not None
 
     @functools.cached_property

@@ -134,8 +134,8 @@ def measured_deltas(
     Each value is bit-for-bit independent of the other rows. It is 1 if p and Q(p) are both zero, and not finite if only p is
     zero or a square overflows.
 
-    If Q is an orthogonal projection, it is ||Q(p)||^2 / ||p||^2, computed without decoding. That is equal up to the rounding of
-    the payload's dtype, so in half precision the error is measured directly.
+    If Q is an orthogonal projection, the factor is computed without decoding, as ||Q(p)||^2 / ||p||^2. This shortcut ignores
+    rounding to the payload's dtype, so it is not used in half precision.
     """
     scale = squares(rows.numpy())
     deltas: list[float]

@@ -45,8 +45,9 @@ def is_fragile(before: npt.NDArray[Any], after: npt.NDArray[Any]) -> bool:
     """Whether quantisation noise in the update from ``before`` to ``after`` could ruin the array by swamping tiny entries.
 
     An array is fragile if all entries have one sign, like variances, counts and log-probabilities. It is also fragile if over a
-    quarter of its entries change and are below 1/16 of the update's root mean square, like coefficients and covariances of raw
-    features. Gaussian weights have 5 % of such entries even if they start at zero, and dead filters add a few more.
+    quarter of its entries are tiny but changing, like coefficients and covariances of raw features. Tiny means below 1/16 of
+    the update's root mean square, before and after. In Gaussian weights, 5 % of the entries are tiny even if they start at
+    zero, and dead filters add a few more.
     """
     old, new = _sampled(before, after, _SAMPLE)
     if is_non_negative(after) or (new.max() <= 0 and after.max() <= 0):

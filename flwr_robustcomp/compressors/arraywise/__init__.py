@@ -59,11 +59,11 @@ class Arraywise(ShapeAware):
 
     A server with this compressor also accepts `Drive`, which clients send unless the server announces this format.
 
-    Mods and the downlink send further arrays exactly (`packing.spared`). As the ``values`` of another compressor, it sends only
-    arrays of up to 1,024 entries exactly.
+    Arrays of up to 1,024 entries are always sent exactly. Mods and the downlink add others, such as variances
+    (`packing.spared`), but not if this compressor is the ``values`` of another.
 
-    With error feedback it uses the least-error scale. Keep at least two bits then: a node whose local training converges within
-    a round corrects each error a second time, and at one bit the error can grow.
+    With error feedback, the scale minimises the error instead, and ``bits`` should be at least 2. A node whose local training
+    converges within a round corrects each error a second time, and at one bit the error can then grow.
 
     Examples
     --------
@@ -217,7 +217,10 @@ class Arraywise(ShapeAware):
             self._drive.accumulate(out, [payloads[i] for i in drive], factors[drive].tolist())
 
     def inner_products(self, payloads: Sequence[Payload], chosen: npt.NDArray[np.intp] | None = None) -> Doubles:
-        """Return the Gram matrix, computed from the quantised bits. Payloads in the fallback `Drive` format may be decoded."""
+        """Return the Gram matrix, computed from the quantised bits. Payloads in the fallback `Drive` format may be decoded.
+
+        ``chosen``, if given, indexes runs of 64 coordinates, from which the matrix is estimated.
+        """
         (current, drive), products = _by_form(payloads), np.zeros((len(payloads), len(payloads)))
         if drive:
             products[np.ix_(drive, drive)] = self._drive.inner_products([payloads[i] for i in drive], chosen)

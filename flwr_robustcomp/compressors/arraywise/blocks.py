@@ -17,7 +17,7 @@ SMALL_ARRAY = 1024
 """Arrays of at most this many entries are sent exactly, without rotation or quantisation."""
 
 WORD = 64
-"""Size of the smallest rotation block. An array's leftover entries are too few to rotate well, and are sent exactly."""
+"""Size of the smallest rotation block. Entries past an array's last multiple of it would rotate badly, so are sent exactly."""
 
 _PIECE = 64 * MAX_BLOCK
 """Number of coordinates processed at a time: 1 MiB in float32."""

@@ -154,7 +154,10 @@ class Form:
         return unpack
 
     def encode(self, x: Floats, exact: Collection[int] = (), *, least_error: bool = False) -> Coded:
-        """Quantise a vector, shape (d,), except the arrays at the indices ``exact``. Raise ValueError if it is not finite."""
+        """Quantise a vector, shape (d,), except the arrays at the indices ``exact``. Raise ValueError if it is not finite.
+
+        ``least_error`` selects the block scales that minimise the error, which shorten the update.
+        """
         blocks, rows = self.blocks, self.blocks.rows.touched(x)
         tails, bodies = blocks.tails.gather(x), {}
         _peak(tails)

@@ -32,7 +32,7 @@ STEPS = {1: 1.5958, 2: 0.9957, 3: 0.5860, 4: 0.3352}
 _MAX_GAIN = 1.75
 """A quantised block's scale is at most this many times the scale that minimises its error.
 
-Keeping an update's length at one bit needs pi/2. At 2, the compressor would no longer be a contraction.
+At one bit, not shrinking the update takes a factor of pi/2. With a factor of 2, the compressor would not be a contraction.
 """
 
 _NEGLIGIBLE = 1e-35
@@ -100,9 +100,9 @@ def bitmaps_of(vectors: Sequence[tuple[Planes, Doubles]]) -> tuple[list[bytes], 
 def worst_error(bits: int) -> float:
     """Return an upper bound on any vector's relative squared quantisation error, in expectation over the rotation.
 
-    Let e be the error at the best block scale. At up to G = `_MAX_GAIN` times that scale, the error is at most G e.
-    For one bit E e <= 1/2, as for `Drive`. Otherwise let z be a rotated entry of variance 1, D the step and L the top level.
-    Then (z - q)^2 <= D^2 / 4 + z^4 / (16 L^2), and a Rademacher sum has E z^4 <= 3.
+    Let e be the error at the best block scale. At up to G = `_MAX_GAIN` times that scale, the error is at most G e. For one bit
+    E[e] <= 1/2, as for `Drive`. Otherwise let z be a rotated entry of variance 1, q its level, D the step and L the top level.
+    Then (z - q)^2 <= D^2 / 4 + z^4 / (16 L^2), and a Rademacher sum has E[z^4] <= 3.
     """
     step = STEPS[bits]
     top = step * (2**bits - 1) / 2

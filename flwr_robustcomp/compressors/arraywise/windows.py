@@ -56,9 +56,9 @@ class Window(NamedTuple):
 class Windows:
     """Decodes m `Arraywise` updates side by side, one coordinate range (window) at a time. Thread-safe.
 
-    Each update's arrays are scaled by ``factors``, shape (m, arrays). ``readers`` decode the updates that arrived in another
-    format, whose entry in ``vectors`` supplies only the mask of non-zero rows and the entries outside rotation blocks. The
-    attribute ``quantised``, shape (m, arrays), holds the root mean square of each array's quantised part.
+    ``vectors`` are the parsed updates, and ``factors`` (m, arrays) scales their arrays. ``readers`` maps the index of each
+    update in another format to its decoder; ``vectors`` then supplies only its row mask and its entries outside rotation
+    blocks. The attribute ``quantised`` (m, arrays) holds the root mean square of each array's quantised part.
     """
 
     def __init__(
@@ -98,7 +98,7 @@ class Windows:
                 yield from self._of_piece(piece, buffer, step=_SAMPLED * MAX_BLOCK)
 
     def _of_piece(self, piece: Piece, room: Floats, step: int) -> Iterator[Window]:
-        """Yield all updates' decoded values in the array slice ``piece``, one ``room``-sized window per ``step`` entries."""
+        """Decode all updates into the buffer ``room`` and yield it, every ``step`` entries of the array slice ``piece``."""
         (m, width), first, factors = room.shape, piece.coordinates.start, self._factors[:, piece.array]
         quantised = [vector.quantised(piece) for vector in self._vectors]
         exact = {i: entries for i, vector in enumerate(self._vectors) if (entries := vector.values(piece)) is not None}
@@ -166,8 +166,9 @@ class DecodedWindows:
 def _fill_zeros(values: Floats, firsts: Integers) -> None:
     """Replace zeros by a tiny value in the model rows that most updates change, so that clipping does not skip them.
 
-    Otherwise an attacker goes unclipped wherever most honest entries were rounded to zero. ``firsts`` are the rows' offsets.
-    Coordinates that are zero in all updates stay zero. A mostly zero window is left alone, or it would lose most of its signal.
+    Otherwise an attacker goes unclipped wherever most honest entries were rounded to zero. ``firsts`` are the rows' offsets in
+    ``values``, shape (m, n). Coordinates that are zero in all updates stay zero. Nothing is replaced if most updates are mostly
+    zero in these rows, as clipping would then remove most of the signal.
     """
     m, moved, lengths = len(values), values != 0, np.diff(firsts, append=values.shape[1])
     counts = np.add.reduceat(moved, firsts, axis=1, dtype=np.int64)  # (m, rows)
