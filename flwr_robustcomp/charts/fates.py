@@ -82,10 +82,10 @@ def fates_of(
 
     Examples
     --------
-    >>> told = fates_of([{"round": 1, "trimmed": [2]}, {"round": 2, "trimmed": [2], "rejected": {"0": "not finite"}}], 3, {2})
-    >>> told.names
+    >>> fates = fates_of([{"round": 1, "trimmed": [2]}, {"round": 2, "trimmed": [2], "rejected": {"0": "not finite"}}], 3, {2})
+    >>> fates.names
     ['2, Byzantine', '0', '1']
-    >>> [(span.node, span.first, span.last, span.fate) for span in told.spans]
+    >>> [(span.node, span.first, span.last, span.fate) for span in fates.spans]
     [('2, Byzantine', 1, 2, 'trimmed'), ('0', 2, 2, 'rejected')]
     """
     left_out: dict[int, list[tuple[int, str]]] = {}

@@ -211,17 +211,17 @@ class Checkpointed(Strategy):
         self._unsaved: list[Entry] = []
         self._mark = Mark()
 
-    def _go_on(self, found: Resumption) -> None:
+    def _go_on(self, resumption: Resumption) -> None:
         """Load the round count, model, metrics and notes from a checkpoint."""
-        self._done = found.snapshot.round_
-        self._result.arrays = found.model
-        for entry in found.rounds:
+        self._done = resumption.snapshot.round_
+        self._result.arrays = resumption.model
+        for entry in resumption.rounds:
             for name, metrics in entry.metrics.items():
                 getattr(self._result, name)[entry.round_] = metrics
             self._notes.extend(entry.notes)
         self._entered = len(self._notes)
-        self._mark = found.snapshot.history
-        self._unsaved.extend(found.snapshot.rounds)  # empty except in format 1, which had no history file
+        self._mark = resumption.snapshot.history
+        self._unsaved.extend(resumption.snapshot.rounds)  # empty except in format 1, which had no history file
 
     def _restore_metric_names(self, names: MetricNames) -> None:
         """Replay past evaluation metrics into ``names``, so that each charted series keeps its label after resuming."""

@@ -56,7 +56,7 @@ def chain_as_left(filters: Sequence[Filter], vectors: Vectors, yielding: Sequenc
     >>> from flwr_robustcomp.filters import Length, Spectral, Vectors
     >>> from flwr_robustcomp.filters.chains import chain_as_left
     >>> vectors = Vectors.of_gram(np.diag([1.0] * 4 + [1e6] * 3))
-    >>> [one.trim for one in chain_as_left([Length(2), Spectral(2)], vectors, [True, True])[1]]
+    >>> [step.trim for step in chain_as_left([Length(2), Spectral(2)], vectors, [True, True])[1]]
     [2, 1]
     """
     result = walk(filters, vectors, yielding)
@@ -139,7 +139,7 @@ def fitted(filters: Sequence[Filter], m: int, shares: Sequence[bool] | None = No
     Examples
     --------
     >>> from flwr_robustcomp.filters import NormClipping, Spectral, fitted
-    >>> [[one.trim for one in fitted([NormClipping(0.2), Spectral(0.2)], m)] for m in (4, 5, 6, 7, 10)]
+    >>> [[step.trim for step in fitted([NormClipping(0.2), Spectral(0.2)], m)] for m in (4, 5, 6, 7, 10)]
     [[1, 1], [1, 1], [2, 1], [2, 2], [2, 2]]
     """
     result, left, spent = [], m, 0

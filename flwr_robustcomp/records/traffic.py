@@ -26,8 +26,8 @@ class Volume:
     Examples
     --------
     >>> from flwr_robustcomp.records.traffic import volume
-    >>> told = volume([{"round": 0}, {"round": 1, "bytes": 30, "bytes_sent": 20, "bytes_dense": 400}])
-    >>> told.total, told.dense / told.total
+    >>> traffic = volume([{"round": 0}, {"round": 1, "bytes": 30, "bytes_sent": 20, "bytes_dense": 400}])
+    >>> traffic.total, traffic.dense / traffic.total
     (50, 16.0)
     >>> volume([{"round": 0}, {"round": 1, "bytes": 30}])
     Volume(up=30, down=None, dense=None)

@@ -126,13 +126,13 @@ class RobustCompressed(CompressedStrategy):
         ``examples``; a node with none gets the smallest declared size. Trusted nodes are never dropped or clipped.
     weighting : {"vouched", "equal", "examples"}, optional
         How reported example counts are used, unless the roster declares sizes. "vouched" caps them at the (t + 1)-th largest.
-        It is the default with the stage "length-clipping"; otherwise "equal" is. "examples" uses them in full, even beside
+        It is the default with the stage "length-clipping"; otherwise "equal" is. "examples" lifts the cap, even beside
         declared sizes; a Byzantine node that passes the filters can then take all the weight.
     filters : str or Filter or Stage or sequence of them
         Names or import paths joined by "+", or objects, applied in order. They inherit ``trim`` unless they set it.
         Stages, such as "length-clipping" and "array-clipping", end the chain. Empty for none. The default is
-        `default_defence`, for sparse updates without "coordinate-clipping". With another rule it is
-        "loose-clipping+directions+spectral", and with a ``root`` it is "fl-trust".
+        `default_defence`, for sparse updates without "coordinate-clipping". With another rule, and for "byz-ef21",
+        "node-momentum" and "fed-nl", it is "loose-clipping+directions+spectral". With a ``root`` it is "fl-trust".
     rule : str or Rule
         How the kept updates are combined: "mean", "trimmed-mean", "median", an import path or a `Rule`.
     root : callable or TrustedRoot, optional
@@ -182,7 +182,7 @@ class RobustCompressed(CompressedStrategy):
     --------
     >>> from flwr_robustcomp import Drive, RobustCompressed
     >>> strategy = RobustCompressed(compressor=Drive())
-    >>> [one.name for one in strategy.filters], strategy.norm_bound(20)
+    >>> [stage.name for stage in strategy.filters], strategy.norm_bound(20)
     (['opposition'], 1.5)
     """
 
@@ -333,8 +333,8 @@ class RobustCompressed(CompressedStrategy):
 
         It assumes no more Byzantine nodes than the filters expect, and that the length screen (the initial norm cut-off)
         drops no honest update. It covers equal and capped ("vouched") weights; see docs/threat-model.md for sizes that the
-        operator declares. With a ``sketch``, inner products are estimates, and only the screen's bound holds. With
-        "length-clipping", the largest honest norm may be from an earlier round.
+        operator declares. With a ``sketch``, inner products are estimates, so only the screen and "length-clipping" give
+        a bound. With that stage, the largest honest norm may be from an earlier round.
 
         Raises `ConfigurationError` if the filters need more replies.
         """

@@ -59,8 +59,8 @@ class Filed(TypedRecord):
     >>> record = to_arrays({"e": torch.ones(3)})
     >>> with tempfile.TemporaryDirectory() as folder:
     ...     filed = Filed.write(Path(folder) / "e.state", record, run=1, version=1)
-    ...     found = filed.read_from(Path(folder) / "e.state", hollow(record))
-    >>> found["e"].numpy()
+    ...     loaded = filed.read_from(Path(folder) / "e.state", hollow(record))
+    >>> loaded["e"].numpy()
     array([1., 1., 1.], dtype=float32)
     """
 

@@ -216,17 +216,17 @@ def _is_quantity(cells: Sequence[str]) -> bool:
     return _is_numeric(bare) and (len(set(bare)) > _MANY or all(new or not old for new, old in zip(bare, cells, strict=True)))
 
 
-def _within_edits(one: str, other: str, edits: int) -> bool:
+def _within_edits(text: str, other: str, edits: int) -> bool:
     """Return whether two strings differ by at most ``edits`` insertions, deletions, substitutions or adjacent swaps."""
-    if abs(len(one) - len(other)) > edits:
+    if abs(len(text) - len(other)) > edits:
         return False
-    same = next((i for i, (a, b) in enumerate(zip(one, other, strict=False)) if a != b), None)
+    same = next((i for i, (a, b) in enumerate(zip(text, other, strict=False)) if a != b), None)
     if same is None:
         return True
-    one, other = one[same:], other[same:]
-    rests = [(one[1:], other), (one, other[1:]), (one[1:], other[1:])]
-    if one[:2] == other[1::-1]:
-        rests.append((one[2:], other[2:]))
+    text, other = text[same:], other[same:]
+    rests = [(text[1:], other), (text, other[1:]), (text[1:], other[1:])]
+    if text[:2] == other[1::-1]:
+        rests.append((text[2:], other[2:]))
     return edits > 0 and any(_within_edits(a, b, edits - 1) for a, b in rests)
 
 

@@ -85,8 +85,8 @@ def odd_ones(contents: Sequence[RecordDict]) -> dict[int, str]:
     Examples
     --------
     >>> from flwr.app import MetricRecord, RecordDict
-    >>> told = [{"loss": 1.0}, {"loss": 2.0}, {"loss": [3.0]}]
-    >>> odd_ones([RecordDict({"metrics": MetricRecord(one)}) for one in told])
+    >>> metrics = [{"loss": 1.0}, {"loss": 2.0}, {"loss": [3.0]}]
+    >>> odd_ones([RecordDict({"metrics": MetricRecord(sent)}) for sent in metrics])
     {2: "lacks 'loss' of 'metrics', a number"}
     """
     forms = [_form(content) for content in contents]
