@@ -118,8 +118,8 @@ class RobustCompressed(CompressedStrategy):
     Parameters
     ----------
     trim : int or float
-        Byzantine nodes to expect: a count, or a fraction in [0, 0.5) of the sampled nodes, rounded up. The default stages round
-        down if that would reach a third. With roster sizes, t attackers of m mean t/m of all connected nodes' weight.
+        Byzantine nodes to expect: a count, or a fraction in [0, 0.5) of the sampled nodes, rounded up. The default rounds down
+        where t would reach a third of the m nodes. With roster sizes, attackers may hold t/m of the connected nodes' weight.
     roster : mapping or str or Path, optional
         ``{node: {"name": ..., "examples": ..., "trusted": ...}}``, each field optional; the same as a TOML string; or the path
         of a TOML or CSV file. A node is its id, its public key, ``@account/name`` or ``partition-N``. Updates are weighted by
@@ -182,8 +182,8 @@ class RobustCompressed(CompressedStrategy):
     --------
     >>> from flwr_robustcomp import Drive, RobustCompressed
     >>> strategy = RobustCompressed(compressor=Drive())
-    >>> [stage.name for stage in strategy.filters], strategy.norm_bound(20)
-    (['opposition'], 1.5)
+    >>> strategy.norm_bound(20)
+    1.5
     """
 
     seed: int

@@ -204,7 +204,7 @@ class NegotiatedContents(Contents):
         return forms
 
     def _may_round(self, lacking: Collection[Node], asked: int) -> bool:
-        """Whether all nodes should round their model copies now, to match the rounded model sent to nodes ``lacking`` one.
+        """Whether all nodes should now quantise their model copies to ten bits, as nodes without a copy (``lacking``) get it.
 
         Yes if those nodes are a majority of the ``asked``, if one of them has never caused a rounding, or if the last rounding
         is at least `_ROUNDS_AFTER` versions old.

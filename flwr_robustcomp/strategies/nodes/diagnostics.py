@@ -30,7 +30,7 @@ _MISPLACED = 0.2
 """Warn when a group of nodes' share of the data exceeds its share of the aggregation weight by at least this much."""
 
 _NEGLIGIBLE = 0.02
-"""No warning is given about filtered nodes with less than this share of the data: tiny nodes are often honest outliers."""
+"""Filtered nodes cause no warning if together they hold less than this share of the data, and less than half a mean node's."""
 
 _MOST_ENTRIES = 20
 """A warning that advises trusting some nodes spells out the ``roster`` setting only if it lists at most this many others."""

@@ -273,7 +273,7 @@ class AvailableClients(ClientManager):
 
 
 class _Among(Criterion):
-    """Selects the clients of the nodes that may be sampled."""
+    """A sampling criterion that admits only the clients with these node ids."""
 
     def __init__(self, nodes: frozenset[int]) -> None:
         self._nodes = nodes

@@ -118,7 +118,7 @@ class ByzEF21BC:
         Number of rounds T; gradients are taken at the replicas (the nodes' copies of the model) v_0 to v_{T-1}.
     robustness : float
         rho: under any attack, the aggregate g has ||g - mean_i g_i||^2 <= rho^2 mean_i ||g_i - mean_j g_j||^2 over the honest
-        nodes' gradient estimates g_i. rho^2 is kappa of Allouah et al. (2023), and 2 c delta G / (G - 1) for a (delta,
+        nodes' gradient estimates g_i. Allouah et al. (2023) call rho^2 kappa; it is 2 c delta G / (G - 1) for a (delta,
         c)-robust aggregator of G honest nodes.
     mean_smoothness : float
         L' >= L_F with mean_i ||grad F_i(v) - grad F_i(w)||^2 <= L'^2 ||v - w||^2 over honest i.
@@ -154,7 +154,7 @@ class ByzEF21BC:
     F(v)||^2) + U_t) and ||mean g_i - grad F(v)|| <= U_t. Together R <= kappa D + rho zeta sqrt(T) + Theta x G, and the rest is
     as there.
 
-    *Departure from the publication.* Estimates start at zero and survive lost replies.
+    *Departure from the publication.* In the strategy, unlike the theorem, estimates start at zero; they survive lost replies.
 
     Examples
     --------
