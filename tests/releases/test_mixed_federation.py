@@ -31,7 +31,6 @@ def current(request, tmp_path_factory):
         try:
             side = peer.Peer(process.stdout, process.stdin)
             assert Path(side.call("package")).is_relative_to(folder)
-            side.is_older = request.param == "275e683" or __version__ != "0.3.0"
             yield side
         finally:
             process.kill()
@@ -50,6 +49,4 @@ def test_the_federation_trains_and_every_node_gets_the_model(current, name, serv
         assert [sorted(nodes) for nodes in run["resent"]] == [list(range(remote)), [], [], []]
     if server == "new server":
         lines = [message for message in caplog.messages if __version__ in message]
-        assert [[node for node in run["ids"] if str(node) in line] for line in lines] == [
-            run["ids"][:remote]
-        ] * current.is_older
+        assert [[node for node in run["ids"] if str(node) in line] for line in lines] == [run["ids"][:remote]]
