@@ -32,8 +32,10 @@ HONEST["own-classes"] = FEDERATIONS["rare-classes"] | {"nodes": 10}
 ATTACKED = {
     "dirichlet-0.1": ("reversed-short", "late-reversed-short", "hidden-ascent"),
     "dirichlet-0.5": ("little-is-enough",),
+    "cnn-dirichlet-0.1": ("reversed-short", "hidden-ascent"),
+    "cnn-dirichlet-0.5": ("little-is-enough",),
 }
-"""Attacks of `UNTARGETED`, first the one that is worst for the synchronous default in `federations`."""
+"""Attacks of `UNTARGETED`, first the one that is worst for the synchronous default on the MLP in `federations`."""
 
 
 class Cell(NamedTuple):
