@@ -11,7 +11,7 @@ import os
 import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -61,6 +61,7 @@ class Roster:
 
     ``sites`` holds the entries, each listed under a node id or an alias: a partition, a public key fingerprint or
     ``"@account/name"``. ``keys`` maps the connected nodes' ids to their aliases; it is None until `resolved` fills it in.
+    ``in_file`` says that the entries come from a file, which nodes cannot read, unlike the run config.
 
     Examples
     --------
@@ -72,6 +73,7 @@ class Roster:
 
     sites: Mapping[int | str, Site] = field(default_factory=dict)
     keys: Mapping[int, str] | None = None
+    in_file: bool = field(default=False, compare=False, repr=False)
 
     def __getitem__(self, node: int) -> Site:
         return self.sites.get(self.key(node)) or _UNLISTED
@@ -120,7 +122,7 @@ class Roster:
         for node, aliases in (known_as or {}).items():
             if entries := [key for key in aliases if key in self.sites and bearers[key] == 1]:
                 keys[node] = entries[0]
-        return Roster(self.sites, keys)
+        return replace(self, keys=keys)
 
     def inline(self) -> str:
         """Return the entries as a TOML inline table, which `load_roster` reads."""
@@ -174,12 +176,12 @@ def load_roster(source: RosterSource | None) -> Roster:
     require(isinstance(source, str | os.PathLike), "roster", source, "a mapping, or the path of a TOML or CSV file")
     path = user_path(source)
     if path.suffix.lower() != ".toml":
-        return _from_csv(path)
+        return replace(_from_csv(path), in_file=True)
     from flwr_robustcomp._internal.tables import read_text  # noqa: PLC0415 - most servers read no file
 
     entries = _parsed(read_text(path, _MOST_UNPACKED), str(path))
     require(bool(entries), str(path), entries, "a table for each node, headed by its id")
-    return _from_mapping(entries, str(path))
+    return replace(_from_mapping(entries, str(path)), in_file=True)
 
 
 def _parsed(text: str, origin: str) -> dict[str, Any]:

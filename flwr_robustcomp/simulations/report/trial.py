@@ -110,7 +110,7 @@ def _advice(results: Results, best: Recipe, trade: Saving, faster: bool) -> str:
     else:
         defence = f"It withstands {join(held)}" + (f", but not {join(lost)}." if lost else ".")
     if held and best.runs[0].cell.scenario.strategy.params.get("roster"):
-        defence += " That needs a roster, which the diff lacks."
+        defence += " These runs had a roster, which the diff lacks."
     if faster:
         return f'Take "{best.name}": it keeps the quality and saves time {_links(trade)}. {defence}'
     return f'Take "{best.name}" only for its defence: it keeps the quality and saves no noticeable time. {defence}'
@@ -204,7 +204,7 @@ def _costs(results: Results, notes: Notes) -> Table:
     for recipe in results.recipes:
         trimmed, trade = recipe.trimmed.total() / recipe.updates, recipe.saving(stock, notes.import_seconds)
         rows.append([recipe.name, _size(recipe.up), _size(recipe.down), f"{trimmed:.0%}", _signed(-trade.seconds(_SLOW_LINK))])
-    header = ["recipe", "up", "down", "honest trimmed", f"time at {_SLOW_LINK} Mbit/s"]
+    header = ["recipe", "up", "down", "honest trimmed", f"time added at {_SLOW_LINK} Mbit/s"]
     return Table("costs", "A run without attack", header, rows, labels=1)
 
 

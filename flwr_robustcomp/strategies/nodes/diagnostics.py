@@ -109,7 +109,7 @@ class NodeWatch(BaseModel):
         sites = {roster.key(node): replace(roster[node], examples=math.ceil(size)) for node, size in sized.items()}
         sites |= {(key := roster.key(node)): replace(sites.get(key, roster[node]), trusted=True) for node in suspects}
         fix = "give them trusted = true in the roster" + ", and declare all sizes" * with_sizes
-        if len(sites := {**roster.sites, **sites}) <= _MOST_ENTRIES + len(suspects):
+        if not roster.in_file and len(sites := {**roster.sites, **sites}) <= _MOST_ENTRIES + len(suspects):
             fix = f"put this in the run config: robustcomp.strategy.roster = {quoted(Roster(sites).inline())}"
         arrays = [repr(name) for name, nodes in self.silenced.items() if set(nodes) & set(suspects)]
         unchanged = f" Arrays that only they train stay unchanged: {listed(arrays)}." if arrays else ""

@@ -131,6 +131,20 @@ def test_the_line_fits_the_cause_and_keeps_the_roster(claims, factor, key, caplo
     assert strategy.reports[-1].names == {FIRST + 3: "Saint Mary's"}
 
 
+@pytest.mark.parametrize(
+    ("name", "text"), [("sites.toml", 'partition-3.name = "Secret"'), ("sites.csv", "node_id,name\npartition-3,Secret")]
+)
+def test_a_roster_in_a_file_is_not_printed_for_the_run_config(name, text, tmp_path, caplog):
+    (file := tmp_path / name).write_text(text, encoding="utf-8")
+    config = {"robustcomp.compressor": "identity", "robustcomp.strategy.roster": str(file)}
+    strategy, rows = Settings.from_run_config(config).make_strategy(), similar(7)
+    rows[0] *= -1
+    for _ in range(3):
+        step_of(strategy, rows)
+    (warning,) = warnings_in(caplog)
+    assert "partition-0" in warning and "trusted = true" in warning and "Secret" not in warning
+
+
 def test_a_node_that_is_held_back_now_and_then_is_not_named():
     strategy = strategy_of()
     for round_ in range(9):
