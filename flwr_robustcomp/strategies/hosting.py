@@ -386,6 +386,8 @@ class Host:
             return NextModel(arrays, None) if is_finite_model(tensors, start) else None
         if decoded.differences and self.wrapper is None and handed.is_inherited(arrays):  # Flower's aggregate of the updates
             tensors |= {slot.name: start[slot.name] - tensors[slot.name] for slot in layout.compressed}
+            if isinstance(decoded, Defended) and not self.private:  # the old API's mean of integers is 0
+                tensors |= {name: array for name, array in decoded.buffers.items() if not array.is_floating_point()}
         if handed.finished is not None and buffers is None:
             moved = decoded.changed | changed_arrays(wire.shared_tensors(handed.finished.arrays), start, decoded.changed)
         else:

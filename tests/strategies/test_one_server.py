@@ -116,6 +116,10 @@ def stock(name, compressor, dtype, reply):
     return run("stock", name, COMPRESSORS[compressor], dtype, reply, **OPTIONS[name])
 
 
+def test_counters_survive_flowers_old_mean_of_updates():
+    assert run("old reading", "FedAvg", "arraywise", "float32", "update")["steps"] == [10]
+
+
 OPTIONS = {"FedAvg": {}, "FedAdam": {"tau": 0.01}, "FedAvgM": {"server_learning_rate": 3.0}, "FedMedian": {}}
 
 
