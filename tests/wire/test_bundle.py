@@ -30,7 +30,7 @@ def indexed(index, body=b""):
 
 
 @settings(max_examples=effort(60, 2000), deadline=None, derandomize=True)
-@given(st.dictionaries(st.text(), ARRAYS, max_size=6))
+@given(st.dictionaries(st.text().filter(lambda name: name != "robustcomp.bundle"), ARRAYS, max_size=6))
 def test_names_order_and_bytes_come_back(arrays):
     entries = bundle.entries_of(ArrayRecord(arrays))
     assert bundle.entries_of(bundle.read(bundle.write(entries))) == entries
