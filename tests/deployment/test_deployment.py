@@ -65,7 +65,9 @@ def test_a_dead_node_costs_its_reply_and_a_late_one_joins(outcome: Outcome) -> N
 
 
 def test_the_accuracy_is_that_of_honest_nodes(outcome: Outcome, capsys: pytest.CaptureFixture[str]) -> None:
-    run_in_process(ROBUST, len(ROLES), num_server_rounds=ROUNDS, **{"robustcomp.strategy.trim": 1})
+    recipe = {"compressor": "l1-sign", "error-feedback": False, "strategy.name": "norm-threshold", "strategy.trim": 1}
+    config = {f"robustcomp.{key}": value for key, value in recipe.items()}  # as deployed; the default learns faster
+    run_in_process(ROBUST, len(ROLES), num_server_rounds=ROUNDS, **config)
     honest = _accuracy(capsys.readouterr().out)
     assert honest > 0.85
     assert _accuracy(outcome.log) > honest - 0.06
