@@ -13,6 +13,7 @@ import pytest
 
 from tests.deployment.deployment import Deployment, wait_for
 from tests.deployment.downlink_scenario import Played
+from tests.deployment.pauses import Pauses
 from tests.simulations.kit import nothing_left_running
 from tests.support.quickstart import ROBUST
 
@@ -66,31 +67,17 @@ def test_a_round_goes_on_at_the_deadline(tmp_path: Path) -> None:
     assert rejected == [(str(ids["unreadable"]), "DecodeError")] * 2
 
 
-PAUSES = """
-def pause(server_round, arrays):
-    import pathlib, time
-
-    folder = pathlib.Path(FOLDER)
-    (folder / f"after-{server_round}").touch()
-    while server_round in (1, 2) and not (folder / f"go-{server_round}").exists():
-        time.sleep(0.1)
-    return global_evaluate(server_round, arrays)
-"""
-"""An evaluation that holds the server after rounds 1 and 2, so that it does not poll the SuperLink."""
-
-
 @pytest.mark.exhaustive
-def test_a_busy_node_that_restarts_between_two_polls_trains_in_the_next_round(tmp_path):
+def test_a_busy_node_that_restarts_between_two_polls_is_asked_again(tmp_path):
     app, always, gate = tmp_path / "app", tmp_path / "always", tmp_path / "gate"
     shutil.copytree(ROBUST, app)
     shutil.copy(Path(__file__).with_name("slow.py"), app / "quickstart")
     always.touch()
     gate.touch()
-    project, server = app / "pyproject.toml", app / "quickstart" / "server_app.py"
+    project = app / "pyproject.toml"
     text = project.read_text(encoding="utf-8").replace("quickstart.client_app:app", "quickstart.slow:app")
     project.write_text(text + "robustcomp.arrivals.asynchronous = true\n", encoding="utf-8")
-    text = server.read_text(encoding="utf-8").replace("=global_evaluate", "=pause")
-    server.write_text(text + PAUSES.replace("FOLDER", repr(str(tmp_path))), encoding="utf-8")
+    pauses = Pauses(app, (1, 2))  # a paused server does not poll the SuperLink
     names = ("first", "second", "slow")
 
     with nothing_left_running(tmp_path), Deployment(tmp_path / "deployment", warm=True) as deployment:
@@ -103,16 +90,14 @@ def test_a_busy_node_that_restarts_between_two_polls_trains_in_the_next_round(tm
         *_, slow = nodes = [start(name, name) for name in names]
         wait_for(lambda: all(node.connected for node in nodes), "the SuperNodes")
         run = deployment.run(app, {"num-server-rounds": 4, "min-nodes": len(names), "fraction-evaluate": 0.0})
-        wait_for(lambda: run.has_made(tmp_path / "after-1"), "the first round")
-        gate.unlink()
-        (tmp_path / "go-1").touch()
-        wait_for(lambda: run.has_made(tmp_path / "after-2"), "the second round")
-        wait_for(lambda: slow.log.count("Receiving: train") == 2, "the message that is lost")
-        slow.stop()
-        gate.touch()
-        restarted = start("slow", "restarted")
-        wait_for(lambda: restarted.connected, "the restarted node")
-        (tmp_path / "go-2").touch()
+        with pauses.after(run, 1):
+            gate.unlink()
+        with pauses.after(run, 2):
+            wait_for(lambda: slow.log.count("Receiving: train") == 2, "the message that is lost")
+            slow.stop()
+            gate.touch()
+            restarted = start("slow", "restarted")
+            wait_for(lambda: restarted.connected, "the restarted node")
         run.finish()
         assert deployment.status() == "finished:completed", run.log
         assert "Receiving: train" in restarted.log, run.log

@@ -67,9 +67,7 @@ def test_attackers_hold_a_bounded_share_of_the_pull_and_cannot_stretch_or_stop_t
     longest, shortest = lengths[t:].max(), lengths[t:].min()
     lengths[:t], claims[:t] = longest * rng.choice([1e-9, 1.5, 1.5, 1e3], t), rng.choice([1, 1e9, 1e9], t)
     step, report = play(strategy_of(), lengths[:, None] * np.eye(m, D), claims.tolist())  # each node has a weight of its own
-    # Among three nodes, an attacker picks the median length and size, and so can have a far larger site screened out.
-    slowed = m == 3 and any(node >= 1000 + t and why.filter == "length-screen" for node, why in report.filtered.items())
-    assert not report.weakened and step[t:].sum() > (0 if slowed else 0.05 * shortest)
+    assert not report.weakened and step[t:].sum() >= 0.05 * shortest
     assert step.sum() <= LengthClipping.margin * longest * (1 + 1e-5)
     assert step[:t].sum() <= most_share(m) * step.sum()
 
