@@ -128,9 +128,9 @@ def counted_shares(rows: _Floats) -> _Floats:
     return np.asarray(sums * (np.count_nonzero(sums) / max(1, len(rows))))
 
 
-def relative_sizes(sizes: _Floats) -> _Floats:
-    """Return positive sizes, shape (m,), as multiples of their lower median."""
-    median = np.sort(sizes)[(sizes.size - 1) // 2]
+def relative_sizes(sizes: _Floats, among: npt.NDArray[np.bool_] | None = None) -> _Floats:
+    """Return positive sizes, shape (m,), as multiples of the lower median of all, or of those in the mask ``among``."""
+    median = np.quantile(sizes if among is None else sizes[among], 0.5, method="lower")
     with np.errstate(over="ignore"):
         return np.asarray(np.clip(sizes / median, 1 / _WIDEST, _WIDEST))
 

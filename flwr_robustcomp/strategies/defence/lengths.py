@@ -51,10 +51,11 @@ class LengthScreen(Stage):
             state = {"limit": np.array(limit)} if survivors.asked >= FEWEST_DEFENDED and limit < LONGEST else state
         stopped = (lengths > limit) & (True if weights is None else ~weights.trusted)
         # A node takes at most as many more steps as it has more examples. The fit of lengths to sizes may be flatter than that.
+        # Only the nodes that pass set the median size. Otherwise a short update with a huge claim would shift both medians.
         if self.lenient and not updates.believed.all():
-            stopped &= lengths / relative_sizes(_claims(survivors)) > limit
+            stopped &= lengths / relative_sizes(_claims(survivors), ~stopped) > limit
         elif weights is not None and (weights.by_count or not weights.may_drop(np.flatnonzero(stopped).tolist())):
-            stopped &= updates.norms / relative_sizes(weights.shares) > limit
+            stopped &= updates.norms / relative_sizes(weights.shares, ~stopped) > limit
         stopped |= np.maximum(updates.norms, lengths) > LONGEST
         return replace(survivors, limit=limit).without([updates.nodes[i] for i in np.flatnonzero(stopped)], self.name), state
 

@@ -72,6 +72,18 @@ def test_attackers_hold_a_bounded_share_of_the_pull_and_cannot_stretch_or_stop_t
     assert step[:t].sum() <= most_share(m) * step.sum()
 
 
+@pytest.mark.parametrize("seed", range(effort(20, 500)))
+@pytest.mark.parametrize("weighting", ["vouched", "examples"])
+def test_attackers_cannot_have_a_node_screened_out_whose_size_explains_its_norm(weighting, seed):
+    rng = np.random.default_rng(seed)
+    m = int(rng.choice([3, 3, 4, 5, 7, 11]))
+    t, claims = TRIMS[m], np.ceil(rng.lognormal(6, 2, m))
+    lengths = claims ** rng.choice([0.5, 1])
+    lengths[:t], claims[:t] = lengths[t:].min() * rng.choice([1e-9, 1e-9, 1], t), rng.choice([1, 1e9, 1e9], t)
+    report = play(strategy_of(weighting=weighting), lengths[:, None] * np.eye(m, D), claims.tolist())[1]
+    assert not [node for node, verdict in report.filtered.items() if verdict.filter == "length-screen" and node >= 1000 + t]
+
+
 @pytest.mark.parametrize("seed", range(effort(30, 1000)))
 def test_the_cap_is_the_highest_that_keeps_the_share(seed):
     rng = np.random.default_rng(seed)
