@@ -97,8 +97,9 @@ class NodeWatch(BaseModel):
             shares, weight = _shares(self.sizes), sum(weights.get(node, 0) for node in capped)
             return (
                 f"these nodes report {sum(data[node] for node in capped):.0%} of the round's data, but get {weight:.0%} of "
-                f"its weight, because a node can report any size: {_with_shares(capped, shares, roster)}. If no node lies "
-                'about its size, put this in the run config: robustcomp.strategy.weighting = "examples"'
+                f"its weight, because a node can report any size: {_with_shares(capped, shares, roster)}. Check that they "
+                f"have {sum(self.sizes[node] for node in capped):,.0f} examples, since a false size could stop training. "
+                'If no node lies about its size, put this in the run config: robustcomp.strategy.weighting = "examples"'
             )
         if suspects and lost >= min(_NEGLIGIBLE, 0.5 / len(data)):
             return self._advise_trust(suspects, roster, with_sizes=bool(capped.keys() & suspects))

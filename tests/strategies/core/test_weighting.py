@@ -133,6 +133,7 @@ def test_a_loss_is_warned_of_once_even_across_checkpoints(claims, factor, named,
         if warning := strategy.reports[-1].roster_warning:
             warned[round_] = warning
     assert list(warned) == [3] and f"partition-0 [{FIRST}] {named}" in warned[3] and f"strategy.{key} = " in warned[3]
+    assert (f"{claims[0]:,} examples" in warned[3]) == (key == "weighting")
 
 
 def test_a_rule_that_cannot_weight_is_refused():
