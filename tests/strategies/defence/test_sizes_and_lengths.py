@@ -72,7 +72,7 @@ def test_attackers_hold_a_bounded_share_of_the_pull_and_cannot_stretch_or_stop_t
     assert step[:t].sum() <= most_share(m) * step.sum()
 
 
-@pytest.mark.parametrize("seed", range(effort(20, 500)))
+@pytest.mark.parametrize("seed", range(effort(70, 500)))
 @pytest.mark.parametrize("weighting", ["vouched", "examples"])
 def test_attackers_cannot_have_a_node_screened_out_whose_size_explains_its_norm(weighting, seed):
     rng = np.random.default_rng(seed)
