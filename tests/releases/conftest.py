@@ -1,11 +1,28 @@
+import contextlib
+import functools
 import json
+import os
+import subprocess
+import sys
 import tarfile
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
+from tests.releases import peer
+
 HERE = Path(__file__).parent
+RELEASES = (HERE / "releases.txt").read_text().split()
+V1, V2, V2_TRIAL, V3, V4 = RELEASES[:5]
+"""0.1.0 to 0.4.0. Two releases call themselves 0.2.0, and the later one has `robustcomp trial`."""
+
+BESIDE = [pytest.mark.processes, pytest.mark.xdist_group("releases")]
+"""The marks of the tests that use `running`, so that they share its processes."""
+
+
+def since(release):
+    return RELEASES[RELEASES.index(release) :]
 
 
 def unpack(name, kind, folder):
@@ -15,15 +32,35 @@ def unpack(name, kind, folder):
             path.write_bytes(archive.extractfile(member).read())
 
 
-@pytest.fixture(params=(HERE / "releases.txt").read_text().split())
+@pytest.fixture(params=RELEASES)
 def kept(request, tmp_path):
     """Unpack a release's pickles and lone files into ``tmp_path``; return its name and what `objects.write` noted."""
     unpack(request.param, "objects", tmp_path)
     return SimpleNamespace(name=request.param, **json.loads((tmp_path / "noted.json").read_text()))
 
 
-@pytest.fixture(params=(HERE / "releases.txt").read_text().split())
+@pytest.fixture(params=RELEASES)
 def release(request, tmp_path):
     """Unpack what a release stored into ``tmp_path``; return its name and the results that it had."""
     unpack(request.param, "stored", tmp_path)
     return SimpleNamespace(name=request.param, **json.loads((tmp_path / "expected.json").read_text()))
+
+
+@pytest.fixture(scope="session")
+def running(tmp_path_factory):
+    """Return a function that gives this side of a pipe to a release's own code. Each release starts once."""
+
+    @functools.cache
+    def start(name):
+        unpack(name, "package", folder := tmp_path_factory.mktemp(name))
+        environment = os.environ | dict.fromkeys(("PYTHONPATH", "HOME", "FLWR_HOME"), str(folder))
+        environment |= {"FLWR_LOG_LEVEL": "ERROR", "ROBUSTCOMP_KERNELS": "numpy"}
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+        process = stack.enter_context(subprocess.Popen([sys.executable, peer.__file__], cwd=folder, env=environment, **pipes))
+        stack.callback(process.kill)
+        side = peer.Peer(process.stdout, process.stdin)
+        assert Path(side.call("package")).is_relative_to(folder)
+        return side
+
+    with contextlib.ExitStack() as stack:
+        yield start

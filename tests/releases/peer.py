@@ -4,8 +4,10 @@ The sides are two processes. Each can ask the other to `serve` a run, or to `ans
 Flower's protocol buffers.
 """
 
+import base64
 import json
 import os
+import re
 import sys
 
 import numpy as np
@@ -34,6 +36,7 @@ def train(message, context):
     model = {name: array.numpy() for name, array in message.content["arrays"].items()}
     rng = np.random.RandomState([context.node_id, message.content["config"]["server-round"]])
     moved = {name: x + (TARGET[name] - x) * rng.uniform(0.4, 0.6, x.shape) for name, x in model.items()}
+    moved["a"][:4] = model["a"][:4]  # untouched rows travel as a mask
     arrays = ArrayRecord({name: torch.from_numpy(x).float() for name, x in moved.items()})
     return Message(RecordDict({"arrays": arrays, "metrics": MetricRecord({"num-examples": 1})}), reply_to=message)
 
@@ -48,6 +51,13 @@ def distance(arrays):
     """Return the distance of a model from the target; that of the initial model is about 1."""
     squares = sum(np.sum((arrays[name].numpy() - target) ** 2) for name, target in TARGET.items())
     return float(np.sqrt(squares / sum(np.sum(target**2) for target in TARGET.values())))
+
+
+def forms_in(text):
+    """Return the array types in a message, bundled ones included, and the format of its downlink header."""
+    header = stored.from_text(text).get("robustcomp.downlink")
+    stypes = {stype.decode() for stype in re.findall(rb"robustcomp/[\w-]+/\d", base64.b64decode(text))}
+    return stypes | ({f"downlink {header.get('format', 1)}"} if header else set())
 
 
 class DeployedGrid(InProcessGrid):
@@ -79,6 +89,9 @@ class Peer:
     def package(self):
         return flwr_robustcomp.__file__
 
+    def version(self):
+        return flwr_robustcomp.__version__
+
     def reset(self):
         self._contexts.clear()
 
@@ -92,7 +105,7 @@ class Peer:
 
     def serve(self, table, remote, rounds):
         """Run a federation in which the first ``remote`` nodes belong to the other side."""
-        relay, distances, errors = ClientApp(), [], []
+        relay, distances, errors, forms = ClientApp(), [], [], set()
 
         def pass_on(message, context):
             node, kind = context.node_config["partition-id"], message.metadata.message_type
@@ -102,6 +115,8 @@ class Peer:
             if "error" in reply:
                 errors.append(reply["error"])
                 raise RuntimeError(reply["error"])
+            if node < remote:
+                forms.update(forms_in(request[-1]), forms_in(reply["content"]))
             content = stored.from_text(reply["content"])
             if kind == "evaluate" and "distance" in content.get("metrics", ()):
                 distances.append(content["metrics"]["distance"])
@@ -119,6 +134,7 @@ class Peer:
             "faults": errors
             + [str(report.rejected or report.skipped) for report in strategy.reports if report.rejected or report.skipped],
             "resent": [[grid.partition_of[node] for node in report.resent] for report in strategy.reports],
+            "forms": sorted(forms),
             "server": distance(model),
             "nodes": distances[-NODES:],
             "ids": sorted(grid.partition_of, key=grid.partition_of.get),

@@ -3,19 +3,15 @@
 import json
 import pickle
 import sys
-from pathlib import Path
 
 import pytest
 
 from flwr_robustcomp import Checkpointed
 from flwr_robustcomp.strategies.robust_compressed import FORMER
 from tests.releases import entries
-from tests.releases.conftest import unpack
+from tests.releases.conftest import V2_TRIAL, V3, since, unpack
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
-
-HERE = Path(__file__).parent
-RELEASES = [name for name in (HERE / "releases.txt").read_text().split() if (HERE / name / "entries.tar.xz").exists()]
 
 OLD_MEANS = ("old.fed-avg", "old.fed-avg-m", "old.fed-adam", "old.reading")
 
@@ -26,7 +22,7 @@ COMPRESSION = {"abs": 0.01}
 """A last bit can flip signs in the next round's two-bit code, which moves a projection of the large model by thousandths."""
 
 
-@pytest.fixture(scope="module", params=RELEASES)
+@pytest.fixture(scope="module", params=since(V2_TRIAL))
 def release(request, tmp_path_factory):
     unpack(request.param, "entries", folder := tmp_path_factory.mktemp(request.param))
     return folder, json.loads((folder / "entries.json").read_text())
@@ -39,18 +35,28 @@ def noted(release, name, file=""):
     return results[name]
 
 
-@pytest.mark.parametrize("release", RELEASES[-1:], indirect=True)
+def check_new_run(release, name):
+    expected, strategy = noted(release, name), entries.build(name, entries.LARGE)
+    assert entries.run(name, strategy, entries.LARGE) == pytest.approx(expected["large"], **COMPRESSION)
+    assert entries.counts(strategy) == expected["counts"]
+    assert entries.run(name, entries.build(name, entries.SMALL), entries.SMALL) == pytest.approx(expected["small"], **ROUNDING)
+
+
+@pytest.mark.parametrize("release", since(V3)[-1:], indirect=True)
 @pytest.mark.parametrize("name", entries.ENTRIES)
-def test_a_new_run_gives_what_the_last_release_gave_with_its_stages(release, name, monkeypatch):
+def test_a_new_run_gives_what_the_last_release_gave(release, name):
+    check_new_run(release, name)
+
+
+@pytest.mark.parametrize("release", [V3], indirect=True)
+@pytest.mark.parametrize("name", entries.ENTRIES)
+def test_a_new_run_gives_what_0_3_0_gave_with_its_stages(release, name, monkeypatch):
     if getattr(entries.build(name, entries.LARGE), "weighting", None) == "vouched" or name in OLD_MEANS:
         monkeypatch.setitem(entries.ENTRIES[name][0], "robustcomp.strategy.filters", FORMER)
     if entries.ENTRIES[name][0].get("robustcomp.compressor") is None:
         monkeypatch.setitem(entries.ENTRIES[name][0], "robustcomp.downlink.exact", True)
     monkeypatch.setattr("flwr_robustcomp.compressors.by_array.FLOOR", 0)  # that release's ranges had none
-    expected, strategy = noted(release, name), entries.build(name, entries.LARGE)
-    assert entries.run(name, strategy, entries.LARGE) == pytest.approx(expected["large"], **COMPRESSION)
-    assert entries.counts(strategy) == expected["counts"]
-    assert entries.run(name, entries.build(name, entries.SMALL), entries.SMALL) == pytest.approx(expected["small"], **ROUNDING)
+    check_new_run(release, name)
 
 
 @pytest.mark.parametrize("name", entries.ENTRIES)

@@ -1,4 +1,4 @@
-"""The privacy ledger and the ``record=`` file state their format; those of the releases have none, and still open."""
+"""The privacy ledger and the ``record=`` file state their format; those of 0.2.0 have none, and still open."""
 
 import pytest
 
@@ -6,9 +6,10 @@ from flwr_robustcomp import ConfigurationError
 from flwr_robustcomp.clients.state.privacy_ledger import spend
 from flwr_robustcomp.records.record import read_records
 from tests.releases import stored
+from tests.releases.conftest import V2_TRIAL, since
 
 
-@pytest.mark.parametrize("kept", ["275e683"], indirect=True)
+@pytest.mark.parametrize("kept", since(V2_TRIAL), indirect=True)
 def test_a_released_ledger_keeps_its_count_and_its_form(kept, tmp_path):
     path = tmp_path / "privacy-spent.txt"
     before = path.read_bytes()
@@ -16,7 +17,7 @@ def test_a_released_ledger_keeps_its_count_and_its_form(kept, tmp_path):
         spend(path, 0.25, 4)
     with pytest.raises(ConfigurationError, match="spent:"):
         spend(path, 0.25, 4)
-    assert path.read_bytes() == before * 2
+    assert path.read_bytes() == before + b"0.25\n" * 2
 
 
 @pytest.mark.parametrize("begun", [b"", b"format 1\n"], ids=["alone", "beside another run"])

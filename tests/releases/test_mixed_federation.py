@@ -1,52 +1,42 @@
 """The code of a release, in a process of its own, trains with the current code, with either as the server."""
 
-import os
-import subprocess
-import sys
-from pathlib import Path
-
 import pytest
 
 from flwr_robustcomp import __version__
 from tests.releases import peer
-from tests.releases.conftest import unpack
+from tests.releases.conftest import BESIDE, V2_TRIAL, V4, since
 
-pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("mixed-federation")]
+pytestmark = BESIDE
 
 TABLES = {
     "default": "",
     "drive": 'compressor = "drive"',
     "replica": 'compressor = "l1-sign"\ndownlink = "replica"\nstrategy = { name = "norm-threshold", trim = 1 }',
 }
-
-
-@pytest.fixture(scope="module", params=["275e683", "3df44318"])
-def current(request, tmp_path_factory):
-    """Return this side of a pipe to the release."""
-    unpack(request.param, "package", folder := tmp_path_factory.mktemp("release"))
-    environment = {"PYTHONPATH": str(folder), "HOME": str(folder), "FLWR_HOME": str(folder), "FLWR_TELEMETRY_ENABLED": "0"}
-    environment |= {"FLWR_LOG_LEVEL": "ERROR", "ROBUSTCOMP_KERNELS": "numpy", "OMP_NUM_THREADS": "1"}
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-    with subprocess.Popen([sys.executable, peer.__file__], cwd=folder, env=os.environ | environment, **pipes) as process:
-        try:
-            side = peer.Peer(process.stdout, process.stdin)
-            assert Path(side.call("package")).is_relative_to(folder)
-            yield side
-        finally:
-            process.kill()
+FORMS = {
+    "default": {"robustcomp/bundle/1", "robustcomp/rounded/1", "robustcomp/arraywise/1", "downlink 2"},
+    "drive": {"robustcomp/masked-drive/1"},
+    "replica": {"robustcomp/eden/1", "downlink 1"},
+}
+"""What must cross the pipe, so that no run passes by falling back to an older form."""
 
 
 @pytest.mark.parametrize("remote", [peer.NODES, 2], ids=["other clients", "mixed clients"])
 @pytest.mark.parametrize("server", ["old server", "new server"])
 @pytest.mark.parametrize("name", TABLES)
-def test_the_federation_trains_and_every_node_gets_the_model(current, name, server, remote, caplog):
-    arguments = (TABLES[name], remote, 4)
+@pytest.mark.parametrize("other", since(V2_TRIAL))
+def test_the_federation_trains_and_every_node_gets_the_model(running, other, name, server, remote, caplog):
+    current, arguments = running(other), (TABLES[name], remote, 4)
     run = current.serve(*arguments) if server == "new server" else current.call("serve", *arguments)
     assert run["faults"] == []
     assert run["server"] < 0.4
     assert run["nodes"] == pytest.approx([run["server"]] * peer.NODES, abs=0.1)
-    if server == "new server" and name == "default":  # an older node costs one more exchange, once
+    if other in since(V4):
+        assert FORMS[name] <= set(run["forms"])
+        assert not any(run["resent"])
+    elif server == "new server" and name == "default":  # an older node costs one more exchange, once
         assert [sorted(nodes) for nodes in run["resent"]] == [list(range(remote)), [], [], []]
     if server == "new server":
+        older = [] if current.call("version") == __version__ else [run["ids"][:remote]]
         lines = [message for message in caplog.messages if __version__ in message]
-        assert [[node for node in run["ids"] if str(node) in line] for line in lines] == [run["ids"][:remote]]
+        assert [[node for node in run["ids"] if str(node) in line] for line in lines] == older

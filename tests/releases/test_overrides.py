@@ -11,6 +11,7 @@ from flwr_robustcomp._compat.overrides import GROWN
 from flwr_robustcomp.filters import Spectral
 from flwr_robustcomp.strategies.robust_compressed import FORMER, RECIPE
 from tests.releases import objects, surface
+from tests.releases.conftest import V4, since
 from tests.support.federation import Federation, descend, noise
 
 HERE = Path(__file__).parent
@@ -126,10 +127,11 @@ def test_the_overrides_that_a_release_called_are_still_called(kept):
     for name, called in kept.overrides.items():
         if set(called) - seen:
             table = objects.TABLES[name]
-            if not table and "Arraywise.compress" not in called:  # the default of the earlier releases
-                table = f'compressor = "drive"\nstrategy.filters = "{RECIPE}"'
-            table = table or f'strategy.filters = "{FORMER}"'
-            table = table.replace('"robust-compressed", trim = 1 }', f'"robust-compressed", trim = 1, filters = "{RECIPE}" }}')
+            if kept.name not in since(V4):  # restore the former defaults
+                if not table and "Arraywise.compress" not in called:
+                    table = f'compressor = "drive"\nstrategy.filters = "{RECIPE}"'
+                table = table or f'strategy.filters = "{FORMER}"'
+                table = table.replace('-compressed", trim = 1 }', f'-compressed", trim = 1, filters = "{RECIPE}" }}')
             lost |= set(called) - set(objects.called_overrides(table, only=called))
             seen |= set(called)
     assert sorted(lost) == []

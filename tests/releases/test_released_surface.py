@@ -12,12 +12,7 @@ HERE = Path(__file__).parent
 RELEASES = (HERE / "releases.txt").read_text().split()
 
 # Since the last release. Each has an upgrade step in the changelog.
-CHANGED_DEFAULTS = (
-    "the default of quarantine_after is None, was 3",
-    "the default of weighting is None, was 'equal'",
-    "the default of whole is None, was False",
-    "the default of length_screen is 'auto', was 5.0",
-)
+CHANGED_DEFAULTS = ()
 
 # These take their former arguments too, which no single signature can show; test_deprecated_aliases.py calls them.
 ADAPTED = {"caecbb0": ("call .settings:build_strategy ", "call .theory:Coverage ")}
