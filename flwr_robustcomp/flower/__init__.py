@@ -2,20 +2,22 @@
 
 Most helpers serve this package's simulation grids; under `flwr run` and in a deployment Flower does that work itself.
 Differences between Flower versions (docs/installation.md) are detected by names and parameters, never by version numbers.
+No private name is required: where one has changed, the public API takes over, with a warning if anything is lost.
 """
 
 from __future__ import annotations
 
 import copy
-import importlib
+import functools
 import inspect
 import logging
-from collections.abc import Callable, Iterable, Mapping
-from importlib.metadata import PackageNotFoundError, version
-from typing import Any
+import pkgutil
+import sys
+from collections.abc import Callable, Iterable, Mapping, MutableMapping
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any
 
-from flwr.app import Array, Context, Error, Message, RecordDict
-from flwr.app.metadata import Metadata
+from flwr.app import Array, Context, Error, Message, Metadata, RecordDict
 from flwr.common import (
     Code,
     EvaluateIns,
@@ -27,13 +29,12 @@ from flwr.common import (
     ndarrays_to_parameters,
     parameters_to_ndarrays,
 )
-from flwr.server.client_manager import ClientManager
-from flwr.server.client_proxy import ClientProxy
-from flwr.server.criterion import Criterion
+from flwr.server import ClientManager
 from flwr.server.strategy import Strategy as OldApiStrategy
 from flwr.serverapp.strategy import Result, Strategy
 
 from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.flower.versions import TESTED, flower_version, is_newer_than_tested
 
 __all__ = [
     "LOG",
@@ -61,6 +62,7 @@ __all__ = [
     "envelope",
     "error_reply",
     "flower_version",
+    "internal",
     "ndarrays_to_parameters",
     "parameters_to_ndarrays",
     "private_copy",
@@ -69,40 +71,34 @@ __all__ = [
     "server_context",
     "start_options",
     "wanted_ids",
+    "warn_once",
     "warn_renamed",
     "with_sender",
 ]
 
 
-def flower_version() -> str:
-    """Return the version of the Flower that is installed, a nightly build included."""
-    for name in ("flwr-nightly", "flwr"):
-        try:
-            return version(name)
-        except PackageNotFoundError:
-            continue
-    return "unknown"
+def internal(path: str, default: Any = None) -> Any:
+    """Return Flower's private ``module:name``, or ``default`` if this Flower has none."""
+    try:
+        return pkgutil.resolve_name(path)
+    except (ImportError, AttributeError):
+        return default
 
 
-try:
+if TYPE_CHECKING:
+    from flwr.server.client_proxy import ClientProxy
+    from flwr.server.criterion import Criterion
     from flwr.supercore.run import Run
-except ImportError as error:
-    raise ImportError(f"flwr_robustcomp needs Flower 1.32 or newer, found {flower_version()}") from error
+else:  # Flower never checks that our objects have these types
+    ClientProxy = internal("flwr.server.client_proxy:ClientProxy", object)
+    Criterion = internal("flwr.server.criterion:Criterion", object)
+    Run = internal("flwr.supercore.run:Run", SimpleNamespace)
 
-try:
-    from flwr.supercore.task_identity import TaskIdentity
-except ImportError:
-
-    class TaskIdentity:  # type: ignore[no-redef]
-        """A substitute for Flower's class before 1.38, when creating a message needed no process identity.
-
-        Those versions write the run and the sender into a message when it is pushed. `with_sender` does that for our grids.
-        """
-
-        task_id: int | None = None
-        run_id: int = 0
-        node_id: int = 0
-
+TaskIdentity: Any = next(
+    (cls for cls in vars(sys.modules[Message.__module__]).values() if isinstance(cls, type) and hasattr(type(cls), "run_id")),
+    SimpleNamespace(task_id=None, run_id=0, node_id=0),
+)
+"""The class whose properties tell `Message` this process's ids. Flower has none before 1.38; see `with_sender`."""
 
 LOG = logging.getLogger("flwr")
 """Flower's logger, so that this package's messages appear in Flower's log."""
@@ -113,19 +109,23 @@ SERVER_NODE_ID = 1
 UNKNOWN_ERROR = 0
 """Flower's error code for an error of unknown cause."""
 
+_METADATA_FIELDS = tuple(name for name in inspect.signature(Metadata).parameters if hasattr(Metadata, name))
+
 
 def warn_renamed(name: str, consequence: str) -> None:
-    """Warn that the installed Flower lacks a private attribute that this package uses, and state the consequence."""
-    LOG.warning("Flower %s has no %s: %s. Upgrade flwr_robustcomp, or use an older Flower", flower_version(), name, consequence)
+    """Warn that the installed Flower has renamed or changed something private, and state the consequence."""
+    advice = "Upgrade flwr_robustcomp, or use an older Flower"
+    LOG.warning("Flower %s has changed %s: %s. %s", flower_version(), name, consequence, advice)
+
+
+warn_once = functools.cache(warn_renamed)
+"""`warn_renamed`, once in a process."""
 
 
 def check_internals() -> None:
-    """Warn if Flower has renamed any private message field that this package sets, since setting it would have no effect."""
-    metadata = Metadata(0, "", 0, 0, "", "", 0.0, 1.0, "train")
-    written = [(metadata, name) for name in ("_run_id", "_src_node_id", "_message_id", "_reply_to_message_id")]
-    for owner, name in (*written, (RecordDict(), "_data")):
-        if name not in vars(owner):
-            warn_renamed(f"{type(owner).__name__}.{name}", "honest replies may be rejected")
+    """Log a note if the installed Flower is newer than all tested ones. Each private name is checked where it is used."""
+    if is_newer_than_tested(installed := flower_version()):
+        LOG.info("flwr_robustcomp was tested with Flower up to %s, and this is %s", TESTED[-1], installed)
 
 
 def assume_identity(run_id: int, node_id: int = SERVER_NODE_ID) -> None:
@@ -140,26 +140,40 @@ def with_sender(message: Message) -> Message:
 
     Flower does this at construction from 1.38 on. Before that, the grid did it when the message was pushed.
     """
-    metadata = message.metadata.__dict__
-    if not metadata["_run_id"] and not metadata["_src_node_id"]:
-        metadata.update(_run_id=TaskIdentity.run_id, _src_node_id=TaskIdentity.node_id)
+    metadata = message.metadata
+    if not metadata.run_id and not metadata.src_node_id:
+        _overwrite(metadata, run_id=TaskIdentity.run_id, src_node_id=TaskIdentity.node_id)
     return message
+
+
+def _overwrite(metadata: Metadata, **changes: Any) -> None:
+    """Set read-only fields in place. Running the constructor again does that without knowing where Flower stores them."""
+    Metadata.__init__(metadata, **{name: getattr(metadata, name) for name in _METADATA_FIELDS} | changes)
 
 
 def empty_run(run_id: int) -> Run:
     """Create a placeholder `Run` with this id, for a Grid."""
-    return Run.create_empty(run_id)
+    try:
+        return Run.create_empty(run_id)
+    except (AttributeError, TypeError):
+        return SimpleNamespace(run_id=run_id)  # type: ignore[return-value]  # our grids read nothing else
 
 
 def envelope(message: Message, message_id: str) -> Metadata:
     """Set a message's id and sender in place, as pushing it to a Grid would; return its metadata."""
-    with_sender(message).metadata.__dict__["_message_id"] = message_id
+    _overwrite(with_sender(message).metadata, message_id=message_id)
     return message.metadata
 
 
 def addressed(content: RecordDict, metadata: Metadata) -> Message:
     """Build a message from content and existing metadata, as a node would receive it."""
-    return Message(content=content, metadata=metadata)  # type: ignore[call-overload, no-any-return]  # internal signature
+    try:
+        return Message(content=content, metadata=metadata)  # type: ignore[call-overload, no-any-return]  # private signature
+    except TypeError:
+        message = Message(content, metadata.dst_node_id, metadata.message_type)
+        # The metadata is shared and not copied, because a Grid writes the message's id into it.
+        vars(message).update({name: metadata for name, value in vars(message).items() if value is message.metadata})
+        return message
 
 
 def reply_to(request: Metadata, content: RecordDict) -> Message:
@@ -184,7 +198,7 @@ def answering(reply: Message, first: Mapping[str, Metadata]) -> Message:
     ``first`` maps the id of each resent message to the metadata of its original.
     """
     if (asked := first.get(reply.metadata.reply_to_message_id)) is not None:
-        reply.metadata.__dict__["_reply_to_message_id"] = asked.message_id
+        _overwrite(reply.metadata, reply_to_message_id=asked.message_id)
     return reply
 
 
@@ -194,28 +208,29 @@ def private_copy(content: RecordDict) -> RecordDict:
     The Arrays' immutable bytes are shared, because copying a model for each node is what makes Flower's simulation slow.
     """
     copied = content.copy()
-    # Bypass the type checks of __setitem__: the records were checked when they were set.
-    copied.__dict__["_data"] = {key: _private_record(record) for key, record in content.items()}
+    _entries(copied).update({key: _private_record(record) for key, record in content.items()})
     return copied
 
 
 def _private_record(record: Any) -> Any:
     copied = record.copy()
-    for name, value in record.items():
-        if isinstance(value, Array | list):
-            copied.__dict__["_data"][name] = copy.copy(value)
+    _entries(copied).update({name: copy.copy(value) for name, value in record.items() if isinstance(value, Array | list)})
     return copied
+
+
+def _entries(record: Any) -> MutableMapping[str, Any]:
+    """Return the dict behind a record, which takes values without checking them again; failing that, the record."""
+    entries = vars(record).get("_data")
+    return entries if isinstance(entries, dict) else record
 
 
 def allow_time_to_end(seconds: float) -> None:
     """Set Flower's forced-exit timeout to ``max(seconds, 5)``, so that a node's process has time to save its state."""
-    try:
-        ending = vars(importlib.import_module("flwr.supercore.exit.exit"))
-    except ImportError:
-        ending = {}
-    if "FORCE_EXIT_TIMEOUT_SECONDS" not in ending:
-        warn_renamed("supercore.exit.exit.FORCE_EXIT_TIMEOUT_SECONDS", "a node may lose a large state between rounds")
-    ending["FORCE_EXIT_TIMEOUT_SECONDS"] = max(seconds, 5.0)
+    module, name = internal("flwr.supercore.exit.exit:"), "FORCE_EXIT_TIMEOUT_SECONDS"
+    if isinstance(getattr(module, name, None), int | float):
+        setattr(module, name, max(seconds, 5.0))
+    else:
+        warn_once(name, "a node may lose a large state between rounds")
 
 
 def server_context(run_id: int, run_config: dict[str, str | int | float | bool]) -> Context:

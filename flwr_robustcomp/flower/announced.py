@@ -4,9 +4,15 @@ A deployment's Grid downloads replies one after the other. It waits, possibly fo
 uploaded yet, and raises for an unreadable object. So one node could delay all others past every deadline, or make their replies
 fail. This module queries the SuperLink for each node separately, and downloads each reply in a separate thread.
 
-Only two fields of an announcement are trusted: the request id, which the SuperLink has checked, and the id of the root object,
-which is a hash. The SuperNode controls everything else, such as the object tree and the sender named in the reply.
+Only two fields of an announcement are trusted: the sender, whom the SuperLink has authenticated, and the id of the root object,
+which is a hash. The SuperNode controls everything else, such as the object tree and the sender named in the reply. From Flower
+1.43 on, any node can send any number of replies to a request. Only the first reply of the node that was asked is downloaded.
+
+All of this rests on private names of Flower, so it is first tried on a sample reply. If that fails, the public Grid downloads
+the replies. No node has a part in that trial, so none can switch the limits off.
 """
+
+# ruff: noqa: PLC0415 (private names are imported on use, so that a missing one fails the trial and not the import)
 
 from __future__ import annotations
 
@@ -18,21 +24,15 @@ import threading
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
+from weakref import WeakValueDictionary
 
-from flwr.app import Array, Error, Message, RecordDict
-from flwr.app.message.arraychunk import ArrayChunk
-from flwr.app.metadata import Metadata
+from flwr.app import Array, Error, Message, Metadata, RecordDict
 from flwr.serverapp import Grid
-from flwr.supercore.inflatable.inflatable_object import get_object_body, get_object_head_values_from_object_content
-from flwr.supercore.inflatable.inflatable_protobuf_utils import (
-    make_confirm_message_received_fn_protobuf,
-    make_pull_object_fn_protobuf,
-)
-from flwr.supercore.inflatable.inflatable_utils import inflate_object_from_contents, pull_objects
 
 from flwr_robustcomp.errors import in_words
-from flwr_robustcomp.flower import LOG, addressed, warn_renamed
-from flwr_robustcomp.flower.grids import grids_in, is_simulated
+from flwr_robustcomp.flower import LOG, SERVER_NODE_ID, addressed, warn_renamed
+from flwr_robustcomp.flower.grids import grids_in, is_in_memory, is_simulated
+from flwr_robustcomp.flower.sample_link import SampleLink
 
 __all__ = ["Announced", "Most", "announced"]
 
@@ -42,7 +42,9 @@ _CLIENTS = ("_client", "_grpc_stub")
 _CALLS = ("PullMessages", "PullObject", "ConfirmMessageReceived")
 """The methods of the SuperLink client that this module calls."""
 
-_UNGUARDED = "replies are downloaded without a size limit, and one stalled upload can hold up a round"
+_UNGUARDED = (
+    "replies are downloaded without a size limit or a sender check, and one stalled upload can hold up a round"
+)
 
 _UNAVAILABLE, _OFFLINE = 4, 5
 """Flower's error codes for an unavailable reply and an unavailable node."""
@@ -54,7 +56,7 @@ _PAUSE, _RATE = 0.5, 100
 """The polling interval in seconds for an object that is still uploading, and the limit of polls per second over all nodes.
 A SuperNode uploads a reply's root object last, so Flower's pauses of up to ten seconds would detect a slow reply late."""
 
-_PIECE = f"{ArrayChunk.__qualname__} ".encode()
+_PIECE = b"ArrayChunk "
 """The byte prefix of Flower's serialised objects that hold chunks of array data."""
 
 
@@ -101,6 +103,9 @@ class Announced:
 
     def _download(self) -> None:
         try:
+            from flwr.supercore.inflatable.inflatable_protobuf_utils import make_confirm_message_received_fn_protobuf
+            from flwr.supercore.inflatable.inflatable_utils import inflate_object_from_contents
+
             try:
                 contents = self._contents()
             finally:  # confirm a refused reply too, or the SuperLink would keep it
@@ -116,6 +121,10 @@ class Announced:
 
     def _contents(self) -> dict[str, bytes]:
         """Download the reply's root object and all its descendants within the size limits; return their bytes by object id."""
+        from flwr.supercore.inflatable.inflatable_object import get_object_head_values_from_object_content
+        from flwr.supercore.inflatable.inflatable_protobuf_utils import make_pull_object_fn_protobuf
+        from flwr.supercore.inflatable.inflatable_utils import pull_objects
+
         pull = make_pull_object_fn_protobuf(self._pull, **self._address)
         contents: dict[str, bytes] = {}
         left, named = [self._object_id], {self._object_id}
@@ -153,6 +162,8 @@ def _array_bytes(content: bytes, contents: Mapping[str, bytes]) -> int:
 
     ``contents`` holds the downloaded objects by id. An Array that lists a chunk many times is larger than its download.
     """
+    from flwr.supercore.inflatable.inflatable_object import get_object_body, get_object_head_values_from_object_content
+
     kind, pieces, _ = get_object_head_values_from_object_content(content)
     if kind != Array.__qualname__:
         return 0
@@ -183,46 +194,95 @@ class _Question:
 def announced(grid: Grid, requests: Mapping[str, Metadata], most: Most) -> Iterator[Announced | Message] | None:
     """Query the SuperLink for each node's replies, and yield a background download of each, size-limited by ``most``.
 
-    A yielded `Message` is an error reply: the node is offline, or its replies cannot be listed. Returns None if the caller must
-    use `Grid.pull_messages` instead: in a simulation, or if the Grid's SuperLink client is inaccessible.
+    A yielded `Message` is an error reply, because the node is offline or its replies cannot be listed, or a reply that the
+    public Grid has downloaded. Returns None if the caller must use `Grid.pull_messages` instead: in a simulation, or if the
+    Grid is not Flower's.
     """
-    name = next((name for name in _CLIENTS if vars(grid).get(name) is not None), None)
-    if name is not None and hasattr(grid, "node") and (not requests or all(hasattr(vars(grid)[name], call) for call in _CALLS)):
-        return _of_each_node(grid, name, requests, most)
-    kind = type(grid)
-    if any(is_simulated(layer) or type(layer).__name__ == "InMemoryGrid" for layer in grids_in(grid)):
+    if any(is_simulated(layer) or is_in_memory(layer) for layer in grids_in(grid)):
         return None
-    if kind.__module__.startswith("flwr."):
-        warn_renamed(f"{kind.__name__}.{_CLIENTS[0]} with {', '.join(_CALLS)}", _UNGUARDED)
-    else:
-        LOG.warning("Download limits are off behind %s: %s. Wrap strategy.begin(grid) instead", kind.__name__, _UNGUARDED)
-    return None
+    if not any(cls.__module__.startswith("flwr.") and cls not in Grid.__mro__ for cls in type(grid).__mro__):
+        LOG.warning("Download limits are off behind %s: %s. Wrap strategy.begin(grid) instead", type(grid).__name__, _UNGUARDED)
+        return None
+    if not requests:  # the Grid may not have connected yet
+        return iter(())
+    if (inbox := vars(grid).get("_robustcomp_inbox")) is None:
+        inbox = vars(grid)["_robustcomp_inbox"] = _Inbox(grid)
+    return inbox.poll(grid, requests, most)
 
 
-def _of_each_node(grid: Grid, name: str, requests: Mapping[str, Metadata], most: Most) -> Iterator[Announced | Message]:
-    """Yield a background download, or an error reply, for each reply to ``requests`` that is ready or has failed.
+class _Inbox:
+    """The way in which a Grid's replies are downloaded, and the requests that have had their one reply."""
 
-    Each node is queried separately, so a failure loses only its replies. ``name`` is the Grid's attribute with the SuperLink
-    client, and ``most`` limits a reply's size.
-    """
-    client = vars(grid)[name]
-    of_node: dict[int, list[str]] = defaultdict(list)
-    for message_id, request in requests.items():
-        of_node[request.dst_node_id].append(message_id)
-    online = set(of_node)
-    with contextlib.suppress(Exception):  # asked first, so that a node's last reply is found
-        online = set(grid.get_node_ids()) if of_node else online
-    for node, ids in of_node.items():
-        asking, question = copy.copy(grid), _Question(client)
-        vars(asking)[name] = question
+    def __init__(self, grid: Grid) -> None:
+        self._answered: WeakValueDictionary[str, Metadata] = WeakValueDictionary()
+        self._guarded = True
         try:
-            list(asking.pull_messages(ids))
-        except Exception as error:  # noqa: BLE001 - as above
-            yield from [_lost(error, requests[request_id]) for request_id in ids]
-            continue
-        replies = [] if question.answer is None else question.answer.messages_list
-        if not replies and node not in online:  # until 1.42 the SuperLink answers for such a node
-            yield from [_reply(Error(_OFFLINE, "Error: Node Unavailable"), requests[request_id]) for request_id in ids]
-        for message in replies:
-            if (asked := requests.get(message.metadata.reply_to_message_id)) is not None:
-                yield Announced(grid, client, message.metadata.message_id, asked, most, max(_PAUSE, len(of_node) / _RATE))
+            _try_sample(grid)
+        except Exception as error:  # noqa: BLE001 - a change in Flower can raise anything
+            self._guarded = False
+            warn_renamed(f"the internals of {type(grid).__name__} ({error})", _UNGUARDED)
+
+    def poll(self, grid: Grid, requests: Mapping[str, Metadata], most: Most) -> Iterator[Announced | Message]:
+        """Yield what `announced` does. Each node is queried separately, so a failure loses only its replies."""
+        of_node: dict[int, dict[str, Metadata]] = defaultdict(dict)
+        for message_id, request in requests.items():
+            of_node[request.dst_node_id][message_id] = request
+        online, pause = set(of_node), max(_PAUSE, len(of_node) / _RATE)
+        with contextlib.suppress(Exception):  # asked first, so that a node's last reply is found
+            online = set(grid.get_node_ids())
+        for node, asked in of_node.items():
+            try:
+                listed = _announcements(grid, _client(grid), [*asked]) if self._guarded else grid.pull_messages([*asked])
+                replies = [reply for reply in listed if self._admit(reply.metadata, asked)]
+            except Exception as error:  # noqa: BLE001 - whatever a node sends, it costs its own replies only
+                yield from [_lost(error, request) for request in asked.values()]
+                continue
+            if not replies and node not in online:  # until 1.42 the SuperLink answers for such a node
+                yield from [_reply(Error(_OFFLINE, "Error: Node Unavailable"), request) for request in asked.values()]
+            for reply in replies:
+                request = asked[reply.metadata.reply_to_message_id]
+                if self._guarded:
+                    yield Announced(grid, _client(grid), reply.metadata.message_id, request, most, pause)
+                else:
+                    yield _reply(reply.error if reply.has_error() else reply.content, request)
+
+    def _admit(self, reply: Metadata, asked: Mapping[str, Metadata]) -> bool:
+        """Mark a request as answered and return True, if this is the first reply to it from its node or the SuperLink."""
+        key = reply.reply_to_message_id
+        if key not in asked or key in self._answered or reply.src_node_id not in (asked[key].dst_node_id, SERVER_NODE_ID):
+            return False
+        self._answered[key] = asked[key]
+        return True
+
+
+def _client(grid: Grid) -> Any:
+    """Return a connected Grid's SuperLink client."""
+    for client in map(vars(grid).get, _CLIENTS):
+        if all(hasattr(client, call) for call in _CALLS):
+            return client
+    raise AttributeError(f"it has no {_CLIENTS[0]} with {', '.join(_CALLS)}")
+
+
+def _announcements(grid: Grid, client: Any, ids: list[str]) -> list[Any]:
+    """Ask ``client`` which replies to these requests are ready. A copy of the Grid builds the query, whose form varies."""
+    asking, question = copy.copy(grid), _Question(client)
+    vars(asking).update(dict.fromkeys(_CLIENTS, question))
+    list(asking.pull_messages(ids))
+    return list(question.answer.messages_list)
+
+
+def _try_sample(grid: Grid) -> None:
+    """Raise unless a sample reply arrives whole within its size limits, and is refused beyond them. Nothing is sent."""
+    _client(grid)
+    link = SampleLink()
+    (announcement,) = _announcements(grid, link, [link.request.message_id])
+
+    def download(total: float) -> Message:
+        pending = Announced(grid, link, announcement.metadata.message_id, link.request, Most(total, link.SIZE / 2))
+        pending.wait(60.0)
+        return pending.message() or _lost(TimeoutError(), link.request)
+
+    if (reply := download(2 * link.SIZE)).has_error():
+        raise ValueError(reply.error.reason)
+    if reply.content != link.reply.content or not link.confirmed or not download(link.SIZE).has_error():
+        raise ValueError("a sample reply was altered, left unconfirmed or taken beyond its limit")

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 import click
-from flwr.common.config import parse_config_args
 from flwr.server import Server as OldServer
 
 from flwr_robustcomp.errors import ConfigurationError
+from flwr_robustcomp.flower import flower_version, internal
 
 __all__ = ["OldServer", "parse_run_config"]
 
@@ -21,6 +21,9 @@ def parse_run_config(arguments: list[str], option: str = "run-config") -> dict[s
     if any(text and "=" not in text and not text.endswith(".toml") for text in arguments):
         raise ConfigurationError(refusal)
     try:
-        return parse_config_args(arguments)
+        return dict(internal("flwr.common.config:parse_config_args")(arguments)) if any(arguments) else {}
+    except TypeError as error:
+        changed = f"Flower {flower_version()}, whose parser has changed"
+        raise ConfigurationError(f"{option} must be empty with {changed}, got {' '.join(arguments)!r}") from error
     except (click.ClickException, ValueError) as error:
         raise ConfigurationError(refusal) from error

@@ -9,9 +9,9 @@ from typing import Any
 from flwr.app import Message
 from flwr.serverapp import Grid
 
-from flwr_robustcomp.flower import Run
+from flwr_robustcomp.flower import Run, warn_once
 
-__all__ = ["PassingGrid", "grids_in", "is_simulated", "online_since"]
+__all__ = ["PassingGrid", "grids_in", "is_in_memory", "is_simulated", "online_since"]
 
 
 class PassingGrid(Grid):
@@ -74,8 +74,17 @@ def is_simulated(grid: Grid) -> bool:
     return getattr(grid, "wait_for_any", None) is not None
 
 
+def is_in_memory(grid: Grid) -> bool:
+    """Whether a Grid is that of Flower's own simulation, which holds the SuperLink's state itself."""
+    return type(grid).__name__ == "InMemoryGrid" or hasattr(getattr(grid, "__dict__", {}).get("state"), "nodes")
+
+
 def online_since(grid: Grid) -> dict[int, float]:
     """Return, by node id, the Unix time at which the node last connected to the SuperLink; empty if the Grid does not say."""
     nodes: Iterable[Any] = getattr(grids_in(grid)[-1], "get_nodes", tuple)()
-    times = {node.node_id: node.last_activated_at for node in nodes}
-    return {node: datetime.fromisoformat(text).timestamp() for node, text in times.items() if text}
+    try:
+        times = {node.node_id: node.last_activated_at for node in nodes}
+        return {node: datetime.fromisoformat(text).timestamp() for node, text in times.items() if text}
+    except (AttributeError, TypeError, ValueError):
+        warn_once("NodeInfo.last_activated_at", "a busy node that restarts may get no message for an hour")
+        return {}

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from flwr.common.constant import NOOP_FLWR_AID
-
-from flwr_robustcomp.flower import ClientManager
-from flwr_robustcomp.flower.grids import grids_in
+from flwr_robustcomp.flower import ClientManager, internal, warn_once
+from flwr_robustcomp.flower.grids import grids_in, is_in_memory
 from flwr_robustcomp.roster import Roster, fingerprint
 
 __all__ = ["resolved_on"]
@@ -19,25 +17,38 @@ def resolved_on(roster: Roster, grid: Any) -> Roster:
         grid = next((getattr(proxy, "grid", None) for proxy in grid.all().values()), None)
     if (partition_of := getattr(grid, "partition_of", None)) is not None:
         return roster.resolved(partition_of)
-    if type(innermost := grids_in(grid)[-1]).__name__ == "InMemoryGrid":
+    named = any(isinstance(key, str) for key in roster.sites)
+    innermost: Any = grids_in(grid)[-1]
+    if is_in_memory(innermost):
         # Flower's simulation registers its nodes in the order of their partitions, and may still be doing so.
-        nodes = list(getattr(vars(innermost).get("state"), "nodes", ()))
-        return roster.resolved({node: partition for partition, node in enumerate(nodes)}, complete=False)
-    named = any(isinstance(key, str) for key in roster.sites) and hasattr(innermost, "get_nodes")
-    return roster.resolved(None, {node.node_id: _keys(node) for node in innermost.get_nodes()} if named else {})
+        if (nodes := getattr(vars(innermost).get("state"), "nodes", None)) is None and named:
+            warn_once("InMemoryGrid.state.nodes", "the roster's partitions match no node")
+        return roster.resolved({node: partition for partition, node in enumerate(list(nodes or ()))}, complete=False)
+    nodes = innermost.get_nodes() if named and hasattr(innermost, "get_nodes") else ()
+    try:
+        identities = {node.node_id: [*_fingerprints(node.public_key), *_names(node)] for node in nodes}
+    except AttributeError:
+        warn_once("NodeInfo", "the roster's keys and names match no node")
+        identities = {}
+    return roster.resolved(None, identities)
 
 
-def _keys(node: Any) -> list[str]:
-    """Return the identities under which an operator may list a node: its key's fingerprint, and ``@account/name`` if owned.
-
-    A SuperNode signs every request with its key. A name is chosen by whoever registered the node, and need not be unique.
-    """
+def _fingerprints(key: bytes) -> list[str]:
+    """Return the fingerprint of the key with which a SuperNode signs every request, if it is a valid key."""
     from cryptography.hazmat.primitives import serialization as forms  # noqa: PLC0415 - Flower's dependency; rarely needed
 
-    owned = node.owner_aid not in ("", NOOP_FLWR_AID) and "/" not in node.owner_name
-    keys = [f"@{node.owner_name}/{node.name}"] if owned and hasattr(node, "name") else []
     try:
-        public = forms.load_pem_public_key(node.public_key).public_bytes(forms.Encoding.OpenSSH, forms.PublicFormat.OpenSSH)
+        public = forms.load_pem_public_key(key).public_bytes(forms.Encoding.OpenSSH, forms.PublicFormat.OpenSSH)
     except Exception:  # noqa: BLE001 (without authentication a node may register any bytes)
-        return keys
-    return [fingerprint(public.split()[1].decode()), *keys]
+        return []
+    return [fingerprint(public.split()[1].decode())]
+
+
+def _names(node: Any) -> list[str]:
+    """Return ``@account/name`` if an account owns a node. Whoever registered it chose the name, which need not be unique."""
+    nobody = internal("flwr.common.constant:NOOP_FLWR_AID")
+    if nobody is None or not hasattr(node, "owner_aid") or not hasattr(node, "owner_name"):
+        warn_once("how it records a node's owner", "the roster's names match no node")
+        return []
+    owned = node.owner_aid not in ("", nobody) and "/" not in node.owner_name
+    return [f"@{node.owner_name}/{node.name}"] if owned and hasattr(node, "name") else []

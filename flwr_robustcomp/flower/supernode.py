@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from itertools import pairwise
 from pathlib import Path
 
-from flwr.supercore.utils import get_flwr_home
+from flwr_robustcomp.flower import warn_once
+from flwr_robustcomp.flower.callers import callers
 
 __all__ = ["COMMAND_MODULE", "flower_home", "supernode_address"]
 
@@ -19,11 +21,15 @@ _OPTIONS = ("--runtime-api-address", "--clientappio-api-address")
 
 def supernode_address() -> str | None:
     """Return the address of this ClientApp process's SuperNode; None in a simulation."""
-    if Path(sys.argv[0] if sys.argv else "").stem != "flwr-clientapp":
+    command = Path(sys.argv[0] if sys.argv else "").stem
+    if command != "flwr-clientapp" and not any(callers("flwr.supernode", {"run_clientapp"})):
         return None
-    return next((value for option, value in pairwise(sys.argv) if option in _OPTIONS), None)
+    address = next((value for option, value in pairwise(sys.argv) if option in _OPTIONS), None)
+    if address is None:
+        warn_once(f"{command} {_OPTIONS[0]}", "a large state is slow and may get lost, unless robustcomp.state_folder is set")
+    return address
 
 
 def flower_home() -> Path:
     """Return the folder in which Flower keeps this user's files."""
-    return get_flwr_home()
+    return Path(os.environ.get("FLWR_HOME") or Path.home() / ".flwr")

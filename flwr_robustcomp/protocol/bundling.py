@@ -14,7 +14,7 @@ from typing import Any
 from flwr.app import ArrayRecord, RecordDict
 
 from flwr_robustcomp.downlink.records import HEADER
-from flwr_robustcomp.flower.sent_as import SentAs
+from flwr_robustcomp.flower.sent_as import SentAs, can_substitute
 from flwr_robustcomp.wire import bundle, offer
 
 __all__ = ["FEWEST", "READS", "Bundled", "bundled", "offering", "saves_requests", "unbundled"]
@@ -54,7 +54,7 @@ def bundled(content: RecordDict, made: dict[int, ArrayRecord] | None = None) -> 
     """
     made, other = {} if made is None else made, dict(content)  # a RecordDict warns where a record changes its type
     for key, record in content.array_records.items():
-        if len(record) >= FEWEST:
+        if len(record) >= FEWEST and can_substitute():
             if id(record) not in made:
                 made[id(record)] = Bundled(dict(record))
             other[key] = made[id(record)]

@@ -6,7 +6,7 @@ import importlib
 from threading import Event
 from typing import Any
 
-from flwr.app import Message
+from flwr.app import Message, RecordDict
 from flwr.common.serde import message_to_proto
 from flwr.proto.message_pb2 import ObjectTree, PullObjectResponse
 from flwr.serverapp import Grid
@@ -44,7 +44,7 @@ class Superlink:
         self.sent = 0
         self.offline: set[int] = set()
         self.confirmed: list[str] = []
-        self._replies: dict[str, tuple[Message, ObjectTree]] = {}
+        self._replies: dict[str, list[tuple[Message, ObjectTree, int]]] = {}
         self._objects: dict[str, bytes] = {}
 
     def grid(self) -> Grid:
@@ -63,11 +63,17 @@ class Superlink:
         return grid
 
     def announce(
-        self, reply: Message, *, uploaded: bool = True, spoilt: bool = False, to: str | None = None, besides: str | None = None
+        self,
+        reply: Message,
+        *,
+        uploaded: bool = True,
+        spoilt: bool = False,
+        to: Message | None = None,
+        besides: str | None = None,
     ) -> None:
         """Take a reply; without its objects, or with objects that cannot be read.
 
-        It can be one ``to`` another request than it says itself, and name an object ``besides`` its own that nobody uploads.
+        Its envelope can be that of a reply ``to`` another request. It can name an object ``besides`` that nobody uploads.
         """
         reply.metadata.__dict__["_message_id"] = reply.object_id
         objects = {key: one.deflate() for key, one in get_all_nested_objects(reply).items()}
@@ -77,7 +83,8 @@ class Superlink:
         if besides is not None:
             tree.children.append(ObjectTree(object_id=besides))
             self.missing.add(besides)
-        self._replies[to or reply.metadata.reply_to_message_id] = reply, tree
+        envelope = (reply if to is None else Message(RecordDict(), reply_to=to)).metadata
+        self._replies.setdefault(envelope.reply_to_message_id, []).append((reply, tree, envelope.src_node_id))
 
     def PullMessages(self, request: Any) -> Any:
         """Hand out each reply once."""
@@ -86,10 +93,12 @@ class Superlink:
         if self.fatal & there.keys():
             raise ValueError("Invalid protobuf response payload")
         answer = importlib.import_module(type(request).__module__).PullAppMessagesResponse()
-        for request_id, (reply, tree) in there.items():
-            answer.messages_list.append(message_to_proto(_without_content(reply)))
-            answer.messages_list[-1].metadata.reply_to_message_id = request_id
-            answer.message_object_trees.append(tree)
+        for request_id, replies in there.items():
+            for reply, tree, sender in replies:
+                answer.messages_list.append(message_to_proto(_without_content(reply)))
+                answer.messages_list[-1].metadata.reply_to_message_id = request_id
+                answer.messages_list[-1].metadata.src_node_id = sender
+                answer.message_object_trees.append(tree)
         return answer
 
     def PullObject(self, request: Any) -> PullObjectResponse:

@@ -11,10 +11,11 @@ from unittest import mock
 
 import pytest
 from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, MetricRecord, RecordDict
+from flwr.supercore.inflatable import inflatable_utils
 from flwr.supercore.inflatable.inflatable_object import add_header_to_object_body
 from flwr.supercore.inflatable.inflatable_utils import pull_objects
 
-from flwr_robustcomp.flower import Metadata, allow_time_to_end, assume_identity, check_internals, envelope, with_sender
+from flwr_robustcomp.flower import Metadata, assume_identity, envelope, with_sender
 from flwr_robustcomp.flower import announced as downloading
 from flwr_robustcomp.flower.announced import Most, announced
 from flwr_robustcomp.flower.grids import PassingGrid
@@ -31,6 +32,16 @@ def link() -> Iterator[Superlink]:
     yield link
     link.missing.clear()
     _wait(lambda: not _downloads())
+
+
+@pytest.fixture(params=["guarded", "public"])
+def either_way(request, monkeypatch, caplog):
+    """Run a test with Flower as it is, and without a private name, which must cost exactly one warning."""
+    if request.param == "public":
+        monkeypatch.setattr(downloading, "_CLIENTS", ("_renamed",))
+    yield
+    warnings = [record for record in caplog.get_records("call") if "without a size limit" in record.getMessage()]
+    assert len(warnings) == (request.param == "public")
 
 
 def _downloads() -> int:
@@ -66,6 +77,7 @@ def _wait(condition: Callable[[], object]) -> None:
         time.sleep(0.005)
 
 
+@pytest.mark.usefixtures("either_way")
 def test_replies_come_as_flower_reads_them(link: Superlink) -> None:
     requests = _ask(3)
     for request in requests.values():
@@ -75,6 +87,7 @@ def test_replies_come_as_flower_reads_them(link: Superlink) -> None:
     assert [one.metadata.src_node_id for one in came] == [1, 2, 3]
 
 
+@pytest.mark.usefixtures("either_way")
 def test_a_node_that_is_offline_gets_an_error_unless_it_has_replied(link: Superlink) -> None:
     requests, link.offline = _ask(3), {1, 2}
     link.announce(_reply(requests["request-2"]))
@@ -106,13 +119,14 @@ def test_who_never_uploads_holds_up_nobody(link: Superlink) -> None:
 def test_an_upload_is_asked_for_often_unless_there_are_many(
     nodes: int, pause: float, link: Superlink, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(downloading, "pull_objects", pulling := mock.Mock(wraps=pull_objects))
+    monkeypatch.setattr(inflatable_utils, "pull_objects", pulling := mock.Mock(wraps=pull_objects))
     requests = _ask(nodes)
     link.announce(_reply(requests["request-1"]))
     assert _answered(Downloads(link.grid()).pull(_metadata(requests))) == {"request-1": False}
     assert (pulling.call_args.kwargs["backoff_cap"], pulling.call_args.kwargs["max_tries_per_object"]) == (pause, None)
 
 
+@pytest.mark.usefixtures("either_way")
 def test_a_reply_that_cannot_be_read_costs_itself(link: Superlink) -> None:
     requests = _ask(3)
     for key, request in requests.items():
@@ -138,7 +152,7 @@ def test_a_reply_that_is_too_large_is_not_downloaded_whole(link: Superlink) -> N
 def test_a_reply_is_of_the_node_that_was_asked(link: Superlink) -> None:
     requests = _ask(2)
     forged = _reply(requests["request-2"])  # the SuperLink checks the envelope, and the reply has an address of its own
-    link.announce(forged, to="request-1")
+    link.announce(forged, to=requests["request-1"])
     came = [one.metadata for burst in Downloads(link.grid()).pull(_metadata(requests)) for one in burst]
     assert [(one.src_node_id, one.reply_to_message_id) for one in came] == [(1, "request-1")]
 
@@ -171,6 +185,7 @@ def test_a_reply_has_few_bytes_outside_of_arrays(link: Superlink) -> None:
     assert _answered(Downloads(link.grid(), lambda: most).pull(_metadata(requests))) == {"request-1": False, "request-2": True}
 
 
+@pytest.mark.usefixtures("either_way")
 def test_an_answer_that_cannot_be_read_costs_one_node(link: Superlink) -> None:
     """A tree can name the same objects so often, or so deep, that the SuperLink's answer is too large or cannot be parsed."""
     requests = _ask(3)
@@ -245,15 +260,40 @@ def test_downloads_behind_a_wrapper_say_once_that_their_limits_are_off(link, cap
     assert caplog.text.count("Download limits are off behind PassingGrid") == 1
 
 
-def test_renamed_private_names_are_reported(link, monkeypatch, caplog):
-    requests = _metadata(_ask(1))
-    check_internals()
-    allow_time_to_end(5.0)
-    assert announced(link.grid(), requests, Most()) is not None and not caplog.text
-    monkeypatch.delattr(Superlink, "PullObject")
-    monkeypatch.delattr("flwr.supercore.exit.exit.FORCE_EXIT_TIMEOUT_SECONDS")
-    monkeypatch.setattr(Metadata, "__init__", lambda *_: None)
-    check_internals()
-    allow_time_to_end(5.0)
-    assert announced(link.grid(), requests, Most()) is None
-    assert all(name in caplog.text for name in ("PullObject", "FORCE_EXIT_TIMEOUT_SECONDS", "Metadata._message_id"))
+@pytest.mark.usefixtures("either_way")
+def test_only_the_first_reply_to_a_request_counts(link):
+    requests, downloads, came = _ask(1), Downloads(link.grid()), []
+    for poll in range(2):
+        for number in range(3):
+            link.announce(Message(RecordDict({"c": ConfigRecord({"n": [poll, number]})}), reply_to=requests["request-1"]))
+        came += [reply.content["c"]["n"] for burst in downloads.pull(_metadata(requests)) for reply in burst]
+    assert came == [[0, 0]]
+
+
+@pytest.mark.parametrize("size", [8_000, 12_000], ids=["taken", "refused"])
+def test_further_replies_to_a_request_are_not_downloaded(link, size):
+    requests, downloads = _ask(1), Downloads(link.grid(), lambda: Most(10_000))
+    for number in range(40):
+        link.announce(Message(RecordDict({"c": ConfigRecord({"x": number.to_bytes(size)})}), reply_to=requests["request-1"]))
+    assert len(list(downloads.pull(_metadata(requests)))) == 1
+    assert link.sent < 2 * size
+
+
+@pytest.mark.usefixtures("either_way")
+def test_a_node_cannot_answer_for_another(link):
+    requests = _ask(2)
+    envelope(stolen := Message(RecordDict(), 3, "train"), "request-2")
+    link.announce(Message(Error(0, "from node 3"), reply_to=stolen))
+    link.announce(_reply(requests["request-2"]))
+    assert _answered(Downloads(link.grid()).pull(_metadata(requests))) == {"request-2": False}
+
+
+@pytest.mark.parametrize(
+    "changed", [None, lambda: None, lambda *_, **__: {}], ids=["not callable", "other parameters", "other result"]
+)
+def test_a_changed_function_costs_the_limits_and_no_reply(link, monkeypatch, caplog, changed):
+    requests, downloads = _ask(1), Downloads(link.grid())
+    link.announce(_reply(requests["request-1"]))
+    monkeypatch.setattr(inflatable_utils, "pull_objects", changed)  # the Grid has imported the original
+    assert _answered(downloads.pull(_metadata(requests))) == {"request-1": False}
+    assert caplog.text.count("without a size limit") == 1

@@ -22,6 +22,7 @@ from flwr.serverapp.strategy import Result, Strategy
 from flwr_robustcomp import flower
 from flwr_robustcomp.errors import ConfigurationError
 from flwr_robustcomp.flower.quick_reply import quick_reply
+from flwr_robustcomp.flower.supernode import flower_home
 
 MESSAGE_IDS = ["self", "message_ids"]
 PULL_MESSAGES = [MESSAGE_IDS, ["self", "reply_to_message_ids", "message_ids"]]
@@ -55,6 +56,14 @@ def test_constants_are_flowers() -> None:
     assert constant.ErrorCode.UNKNOWN == flower.UNKNOWN_ERROR
 
 
+@pytest.mark.parametrize("home", ["", "elsewhere"])
+def test_the_home_is_flowers(monkeypatch: pytest.MonkeyPatch, home: str) -> None:
+    from flwr.supercore.utils import get_flwr_home
+
+    monkeypatch.setenv("FLWR_HOME", home)
+    assert flower_home() == get_flwr_home()
+
+
 def test_a_process_may_take_its_time_to_end(monkeypatch: pytest.MonkeyPatch) -> None:
     ending = pytest.importorskip("flwr.supercore.exit.exit", reason="this Flower ends its processes in another way")
     monkeypatch.setattr(ending, "FORCE_EXIT_TIMEOUT_SECONDS", 5)
@@ -74,7 +83,7 @@ def test_a_process_may_take_its_time_to_end(monkeypatch: pytest.MonkeyPatch) -> 
 
 def test_identity_lets_messages_be_made(monkeypatch: pytest.MonkeyPatch) -> None:
     identity = vars(flower)["TaskIdentity"]
-    if identity.__module__ != flower.__name__:  # from 1.38 on
+    if isinstance(identity, type):  # from 1.38 on
         monkeypatch.setattr(identity, "_run_id", None)
         with pytest.raises(RuntimeError, match="not set"):
             Message(RecordDict(), dst_node_id=7, message_type="train")

@@ -1,0 +1,31 @@
+"""The installed version of Flower, and the versions that this package was tested with."""
+
+from __future__ import annotations
+
+import re
+from importlib.metadata import PackageNotFoundError, version
+
+__all__ = ["TESTED", "flower_version", "is_newer_than_tested"]
+
+TESTED = ("1.32.0", "1.42.0", "1.43.0.dev20261026")
+"""The versions on which the tests have passed, oldest first. docs/installation.md says which tests."""
+
+
+def flower_version() -> str:
+    """Return the version of the Flower that is installed, a nightly build included."""
+    for name in ("flwr-nightly", "flwr"):
+        try:
+            return version(name)
+        except PackageNotFoundError:
+            continue
+    return "unknown"
+
+
+def is_newer_than_tested(installed: str) -> bool:
+    """Whether a version of Flower came after all tested ones. A release comes after its nightly builds."""
+    return _order(installed) > _order(TESTED[-1])
+
+
+def _order(text: str) -> tuple[list[int], bool, str]:
+    release, _, date = text.partition(".dev")
+    return [int(number) for number in re.findall(r"\d+", release)], not date, date
