@@ -42,9 +42,7 @@ _CLIENTS = ("_client", "_grpc_stub")
 _CALLS = ("PullMessages", "PullObject", "ConfirmMessageReceived")
 """The methods of the SuperLink client that this module calls."""
 
-_UNGUARDED = (
-    "replies are downloaded without a size limit or a sender check, and one stalled upload can hold up a round"
-)
+_UNGUARDED = "replies are downloaded without a size limit or a sender check, and one stalled upload can hold up a round"
 
 _UNAVAILABLE, _OFFLINE = 4, 5
 """Flower's error codes for an unavailable reply and an unavailable node."""

@@ -11,8 +11,7 @@ from flwr.common.serde import message_to_proto
 from flwr.proto.message_pb2 import ObjectTree, PullObjectResponse
 from flwr.serverapp import Grid
 from flwr.supercore.inflatable.inflatable_object import get_all_nested_objects, get_object_tree
-
-from flwr_robustcomp.flower import empty_run
+from flwr.supercore.run import Run
 
 __all__ = ["Superlink"]
 
@@ -54,7 +53,7 @@ class Superlink:
         except ImportError:
             module, name = importlib.import_module("flwr.superlink.grid.grpc_grid"), "GrpcGrid"
         grid: Grid = getattr(module, name)(token="token")
-        grid.set_run(empty_run(1))
+        grid.set_run(Run.create_empty(1))
         vars(grid)["get_node_ids"] = lambda: set(range(1000)) - self.offline
         if name == "HttpGrid":
             vars(grid)["_client"] = self
