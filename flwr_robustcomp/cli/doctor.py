@@ -48,7 +48,7 @@ def findings() -> Iterator[tuple[str, str]]:
 
     yield _PACKAGE, package_version() or "not installed: it runs from a folder"
     yield "Python", f"{platform.python_version()} on {platform.system()} {platform.machine()}"
-    yield "Flower", f"{package_version('flwr')} ({_wanted('flwr')} is supported)"
+    yield "Flower", _flower()
     yield "kernels", _kernels()
     yield "threads", f"{torch.get_num_threads()} of {console.cores()} cores; OMP_NUM_THREADS or torch.set_num_threads sets them"
     yield "torch", f"{torch.__version__}, {_accelerator()}"
@@ -56,15 +56,12 @@ def findings() -> Iterator[tuple[str, str]]:
         yield name, package_version(name) or f"not installed; for {use}"
 
 
-def _wanted(name: str) -> str:
-    """Return the version range that this package's metadata requires of a dependency."""
-    try:
-        lines = importlib.metadata.requires(_PACKAGE) or []
-    except importlib.metadata.PackageNotFoundError:
-        return "any version that imports"
-    return next(
-        (line.removeprefix(name) for line in lines if line.startswith(name) and line[len(name)] in "<>="), "any version"
-    )
+def _flower() -> str:
+    from flwr_robustcomp.flower.versions import TESTED, flower_version, is_newer_than_tested
+
+    installed = flower_version()
+    verdict = "" if installed in TESTED else ", newer than any tested" if is_newer_than_tested(installed) else ", untested"
+    return f"{installed}{verdict} (tested: {', '.join(TESTED)})"
 
 
 def _kernels() -> str:
