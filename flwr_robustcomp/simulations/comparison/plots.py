@@ -50,7 +50,7 @@ def draw(
     panels : sequence of (title, lines)
         Subplots, side by side with a shared vertical axis.
     metric : str
-        The vertical axis's label. Accuracy is shown in percent, and anything else on a logarithmic scale.
+        The vertical axis's label. Accuracy is shown in percent, and anything else on a logarithmic scale unless it is negative.
     first_round : int
         The round of the first value.
     styles : mapping of str to (int, int), optional
@@ -83,7 +83,7 @@ def draw(
         axis.xaxis.get_major_locator().set_params(integer=True)
         axis.grid(visible=True, which="major", alpha=0.3)
     positive = [mean for mean in shown if mean > 0]
-    if metric != "accuracy" and positive:  # a logarithmic axis needs a positive value
+    if metric != "accuracy" and positive and not any(mean < 0 for mean in shown):
         _logarithmic(axes[0], min(positive), max(positive))
     axes[0].set_ylabel(_literal(_LABELS.get(metric, metric)))
     figure.suptitle(_literal(title), fontsize=12)

@@ -98,6 +98,8 @@ def against_bytes(section: Section) -> list[Block[Points]]:
 
 
 def _is_logarithmic(section: Section) -> bool:
+    if any(section.value(record) < 0 for run in section.runs for record in run.records):
+        return False
     if section.app_metric:
         return section.better == "lower" and not any(section.value(run.records[-1]) <= 0 for run in section.runs)
     return section.metric != "accuracy"

@@ -203,7 +203,7 @@ class Chapter:
                 "Does not, and falls short without attack too.",
                 "Does not, because of the attack.",
             )
-        if self.section.app_metric:
+        if self.verdicts.relative:
             near, far = f"Ends at most {APP_MARGIN:.0%} worse than", f"Ends more than {APP_MARGIN:.0%} worse than"
         elif self.section.better == "higher":
             points = f"{100 * ACCURACY_MARGIN:.0f} points of accuracy"

@@ -59,7 +59,7 @@ class Verdicts:
     initial : float
         The mean of the metric before the first round.
     relative : bool
-        Whether the tolerance is relative (`APP_MARGIN`), as for a user's app whose metric is not accuracy.
+        Whether the tolerance is relative (`APP_MARGIN`), as for a user's app whose metric is not accuracy, or a negative loss.
     trial : dict or None
         Grades that `robustcomp trial` assigned, with the same keys as ``finals``. If given, they override the rules here.
     """
@@ -170,7 +170,7 @@ class Verdicts:
         """Return a sort key for a final result: smaller is better, and infinite if it diverged."""
         if final.diverged:
             return math.inf
-        return -final.mean if self.higher_is_better else math.log(max(final.mean, 1e-300))
+        return -final.mean if self.higher_is_better else final.mean
 
 
 def judge(section: Section, grades: Mapping[SuiteCell, Grade] | None = None) -> Verdicts:
@@ -196,4 +196,5 @@ def judge(section: Section, grades: Mapping[SuiteCell, Grade] | None = None) -> 
     first = [value for run in section.runs if math.isfinite(value := section.value(run.records[0]))]
     backdoors = {key: Estimate("backdoor", tuple(rates)) for key, rates in successes.items()}
     initial = statistics.fmean(first) if first else math.nan
-    return Verdicts(finals, higher, reference, initial, backdoors, section.app_metric, None if grades is None else trial)
+    relative = section.app_metric or reference < 0  # a negative loss has no orders of magnitude
+    return Verdicts(finals, higher, reference, initial, backdoors, relative, None if grades is None else trial)
