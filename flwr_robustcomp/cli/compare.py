@@ -21,6 +21,7 @@ from flwr_robustcomp.cli.console import (
     SET,
     VERBOSE,
     Bar,
+    at_least,
     cores,
     import_from_here,
     interruptible,
@@ -41,7 +42,9 @@ __all__ = ["compare_command"]
 def compare_command(
     suites: Annotated[list[Path], typer.Argument(help="Suites as TOML, run together.")],
     out: Annotated[Path, typer.Option(help="Folder for tables, pictures and the record.")] = Path("out/compare"),
-    jobs: Annotated[int | None, typer.Option(help="Runs at a time; by default one for each core, or 1 without Ray.")] = None,
+    jobs: Annotated[
+        int | None, typer.Option(help="Runs at a time; by default one for each core, or 1 without Ray.", callback=at_least(1))
+    ] = None,
     ray_address: Annotated[str | None, typer.Option(help="HOST:PORT of an existing Ray cluster, or auto.")] = None,
     board: Annotated[Path | None, BOARD] = None,
     changes: Annotated[list[str] | None, SET] = None,
@@ -63,7 +66,6 @@ def compare_command(
         loaded = {path.stem: load_suite(or_example(path), values) for path in suites}
         cells = {name: suite.cells() for name, suite in loaded.items()}
     require(len(loaded) == len(suites), "suites", [p.stem for p in suites], "files of different names")
-    require(jobs is None or jobs >= 1, "jobs", jobs, "at least 1")
     total = sum(cell.scenario.rounds for members in cells.values() for cell in members)
     say(*(f"warning: {name}: {line}" for name, suite in loaded.items() for line in suite.unused_settings()))
     if dry_run:
@@ -103,9 +105,9 @@ def _say_what_would_run(cells: Mapping[str, Sequence[SuiteCell]], out: Path) -> 
 
 def _suite_tables(finding: Finding) -> Iterator[Table]:
     """Yield a comparison's result tables, one for each pair of Byzantine count and attack."""
-    from flwr_robustcomp.simulations.comparison.summary import format_metric
+    from flwr_robustcomp.simulations.comparison.summary import format_metric, format_seconds
 
-    nodes = finding.nodes
+    nodes, timed = finding.nodes, any(row.seconds is not None for row in finding.rows)
     settings = sorted({(row.group.byzantine, row.group.attack) for row in finding.rows})
     for byzantine, attack in settings:
         where = f"{byzantine} of {nodes} nodes Byzantine: {attack}" if byzantine else f"{nodes} honest nodes"
@@ -115,6 +117,8 @@ def _suite_tables(finding: Finding) -> Iterator[Table]:
         table.add_column("compressor")
         for name in (f"final {metric}", "Byzantine trimmed", "bytes/update", "MB both ways"):
             table.add_column(name, justify="right")
+        if timed:
+            table.add_column("virtual seconds", justify="right")
         for row in finding.rows:
             if (row.group.byzantine, row.group.attack) == (byzantine, attack):
                 total = "" if row.megabytes is None else f"{row.megabytes:,.3g}"
@@ -124,5 +128,6 @@ def _suite_tables(finding: Finding) -> Iterator[Table]:
                 if row.backdoor is not None:
                     value += f", backdoor success {row.backdoor:.0%}"
                 caught = "-" if row.found is None else f"{row.found:.0%}"
-                table.add_row(row.group.strategy, row.group.compressor, value, caught, f"{row.bytes_per_update:,.0f}", total)
+                costs = [f"{row.bytes_per_update:,.0f}", total, *([format_seconds(row.seconds)] if timed else [])]
+                table.add_row(row.group.strategy, row.group.compressor, value, caught, *costs)
         yield table

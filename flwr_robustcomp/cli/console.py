@@ -20,7 +20,7 @@ from rich.text import Text
 from typer.core import TyperCommand
 
 from flwr_robustcomp._internal.user_files import user_path
-from flwr_robustcomp.errors import ConfigurationError, printable
+from flwr_robustcomp.errors import ConfigurationError, printable, require
 
 if TYPE_CHECKING:
     from flwr_robustcomp.records.record import RoundRecord
@@ -37,6 +37,7 @@ __all__ = [
     "VERBOSE",
     "Bar",
     "Command",
+    "at_least",
     "cores",
     "fail",
     "import_from_here",
@@ -88,6 +89,16 @@ class Command(TyperCommand):
         if isinstance(sys.stdout, io.TextIOWrapper):  # Windows redirects output in its legacy code page
             sys.stdout.reconfigure(errors="backslashreplace")
         return super().invoke(ctx)
+
+
+def at_least(least: int) -> Callable[..., int | None]:
+    """Return an option's callback that refuses a smaller count while the arguments are parsed, before any work."""
+
+    def check(param: typer.CallbackParam, value: int | None) -> int | None:
+        require(value is None or value >= least, param.opts[0].lstrip("-"), value, f"at least {least}")
+        return value
+
+    return check
 
 
 def say(*lines: str) -> None:

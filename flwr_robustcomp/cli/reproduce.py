@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from flwr_robustcomp.cli import console
-from flwr_robustcomp.cli.console import QUIET, VERBOSE, Bar, cores, interruptible, speak, telling
+from flwr_robustcomp.cli.console import QUIET, VERBOSE, Bar, at_least, cores, interruptible, speak, telling
 from flwr_robustcomp.errors import require, require_one_of
 
 __all__ = ["reproduce_command"]
@@ -16,10 +16,16 @@ __all__ = ["reproduce_command"]
 
 def reproduce_command(
     figure: Annotated[str, typer.Argument(help="figure1, figure2, figure3 or figure4.")],
-    runs: Annotated[int | None, typer.Option(help="Runs to average; by default 20, or 1 for figure4.")] = None,
-    rounds: Annotated[int | None, typer.Option(help="Rounds of each run; by default 200, or 40 for figure4.")] = None,
-    seed: Annotated[int, typer.Option(help="Seed of the first run.")] = 0,
-    jobs: Annotated[int | None, typer.Option(help="Parallel runs; by default one per core, or 1 for figure4.")] = None,
+    runs: Annotated[
+        int | None, typer.Option(help="Runs to average; by default 20, or 1 for figure4.", callback=at_least(1))
+    ] = None,
+    rounds: Annotated[
+        int | None, typer.Option(help="Rounds of each run; by default 200, or 40 for figure4.", callback=at_least(1))
+    ] = None,
+    seed: Annotated[int, typer.Option(help="Seed of the first run.", callback=at_least(0))] = 0,
+    jobs: Annotated[
+        int | None, typer.Option(help="Parallel runs; by default one per core, or 1 for figure4.", callback=at_least(1))
+    ] = None,
     data_dir: Annotated[Path | None, typer.Option(help="Folder of MNIST's files, for figure4.")] = None,
     byzantine: Annotated[int | None, typer.Option(help="5, 10 or 20: figure4 with this count only.")] = None,
     panel: Annotated[str | None, typer.Option(help="a, b or c: figure4 with this panel only.")] = None,

@@ -11,7 +11,19 @@ from rich.table import Table
 
 from flwr_robustcomp.cli import console
 from flwr_robustcomp.cli.assignments import assignments
-from flwr_robustcomp.cli.console import BOARD, DRY_RUN, QUIET, SET, Bar, import_from_here, interruptible, number, say, speak
+from flwr_robustcomp.cli.console import (
+    BOARD,
+    DRY_RUN,
+    QUIET,
+    SET,
+    Bar,
+    at_least,
+    import_from_here,
+    interruptible,
+    number,
+    say,
+    speak,
+)
 from flwr_robustcomp.cli.examples import or_example
 from flwr_robustcomp.errors import require, require_one_of
 
@@ -22,13 +34,16 @@ if TYPE_CHECKING:
 
 __all__ = ["run"]
 
+_PADDED_WIDTH = 110
+"""The columns that the table of rounds needs with padding. In a narrower terminal, rich would cut its numbers short."""
+
 
 def run(
     scenario: Annotated[Path, typer.Argument(help="A scenario as TOML.")],
     engine: Annotated[str, typer.Option(help="inprocess or ray.")] = "inprocess",
     out: Annotated[Path | None, typer.Option(help="Folder of the record; by default out/NAME.")] = None,
     ray_address: Annotated[str | None, typer.Option(help="HOST:PORT of an existing Ray cluster, or auto.")] = None,
-    workers: Annotated[int | None, typer.Option(help="Ray actors; by default one for each core.")] = None,
+    workers: Annotated[int | None, typer.Option(help="Ray actors; by default one for each core.", callback=at_least(1))] = None,
     board: Annotated[Path | None, BOARD] = None,
     checkpoint: Annotated[
         Path | None, typer.Option(help="Folder for checkpoints; the run resumes from one that is there.")
@@ -44,7 +59,7 @@ def run(
     from flwr_robustcomp.records.record import Recorder
     from flwr_robustcomp.records.tensorboard import tensorboard
     from flwr_robustcomp.records.traffic import volume
-    from flwr_robustcomp.simulations.comparison.summary import format_metric
+    from flwr_robustcomp.simulations.comparison.summary import format_metric, format_seconds
     from flwr_robustcomp.simulations.records.cell_index import CELLS_FILE, cell_lines, check_folder, in_words
     from flwr_robustcomp.simulations.records.cost import COSTS_FILE, Meter
     from flwr_robustcomp.simulations.records.provenance import note_start
@@ -121,10 +136,11 @@ def run(
     if alarms:
         rounds = ", ".join(str(record["round"]) for record in alarms[:8]) + (", ..." if len(alarms) > 8 else "")
         say(f"ALARM in round {rounds}: {alarms[0]['alarm']} (docs/operations.md)")
+    took = "" if (seconds := last.get("virtual_seconds")) is None else f" ({format_seconds(seconds)} virtual seconds)"
     console.out.print(_rounds_table(metric, records))
     say(
         _traffic(volume(records)),
-        f"{scenario.stem}: {metric} {format_metric(metric, number(last.get(metric)))} after {config.rounds} rounds "
+        f"{scenario.stem}: {metric} {format_metric(metric, number(last.get(metric)))} after {config.rounds} rounds{took} "
         f"with {config.byzantine} of {config.nodes} nodes Byzantine; record in {out / ROUNDS_FILE}",
     )
 
@@ -149,9 +165,13 @@ def _traffic(volume: Volume) -> str:
 
 def _rounds_table(metric: str, records: list[RoundRecord]) -> Table:
     """Return a table of about ten evenly spaced rounds of a run: the metric, kept and dropped updates, and traffic."""
-    from flwr_robustcomp.simulations.comparison.summary import format_metric
+    from flwr_robustcomp.simulations.comparison.summary import format_metric, format_seconds
 
     table = Table("round", metric, "kept", "trimmed", "rejected", "threshold", "delta", "bytes up", "bytes down")
+    if timed := records[-1].get("virtual_seconds") is not None:
+        table.add_column("virtual\nseconds")
+    if console.out.width < _PADDED_WIDTH:
+        table.padding, table.show_edge = (0, 0, 0, 0), False
     step = max(1, (len(records) - 1) // 10)
     for record in records[::step]:
         threshold, delta = record.get("threshold"), record.get("delta")
@@ -165,5 +185,6 @@ def _rounds_table(metric: str, records: list[RoundRecord]) -> Table:
             "" if delta is None else f"{delta:.3g}",
             f"{record.get('bytes', 0):,}" if record["round"] else "",
             "" if record.get("bytes_sent") is None else f"{record['bytes_sent']:,}",
+            *([format_seconds(record.get("virtual_seconds"))] if timed else []),
         )
     return table

@@ -16,7 +16,7 @@ from rich.text import Text
 
 from flwr_robustcomp._internal.files import replace_file
 from flwr_robustcomp.cli import console
-from flwr_robustcomp.cli.console import Bar, cores, interruptible, say
+from flwr_robustcomp.cli.console import Bar, at_least, cores, interruptible, say
 from flwr_robustcomp.cli.origin import requirement
 from flwr_robustcomp.errors import require
 
@@ -32,12 +32,16 @@ _WORTH_RAY = 60.0
 
 def trial_command(
     path: Annotated[Path, typer.Argument(help="Folder of a Flower app. It is left untouched.")],
-    nodes: Annotated[int, typer.Option(help="Simulated nodes; a fifth of them attack.")] = 10,
+    nodes: Annotated[int, typer.Option(help="Simulated nodes; a fifth of them attack.", callback=at_least(3))] = 10,
     out: Annotated[Path | None, typer.Option(help="Folder for report, diffs and record; by default out/NAME-trial.")] = None,
     metric: Annotated[str, typer.Option(help="Evaluation metric to compare: NAME, NAME:max or NAME:min.")] = "",
     run_config: Annotated[list[str] | None, typer.Option("--run-config", "-c", help="Overrides, as in flwr run.")] = None,
-    seeds: Annotated[int, typer.Option(help="Runs of your strategy, and of the recipes that may be recommended.")] = 3,
-    jobs: Annotated[int | None, typer.Option(help="Runs at a time; one for each core, unless the trial is short.")] = None,
+    seeds: Annotated[
+        int, typer.Option(help="Runs of your strategy, and of the recipes that may be recommended.", callback=at_least(1))
+    ] = 3,
+    jobs: Annotated[
+        int | None, typer.Option(help="Runs at a time; one for each core, unless the trial is short.", callback=at_least(1))
+    ] = None,
     ray_address: Annotated[str | None, typer.Option(help="HOST:PORT of an existing Ray cluster, or auto.")] = None,
     node_config: Annotated[
         list[str] | None, typer.Option(help="As for a SuperNode: once for each node, or once with {partition-id} in a value.")
@@ -54,7 +58,6 @@ def trial_command(
     from flwr_robustcomp.simulations.runs.sweep import SweepError, run_cells
     from flwr_robustcomp.simulations.trial.plan import plan
 
-    require(jobs is None or jobs >= 1, "jobs", jobs, "at least 1")
     folder = path.resolve()
     out = out or (folder.parent if Path("out").resolve().is_relative_to(folder) else Path("out")) / f"{folder.name}-trial"
     require(out.resolve() != folder, "out", str(out), "another folder than the app's")

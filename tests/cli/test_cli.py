@@ -140,7 +140,7 @@ def files(tmp_path: Path) -> dict[str, str | Path]:
         ("list attaks", ["kind", "compressors", "did you mean 'attacks'?"]),
         ("run SCENARIO --ray-address CLOSED", ["ray-address", "--engine ray", "127.0.0.1"]),
         ("run SCENARIO --engine ray --ray-address CLOSED", ["ray_address", "running Ray cluster", "127.0.0.1"]),
-        ("run SCENARIO --engine ray --workers 0", ["num_workers", "at least 1", "0"]),
+        ("run SCENARIO --engine ray --workers 0", ["error: workers", "at least 1", "0"]),
         ("run SCENARIO --out INSIDE-A-FILE", ["out", "writable folder"]),
         ("compare NOWHERE", ["nowhere.toml", "No such file"]),
         ("compare BAD", ["bad.toml", "strategy", "'hope'", "norm-threshold"]),

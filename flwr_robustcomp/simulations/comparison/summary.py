@@ -13,7 +13,7 @@ from flwr_robustcomp.records.traffic import volume
 from flwr_robustcomp.simulations.scenario.setup import byzantine_partitions, metric_of
 from flwr_robustcomp.simulations.scenario.suite import Group, SuiteCell
 
-__all__ = ["Row", "curves_of", "format_metric", "headline", "or_infinite", "summarize"]
+__all__ = ["Row", "curves_of", "format_metric", "format_seconds", "headline", "or_infinite", "summarize"]
 
 
 @dataclass(frozen=True)
@@ -33,6 +33,8 @@ class Row:
         The array data of a whole run in both directions; None if the downlink was not recorded.
     backdoor : float or None
         The backdoor's mean success rate after the last round; None under other attacks.
+    seconds : float or None
+        A run's mean time on the virtual clock; None without one.
     """
 
     group: Group
@@ -43,6 +45,7 @@ class Row:
     bytes_per_update: float
     megabytes: float | None = None
     backdoor: float | None = None
+    seconds: float | None = None
 
 
 def curves_of(cells: Sequence[SuiteCell], curves: Curves) -> dict[Group, list[list[float]]]:
@@ -69,6 +72,7 @@ def summarize(cells: Sequence[SuiteCell], curves: Curves) -> list[Row]:
         sizes = [r.get("bytes", 0) / (r.get("asked") or cell.scenario.asked) for cell, r in replies]
         volumes = [volume(curves[cell.scenario.key]) for cell in members]
         successes = [rate for cell in members if (rate := curves[cell.scenario.key][-1].get("backdoor")) is not None]
+        times = [time for cell in members if (time := curves[cell.scenario.key][-1].get("virtual_seconds")) is not None]
         rows.append(
             Row(
                 group,
@@ -79,6 +83,7 @@ def summarize(cells: Sequence[SuiteCell], curves: Curves) -> list[Row]:
                 statistics.fmean(sizes),
                 None if any(sent.down is None for sent in volumes) else statistics.fmean(sent.total for sent in volumes) / 1e6,
                 statistics.fmean(successes) if successes else None,
+                statistics.fmean(times) if times else None,
             )
         )
     return rows
@@ -117,7 +122,13 @@ def _name(row: Row, with_compressor: bool) -> str:
 
 def _final(row: Row) -> str:
     backdoor = "" if row.backdoor is None else f" with a backdoor success of {row.backdoor:.0%}"
-    return format_metric(row.metric, row.final) + backdoor
+    took = "" if row.seconds is None else f" after {format_seconds(row.seconds)} virtual seconds"
+    return format_metric(row.metric, row.final) + took + backdoor
+
+
+def format_seconds(seconds: float | None) -> str:
+    """Format a virtual time in whole seconds, or with three digits if it is short; None gives an empty string."""
+    return "" if seconds is None else f"{seconds:,.0f}" if seconds >= 100 else f"{seconds:.3g}"
 
 
 def or_infinite(value: float | None) -> float:
