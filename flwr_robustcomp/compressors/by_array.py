@@ -92,12 +92,14 @@ class Clipping:
 
     A margin cannot widen a range of almost zero width, as in a row that most nodes change only by weight decay. So ranges have
     a minimum width (`FLOOR`). In an unquantised array, tiny entries may matter, so this minimum applies only after the first
-    margin has cut too much.
+    margin has cut too much. With ``strict`` the values count as they are: there is no minimum, and an entry that was rounded to
+    zero counts as untouched.
     """
 
     trim: int
     margin: float
     tolerance: float = 0.4
+    strict: bool = False
 
     def allows(self, shares: Doubles, margin: float) -> bool:
         """Whether clipping was mild enough: at most ``trim`` updates lost over ``tolerance`` / margin^2 of their l1 norm.
@@ -137,18 +139,18 @@ class PackedArrays:
         zeros. Returns shape (2, m, arrays): the fraction of the l1 norm left by clipping, then the relative l2 clipping error.
         """
         total = out.numpy()
-        windows, rows = self._windows(factors, total.dtype), None if terms is None else terms.numpy()
+        windows, rows = self._windows(factors, total.dtype, strict=clipping.strict), None if terms is None else terms.numpy()
         write = partial(_write_array, total, rows, windows, weights.astype(total.dtype), spared, clipping)
         return np.array(kernels.mapped(write, range(len(self.shapes)), steps=len(self.payloads) * total.size)).transpose(
             1, 2, 0
         )
 
-    def _windows(self, factors: Doubles, dtype: np.dtype[np.floating]) -> Windows | DecodedWindows:
+    def _windows(self, factors: Doubles, dtype: np.dtype[np.floating], *, strict: bool = False) -> Windows | DecodedWindows:
         q, payloads = self.compressor, self.payloads
         if not isinstance(q, Arraywise):
             inner = q.plain or q
             rounded = inner.randomized and inner.keeps_zeros and not inner.sparse  # zero is one of its levels
-            return DecodedWindows(blocks_of(self.shapes), _readers(q, payloads), factors, dtype, rounded=rounded)
+            return DecodedWindows(blocks_of(self.shapes), _readers(q, payloads), factors, dtype, rounded=rounded and not strict)
         others = [i for i, payload in enumerate(payloads) if not q.is_own(payload)]
         readers = dict(zip(others, _readers(q, [payloads[i] for i in others]), strict=True))
         vectors = [
@@ -174,7 +176,8 @@ def _write_array(
     Returns shape (2, m): the fraction of each update's l1 norm that is left, then its relative l2 clipping error.
     """
     margins = [clipping.margin * 2.0**doubling for doubling in range(DOUBLINGS + 1)]
-    floor = FLOOR * median(windows.quantised[:, array].tolist())
+    fraction = 0.0 if clipping.strict else FLOOR
+    floor = fraction * median(windows.quantised[:, array].tolist())
     with np.errstate(all="ignore"):  # a strategy refuses a step that is not finite
         for margin in [*margins, widest := margins[-1]]:
             for read in (windows.sample, windows.of) if clipping.margin >= _SAMPLED_FROM and margin < widest else (windows.of,):
@@ -187,7 +190,7 @@ def _write_array(
                     break
             if enough:
                 break
-            used, floor = floor, max(floor, FLOOR * median(summed.typical().tolist()))
+            used, floor = floor, max(floor, fraction * median(summed.typical().tolist()))
             if margin == widest and floor <= 2 * used:  # else the samples have missed the rows that move
                 break
     return np.array([summed.shares(), summed.cuts()])

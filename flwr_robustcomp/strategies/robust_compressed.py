@@ -64,6 +64,7 @@ from flwr_robustcomp.strategies.defence.clipping import (
     silenced_arrays,
 )
 from flwr_robustcomp.strategies.defence.default import Chain, default_defence, parse_chain
+from flwr_robustcomp.strategies.defence.former import FORMER_RECORD, former_stage
 from flwr_robustcomp.strategies.defence.lengths import LengthClipping, LengthScreen
 from flwr_robustcomp.strategies.defence.probation import Probation
 from flwr_robustcomp.strategies.defence.sizes import Sizes
@@ -191,6 +192,7 @@ class RobustCompressed(CompressedStrategy):
     clipping: tuple[Stage, ...] = ()
     _states: Mapping[str, Any] = {}  # of the stages, by name
     _default_filters = _default_weighting = False
+    _former_stages = False  # whether the run began before release 0.4.0
 
     state_record: ClassVar[str] = "robustcomp.step"
     seed_record: ClassVar[str] = "robustcomp.sketch"
@@ -281,7 +283,8 @@ class RobustCompressed(CompressedStrategy):
         faithful = all(isinstance(compressor, Arraywise | Identity) for compressor in self.packing.compressors)
         chain = FilterChain(trim, self.filters, self.root, self.remember, Agreement if faithful else Probation)
         sizes = Sizes(trim, self.weighting, self.roster, self._connected, explains_lengths=self.root is None)
-        return [sizes, self._screen(trim), Sketch(trim, self.sketch, self.seed), chain, *self.clipping]
+        stages = [sizes, self._screen(trim), Sketch(trim, self.sketch, self.seed), chain, *self.clipping]
+        return [*map(former_stage, stages)] if self._former_stages else stages
 
     def _screen(self, trim: int) -> LengthScreen:
         of_two = LengthScreen.factor_of_two if self._auto_screen else None
@@ -390,7 +393,7 @@ class RobustCompressed(CompressedStrategy):
         messages = list(super().configure_train(server_round, arrays, config, grid))
         self.roster = self.history.roster = resolved_on(self.roster, grid)
         self.history.believed = believed = self.weighting == "examples"
-        self._connected = list(grid.get_node_ids()) if self.roster.sites else []
+        self._connected = list(grid.get_node_ids()) if self.roster.sites or believed else []
         self._warn("unlisted", unlisted_warning(self.roster, self._connected, believed=believed))
         if self.roster.smallest and not believed:
             self._check_coverage(federation_sizes(self._connected, self.roster), len(messages))
@@ -502,6 +505,8 @@ class RobustCompressed(CompressedStrategy):
     def state(self) -> RecordDict:
         """Return the checkpoint state. It includes each defence stage's state and any per-node averages of updates."""
         state = super().state()
+        if self._former_stages:
+            state[FORMER_RECORD] = ConfigRecord()
         if self.memory is not None:
             state[self.memory_record] = wire.to_arrays(self.memory.state())
         for stage in self._stages():
@@ -517,6 +522,7 @@ class RobustCompressed(CompressedStrategy):
         for stage in self._stages():
             stage.load(state)  # validate first: a damaged checkpoint must change nothing
         super().restore(state)  # this can change the compressor, and with it the stages
+        self._former_stages = FORMER_RECORD in state
         if self._default_filters:
             names, former = self._chain, FORMER if AGREEMENT_RECORD in state else RECIPE
             self._use(self._defaults() if LengthClipping().record in state else former)

@@ -12,6 +12,7 @@ from flwr_robustcomp.component import resolve
 from flwr_robustcomp.errors import printable, require
 from flwr_robustcomp.filters import FILTERS, Filter, Opposition
 from flwr_robustcomp.strategies.defence.clipping import ArrayClipping, CoordinateClipping, Excess
+from flwr_robustcomp.strategies.defence.former import StrictCoordinateClipping
 from flwr_robustcomp.strategies.defence.lengths import LengthClipping, LengthScreen
 from flwr_robustcomp.strategies.defence.stage import Stage
 
@@ -39,7 +40,7 @@ def default_defence() -> tuple[Filter | Stage, ...]:
     )
 
 
-_STAGES = {stage.name: stage for stage in (LengthClipping, ArrayClipping, CoordinateClipping, Excess)}
+_STAGES = {stage.name: stage for stage in (LengthClipping, ArrayClipping, CoordinateClipping, StrictCoordinateClipping, Excess)}
 
 
 def parse_chain(chain: Chain, trim: int | float) -> tuple[tuple[Filter, ...], tuple[Stage, ...]]:
